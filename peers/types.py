@@ -15,6 +15,8 @@ Buffer = bytes | bytearray | memoryview
 LOG_AFTER_S = 5.0
 # The maximum lengths of the lists in a lease.
 MAX_WORKERS, MAX_STEPS = 1 << 16, 1 << 12
+# What `Lease.beat` grows by, in addition, if the worker has moved `MIN_TRANSFER_BYTES` since the previous renewal.
+TRANSFER_BEAT, MIN_TRANSFER_BYTES = 1 << 32, 32 * 1024
 # A non-negative integer from another worker, validated on decoding.
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 Short = Annotated[str, msgspec.Meta(max_length=512)]
@@ -41,7 +43,8 @@ class Lease(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         phase: waiting (for all peers), ready (has seen them), joining (a running group), training, leaving.
         step: the latest step that the worker has finished.
         since: the step at which the worker started or joined its current training history.
-        beat: the number of renewals. If it has grown between two polls, the worker is alive.
+        beat: grows with each renewal. If it has grown between two polls, the worker is alive. Its upper bits are
+            `transfers`, which cannot have a field: earlier releases reject a lease with an unknown one.
         seen: worker -> incarnation of the peers with which the worker started.
         term: the highest term in which the worker has followed a leader, or led; 0 in modes without a leader.
         heard: for each worker, the time of its latest known renewal, in seconds on its own clock. It may have been
@@ -65,19 +68,26 @@ class Lease(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     common: Annotated[list[Count], msgspec.Meta(max_length=MAX_STEPS)] = []
     helper: Count | None = None
 
+    @property
+    def transfers(self) -> int:
+        """The number of renewals before which the worker had read or written vectors. It grows during a transfer."""
+        return self.beat // TRANSFER_BEAT
+
 
 class MembershipView(NamedTuple):
     """A worker's view of the membership since its incarnation began.
 
     Attributes:
-        live: the live peers.
-        lost: the peers that disappeared without a goodbye.
+        live: the live peers, except the returning ones.
+        lost: the peers that disappeared without a goodbye, and have not contributed since.
         has_finished: whether a peer has said goodbye after the last round of the run.
+        returning: the peers that have joined or returned, and have not contributed yet.
     """
 
     live: tuple[int, ...]
     lost: tuple[int, ...]
     has_finished: bool
+    returning: tuple[int, ...] = ()
 
     @property
     def is_isolated(self) -> bool:
@@ -131,6 +141,13 @@ class PostedRound(NamedTuple):
 
     round: int
     entries: list[StreamEntry] | None
+
+
+class RoundEntry(NamedTuple):
+    """One entry of a board's round, still encoded; None marks the end of the round."""
+
+    round: int
+    entry: StreamEntry | None
 
 
 @dataclass(frozen=True)

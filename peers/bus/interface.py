@@ -13,10 +13,10 @@ contract suite runs on both (tests/peers/bus/test_bus.py).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from typing import Protocol
 
-from peers.types import Buffer, ChunkQuery, Lease, PostedRound, RoundQuery, StreamEntry
+from peers.types import Buffer, ChunkQuery, Lease, PostedRound, RoundEntry, RoundQuery, StreamEntry
 
 
 class Bus(Protocol):
@@ -26,7 +26,7 @@ class Bus(Protocol):
         worker, incarnation: this worker's number and incarnation.
         may_take_over: whether the user asked to replace a live worker that has the same number.
         servers: for each followed server, the peers that write to it.
-        sent_bytes, received_bytes: total payload and header bytes, including states.
+        sent_bytes, written_bytes, received_bytes: total payload and header bytes, including states.
         sequence: the number of the latest entry in this worker's outbox.
         retries: how many commands were retried because this worker's Redis was unreachable or full.
         publish_busy_s: total seconds spent appending, from the first byte sent to the last reply.
@@ -48,6 +48,9 @@ class Bus(Protocol):
 
     @property
     def sent_bytes(self) -> int: ...
+
+    @property
+    def written_bytes(self) -> int: ...
 
     @property
     def received_bytes(self) -> int: ...
@@ -132,11 +135,24 @@ class Bus(Protocol):
             BusError: as in `look`.
         """
 
+    def stream(self, peer: int, sought: RoundQuery, after: int | None = None) -> Iterator[RoundEntry]:
+        """Yield the entries of one round of a peer's board as they arrive, and then its end; see `fetch`.
+
+        The iteration stops without the end at an entry that is rejected, deleted or not written yet. It never blocks.
+
+        Args:
+            after: None for the latest complete round in the range. Otherwise the round is `sought.low`, complete or
+                not, and this many of its entries are skipped.
+
+        Raises:
+            BusError: the server does not respond; `after` lets the next call resume.
+        """
+
     def fetch(self, peer: int, sought: RoundQuery, most_bytes: int) -> PostedRound | None:
         """Return the latest complete round in the requested range of a peer's board, or None, without blocking.
 
-        Meant for a large state that is read once. Concurrent calls do not wait for each other. Requesting a single
-        round that is still incomplete transfers no payload.
+        All its entries are held in memory; `stream` avoids that. Concurrent calls do not wait for each other.
+        Requesting a single round that is still incomplete transfers no payload.
 
         Args:
             most_bytes: the size limit of a round, including headers. A larger round is returned without entries.

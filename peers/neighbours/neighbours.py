@@ -34,11 +34,12 @@ from peers.neighbours.reachability import Reachability
 from peers.neighbours.reader import NeighbourReader
 from peers.neighbours.states import NeighbourMailbox, NeighbourState
 from peers.neighbours.weighing import AcceptedStates, StateMixer
+from peers.session.joining import await_state
 from peers.session.lease import LeaseKeeper, heartbeat_s
 from peers.session.rendezvous import Start
 from peers.session.roster import Roster
 from peers.session.session import Session, names
-from peers.session.states import JoinStates, Vectors, await_state, state_layout
+from peers.session.states import Vectors, state_layout
 from peers.vectors.buffers import BufferPool
 from peers.vectors.update_filter import UpdateFilter
 from peers.wire.encode import encode_fields, encode_state
@@ -102,9 +103,9 @@ class Neighbours:
         self.states = NeighbourMailbox(
             bus.worker, self.roster, options, max_rounds_ahead, self._update_filter.note_invalid
         )
+        self.states.hears = lambda sender: bool(self.states.followed([sender]))
         self._buffers = BufferPool(16)
         self._session = Session(bus, layout, self.states, options, log, self._buffers)
-        self._join_states = JoinStates(bus, self._session.submit, options.lease_s)
         self._round = 0
         self._staleness: list[int] = []
         self._absent_weight = 0.0
@@ -140,7 +141,7 @@ class Neighbours:
             load: for a join, called with the helper's vectors and values.
 
         Raises:
-            StalledError, BusError, MessageError: for a join, the helper's state did not arrive; repeat the rendezvous.
+            StalledError, MessageError: for a join, no neighbour's state has arrived; repeat the rendezvous.
         """
         self._round = round
         if start.kind == "join":
@@ -163,15 +164,14 @@ class Neighbours:
     def _load_helper_state(self, start: Start, sizes: Mapping[str, int], load: Load | None) -> int:
         """Load the helper's state, and return its round."""
         assert start.helper is not None and load is not None, "a join needs a helper and a load function"
-        helper = start.helper
-        self._log(f"the others are training; asking worker {helper} for its state")
-        # The helper reads the request from this worker's lease.
-        self._lease.show(phase="joining", helper=helper)
+
+        def ask(helper: int) -> None:
+            # The helper reads the request from this worker's lease.
+            self._lease.show(phase="joining", helper=helper)
+
         layout = state_layout(self._layout.fingerprint, sizes)
-        incarnation = start.incarnations[helper]
-        vectors, metadata = await_state(
-            self._bus, layout, helper, incarnation, self._options.lease_s, self.roster.check, self._options.step_s
-        )
+        helpers = {start.helper: start.incarnations[start.helper], **start.incarnations}
+        helper, vectors, metadata = await_state(self._bus, layout, self.roster, self._options, helpers, ask, self._log)
         try:
             round = int(metadata["round"])
             stop_at = metadata["stop_at"]
@@ -190,13 +190,12 @@ class Neighbours:
             make_state: returns float32 vectors by name, whose ownership passes to this object, and a small dict of
                 values.
         """
-        self._join_states.delete_expired()
         for peer, incarnation in self.states.requests().items():
             vectors, values = make_state()
             metadata = {"round": self._round, "stop_at": self.roster.stop_at, "values": values}
             layout = state_layout(self._layout.fingerprint, {name: vector.size for name, vector in vectors.items()})
             self._log(f"sending this worker's state to worker {peer}")
-            self._session.submit(partial(self._join_states.put, layout, incarnation, vectors, metadata))
+            self._session.submit(partial(self._session.join_states.put, layout, peer, incarnation, vectors, metadata))
 
     # --- one round ----------------------------------------------------------------------------
 

@@ -32,7 +32,7 @@ from peers.rounds.layout import ANNOUNCEMENTS, RoundLayout
 from peers.rounds.leadership import Leadership
 from peers.rounds.messages import RoundMailbox
 from peers.session.rendezvous import Start
-from peers.session.roster import Roster
+from peers.session.roster import Roster, no_progress
 from peers.session.session import Session, names
 from peers.session.states import Vectors, read_state
 from peers.types import PeerMessage, RoundQuery
@@ -114,6 +114,7 @@ class LeaderRounds:
         self.buffers = BufferPool()
         self.roster = Roster([peer for group in bus.servers for peer in group], options, log)
         self.messages = RoundMailbox(self.roster, deadline, self.screen.note_invalid)
+        self.messages.hears = lambda sender: self.leader() in (bus.worker, sender)
         self.session = Session(bus, layout, self.messages, options, log, self.buffers)
         # The latest valid announcement so far, the number of messages processed, and the latest arrival time.
         self._newest: PeerMessage | None = None
@@ -270,16 +271,22 @@ class LeaderRounds:
                     lambda: self._new_answers(awaited, answers) or self._is_gather_done(awaited, answers),
                     lambda: f"the {awaited.kind} {awaited.round} of workers {names(self._missing(awaited, answers))}",
                     left_s,
+                    no_progress,
                 )
                 if not (fresh := self._new_answers(awaited, answers)):
                     break
                 for received in fresh:
                     answers[received.sender] = received
+                    self._note_contribution(received)
                     add(received)
         except StalledError:
             who = names(self._missing(awaited, answers))
             self._log(f"round {awaited.round}: no {awaited.kind} from workers {who} within {awaited.timeout_s:.1f} s")
         return answers
+
+    def _note_contribution(self, received: PeerMessage) -> None:
+        if received.incarnation == self.roster.peers[received.sender].incarnation:
+            self.roster.note_contribution(received.sender, received.round)
 
     def close_round(self, kind: str, round: int, answers: Iterable[PeerMessage]) -> None:
         """Treat further answers as late, and record the times of these answers for the deadline."""
@@ -344,6 +351,7 @@ class LeaderRounds:
             self._processed_at = max(self._processed_at, received.at_s)
             if not self.leadership.note(received.sender, term_of(received)):
                 continue
+            self._note_contribution(received)
             newest = self._newest
             if (
                 newest is None

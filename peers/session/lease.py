@@ -19,7 +19,7 @@ from peers.bus.interface import Bus
 from peers.bus.outage import Outage
 from peers.errors import BusError, DuplicateError, LeaseExpiredError, PeersError, SetupError
 from peers.session.processes import is_dead, is_same_host, process_birth, this_host
-from peers.types import MAX_WORKERS, Lease
+from peers.types import MAX_WORKERS, MIN_TRANSFER_BYTES, TRANSFER_BEAT, Lease
 
 CLAIM_POLL_S = 0.2
 # The value in `heard` for a worker that is exiting.
@@ -69,6 +69,7 @@ class LeaseKeeper:
         )
         self.replaced: Lease | None = None
         self._hello = b""
+        self._moved_bytes = 0
         self._renewed_at = now()
         self._outage = Outage("own Redis", log, now)
         self._failure: PeersError | None = None
@@ -225,11 +226,13 @@ class LeaseKeeper:
         return True
 
     def _next_lease(self) -> Lease:
-        """Return the lease with an incremented beat and the current time."""
+        """Return the lease with an incremented beat, which also shows a transfer, and the current time."""
         me = self._lease.worker
         heard = [*self._lease.heard, *[0] * (me + 1 - len(self._lease.heard))]
         heard[me] = EXIT_HEARTBEAT if self._lease.phase == "leaving" else int(time.time())
-        return msgspec.structs.replace(self._lease, beat=self._lease.beat + 1, heard=heard)
+        before, self._moved_bytes = self._moved_bytes, self._bus.received_bytes + self._bus.written_bytes
+        beat = self._lease.beat + 1 + (TRANSFER_BEAT if self._moved_bytes - before >= MIN_TRANSFER_BYTES else 0)
+        return msgspec.structs.replace(self._lease, beat=beat, heard=heard)
 
     def _fail(self, error: PeersError) -> None:
         self._closing.set()

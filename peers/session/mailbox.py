@@ -29,11 +29,15 @@ class Mailbox:
         roster: updated from the messages.
         refused: called with the sender and incarnation of each invalid entry that is the sender's fault.
         most: how many of the latest messages are kept per kind and sender; None for all.
+
+    Attributes:
+        hears: whether a sender's contributions reach this worker at present. If not, its lease shows that it is back.
     """
 
     def __init__(self, roster: Roster, refused: Callable[[int, str], None], most: int | None = None):
         self.roster = roster
         self.refused = refused
+        self.hears: Callable[[int], bool] = lambda sender: True
         self._max_messages = most
         # By kind and sender.
         self._messages: defaultdict[str, dict[int, deque[PeerMessage]]] = defaultdict(dict)

@@ -19,7 +19,7 @@ from peers.session.decode import Decoder
 from peers.session.lease import heartbeat_s
 from peers.session.mailbox import Mailbox
 from peers.session.roster import failed
-from peers.types import Lease, StreamEntry
+from peers.types import MIN_TRANSFER_BYTES, Lease, StreamEntry
 from peers.vectors.pool import POOL
 from peers.wire.header import is_chunk
 
@@ -153,6 +153,8 @@ class ServerReader:
         rewound: set[tuple[int, bool]] = set()
         for entry in entries:
             stream = entry.sender, entry.is_direct
+            if len(entry.payload) >= MIN_TRANSFER_BYTES:
+                self._roster.note_transfer(entry.sender)
             if stream not in rewound and not self._decode_entry(entry):
                 # Reread the stream from the corrupted entry, or its round would be missing forever.
                 self._mailbox.count("damaged")
@@ -179,6 +181,7 @@ class ServerReader:
     # --- membership ---------------------------------------------------------------------------
 
     def _watch(self, leases: Mapping[int, Lease | None]) -> None:
+        self._roster.note_leases(leases)
         for peer, lease in leases.items():
             if lease is None:
                 if time.monotonic() >= self._grace_until and self._roster.peers[peer].is_here:
@@ -193,6 +196,15 @@ class ServerReader:
                 self._follow(peer, lease.incarnation)
             else:
                 self._roster.back(peer)
+                self._note_unheard(peer, lease)
+
+    def _note_unheard(self, peer: int, lease: Lease) -> None:
+        """Count a returning peer that contributes only to others as back, once it has finished a step."""
+        # In a mode with rounds, a lease shows a step from its beginning.
+        has_finished_step = lease.phase == "training" and lease.step > lease.since + 1
+        with self._roster.lock:
+            if has_finished_step and self._roster.is_returning(peer) and not self._mailbox.hears(peer):
+                self._roster.note_contribution(peer, self._roster.peers[peer].since + 1)
 
     def _drain(self) -> None:
         """Drain the available entries, so that all workers get the same final messages from a departed peer."""

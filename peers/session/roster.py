@@ -3,22 +3,30 @@
 The roster has one record per peer. The reader threads update it when a peer is admitted, sends a round, says
 goodbye or disappears. The main thread waits until a condition holds.
 
-Invariants: every wait has a deadline, and logs what it is waiting for after a few seconds. The first failure of any
+A transfer takes as long as the model and the link make it take, so a timeout counts from the latest progress: bytes
+that this worker has read or written. The stall timeout also follows the transfers that the peers' leases show, such as
+a joiner's download.
+
+A peer that joins or returns is waited for once it is admitted. But the log, `company` and the statistics count it only
+once it has contributed, which the pattern reports with `note` or `note_contribution`.
+
+Invariants: every wait has a timeout, and logs what it is waiting for after a few seconds. The first failure of any
 thread ends every wait. A departed peer blocks nobody.
 """
 
 from __future__ import annotations
 
+import math
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from peers.bus.busy import BusyTimer
 from peers.errors import PeersError, StalledError
 from peers.options import Options
-from peers.types import LOG_AFTER_S, MembershipView
+from peers.types import LOG_AFTER_S, MIN_TRANSFER_BYTES, Lease, MembershipView
 from peers.wording import term
 
 
@@ -50,23 +58,31 @@ class Peer:
 
 
 class WaitTimer:
-    """Times one wait: logs when it gets long, and raises at its timeout.
+    """Times one wait: logs when it gets long, and raises after its timeout without progress.
 
     Args:
         describe: returns a description of what is awaited.
-        timeout_s: the longest allowed wait.
+        timeout_s: the longest allowed time without progress.
         log: receives each log line.
         now: a monotonic clock, in seconds.
+        progress: returns a value that changes with progress.
     """
 
     def __init__(
-        self, describe: Callable[[], str], timeout_s: float, log: Callable[[str], None], now: Callable[[], float]
+        self,
+        describe: Callable[[], str],
+        timeout_s: float,
+        log: Callable[[str], None],
+        now: Callable[[], float],
+        progress: Callable[[], object],
     ):
         self._describe = describe
         self._timeout_s = timeout_s
         self._log = log
         self._now = now
-        self._began_s = now()
+        self._progress = progress
+        self._began_s = self._progressed_s = now()
+        self._latest = progress()
         self._next_line_s = LOG_AFTER_S
 
     def tick(self) -> float:
@@ -75,13 +91,18 @@ class WaitTimer:
         Raises:
             StalledError: the timeout has expired.
         """
-        waited_s = self._now() - self._began_s
-        if waited_s >= self._timeout_s:
+        now_s = self._now()
+        if (latest := self._progress()) != self._latest:
+            self._latest = latest
+            self._progressed_s = now_s
+        waited_s, idle_s = now_s - self._began_s, now_s - self._progressed_s
+        if idle_s >= self._timeout_s:
             raise StalledError(f"waited {waited_s:.0f} s for {self._describe()}")
         if waited_s >= self._next_line_s:
-            self._log(f"waiting for {self._describe()} ({waited_s:.0f} s so far; timeout {self._timeout_s:g} s)")
+            limit = f"timeout {self._timeout_s:g} s" + (" without a transfer" if idle_s < waited_s else "")
+            self._log(f"waiting for {self._describe()} ({waited_s:.0f} s so far; {limit})")
             self._next_line_s *= 2
-        return min(self._next_line_s, self._timeout_s) - waited_s
+        return min(self._next_line_s - waited_s, self._timeout_s - idle_s)
 
 
 class Roster:
@@ -98,6 +119,7 @@ class Roster:
         peers: the record of each peer, by its number.
         waiting: a context manager that times the main thread's waits for the peers.
         stop_at: the step after which the run stops; None to run to the end.
+        moved_bytes: returns the bytes that this worker has read and written; the session sets it.
     """
 
     def __init__(
@@ -111,6 +133,7 @@ class Roster:
         self.peers = {number: Peer() for number in sorted(numbers)}
         self.waiting = BusyTimer()
         self.stop_at: int | None = None
+        self.moved_bytes: Callable[[], int] = lambda: 0
         self._options = options
         self._log = log
         self._now = now
@@ -118,6 +141,14 @@ class Roster:
         self._failure: BaseException | None = None
         # The condition for which the main thread waits.
         self._awaited: Callable[[], Any] = _never
+        # The peers that have not contributed since they joined or returned, and whether each was lost before.
+        self._returning: dict[int, bool] = {}
+        # Those of them whose incarnation was only unreachable for a while.
+        self._reconnected: set[int] = set()
+        # By peer: the incarnation and `transfers` of its latest lease; and how often any of these has changed.
+        self._transfers: dict[int, tuple[str, int]] = {}
+        self._transfer_count = 0
+        self._transferred_at: dict[int, float] = {}
 
     # --- called by the reader threads ---------------------------------------------------------
 
@@ -132,20 +163,21 @@ class Roster:
         """
         with self.lock:
             peer, clock = self.peers[number], since if clock is None else clock
-            # Do not log the initial admission of the peers that start the run.
-            should_log = (is_late or bool(peer.incarnation)) and not peer.takes_part
+            # The peers that start the run count at once.
+            if (is_late or peer.incarnation) and not peer.takes_part:
+                self._await_contribution(number, was_lost=peer.is_lost)
             if not peer.takes_part or peer.incarnation != incarnation:
                 self.peers[number] = Peer(incarnation, True, since=since, clock=clock)
             else:
                 peer.clock = max(peer.clock, clock)
             self.touch()
-        if should_log:
-            self._log(f"worker {number} takes part from round {since + 1}")
 
     def join(self, number: int, incarnation: str) -> None:
         """Record that a peer has restarted, and is fetching another worker's state."""
         with self.lock:
             peer = self.peers[number]
+            has_died = peer.takes_part and peer.incarnation != incarnation
+            self._await_contribution(number, was_lost=peer.is_lost or has_died)
             peer.incarnation = incarnation
             peer.last = None
             peer.is_here = True
@@ -153,12 +185,48 @@ class Roster:
             peer.is_lost = False
             self.touch()
 
+    def _await_contribution(self, number: int, was_lost: bool) -> None:
+        self._returning[number] = self._returning.get(number, False) or was_lost
+        self._reconnected.discard(number)
+
     def note(self, number: int, round: int) -> None:
-        """Record that a peer's round has arrived."""
+        """Record that a peer's round has arrived, which is a contribution."""
         with self.lock:
             peer = self.peers[number]
             peer.clock = max(peer.clock, round)
+            self.note_contribution(number, round)
             self.touch()
+
+    def note_contribution(self, number: int, round: int) -> None:
+        """Record that a peer has contributed to a round. If it has joined or returned, it is back now."""
+        with self.lock:
+            if number in self._returning and self.peers[number].takes_part:
+                del self._returning[number]
+                how = "is back" if number in self._reconnected else f"takes part from round {round}"
+                self._log(f"worker {number} {how}")
+
+    def is_returning(self, number: int) -> bool:
+        """Whether a peer is here, but has not contributed since it joined or returned."""
+        return number in self._returning
+
+    def note_leases(self, leases: Mapping[int, Lease | None]) -> None:
+        """Record the transfers that the peers' leases show."""
+        with self.lock:
+            for number, lease in leases.items():
+                if lease is not None:
+                    shown = lease.incarnation, lease.transfers
+                    if lease.transfers and self._transfers.get(number) != shown:
+                        self._transfer_count += 1
+                    self._transfers[number] = shown
+
+    def note_transfer(self, number: int) -> None:
+        """Record that a peer's vector is arriving, or that the peer is reading one of this worker's."""
+        with self.lock:
+            self._transferred_at[number] = self._now()
+
+    def transferred_at(self, number: int) -> float:
+        """The time of the latest `note_transfer` for a peer."""
+        return self._transferred_at.get(number, -math.inf)
 
     def leave(self, number: int, last: int) -> None:
         """Record that a peer has said goodbye after its round `last`."""
@@ -166,6 +234,7 @@ class Roster:
             peer = self.peers[number]
             should_log, peer.last = peer.last is None, last
             peer.is_here = peer.is_joining = peer.is_lost = False
+            self._returning.pop(number, None)
             self.touch()
         if should_log:
             self._log(f"worker {number} left after round {last}")
@@ -176,6 +245,7 @@ class Roster:
             peer = self.peers[number]
             was_here, peer.is_here = peer.is_here, False
             peer.is_lost = peer.is_lost or was_here
+            self._returning.pop(number, None)
             self.touch()
         if was_here:
             self._log(f"worker {number} is gone: {reason}; continuing without it")
@@ -184,13 +254,13 @@ class Roster:
         """Record that the same incarnation of a peer has a lease again: only the connection was interrupted."""
         with self.lock:
             peer = self.peers[number]
-            was_lost = peer.is_lost
-            if was_lost:
+            if peer.is_lost:
                 peer.is_here = True
                 peer.is_lost = False
+                self._await_contribution(number, was_lost=True)
+                if not peer.is_joining:
+                    self._reconnected.add(number)
                 self.touch()
-        if was_lost:
-            self._log(f"worker {number} is back")
 
     def stop(self, step: int) -> None:
         """Record a proposal that all workers stop after a step. The earliest step wins."""
@@ -247,9 +317,10 @@ class Roster:
     def company(self, last: int) -> MembershipView:
         """Return the live and the lost peers of a run whose last round is `last`."""
         with self.lock:
-            lost = tuple(number for number, peer in self.peers.items() if peer.is_lost)
+            lost = tuple(number for number, peer in self.peers.items() if peer.is_lost or self._returning.get(number))
             has_finished = any(peer.last is not None and peer.last >= last for peer in self.peers.values())
-            return MembershipView(self.live(), lost, has_finished)
+            live = tuple(number for number in self.live() if number not in self._returning)
+            return MembershipView(live, lost, has_finished, tuple(sorted(self._returning)))
 
     def missing_peer_count(self, round: int) -> int:
         """Return how many more peers are needed in `round` to reach `min_peers`."""
@@ -273,14 +344,23 @@ class Roster:
         if self._failure is not None:
             raise self._failure
 
-    def until(self, is_done: Callable[[], Any], describe: Callable[[], str], timeout_s: float | None = None) -> None:
+    def until(
+        self,
+        is_done: Callable[[], Any],
+        describe: Callable[[], str],
+        timeout_s: float | None = None,
+        progress: Callable[[], object] | None = None,
+    ) -> None:
         """Wait for a condition; the time counts as waiting. Other threads call `is_done` as well.
+
+        Args:
+            timeout_s, progress: as in `start_timer`.
 
         Raises:
             StalledError: the condition did not come true within the timeout.
             PeersError: the first failure of another thread.
         """
-        timer = self.start_timer(describe, timeout_s)
+        timer = self.start_timer(describe, timeout_s, progress)
         with self.waiting, self.lock:
             self._awaited = is_done
             try:
@@ -292,10 +372,31 @@ class Roster:
             finally:
                 self._awaited = _never
 
-    def start_timer(self, describe: Callable[[], str], timeout_s: float | None = None) -> WaitTimer:
-        """Start the timer for a wait. The default timeout is the stall timeout."""
+    def start_timer(
+        self, describe: Callable[[], str], timeout_s: float | None = None, progress: Callable[[], object] | None = None
+    ) -> WaitTimer:
+        """Start the timer for a wait.
+
+        Args:
+            timeout_s: the longest time without progress; None for the stall timeout.
+            progress: returns a value that changes with progress. The default is `any_progress` for the stall timeout,
+                and `own_progress` for any other. With `no_progress` the timeout counts from now.
+        """
+        progress = progress or (self.any_progress if timeout_s is None else self.own_progress)
         timeout_s = self._options.stall_timeout_s if timeout_s is None else timeout_s
-        return WaitTimer(describe, timeout_s, self._log, self._now)
+        return WaitTimer(describe, timeout_s, self._log, self._now, progress)
+
+    def own_progress(self) -> int:
+        """A number that grows while this worker reads or writes vectors. A few small messages rarely change it."""
+        return self.moved_bytes() // MIN_TRANSFER_BYTES
+
+    def any_progress(self) -> int:
+        """A number that grows while this worker or a peer reads or writes vectors."""
+        return self.own_progress() + self._transfer_count
+
+
+def no_progress() -> None:
+    """The `progress` of a wait with a fixed deadline."""
 
 
 def _never() -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -17,10 +18,12 @@ class Sender:
 
     Args:
         on_failure: called once, with the first exception that a job raises. No further job runs after that.
+        progress: returns a value that changes while a job makes progress. Timeouts count from its last change.
     """
 
-    def __init__(self, on_failure: Callable[[BaseException], None]):
+    def __init__(self, on_failure: Callable[[BaseException], None], progress: Callable[[], object] = lambda: None):
         self._on_failure = on_failure
+        self._progress = progress
         self._pool = ThreadPoolExecutor(1, "degan-sender")
         self._free_slots = threading.Semaphore(MAX_JOBS)
         self._job_lock = threading.Lock()
@@ -32,9 +35,9 @@ class Sender:
         """Queue a job. It is not run after a failure or after `close`.
 
         Raises:
-            StalledError: the queue stayed full for `timeout_s`.
+            StalledError: the queue stayed full, without progress for `timeout_s`.
         """
-        if not self._free_slots.acquire(timeout=timeout_s):
+        if not self._wait(lambda wait_s: self._free_slots.acquire(timeout=wait_s), timeout_s):
             raise StalledError(
                 f"the send queue has been full ({MAX_JOBS} messages) for {timeout_s:g} s; check this worker's Redis "
                 "and network"
@@ -62,13 +65,30 @@ class Sender:
         Args:
             log: receives one line if the wait is long.
         """
-        if wait([self._last_future], min(LOG_AFTER_S, timeout_s)).done:
-            return True
-        log(
-            f"waiting for this worker's Redis to accept pending messages ({LOG_AFTER_S:g} s so far; timeout "
-            f"{timeout_s:g} s)"
-        )
-        return bool(wait([self._last_future], max(0.0, timeout_s - LOG_AFTER_S)).done)
+
+        def is_done(wait_s: float) -> bool:
+            return bool(wait([self._last_future], wait_s).done)
+
+        line = f"waiting for this worker's Redis to accept pending messages ({LOG_AFTER_S:g} s so far; timeout "
+        return self._wait(is_done, timeout_s, lambda: log(f"{line}{timeout_s:g} s)"))
+
+    def _wait(
+        self, is_done: Callable[[float], bool], timeout_s: float, on_long_wait: Callable[[], None] = lambda: None
+    ) -> bool:
+        """Call `is_done`, which blocks for up to its argument, until it is true or there is no progress for so long."""
+        latest = self._progress()
+        left_s = timeout_s
+        for count in itertools.count():
+            wait_s = min(LOG_AFTER_S, left_s)
+            if is_done(wait_s):
+                return True
+            if not count:
+                on_long_wait()
+            before, latest = latest, self._progress()
+            left_s = left_s - wait_s if latest == before else timeout_s
+            if left_s <= 0:
+                break
+        return False
 
     def close(self, timeout_s: float = 5.0) -> None:
         """Discard the queued jobs, and wait for the running one."""

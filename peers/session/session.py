@@ -21,9 +21,10 @@ from peers.bus.interface import Bus
 from peers.errors import StalledError
 from peers.options import Options
 from peers.session.decode import Decoder
+from peers.session.joining import JoinStates
 from peers.session.mailbox import Mailbox
 from peers.session.reader import ReaderThreads, ServerReader
-from peers.session.roster import failed
+from peers.session.roster import failed, no_progress
 from peers.session.sender import Sender
 from peers.types import Buffer, Slice
 from peers.vectors.buffers import BufferPool
@@ -42,6 +43,9 @@ class Session:
         options: the timeouts.
         log: receives each log line.
         buffers: the buffer pool for the arrays of messages.
+
+    Attributes:
+        join_states: the states that this worker posts for joining peers.
     """
 
     def __init__(
@@ -60,7 +64,9 @@ class Session:
         self._mailbox = mailbox
         self._roster = mailbox.roster
         self._decoder = Decoder(layout, buffers)
-        self._sender = Sender(lambda error: self._roster.fail(failed(error, "publishing")))
+        self._roster.moved_bytes = lambda: bus.received_bytes + bus.written_bytes
+        self._sender = Sender(lambda error: self._roster.fail(failed(error, "publishing")), lambda: bus.written_bytes)
+        self.join_states = JoinStates(bus, options.lease_s)
         self._readers: ReaderThreads | None = None
 
     # --- start and end ------------------------------------------------------------------------
@@ -81,20 +87,25 @@ class Session:
         ]
         self._readers = ReaderThreads(readers, self._roster.fail)
 
-    def finish(self, round: int, unfinished: Callable[[], Collection[int]]) -> int:
+    def finish(self, round: int, unfinished: Callable[[], Collection[int]], is_bounded: bool = True) -> int:
         """Say goodbye after a round, and wait until the peers have finished as well.
 
         Args:
             unfinished: returns the peers that have not finished.
+            is_bounded: whether the peers are at most a few rounds behind. The finish timeout then counts from the
+                latest transfer. Otherwise it counts from now, since a peer that still trains also transfers.
 
         Returns:
-            How many peers had not finished within the finish timeout.
+            How many peers had not finished at the timeout.
         """
         self.publish("goodbye", round, {})
         missing = 0
         limit_s = self._options.finish_timeout_s
+        progress = self._roster.any_progress if is_bounded else no_progress
         try:
-            self._roster.until(lambda: not unfinished(), lambda: f"workers {names(unfinished())} to finish", limit_s)
+            self._roster.until(
+                lambda: not unfinished(), lambda: f"workers {names(unfinished())} to finish", limit_s, progress
+            )
         except StalledError as error:
             missing = len(unfinished())
             self._log(f"{error}; exiting without their remaining messages")
@@ -111,6 +122,7 @@ class Session:
         if self._readers is not None:
             self._readers.close()
         self._sender.close()
+        self.join_states.close()
 
     # --- publishing ---------------------------------------------------------------------------
 
@@ -166,12 +178,12 @@ class Session:
         """Wait until every submitted job has been done.
 
         Raises:
-            StalledError: some were not done within the stall timeout.
+            StalledError: nothing was written for the stall timeout.
             PeersError: the first failure of another thread.
         """
         limit_s = self._options.stall_timeout_s
         if not self._sender.drain(limit_s, self._log):
-            raise StalledError(f"this worker's Redis did not accept all messages within {limit_s:g} s")
+            raise StalledError(f"this worker's Redis has accepted none of the pending messages for {limit_s:g} s")
         self._roster.check()
 
     # --- counting -----------------------------------------------------------------------------
@@ -186,7 +198,7 @@ class Session:
         return {
             "sent_bytes": self._bus.sent_bytes,
             "received_bytes": self._bus.received_bytes,
-            "live_peers": len(self._roster.live()),
+            "live_peers": len(self._roster.company(0).live),
             "dropped": total(*dropped, self._mailbox.counts(), screen.counts, self._bus.refused()),
             **screen.stats(),
             "retries": self._bus.retries,

@@ -21,7 +21,7 @@ MUTANTS = (
     Mutant(
         "a joiner takes a state of other vectors",
         "peers/session/states.py",
-        "if vectors.keys() != set(names):",
+        "if self._vectors.keys() != set(self._names):",
         "if not vectors:",
         f"{STATES}test_other_vectors_than_the_expected_ones_are_refused",
     ),
@@ -119,9 +119,9 @@ MUTANTS = (
     ),
     Mutant(
         "a fetched round may have any size",
-        "peers/bus/redis/fetch.py",
-        "RoundLimits(MAX_ENTRIES, max_bytes, max_bytes)",
-        "RoundLimits(MAX_ENTRIES, max_bytes)",
+        "peers/bus/redis/bus.py",
+        "if most_bytes < 0:",
+        "if False:",
         f"{BOARDS}test_a_fetched_round_has_at_most_as_many_bytes_as_the_reader_allows",
     ),
     Mutant(

@@ -97,7 +97,7 @@ def test_a_node_that_does_not_answer_has_no_post_and_no_lease():
         raise BusError("no answer")
 
     bus = MemoryHub().bus(0, (1,))
-    bus.fetch = bus.leases = bus.last = fail
+    bus.stream = bus.leases = bus.last = fail
     board = Board(bus, "one", PLAIN)
     assert board.read(1, "1") is board.read_latest(1) is None and live_leases(bus) == {}
     with pytest.raises(BusError):

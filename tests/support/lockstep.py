@@ -132,7 +132,7 @@ class Lockstep:
         for worker in first:
             self.begin(worker, [peer for peer in first if peer != worker])
 
-    def _make_sender(self, on_failure: Callable[[BaseException], None]) -> Inline:
+    def _make_sender(self, on_failure: Callable[[BaseException], None], progress: Callable[[], int]) -> Inline:
         self.senders.append(Inline(self.deliver))
         return self.senders[-1]
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
 from peers.errors import BusError, DuplicateError
-from peers.types import Buffer, ChunkQuery, Lease, PostedRound, RoundQuery, StreamEntry
+from peers.types import Buffer, ChunkQuery, Lease, PostedRound, RoundEntry, RoundQuery, StreamEntry
 
 TO_ALL = -1
 
@@ -49,7 +49,7 @@ class MemoryBus:
     def __init__(self, hub: MemoryHub, worker: int, peers: tuple[int, ...], incarnation: str):
         self.worker, self.incarnation, self.may_take_over = worker, incarnation, False
         self.servers = (tuple(peers),) if peers else ()
-        self.sent_bytes = self.received_bytes = self.retries = 0
+        self.written_bytes = self.received_bytes = self.retries = 0
         self.is_asked_to_stop = False
         self.publish_busy_s = self.read_busy_s = 0.0
         self._hub = hub
@@ -64,6 +64,10 @@ class MemoryBus:
     def here(self) -> Collection[int]:
         leases = {worker: lease.host for worker, (lease, _) in self._hub.leases.copy().items()}
         return [peer for peer in self._peers if peer in leases and leases[peer] == leases.get(self.worker)]
+
+    @property
+    def sent_bytes(self) -> int:
+        return self.written_bytes
 
     @property
     def sequence(self) -> int:
@@ -90,7 +94,7 @@ class MemoryBus:
             for header, payload in entries:
                 stream.last += 1
                 stream.entries.append((stream.last, bytes(header), bytes(payload)))
-                self.sent_bytes += len(header) + len(payload)
+                self.written_bytes += len(header) + len(payload)
                 if len(stream.entries) > self._max_entries:
                     stream.entries.popleft()
             self._hub.changed.notify_all()
@@ -106,7 +110,7 @@ class MemoryBus:
             rounds[round] = posted
             for old in [number for number in rounds if number <= round - kept]:
                 del rounds[old]
-            self.sent_bytes += sum(len(header) + len(payload) for header, payload in posted)
+            self.written_bytes += sum(len(header) + len(payload) for header, payload in posted)
             self._hub.changed.notify_all()
 
     def put_chunks(self, round: int, chunks: Sequence[tuple[int, bytes, Buffer]], board: str) -> None:
@@ -116,7 +120,7 @@ class MemoryBus:
             entries = self._hub.chunks.setdefault((self.worker, self.incarnation, board), {})
             for chunk, header, payload in chunks:
                 entries[round, chunk] = bytes(header), bytes(payload)
-                self.sent_bytes += len(header) + len(payload)
+                self.written_bytes += len(header) + len(payload)
             self._hub.changed.notify_all()
 
     def gather(self, round: int, wanted: Sequence[ChunkQuery], entry_bytes: int):
@@ -163,6 +167,23 @@ class MemoryBus:
 
     def expect(self, sought: Mapping[int, RoundQuery]) -> None:
         pass
+
+    def stream(self, peer: int, sought: RoundQuery, after: int | None = None) -> Iterator[RoundEntry]:
+        with self._hub.changed:
+            if self._is_closed:
+                raise BusError("the bus is closed")
+            high = sought.high if after is None else sought.low
+            round = max((one for one in self._later(peer, sought) if high is None or one <= high), default=None)
+        number = after or 0
+        # The board may be cleared or trimmed between two entries.
+        while round is not None and (entries := self._later(peer, sought).get(round)) is not None:
+            if number == len(entries):
+                yield RoundEntry(round, None)
+                return
+            header, payload = entries[number]
+            number += 1
+            self.received_bytes += len(header) + len(payload)
+            yield RoundEntry(round, StreamEntry(peer, sought.incarnation, number, True, header, payload))
 
     def fetch(self, peer: int, sought: RoundQuery, most_bytes: int) -> PostedRound | None:
         with self._hub.changed:
@@ -302,7 +323,7 @@ class MemoryBus:
         with self._hub.changed:
             state = self._hub.states.setdefault((self.worker, self.incarnation), {})
             state.update({name: bytes(value) for name, value in fields.items()})
-            self.sent_bytes += sum(map(len, fields.values()))
+            self.written_bytes += sum(map(len, fields.values()))
 
     def delete_state(self, names: Sequence[str]) -> None:
         with self._hub.changed:

@@ -1,14 +1,15 @@
 """Handles isolation: a worker has lost all of its peers, and trains alone although its mode expects peers.
 
     the last peer is lost     -> the worker continues, and logs since which step it is alone
-    a peer is back            -> the worker logs the steps that it trained alone
+    a peer is joining         -> the worker is still alone, but the time until it stops begins again
+    a peer has contributed    -> it is back: the worker logs the steps that it trained alone
     a peer has finished       -> the same: the messages of its last steps have arrived by now
     `stop`, and nobody is back within connect_timeout_s -> the worker saves a checkpoint and ends with an error
     the run ends while alone  -> the worker ends with an error
     the user stops the worker -> the worker logs the steps that it trained alone
 
 With `on_isolation: wait` the loop begins no step without a peer, so only the step in which the last peer is lost is
-trained alone.
+trained alone, and those that the slack allows before a returning peer's first contribution.
 
 Peers that sent a goodbye message are not lost: they have finished, or the user has stopped them. A worker that ends
 alone sends no goodbye, so a peer that still receives its messages also counts it as lost.
@@ -50,7 +51,7 @@ class Isolation:
         self._unit = settings.unit
         self._stops = settings.bus.on_isolation != "go_on"
         self._lost: tuple[int, ...] = ()
-        # The first step alone, and its time; None while a peer is present.
+        # The first step alone, None while a peer is present; and since when nobody has been joining either.
         self._since: int | None = None
         self._since_s = 0.0
         self._step = self.alone_steps = 0
@@ -77,6 +78,8 @@ class Isolation:
                 self._since_s = now_s
                 self._lost = company.lost
                 self._log(f"alone since {self._unit} {step}: {self._describe_lost()} unreachable; {self._plan()}")
+            if company.returning:
+                self._since_s = now_s
             self.must_stop = self._stops and now_s - self._since_s >= self._timeout_s
         elif self._since is not None:
             self._stretches.append((self._since, self._step))

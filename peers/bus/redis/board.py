@@ -15,7 +15,6 @@ not read the rest of it.
 from __future__ import annotations
 
 import contextlib
-import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -61,19 +60,16 @@ class RoundLimits(NamedTuple):
     Attributes:
         entries: the number of entries.
         entry_bytes: the payload of one entry.
-        round_bytes: all headers and payloads together.
     """
 
     entries: int
     entry_bytes: int
-    round_bytes: float = math.inf
 
-    def allow(self, entries: list[StreamEntry], round_bytes: int) -> bool:
+    def allow(self, entries: list[StreamEntry]) -> bool:
         """Whether these entries are within the limits. All but the last one have been checked before."""
         newest = entries[-1]
         entry_bytes = len(newest.header) + len(newest.payload)
-        is_small = entry_bytes <= MAX_HEADER_BYTES + self.entry_bytes and round_bytes <= self.round_bytes
-        return is_small and len(entries) <= self.entries
+        return entry_bytes <= MAX_HEADER_BYTES + self.entry_bytes and len(entries) <= self.entries
 
 
 class BoardCursor:
@@ -89,10 +85,9 @@ class BoardCursor:
     Attributes:
         after: the next XREAD requests the entries after this ID.
         round, entries: the round being read (-1 before the first) and its entries (None if one is missing).
-        round_bytes: the total size of these entries.
     """
 
-    __slots__ = ("peer", "sought", "after", "round", "entries", "round_bytes", "_cipher", "_refusals", "_watch")
+    __slots__ = ("peer", "sought", "after", "round", "entries", "_cipher", "_refusals", "_watch")
 
     def __init__(self, key: str, peer: int, sought: RoundQuery, authenticator: Authenticator, watch: ReplayDetector):
         self.peer = peer
@@ -101,7 +96,6 @@ class BoardCursor:
         self._refusals = authenticator.refusals
         self._watch = watch
         self.entries: list[StreamEntry] | None = None
-        self.round_bytes = 0
         self.begin(sought.low)
 
     def begin(self, round: int) -> None:
@@ -124,19 +118,22 @@ class BoardCursor:
 
         A round that exceeds the bounds is returned immediately, without entries.
         """
+        entry = self.open(item_id, header, payload, count)
+        posted = self._add(item_id, entry, limits)
+        if posted is not None and posted.entries is not None and entry is not None and entry.sequence < END_MARKER:
+            self._refusals.note(self.peer, "oversized", f"round {posted.round} on its board")
+        return posted
+
+    def open(self, item_id: bytes, header: Buffer, payload: Buffer, count: Buffer) -> StreamEntry | None:
+        """Check and decrypt an entry, whose sequence is its number in its round; None if it is rejected."""
         round, number = parse_entry_id(item_id)
         opened: tuple[Buffer, Buffer] | str = (header, payload) if number else "malformed"
         if self._cipher is not None and number:
             opened = self._watch.open(self._cipher, pack_entry_number(round, number), header, payload, count)
         if isinstance(opened, str):
             self._refusals.note(self.peer, opened, f"an entry of round {round} on its board")
-            return self._add(item_id, None, limits)
-        header, payload = opened
-        entry = StreamEntry(self.peer, self.sought.incarnation, number, True, bytes(header), payload)
-        posted = self._add(item_id, entry, limits)
-        if posted is not None and posted.entries is not None and number < END_MARKER:
-            self._refusals.note(self.peer, "oversized", f"round {round} on its board")
-        return posted
+            return None
+        return StreamEntry(self.peer, self.sought.incarnation, number, True, bytes(opened[0]), opened[1])
 
     def _add(self, item_id: bytes, entry: StreamEntry | None, limits: RoundLimits) -> PostedRound | None:
         self.after = item_id
@@ -147,15 +144,13 @@ class BoardCursor:
         if round != self.round:
             self.round = round
             self.entries = []
-            self.round_bytes = 0
         entries = self.entries
         if entries is None or entry is None or number not in (len(entries) + 1, END_MARKER + len(entries)):
             self.entries = None
             return None
         if number < END_MARKER:
             entries.append(entry)
-            self.round_bytes += len(entry.header) + len(entry.payload)
-            if limits.allow(entries, self.round_bytes):
+            if limits.allow(entries):
                 return None
             entries = []
         self.entries = None
@@ -301,7 +296,9 @@ class BoardReader:
                 if not reply:
                     return None
                 item_id, fields = reply[0]
-                self.received_bytes += sum(map(len, read_fields(fields)[:2]))
+                # An idle board is polled again and again, which must not look like a transfer.
+                if parse_entry_id(bytes(item_id))[1] < END_MARKER:
+                    self.received_bytes += sum(map(len, read_fields(fields)[:2]))
                 return bytes(item_id)
 
             round = newest_round(board.sought, last_id) if _is_range(board.sought) else None

@@ -11,7 +11,7 @@ retain messages), and no Lua. XADD and XREAD carry the vectors, and use the zero
 | retries of writes and the claim   | `peers.bus.redis.own_node`       |
 | follow, receive                   | `peers.bus.redis.client`         |
 | gather                            | `peers.bus.redis.chunks`         |
-| look, expect; fetch               | `peers.bus.redis.board`; `fetch` |
+| look, expect; stream, fetch       | `peers.bus.redis.board`; `fetch` |
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import redis
@@ -30,7 +30,7 @@ from peers.bus.redis.board import MAX_ENTRIES, BoardCursor, BoardReader, RoundLi
 from peers.bus.redis.chunks import ChunkReader, Node
 from peers.bus.redis.cipher import ReplayDetector
 from peers.bus.redis.client import REPLY_BYTES, OutboxReader, as_bus_errors, connect_all, disconnect, make_client
-from peers.bus.redis.fetch import fetch
+from peers.bus.redis.fetch import stream
 from peers.bus.redis.keys import Keys
 from peers.bus.redis.misplaced import MisplacedWorkers, client_name
 from peers.bus.redis.notices import Notices
@@ -40,7 +40,7 @@ from peers.bus.redis.tls import Access
 from peers.bus.redis.url import RedisUrl
 from peers.bus.redis.writer import Writer
 from peers.errors import BusError
-from peers.types import ChunkQuery, Lease, PostedRound, RoundQuery, StreamEntry
+from peers.types import ChunkQuery, Lease, PostedRound, RoundEntry, RoundQuery, StreamEntry
 
 
 class RedisBus:
@@ -181,7 +181,11 @@ class RedisBus:
 
     @property
     def sent_bytes(self) -> int:
-        return self._writer.sent_bytes
+        return self._writer.written_bytes
+
+    @property
+    def written_bytes(self) -> int:
+        return self._writer.written_bytes
 
     @property
     def received_bytes(self) -> int:
@@ -270,14 +274,26 @@ class RedisBus:
     def expect(self, sought: Mapping[int, RoundQuery]) -> None:
         self._board_reader_of[next(iter(sought))].expect(self._by_key(sought), self._round_limits)
 
-    def fetch(self, peer: int, sought: RoundQuery, most_bytes: int) -> PostedRound | None:
+    def stream(self, peer: int, sought: RoundQuery, after: int | None = None) -> Iterator[RoundEntry]:
         key, (client, name) = self._keys.board(peer, sought.incarnation, sought.board), self._node_of[peer]
         board = BoardCursor(key, peer, sought, self._authenticator, ReplayDetector())
         with as_bus_errors(client, name):
-            posted = fetch(client, key, board, most_bytes, max(1, REPLY_BYTES // self._round_limits.entry_bytes))
-        with self._bytes_lock:
-            self._fetched_bytes += board.round_bytes
-        return posted
+            for item in stream(client, key, board, after):
+                with self._bytes_lock:
+                    self._fetched_bytes += len(item.entry.header) + len(item.entry.payload) if item.entry else 0
+                yield item
+
+    def fetch(self, peer: int, sought: RoundQuery, most_bytes: int) -> PostedRound | None:
+        entries: list[StreamEntry] = []
+        for round, entry in self.stream(peer, sought):
+            if entry is None:
+                return PostedRound(round, entries)
+            entries.append(entry)
+            most_bytes -= len(entry.header) + len(entry.payload)
+            if most_bytes < 0:
+                self._authenticator.refusals.note(peer, "oversized", f"round {round} on its board")
+                return PostedRound(round, [])
+        return None
 
     def _locate(self, query: ChunkQuery) -> tuple[Node, str]:
         return self._node_of[query.peer], self._keys.board(query.peer, query.incarnation, query.board)

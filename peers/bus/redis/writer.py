@@ -45,12 +45,12 @@ class Writer:
         authenticator: encrypts the entries.
 
     Attributes:
-        sent_bytes: total header and payload bytes, including states.
+        written_bytes: total header and payload bytes, including states.
         busy: entered from the first byte sent to the last reply.
     """
 
     def __init__(self, node: OwnNode, keys: Keys, incarnation: str, authenticator: Authenticator):
-        self.sent_bytes = 0
+        self.written_bytes = 0
         self.busy = BusyTimer()
         self._node = node
         self._keys = keys
@@ -189,7 +189,7 @@ class Writer:
         try:
             for item_id, number, header, payload, max_length in entries:
                 with self._bytes_lock:
-                    self.sent_bytes += len(header) + len(payload)
+                    self.written_bytes += len(header) + len(payload)
                 nonce_counter = None
                 if cipher is not None:
                     header, payload, nonce_counter = cipher.entry(number, header, payload)
@@ -297,7 +297,7 @@ class Writer:
 
         self._node.with_retries(put, "store its state")
         with self._bytes_lock:
-            self.sent_bytes += sum(map(len, fields.values()))
+            self.written_bytes += sum(map(len, fields.values()))
 
     def delete_state(self, names: Sequence[str]) -> None:
         if names:

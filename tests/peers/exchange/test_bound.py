@@ -259,7 +259,7 @@ class Waits(Exception):
 
 
 def waits(bound, roster, round):
-    def until(is_done, describe, timeout_s=None):
+    def until(is_done, describe, timeout_s=None, progress=None):
         if not is_done():
             raise Waits
 

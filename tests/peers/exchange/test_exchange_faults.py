@@ -111,7 +111,7 @@ def test_a_peer_that_does_not_finish_is_awaited_until_the_time_out_and_counted(m
     first.exchange(ONES.copy())
     fleet.exchanges[1].exchange(5 * ONES)
 
-    def until(is_done, describe, timeout_s=None):
+    def until(is_done, describe, timeout_s=None, progress=None):
         if not is_done():
             waited.append((describe(), timeout_s))
             raise StalledError("waited")

@@ -34,7 +34,7 @@ class Waits(Exception):
 
 
 def never_wait(exchange):
-    def until(is_done, describe, timeout_s=None):
+    def until(is_done, describe, timeout_s=None, progress=None):
         if not is_done():
             raise Waits(describe())
 

@@ -216,7 +216,7 @@ def test_a_round_is_not_over_before_its_own_term_has_been_published(monkeypatch,
     (exchange,), (sender,) = fleet.exchanges, fleet.senders
     sender.is_slow = True
 
-    def until(is_done, describe, timeout_s=None):
+    def until(is_done, describe, timeout_s=None, progress=None):
         if not is_done():
             waits.append(describe())
             sender.jobs.pop(0)()

@@ -103,7 +103,7 @@ def test_nobody_is_waited_for_within_the_bound_and_everybody_beyond_it(monkeypat
     class Waits(Exception):
         pass
 
-    def until(is_done, describe, timeout_s=None):
+    def until(is_done, describe, timeout_s=None, progress=None):
         if not is_done():
             waits.append(describe())
             raise Waits

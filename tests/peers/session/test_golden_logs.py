@@ -190,7 +190,7 @@ def test_a_joiner_publishes_a_greeting_and_asks_its_helper():
     taken = {}
 
     # The helper answers at the first look of the joiner.
-    def answer(peer, sought, most_bytes, plain=joiner.fetch):
+    def answer(peer, sought, after, plain=joiner.stream):
         if not taken:
             # The greeting may come alone, before the proposal is sent.
             while not (proposals := [e for e in helper.receive(0, 20.0) if e.is_direct]):
@@ -205,9 +205,9 @@ def test_a_joiner_publishes_a_greeting_and_asks_its_helper():
             facts |= {"cursors": {"1": ["gone", 1, 1]}, "parts": {}, "sequence": 17}
             sizes = {name: vector.size for name, vector in vectors.items()}
             post_state(helper, state_layout(b"testtest", sizes), "life-1", 0, vectors, facts)
-        return plain(peer, sought, most_bytes)
+        return plain(peer, sought, after)
 
-    joiner.fetch = answer
+    joiner.stream = answer
     try:
         found = exchange.start(
             Start("join", 0, {0: "life-0"}, 0), 0, {"model": 4}, lambda arrays, values: taken.update(arrays | values)

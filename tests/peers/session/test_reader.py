@@ -160,10 +160,22 @@ def test_the_same_incarnation_is_back_where_it_was(reader, notes, monkeypatch):
     play(reader, notes, [(100.0, ONE_GONE)], monkeypatch)
     notes.told.clear()
     play(reader, notes, [(102.0, HERE), (104.0, HERE)], monkeypatch)
+    assert notes.roster.members() == (1, 2) and notes.told == []
+    notes.roster.note(1, 3)
     assert notes.told == ["worker 1 is back"]
     # The peer may go again.
     play(reader, notes, [(106.0, ONE_GONE)], monkeypatch)
     assert notes.told[1:] == ["worker 1 is gone: its lease has expired"]
+
+
+@pytest.mark.parametrize(("is_heard", "step", "is_back"), [(True, 9, False), (False, 5, False), (False, 6, True)])
+def test_a_peer_that_contributes_only_to_others_is_back_after_a_step(
+    reader, notes, monkeypatch, is_heard, step, is_back
+):
+    notes.hears = lambda sender: is_heard
+    training = HERE | {1: Lease(1, "a", "host", 1, "", phase="training", step=step, since=4)}
+    play(reader, notes, [(100.0, ONE_GONE), (102.0, training)], monkeypatch)
+    assert (1 in notes.roster.company(99).live) == is_back
 
 
 def test_another_incarnation_is_followed_from_its_beginning_after_the_rest_of_the_first(reader, notes, monkeypatch):
@@ -204,6 +216,8 @@ def test_a_server_that_is_away_for_a_lease_drops_all_its_peers(reader, notes, mo
     turns = [(200.0, HERE), (205.0, GONE), (220.1, GONE), (221.0, GONE), (230.0, HERE)]
     notes.lines.clear()
     play(reader, notes, turns, monkeypatch)
+    for peer in (1, 2):
+        notes.roster.note(peer, 1)
     reason = "its Redis has not answered for 20 s"
     assert notes.told == [
         *(f"worker {peer} is gone: {reason}" for peer in (1, 2)),
@@ -232,6 +246,7 @@ def test_a_reader_serves_its_own_server_and_no_other(notes, monkeypatch):
     reader = ServerReader(notes, 1, notes, notes, 20.0, {3: "a", 5: "a"}, notes.lines.append)
     here = {3: lease(3), 5: None}
     play(reader, notes, [(100.0, here), (105.0, GONE), (121.0, GONE), (122.0, here)], monkeypatch)
+    notes.roster.note(3, 1)
     assert notes.served == {1}
     assert notes.told == [
         "worker 5 is gone: its lease has expired",

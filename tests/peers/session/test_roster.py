@@ -7,10 +7,11 @@ import time
 
 import pytest
 
+from peers.errors import StalledError
 from peers.options import Options
 from peers.session.mailbox import Mailbox
 from peers.session.roster import Roster
-from peers.types import MembershipView, PeerMessage
+from peers.types import MIN_TRANSFER_BYTES, TRANSFER_BEAT, Lease, MembershipView, PeerMessage
 from tests.support.fleets import in_threads
 
 
@@ -47,6 +48,9 @@ def test_a_peer_is_here_with_its_hello_and_takes_part_once_it_has_joined(told):
     told.hello(1, round=7)
     assert told.roster.members() == (1, 2)
     assert told.roster.members(8) == (1, 2) and told.roster.members(7) == (2,), "it takes part after round 7"
+    assert told.lines == [], "it has not contributed yet"
+    for peer in (1, 2, 1):
+        told.roster.note(peer, 8)
     assert told.lines == ["worker 1 takes part from round 8"], "at the beginning nobody is news"
 
 
@@ -85,7 +89,9 @@ def test_a_gone_peer_is_logged_once_unless_it_has_said_goodbye(told):
     # Worker 1 was cut off for a time, and worker 2 has another incarnation after its goodbye.
     told.roster.back(1)
     told.roster.back(2)
-    assert told.roster.live() == (1,) and told.lines[2:] == ["worker 1 is back"]
+    assert told.roster.live() == (1,) and told.lines[2:] == []
+    told.roster.note(1, 8)
+    assert told.lines[2:] == ["worker 1 is back"]
     told.hello(2, 7, "b")
     assert told.roster.live() == (1, 2)
     told.drop(2)
@@ -102,10 +108,41 @@ def test_the_company_of_a_worker(told):
     assert told.roster.company(9) == MembershipView((), (1,), False) and told.roster.company(9).is_isolated
     assert told.roster.company(8) == MembershipView((), (1,), True) and not told.roster.company(8).is_isolated
     told.hello(1, incarnation="b", is_joining=True)
+    assert told.roster.company(9) == MembershipView((), (1,), False, returning=(1,))
+    told.hello(1, 4, "b")
+    assert told.roster.company(9).is_isolated
+    told.roster.note(1, 5)
     assert told.roster.company(9) == MembershipView((1,), (), False)
     told.goodbye(1, 5, "b")
     told.drop(1)
     assert told.roster.company(9) == MembershipView((), (), False)
+
+
+def test_a_peer_that_restarts_within_its_lease_is_lost_and_one_that_comes_late_is_not(told):
+    told.hello(1)
+    told.hello(1, incarnation="b", is_joining=True)
+    told.hello(2, is_joining=True)
+    told.roster.note(1, 3)
+    assert told.roster.company(9) == MembershipView((), (1,), False, returning=(1, 2)) and told.lines == []
+
+
+@pytest.mark.parametrize(
+    ("timeout_s", "who", "is_patient"),
+    [(None, "own", True), (None, "peer", True), (10, "own", True), (10, "peer", False)],
+)
+def test_a_timeout_counts_from_the_latest_transfer(timeout_s, who, is_patient):
+    now_s = transfers = 0
+    roster = Roster((1,), Options(stall_timeout_s=10), now=lambda: now_s)
+    roster.moved_bytes = lambda: transfers * MIN_TRANSFER_BYTES * (who == "own") + now_s
+    timer = roster.start_timer(lambda: "a state", timeout_s)
+    with pytest.raises(StalledError):
+        for now_s in range(200):
+            transfers = min(now_s, 100) // 5
+            roster.note_leases(
+                {1: Lease(1, "a", "host", 1, "", beat=now_s + TRANSFER_BEAT * transfers * (who == "peer"))}
+            )
+            timer.tick()
+    assert now_s == (110 if is_patient else 10)
 
 
 def test_a_minority_lacks_peers_until_one_has_finished():

@@ -60,11 +60,12 @@ def test_a_state_is_read_as_it_was_given(giver, joiner):
     assert fetch_state(joiner, LAYOUT, 3, RoundQuery("giver", 0, None, "another joiner")) is None
 
 
-def test_a_state_larger_than_the_expected_one_comes_without_its_entries(giver, joiner):
+def test_a_state_larger_than_the_expected_one_is_refused_at_its_first_chunk(giver, joiner):
     large = state_layout(b"testtest", {"weights": 10**6})
     post_state(giver, large, "joiner", 0, {"weights": np.ones(10**6, np.float32)}, {})
-    with pytest.raises(MessageError, match="^layout: .*moments, weights, got nothing"):
+    with pytest.raises(MessageError):
         fetch_state(joiner, LAYOUT, 3, SOUGHT)
+    assert joiner.received_bytes < 4 * CODECS["raw"].chunk_values + 1000
 
 
 def posted(giver, joiner):

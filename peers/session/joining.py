@@ -1,0 +1,180 @@
+"""The transfer of a state from a helper to a worker that joins a running group.
+
+    helper, on the sender thread:  join_states.put(layout, peer, incarnation, vectors, facts)
+    joiner:                        helper, vectors, facts = await_state(bus, layout, roster, options, helpers, ask, log)
+
+The state is on a board named after the joiner's incarnation, and the joiner reads it while it is being written. The
+joiner's lease has the phase `joining` until it has the state (`LeaseKeeper.joined`).
+
+Invariants: a state stays as long as its joiner lives and needs it, and no longer. No limit applies to the duration of
+a transfer, only to the time without progress. A broken connection loses no entry that has arrived.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from peers.board import live_leases
+from peers.bus.interface import Bus
+from peers.errors import BusError, MessageError, PeersError, StalledError
+from peers.options import Options
+from peers.session.lease import heartbeat_s
+from peers.session.processes import is_dead
+from peers.session.roster import Roster
+from peers.session.states import POLL_S, Download, Vectors, post_state
+from peers.types import Lease, RoundQuery
+from peers.wire.layout import WholeVectors
+
+# The longest interval between two polls of a lease during a transfer.
+LEASE_POLL_S = 1.0
+# A helper whose lease has shown this many further steps has missed the request.
+MAX_UNSERVED_STEPS = 3
+
+
+class JoinState(NamedTuple):
+    """A helper's state: float32 vectors by name, and a small dict that the reader must validate."""
+
+    helper: int
+    vectors: Vectors
+    facts: dict[str, Any]
+
+
+def await_state(
+    bus: Bus,
+    layout: WholeVectors,
+    roster: Roster,
+    options: Options,
+    helpers: Mapping[int, str],
+    ask: Callable[[int], None],
+    log: Callable[[str], None],
+) -> JoinState:
+    """Download a state from the first helper that can deliver one.
+
+    A state that is complete on a dead helper's node is still read. If it is lost, the download begins again with the
+    next helper that is training, because two workers' states differ.
+
+    Args:
+        roster: ends the wait if another thread fails, and times it.
+        helpers: the incarnation of each peer that may help, in order of preference. Give only one if the others wait
+            for this incarnation once it has asked: they could not serve it, so it must meet them as a new incarnation.
+        ask: requests the state of a helper.
+
+    Raises:
+        StalledError, MessageError: no helper has delivered; the error is that of the last one asked.
+    """
+    failure: PeersError | None = None
+    for helper, incarnation in helpers.items():
+        if failure is None:
+            log(f"the others are training; asking worker {helper} for its state")
+        elif _is_training(_read_lease(bus, helper), incarnation):
+            log(f"{failure}; asking worker {helper} for its state")
+        else:
+            continue
+        ask(helper)
+        try:
+            return JoinState(helper, *_download(bus, layout, roster, options, helper, incarnation))
+        except (StalledError, MessageError) as error:
+            roster.check()
+            failure = error
+    assert failure is not None, "a join needs a helper"
+    raise failure
+
+
+def _download(
+    bus: Bus, layout: WholeVectors, roster: Roster, options: Options, helper: int, incarnation: str
+) -> tuple[Vectors, dict[str, Any]]:
+    """Read one helper's state, for as long as it arrives or the helper can still post it."""
+    download = Download(bus, layout, helper, RoundQuery(incarnation, 0, 0, bus.incarnation), is_awaited=True)
+    timer = roster.start_timer(lambda: f"the state of worker {helper} ({download.share:.0%} has arrived)")
+    hopeful_at = time.monotonic()
+
+    def note_progress() -> None:
+        nonlocal hopeful_at
+        hopeful_at = time.monotonic()
+        roster.check()
+        timer.tick()
+
+    next_poll_at = hopeful_at + options.stall_timeout_s / 4
+    steps = set[int]()
+    while True:
+        roster.check()
+        # Read the lease before the board: a worker posts before it releases its lease.
+        lease = _read_lease(bus, helper)
+        with contextlib.suppress(BusError):
+            if (state := download.resume(note_progress)) is not None:
+                return state
+        if lease is not None and lease.incarnation != incarnation:
+            raise StalledError(f"worker {helper} was restarted before its state had arrived")
+
+        if lease is not None and _is_training(lease, incarnation):
+            steps.add(lease.step)
+            if download.share or len(steps) <= MAX_UNSERVED_STEPS:
+                hopeful_at = time.monotonic()
+        if time.monotonic() - hopeful_at > options.lease_s:
+            what = "is gone, and only a part of its state has arrived" if download.share else "has not sent its state"
+            raise StalledError(f"worker {helper} {what}")
+
+        if time.monotonic() >= next_poll_at:
+            # The helper serves between two steps, and its step may be waiting for another worker's transfer.
+            next_poll_at = time.monotonic() + options.stall_timeout_s / 4
+            roster.note_leases(live_leases(bus))
+        timer.tick()
+        time.sleep(POLL_S)
+
+
+def _read_lease(bus: Bus, peer: int) -> Lease | None:
+    """A peer's lease; None also if its node does not answer."""
+    return live_leases(bus, [peer]).get(peer)
+
+
+def _is_training(lease: Lease | None, incarnation: str) -> bool:
+    return lease is not None and lease.incarnation == incarnation and lease.phase == "training" and not is_dead(lease)
+
+
+class JoinStates:
+    """The states that a worker posts for joining peers. A thread deletes each when its joiner no longer needs it.
+
+    Args:
+        bus: this worker's bus.
+        lease_s: how long a lease lasts.
+    """
+
+    def __init__(self, bus: Bus, lease_s: float):
+        self._bus = bus
+        self._lease_s = lease_s
+        self._closing = threading.Event()
+        self._threads: list[threading.Thread] = []
+
+    def put(self, layout: WholeVectors, peer: int, incarnation: str, vectors: Vectors, facts: dict[str, Any]) -> None:
+        """Write a state for this incarnation of a peer. Call it on the sender thread. Raises as `Bus.post`."""
+        post_state(self._bus, layout, incarnation, 0, vectors, facts)
+        thread = threading.Thread(target=self._keep, args=(peer, incarnation), name="degan-join-state", daemon=True)
+        thread.start()
+        self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]
+
+    def close(self) -> None:
+        """Stop the threads. A state that is still needed stays on the node, until this worker's keys expire."""
+        self._closing.set()
+        for thread in self._threads:
+            thread.join(5.0)
+
+    def _keep(self, peer: int, incarnation: str) -> None:
+        seen_at = time.monotonic()
+        while not self._closing.wait(min(LEASE_POLL_S, heartbeat_s(self._lease_s))):
+            lease = _read_lease(self._bus, peer)
+            if lease is None:
+                # The joiner survives an outage of its node that is shorter than a lease.
+                is_needed = time.monotonic() - seen_at <= self._lease_s
+            else:
+                seen_at = time.monotonic()
+                is_asked = lease.phase == "joining" and lease.helper in (None, self._bus.worker)
+                is_needed = lease.incarnation == incarnation and is_asked
+            if not is_needed:
+                # The heartbeat and the sender thread report a failure of this worker's node.
+                with contextlib.suppress(PeersError):
+                    self._bus.clear(incarnation)
+                return
