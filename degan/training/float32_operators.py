@@ -28,7 +28,7 @@ FAMILIES = "fft_", "linalg_"
 # These members of the families work in 16 bits.
 EXCEPTIONS = (
     *("fft_fftshift", "fft_ifftshift", "linalg_cross", "linalg_diagonal", "linalg_matmul", "linalg_multi_dot"),
-    *("linalg_vecdot", "linalg_vector_norm"),
+    *("linalg_matrix_power", "linalg_norm", "linalg_vecdot", "linalg_vector_norm"),
 )
 
 _LOCK = threading.Lock()
