@@ -33,6 +33,7 @@ from degan.errors import CacheError, DataError
 from degan.training.random_generators import seeded
 from degan.utils.atomic import write_atomically
 from degan.utils.cache import cache_folder, locked, save_tensors
+from degan.utils.device_backend import without_capture_check
 
 log = logging.getLogger(__name__)
 
@@ -162,7 +163,9 @@ def train_classifier(train: Source) -> Classifier:
     batches = [batch for _ in range(epochs) for batch in _batches(random.permutation(len(train))[:per_epoch])]
     with _isolated_torch_state():
         classifier = Classifier(train.sample_shape, len(train.classes)).train()
-        optimiser = torch.optim.AdamW(classifier.parameters(), lr=_LEARNING_RATE, weight_decay=1e-2)
+        optimiser = without_capture_check(
+            torch.optim.AdamW(classifier.parameters(), lr=_LEARNING_RATE, weight_decay=1e-2)
+        )
         logged_at = time.monotonic()
         for step, batch in enumerate(batches):
             if time.monotonic() - logged_at >= _LOG_INTERVAL_S:

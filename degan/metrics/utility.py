@@ -22,6 +22,7 @@ from degan.models.evaluating import device_of
 from degan.training.moving import move_to_device
 from degan.training.random_generators import CPU
 from degan.training.transfers import to_host
+from degan.utils.device_backend import without_capture_check
 
 STEPS = 400
 BATCH_SIZE = 48
@@ -55,7 +56,9 @@ def train(samples: torch.Tensor, labels: Labels, classes: int, seed: int = 0, de
 
     with torch.inference_mode(False), torch.enable_grad():
         network = _build_network(samples, classes, random).to(device)
-        optimiser = torch.optim.AdamW(network.parameters(), _LEARNING_RATE, weight_decay=_WEIGHT_DECAY, fused=True)
+        optimiser = without_capture_check(
+            torch.optim.AdamW(network.parameters(), _LEARNING_RATE, weight_decay=_WEIGHT_DECAY, fused=True)
+        )
         schedule = torch.optim.lr_scheduler.OneCycleLR(optimiser, _LEARNING_RATE, total_steps=STEPS)
         for _ in range(STEPS):
             chosen = torch.randint(len(samples), (BATCH_SIZE,), generator=random)

@@ -33,6 +33,7 @@ from degan.training.names import CUSTOM_STATE
 from degan.training.optimisers import Descent
 from degan.training.task import MODEL_PARAMETER_NAMES
 from degan.training.transfers import to_device
+from degan.utils.device_backend import without_capture_check
 
 LR_KEY = "lr"
 # The options other than the learning rate that torch's schedulers change.
@@ -320,7 +321,7 @@ def _build_optimiser(make: Callable[..., Any], network: nn.Module, rate: float) 
             f"your optimiser leaves out {len(left)} trainable tensors, such as {left[0]}; they do not learn, and are "
             "still sent. Freeze them with requires_grad_(False)"
         )
-    return ConfiguredOptimiser(result, schedulers)
+    return ConfiguredOptimiser(without_capture_check(result), schedulers)
 
 
 def _takes_rate(make: Callable[..., Any]) -> bool:

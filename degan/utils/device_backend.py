@@ -13,7 +13,7 @@ import functools
 import os
 import warnings
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 
@@ -24,6 +24,10 @@ NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 NO_GPU_CODES = 34, 100
 # `torch.accelerator` is complete from torch 2.8.
 HAS_GENERIC_API = hasattr(getattr(torch, "accelerator", None), "device_index")
+# The method's name depends on the version of torch.
+CAPTURE_CHECKS = "_accelerator_graph_capture_health_check", "_cuda_graph_capture_health_check"
+
+Optimiser = TypeVar("Optimiser", bound=torch.optim.Optimizer)
 
 
 def kind() -> str | None:
@@ -144,3 +148,13 @@ def current(device: torch.device) -> contextlib.AbstractContextManager[Any]:
     if device.type != kind() or device.index is None or not hasattr(module(), "set_device"):
         return contextlib.nullcontext()
     return torch.accelerator.device_index(device.index) if HAS_GENERIC_API else module().device(device.index)
+
+
+def without_capture_check(optimiser: Optimiser) -> Optimiser:
+    """Turn off an optimiser's check for a CUDA graph, which degan never captures.
+
+    The check opens a context on the current GPU even for parameters on the CPU, and fails if that GPU is taken.
+    """
+    for name in CAPTURE_CHECKS:
+        setattr(optimiser, name, lambda: None)
+    return optimiser

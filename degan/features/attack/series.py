@@ -19,6 +19,7 @@ from degan.features.attack.evidence import Evidence
 from degan.features.attack.measures import Trial, membership, rank_scores
 from degan.storage.runs.findings import AttackFinding
 from degan.training.random_generators import seeded
+from degan.utils.device_backend import without_capture_check
 from degan.utils.seeds import spawn_seed
 
 TRAIN_FRACTION = 0.7
@@ -78,7 +79,7 @@ def train_and_predict(trials: list[Trial], known: np.ndarray) -> list[Trial]:
     inputs = torch.cat([each[torch.from_numpy(mask)] for each, mask in zip(series, is_train, strict=True)])
     targets = torch.cat([torch.from_numpy(t.is_member[mask]) for t, mask in zip(trials, is_train, strict=True)]).float()
     network = nn.Sequential(nn.Linear(inputs.shape[1], WIDTH), nn.ReLU(), nn.Linear(WIDTH, 1))
-    optimiser = torch.optim.AdamW(network.parameters(), lr=LR, weight_decay=WEIGHT_DECAY)
+    optimiser = without_capture_check(torch.optim.AdamW(network.parameters(), lr=LR, weight_decay=WEIGHT_DECAY))
     for _ in range(STEPS):
         optimiser.zero_grad()
         F.binary_cross_entropy_with_logits(network(inputs)[:, 0], targets).backward()

@@ -22,6 +22,7 @@ from degan.models.classifiers import fuse_batch_norm
 from degan.settings.schema.modes.one_shot import Cycle, Inversion, OneShot
 from degan.training.precision import grad_scaler
 from degan.utils.allocator import reuse_large_blocks
+from degan.utils.device_backend import without_capture_check
 from degan.utils.seeds import spawn_seed
 
 BETAS = (0.9, 0.999)
@@ -158,7 +159,7 @@ class Inverter:
         """
         variables = start.clone().requires_grad_(True)
         is_image = start.dim() == 4
-        optimiser = torch.optim.Adam([variables], lr=self._recipe.lr, betas=BETAS)
+        optimiser = without_capture_check(torch.optim.Adam([variables], lr=self._recipe.lr, betas=BETAS))
         # A new scale for each batch, which must depend on its number alone.
         scaler = grad_scaler(start.device, self._dtype)
         if self.moments is not None and is_image:

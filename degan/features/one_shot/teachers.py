@@ -19,6 +19,7 @@ from degan.training.flat import Flat
 from degan.training.names import AVERAGE, BUFFERS
 from degan.training.precision import autocast, dtype_of
 from degan.training.random_generators import seeded
+from degan.utils.device_backend import without_capture_check
 from degan.utils.seeds import spawn_seed
 
 NETWORK = "classifier"
@@ -118,7 +119,7 @@ class TeacherEnsemble:
         with torch.no_grad():
             log_probs = torch.stack([F.log_softmax(teacher.network(images), dim=1) for teacher in self.teachers])
         log_scales = torch.zeros(len(self.teachers), device=images.device, requires_grad=True)
-        optimiser = torch.optim.Adam([log_scales], lr=0.1)
+        optimiser = without_capture_check(torch.optim.Adam([log_scales], lr=0.1))
         initial = self.weights
         for _ in range(steps):
             optimiser.zero_grad()

@@ -26,6 +26,7 @@ from degan.models import pretrained
 from degan.models.backbone import WIDTHS, Backbone
 from degan.models.private_generator import SIDE, Basis, Generator
 from degan.settings.schema.models import PrivateGenerator
+from degan.utils.device_backend import without_capture_check
 
 SHARES = {
     "counts": 0.02,
@@ -182,7 +183,7 @@ class GeneratorRecipe(PrivateRecipe):
         steps = self._settings.refine_steps
         network.load_state_dict({name: torch.tensor(state[name]) for name in trainable_tensors(network)})
         origin, targets = (torch.tensor(state[name]).float() for name in ("origin", "targets"))
-        optimiser = torch.optim.Adam(network.refiner.parameters(), REFINER_RATE, (0.8, 0.99))
+        optimiser = without_capture_check(torch.optim.Adam(network.refiner.parameters(), REFINER_RATE, (0.8, 0.99)))
         schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimiser, max(1, steps))
         random = torch.Generator().manual_seed(0)
 
