@@ -29,4 +29,25 @@ MUTANTS = (
         "with libraries_seeded(SEED):",
         f"{FIRST_RUN}test_networks_that_are_made_on_the_device_train_to_the_weights_of_the_cpu",
     ),
+    Mutant(
+        "a copy to the host also converts the type",
+        "degan/training/transfers.py",
+        "values.cpu().to(dtype)",
+        'values.to("cpu", dtype)',
+        "tests/degan/training/test_transfers.py::test_a_score_is_the_mean_of_the_values_on_the_device",
+    ),
+    Mutant(
+        "autocast keeps the device's own rules",
+        "degan/training/precision.py",
+        "float32_operators.register(device.type)",
+        "pass",
+        "tests/degan/training/test_float32_operators.py::test_value_and_gradient_are_those_of_float32",
+    ),
+    Mutant(
+        "the ranks of two script workers share a GPU",
+        "degan/features/script/gpus.py",
+        "local_rank * ranks % len(names)",
+        "local_rank % len(names)",
+        "tests/degan/features/script/test_gpus.py::test_each_worker_sees_its_own_gpus_first",
+    ),
 )

@@ -39,3 +39,17 @@ def test_the_state_of_the_code_that_was_started(tmp_path, monkeypatch):
     assert environment._git_state.__wrapped__() == {"commit": "abc", "changed": True}
     answers["status"] = ""
     assert environment._git_state.__wrapped__() == {"commit": "abc", "changed": False}
+
+
+def test_the_launchers_record_gets_the_devices_of_its_workers(tmp_path):
+    (tmp_path / "environment.json").write_text('{"host": "a", "device": null}')
+    assert environment.add_devices(tmp_path) == ""
+    # The last worker is of a release that names no device.
+    for worker, device in {0: "cuda:0 (A100)", 2: "cpu", 10: "cuda:0 (A100)", 11: None}.items():
+        (tmp_path / f"w{worker}").mkdir()
+        (tmp_path / f"w{worker}" / "environment.json").write_text(json.dumps({"device": device} if device else {}))
+
+    devices = "w0, w10: cuda:0 (A100); w2: cpu"
+    assert environment.add_devices(tmp_path) == devices
+    assert json.loads((tmp_path / "environment.json").read_text()) == {"host": "a", "device": devices}
+    assert environment.devices_of({0: {"device": "cpu"}, 1: {"device": "cpu"}}) == "cpu"
