@@ -464,6 +464,16 @@ class OnRounds(Algorithm):
 
     cohort: list[int]
     swapped: str = ""
+    _is_in_place = False
+
+    def __init_subclass__(cls, in_place: bool = False, **others: Any):
+        """With `in_place`, a leader sums the answers as they arrive. It implies `zero_copy`, and is not inherited.
+
+        `merge` then reads only `answers.weights` and, once for each name, `answers.mean`. If the class defines `ask`,
+        `merge` may modify the shared vectors and return them.
+        """
+        super().__init_subclass__(**({"zero_copy": True} if in_place else {}) | others)
+        cls._is_in_place = in_place
 
     def start(self) -> Vectors:
         """Return the initial shared vectors, which must be the same on every worker."""

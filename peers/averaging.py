@@ -25,7 +25,7 @@ import numpy as np
 from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.tls import Access
 from peers.codecs.compact import Compact
-from peers.codecs.differences import Content, Differences
+from peers.codecs.differences import AGREED, Content, Differences
 from peers.codecs.registry import build as codec_of
 from peers.errors import SetupError
 from peers.graphs.graph import build
@@ -136,6 +136,7 @@ class Averaging:
         }
         dtypes = [(self.values.size, "float32")] if self._tensors is None else self._tensors.dtypes
         encoding = Compact(dtypes) if codec == "raw" else codec_of(codec)
+        agreed |= {} if encoding.is_exact else AGREED
         layout = StateLayout(b"averages", {KIND: (self.values.size, encoding)})
         options = Options(
             slack=slack,

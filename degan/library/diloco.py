@@ -11,8 +11,11 @@ import numpy as np
 
 from degan.algorithms import Fraction, OnRounds, Rate, Received, Vectors
 
+# The outer step works on this many values at a time, so that it needs no copy of the model.
+BLOCK = 65_536
 
-class DiLoCo(OnRounds):
+
+class DiLoCo(OnRounds, in_place=True):
     outer_lr: Rate = 0.7
     outer_momentum: Fraction = 0.9
     fraction = 1.0
@@ -20,14 +23,18 @@ class DiLoCo(OnRounds):
     search_space = {"local_steps": [2, 10, 40], "outer_lr": [0.4, 0.7, 1.0], "outer_momentum": [0.5, 0.8, 0.9]}
 
     def start(self) -> Vectors:
-        return {"model": self.model, "velocity": np.zeros_like(self.model[self.trained])}
+        return {"model": self.model, "velocity": np.zeros(self.trained.stop, np.float32)}
 
     def ask(self, shared: Vectors) -> Vectors:
         return {"model": shared["model"]}
 
     def merge(self, shared: Vectors, answers: Received) -> Vectors:
-        model, trained = answers.mean("model"), self.trained
-        gradient = (shared["model"] - model)[trained]
-        velocity = self.outer_momentum * shared["velocity"] + gradient
-        model[trained] = shared["model"][trained] - self.outer_lr * (gradient + self.outer_momentum * velocity)
-        return {"model": model, "velocity": velocity}
+        mean, model, velocity = answers.mean("model"), shared["model"], shared["velocity"]
+        for start in range(0, velocity.size, BLOCK):
+            block = slice(start, min(start + BLOCK, velocity.size))
+            gradient = model[block] - mean[block]
+            velocity[block] = self.outer_momentum * velocity[block] + gradient
+            model[block] -= self.outer_lr * (gradient + self.outer_momentum * velocity[block])
+        # The running statistics are only averaged.
+        model[velocity.size :] = mean[velocity.size :]
+        return shared

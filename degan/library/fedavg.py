@@ -10,7 +10,7 @@ algorithm 1. Departure: `local_steps` are batches, and not epochs.
 from degan.algorithms import OnRounds, Received, Vectors
 
 
-class FedAvg(OnRounds):
+class FedAvg(OnRounds, in_place=True):
     search_space = {"local_steps": [2, 10, 40]}
 
     def answer(self, asked: Vectors) -> Vectors:

@@ -7,15 +7,15 @@ values. So a reader need not know the sender's dtypes, and workers with differen
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from peers.codecs.base import as_bytes
+from peers.codecs.base import as_bytes, round_trip
 from peers.codecs.exact import Raw
 from peers.codecs.half import Cast, Half, numpy_cast
 from peers.errors import MessageError
-from peers.types import Buffer
+from peers.types import Buffer, Slice
 
 FORMATS = ("bfloat16", "float16")
 # Small, so that the float32 norm layers of a 16-bit model widen few of their neighbours.
@@ -82,17 +82,23 @@ class Compact(Raw):
             out[~is_wide] = narrow
             out[is_wide] = octets[stop:].view("<f4")
 
-    def rounded(self, model: np.ndarray) -> np.ndarray:
-        """A copy of a vector that begins with the sender's tensors, as these would hold it; it travels in 16 bits."""
-        result = model.copy()
+    def _narrow_chunks(self, model: np.ndarray) -> Iterator[tuple[Half, np.ndarray]]:
+        """Views of the 16-bit tensors, a chunk at a time, in a vector that begins with the sender's tensors."""
         start = 0
         for size, name in self._dtypes:
             if name in FORMATS:
-                half, tensor = self._halves[FORMATS.index(name)], result[start : start + size]
-                half.decode(half.encode(tensor), tensor)
+                for piece in self.pieces(Slice(start, start + size)):
+                    yield self._halves[FORMATS.index(name)], model[piece.start : piece.stop]
             start += size
+
+    def rounded(self, model: np.ndarray) -> np.ndarray:
+        """A copy of a vector that begins with the sender's tensors, as these would hold it; it travels in 16 bits."""
+        result = model.copy()
+        for half, chunk in self._narrow_chunks(result):
+            round_trip(half, chunk)
         return result
 
     def holds(self, model: np.ndarray) -> bool:
         """Whether the sender has 16-bit tensors, and they hold this vector exactly."""
-        return self.is_narrow and np.array_equal(self.rounded(model), model)
+        chunks = self._narrow_chunks(model)
+        return self.is_narrow and all(np.array_equal(round_trip(half, one.copy()), one) for half, one in chunks)

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import ClassVar
 
+from peers.codecs.base import Codec
 from peers.wire.layout import WholeVectors, payload_sizes
 
 
@@ -29,11 +30,16 @@ class StateLayout(WholeVectors):
 
     def state_entries(self) -> int:
         """The maximum number of entries that one state takes on a board."""
-        return self._largest(lambda kind: len(payload_sizes(*self.kinds[kind])))
+        return sum(len(payload_sizes(*vector)) for vector in self.largest_state())
 
     def state_bytes(self) -> int:
         """The largest payload of one state."""
         return self._largest(self.payload_bytes)
+
+    def largest_state(self) -> list[tuple[int, Codec]]:
+        """The size and codec of each vector in a state with the most entries."""
+        others = [kind for kind in self.kinds if not any(kind in group for group in self.alternatives)]
+        return [self.kinds[kind] for kind in (*others, *(max(group, key=self.entries) for group in self.alternatives))]
 
     def _largest(self, measure: Callable[[str], int]) -> int:
         sizes = {kind: measure(kind) for kind in self.kinds}

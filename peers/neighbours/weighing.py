@@ -117,8 +117,5 @@ class StateMixer:
                 return own
             return taken.vectors[worker] if name is None else taken.states[worker].vectors[name]
 
-        total = np.empty_like(own)
-        scratch = self._buffers.take(own.size)
-        weighted_sum([(weight, vector(worker)) for worker, weight in taken.weights.items()], total, scratch)
-        self._buffers.give(scratch)
-        return total
+        terms = [(weight, vector(worker)) for worker, weight in taken.weights.items()]
+        return weighted_sum(terms, self._buffers.take(own.size))

@@ -10,6 +10,9 @@ import threading
 
 import numpy as np
 
+# A larger array is not kept: it would add to the peak memory of the training that follows.
+MAX_KEPT_BYTES = 32 * 2**20
+
 
 class BufferPool:
     """A pool of float32 arrays, matched by size. Thread-safe.
@@ -32,8 +35,8 @@ class BufferPool:
         return np.empty(size, dtype=np.float32)
 
     def give(self, array: np.ndarray) -> None:
-        """Return an array that is no longer in use to the pool. Views are not kept."""
-        if array.base is not None:
+        """Return an array that is no longer in use to the pool. Views and very large arrays are not kept."""
+        if array.base is not None or array.nbytes > MAX_KEPT_BYTES:
             return
         with self._lock:
             self._arrays.append(array)

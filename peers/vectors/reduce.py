@@ -97,12 +97,12 @@ def _sum_slice(vectors: list[np.ndarray], span: slice, total: np.ndarray) -> Non
         out += vector[span]
 
 
-def weighted_sum(terms: Iterable[tuple[float, np.ndarray]], total: np.ndarray, scratch: np.ndarray) -> None:
+def weighted_sum(terms: Iterable[tuple[float, np.ndarray]], total: np.ndarray) -> np.ndarray:
     """Compute the weighted sum of vectors in the given order. Equal weights are applied once, to the sum.
 
     Args:
         terms: weights and vectors, at least one, float32 (size,) each; not changed.
-        total, scratch: float32 (size,). `total` receives the sum, and `scratch` is overwritten.
+        total: float32 (size,); receives the sum, and is returned. It may be the first vector.
     """
     terms = list(terms)
     (first, vector), *others = terms
@@ -114,18 +114,23 @@ def weighted_sum(terms: Iterable[tuple[float, np.ndarray]], total: np.ndarray, s
     def unequally(span: slice) -> None:
         out = np.multiply(vector[span], np.float32(first), out=total[span])
         for weight, other in others:
-            out += np.multiply(other[span], np.float32(weight), out=scratch[span])
+            out += other[span] * np.float32(weight)
 
     if others and all(weight == first for weight, _ in others):
         with np.errstate(over="ignore", invalid="ignore"):
             POOL.map_slices(equally, total.size)
     else:
         POOL.map_slices(unequally, total.size)
+    return total
 
 
-def add_to(values: np.ndarray, change: np.ndarray) -> None:
-    """`values += change`, float32 (size,) each."""
-    POOL.map_slices(lambda span: np.add(values[span], change[span], out=values[span]), values.size)
+def add_to(values: np.ndarray, change: np.ndarray, weight: float = 1.0) -> None:
+    """`values += weight * change`, float32 (size,) each."""
+
+    def work(span: slice) -> None:
+        values[span] += change[span] if weight == 1 else change[span] * np.float32(weight)
+
+    POOL.map_slices(work, values.size)
 
 
 def subtract(values: np.ndarray, other: np.ndarray) -> np.ndarray:
@@ -149,9 +154,7 @@ def clipped_mean(vectors: list[np.ndarray], factor: float = 1.0, weights: Sequen
     clipped = _clip_norms(vectors, norms, factor * _lower_median(norms))
     if weights is None or len(set(weights)) == 1:
         return mean(clipped)
-    total = np.empty_like(vectors[0])
-    weighted_sum(zip(weights, clipped, strict=True), total, np.empty_like(total))
-    return total
+    return weighted_sum(zip(weights, clipped, strict=True), np.empty_like(vectors[0]))
 
 
 def median(vectors: list[np.ndarray]) -> np.ndarray:

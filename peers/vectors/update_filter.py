@@ -145,6 +145,15 @@ class UpdateFilter:
             return math.inf
         return self._limit(self._running_median(part), self._limit_factor(), sender, self._latest_norms.get(part, {}))
 
+    def is_sure_to_accept(self, part: Slice, contribution: PeerMessage) -> bool:
+        """Whether `usable` would now accept a contribution, whatever the others of its round are."""
+        if self.is_banned(contribution.sender) or not math.isfinite(contribution.norm):
+            return False
+        if not self.is_gating:
+            return True
+        running_median = self._running_median(part)
+        return contribution.norm <= self._limit_factor() * running_median if running_median else not self._gates_early
+
     def note_own(self, part: Slice, norm: float) -> None:
         """Record the norm of this worker's own contribution, if it is not filtered along with the others."""
         if self.is_gating and math.isfinite(norm):

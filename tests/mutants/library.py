@@ -64,8 +64,8 @@ MUTANTS = (
     Mutant(
         "DiLoCo has plain momentum",
         library("diloco"),
-        "(gradient + self.outer_momentum * velocity)",
-        "velocity",
+        "(gradient + self.outer_momentum * velocity[block])",
+        "velocity[block]",
         f"{ROUNDS}test_diloco_is_torchs_nesterov_on_the_mean_change",
     ),
     Mutant(

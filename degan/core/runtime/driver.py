@@ -184,6 +184,12 @@ class Driver:
         with self._calling():
             return pack_integers(self._as(OnRounds).merge(unpack_integers(shared), answers))
 
+    @property
+    def needs_only_means(self) -> bool:
+        """Whether `OnRounds.merge` reads each mean at most once, and no single answer."""
+        algorithm = self._as(OnRounds)
+        return algorithm._is_in_place or type(algorithm).merge is OnRounds.merge
+
     def on_unmerged(self) -> None:
         """Call `OnRounds.on_unmerged`."""
         with self._calling():

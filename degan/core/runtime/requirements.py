@@ -6,12 +6,15 @@ worker prints them at its start, and the doctor compares them with a node's memo
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 import numpy as np
 
+from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import as_round_settings
+from peers.bus.redis.board import MAX_ENTRIES
 from peers.codecs.base import Codec
 from peers.wire.layout import payload_sizes
 
@@ -49,6 +52,19 @@ def entry_bytes(size: int, codec: Codec) -> int:
     """The mean payload of the entries of a vector of `size` values, rounded up."""
     sizes = payload_sizes(size, codec)
     return -(-sum(sizes) // len(sizes))
+
+
+def check_board(vectors: Iterable[tuple[int, Codec]]) -> None:
+    """Refuse vectors, each a size and a codec, that do not fit into one round of a board. Raises UsageError."""
+    listed = list(vectors)
+    # One more entry may hold metadata.
+    entries = 1 + sum(len(payload_sizes(size, codec)) for size, codec in listed)
+    if entries > MAX_ENTRIES:
+        values = sum(size for size, _ in listed)
+        raise UsageError(
+            f"this mode sends {values:,} values in one message, and at most {values * MAX_ENTRIES // entries:,} fit; "
+            "share fewer weights (freeze some, or use keep_local), or use mode.name: partial_exchange"
+        )
 
 
 def float_bytes(arrays: dict[str, np.ndarray] | dict[str, int]) -> int:

@@ -18,6 +18,7 @@ import config
 import degan
 from degan.algorithms import OnGraph
 from degan.core.runtime.on_end.bundles import Bundles
+from degan.core.runtime.on_rounds.aggregator import MeansOnce
 from degan.core.runtime.stand_in import StandIn
 from degan.datasets import load
 from degan.features.arena import world
@@ -107,9 +108,13 @@ class Rounds:
             return found
 
         def noted_merge(one, shared, answers):
+            before = copy.deepcopy(shared)
             found = merge(one, shared, answers)
             if not is_rehearsal(one):
-                self.merges.append(Merge(one.worker, one.t, shared, dict(answers), dict(answers.weights), found))
+                # A leader that sums on arrival no longer has the answers.
+                newest = {worker: self.answered[worker, one.t][-1][1] for worker in answers}
+                given = newest if isinstance(answers, MeansOnce) else dict(answers)
+                self.merges.append(Merge(one.worker, one.t, before, given, dict(answers.weights), copy.deepcopy(found)))
             return found
 
         monkeypatch.setattr(kind, "answer", noted_answer)

@@ -15,6 +15,7 @@ import torch
 from degan.core.runtime import meeting
 from degan.core.runtime.mode import DesertedError
 from degan.core.runtime.on_rounds import runner as rounds
+from degan.core.runtime.on_rounds import shared_vectors
 from degan.settings.schema.bus import Bus as BusSettings
 from degan.training.gan_pair import GanPair
 from peers.errors import BusError
@@ -418,6 +419,27 @@ def test_models_are_kept_as_long_as_somebody_may_read_them():
     assert seen == [[[1], []], [[1, 2], []], [[2, 3], [2]], [[3, 4], [3]], [[4, 5], [3]], [[5, 6], [3]]]
     assert kept() == [[5, 6], [6]]
     assert [len(fleet.buses[0]._hub.boards[0, "life-0", kind][6]) for kind in ("round_start", "round_end")] == [1, 2]
+
+
+@pytest.mark.parametrize(
+    ("mode", "copies"), [({}, 1), ({"cohort": 2, "leaders": 1}, 3), ({"name": "diloco"}, 4), ({"codec": "float16"}, 1)]
+)
+def test_of_a_large_model_the_boards_keep_only_what_a_reader_may_lack(monkeypatch, mode, copies):
+    """`copies` counts states. The weights are those of a run that keeps all."""
+    settings = experiment(3, local_steps=1, **mode)
+    expected = Fleet(settings, memory_buses(3), sync_points=(2, 3)).run(6)
+    monkeypatch.setattr(shared_vectors, "LARGE_BYTES", 0)
+    fleet, counts = Fleet(settings, memory_buses(3), sync_points=(2, 3)), []
+    bus = fleet.buses[0]
+
+    def post(*words, post=bus.post, **named):
+        post(*words, **named)
+        boards = [rounds for key, rounds in dict(bus._hub.boards).items() if key[0] == 0 and "/" not in key[2]]
+        counts.append(sum(map(len, boards)))
+
+    monkeypatch.setattr(bus, "post", post)
+    assert_same_model([*fleet.run(6), *expected])
+    assert max(counts) <= copies and not [line for line in fleet.lines if "no longer" in line]
 
 
 # --- stops and statistics -------------------------------------------------------------------------

@@ -60,17 +60,17 @@ def test_sums_over_slices_equal_those_of_whole_vectors_bitwise(threads, pooled):
     pooled(threads)
     vectors = list(np.random.default_rng(0).standard_normal((5, 3 * SLICE_VALUES + 77), np.float32))
     plain = functools.reduce(np.add, vectors)
-    total, scratch = np.empty_like(plain), np.empty_like(plain)
+    total = np.empty_like(plain)
     assert np.array_equal(robust.ordered_sum(vectors), plain)
     assert np.array_equal(robust.mean(vectors), plain / np.float32(5))
     assert np.array_equal(robust.median(vectors), np.median(vectors, axis=0))
     middle = np.sort(vectors, axis=0)[1:4]
     assert np.array_equal(robust.trimmed_mean(vectors), functools.reduce(np.add, middle) / np.float32(3))
 
-    robust.weighted_sum([(0.2, vector) for vector in vectors], total, scratch)
+    robust.weighted_sum([(0.2, vector) for vector in vectors], total)
     assert np.array_equal(total, plain * np.float32(0.2))
     terms = list(zip([0.1, 0.3, 0.2, 0.15, 0.25], vectors, strict=True))
-    robust.weighted_sum(terms, total, scratch)
+    robust.weighted_sum(terms, total)
     assert np.array_equal(total, functools.reduce(np.add, [one * np.float32(weight) for weight, one in terms]))
 
     measured = robust.norm(plain), robust.distance(plain, total)

@@ -294,9 +294,7 @@ class Bundles:
         def mean(name: str) -> np.ndarray:
             size = sum(layout.parts[name].values())
             weighted = ((weight, vectors(worker)[name]) for worker, weight in weights.items())
-            total, scratch = np.empty(size, np.float32), np.empty(size, np.float32)
-            weighted_sum(weighted, total, scratch)
-            return total
+            return weighted_sum(weighted, np.empty(size, np.float32))
 
         return Received(weights, dict.fromkeys(weights, 0), vectors, mean)
 

@@ -23,7 +23,7 @@ from degan.core.runtime.on_graph.balance import Balance
 from degan.core.runtime.on_graph.channel import Boards, Channel, VectorParts
 from degan.core.runtime.on_graph.outgoing_pipeline import clip_norm, state_to_send
 from degan.core.runtime.rehearsal import Rehearsal
-from degan.core.runtime.requirements import Requirements, float_bytes
+from degan.core.runtime.requirements import Requirements, check_board, float_bytes
 from degan.errors import UsageError
 from degan.settings.schema.base import kind_of
 from degan.settings.schema.experiment import Experiment
@@ -80,6 +80,7 @@ def needs(settings: Experiment, learner: Learner, graph: Graph, found: Rehearsal
     mode = settings.mode_as(Gossip)
     channels = {name: Channel(settings, learner, name, size) for name, size in found.given.items()}
     layout = layout_of(channels)
+    check_board(layout.largest_state())
     reference_bytes = 2 * sum(found.given[name] for name, one in channels.items() if one.may_send_differences)
     boards = max(map(len, map(graph.all_neighbours, range(graph.workers)))) if is_direct(settings, found) else 1
     states_bytes = (kept_rounds(graph, mode.slack) + 1) * layout.state_bytes()

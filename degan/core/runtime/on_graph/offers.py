@@ -21,7 +21,7 @@ import numpy as np
 from degan.algorithms import DETAILS, Received, Vectors
 from degan.core.runtime.on_graph.offer_encoding import OfferEncoding
 from degan.core.runtime.rehearsal import Rehearsal
-from degan.core.runtime.requirements import Requirements, float_bytes
+from degan.core.runtime.requirements import Requirements, check_board, float_bytes
 from degan.errors import UsageError
 from degan.settings.schema.base import kind_of
 from degan.settings.schema.experiment import Experiment
@@ -122,6 +122,8 @@ def needs(settings: Experiment, learner: Learner, graph: Graph, found: Rehearsal
     mode = graph_mode(settings)
     parcels = parcel_sizes(learner, found.given)
     codecs = codecs_of(settings, learner, parcels)
+    for name, sizes in parcels.items():
+        check_board((size, codecs[name]) for size in sizes.values())
     parcel_bytes = sum(sum(payload_sizes(size, codecs[name])) for name in parcels for size in parcels[name].values())
     offer_bytes = 4 * (len(parcels) + found.given.get(DETAILS, 0))
     reference_bytes = 2 * sum(found.given[name] for name in parcels if not codecs[name].is_exact)
@@ -314,8 +316,8 @@ class Offers:
             return {name: sets[worker][name].copy() for name in self._all}
 
         def mean(name: str) -> np.ndarray:
-            total, scratch = np.empty(self._all[name], np.float32), np.empty(self._all[name], np.float32)
-            weighted_sum([(weight, sets[worker][name]) for worker, weight in weights.items()], total, scratch)
+            terms = [(weight, sets[worker][name]) for worker, weight in weights.items()]
+            total = weighted_sum(terms, np.empty(self._all[name], np.float32))
             return encodings[name].corrected(total, weights[self._me]) if name in encodings else total
 
         return Received(weights, ages, vectors, mean)

@@ -41,6 +41,7 @@ from degan.settings.schema.modes.gossip import Gossip
 from degan.storage.runs.recordings import Recorder, create_recorder
 from degan.training.protocol import Counters, Learner
 from peers.bus.interface import Bus
+from peers.codecs.differences import AGREED
 from peers.graphs.graph import Graph
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.neighbours import Neighbours
@@ -135,6 +136,8 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         agreed = agreed_values(settings, learner, context.facts) | {f"{self.graph_setting} (edges)": graph.digest}
         if settings.mode.is_own:
             agreed["mode (vectors)"] = str(self.rehearsal)
+        if offers.graph_mode(settings).codec != "raw":
+            agreed |= AGREED
         # Workers that offer their networks, instead of averaging them, end with different models.
         self.ends_alike = not self.rehearsal.is_offered
 

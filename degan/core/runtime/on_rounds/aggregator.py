@@ -5,7 +5,8 @@
 | class | `merge` gets |
 | --- | --- |
 | `PlainAggregator` | each answer that has passed the update filter, and their weighted mean |
-| `RobustAggregator` | the same, with the rule of `mode.reduce` in place of the mean |
+| `SummingAggregator` | only that mean, to which answers are added as they arrive; for an `in_place` algorithm |
+| `RobustAggregator` | each answer, with the rule of `mode.reduce` in place of the mean |
 
 A `RoundProtocol` whose answers are masked has its own aggregator, which yields their weighted mean and nothing else.
 """
@@ -14,9 +15,10 @@ from __future__ import annotations
 
 import abc
 import dataclasses
+import itertools
 import math
-from collections.abc import Callable
-from typing import NamedTuple
+from collections.abc import Callable, Collection
+from typing import NamedTuple, NoReturn
 
 import numpy as np
 
@@ -30,6 +32,8 @@ from peers.types import PeerMessage, Slice
 from peers.vectors import reduce as robust
 from peers.vectors.buffers import BufferPool
 from peers.vectors.update_filter import UpdateFilter
+
+NO_VALUES = np.zeros(0, np.float32)
 
 
 class Aggregator(abc.ABC):
@@ -78,23 +82,25 @@ class Aggregation(NamedTuple):
     buffers: BufferPool
     log: Callable[[str], None] = lambda line: None
 
-    def begin(self, shared: np.ndarray, asked: int) -> Aggregator:
-        """Create the aggregator for a cohort of `asked` workers; `shared` is the concatenated shared vectors."""
-        is_mean = as_round_settings(self.settings.mode).reduce == "mean"
-        return (PlainAggregator if is_mean else RobustAggregator)(self, shared, asked)
+    def begin(self, shared: np.ndarray, cohort: Collection[int], needs_only_means: bool = False) -> Aggregator:
+        """Create the aggregator of a round; `shared` is the concatenated shared vectors."""
+        if as_round_settings(self.settings.mode).reduce != "mean":
+            return RobustAggregator(self, shared, cohort)
+        return (SummingAggregator if needs_only_means else PlainAggregator)(self, shared, cohort)
 
 
 class PlainAggregator(Aggregator):
     """Keeps each answer. An answer that is not finite, or whose norm is far above the usual, is dropped and logged."""
 
-    def __init__(self, aggregation: Aggregation, shared: np.ndarray, asked: int):
+    def __init__(self, aggregation: Aggregation, shared: np.ndarray, cohort: Collection[int]):
         super().__init__()
         self._mode = as_round_settings(aggregation.settings.mode)
         self._rehearsal = aggregation.found
         self._screen, self._cohort_policy = aggregation.screen, aggregation.choices
         self._buffers, self._log = aggregation.buffers, aggregation.log
         self._shared = shared
-        self._quorum = quorum(self._mode.quorum, asked)
+        self._quorum = quorum(self._mode.quorum, len(cohort))
+        self._whole = Slice(0, sum(self._rehearsal.answer.values()))
         self._answers: dict[int, PeerMessage] = {}
         self._weights: dict[int, float] = {}
 
@@ -113,8 +119,7 @@ class PlainAggregator(Aggregator):
         return math.hypot(*(robust.norm(vector) for vector in vectors if vector.size > 1))
 
     def close(self) -> bool:
-        answers = [self._answers[worker] for worker in sorted(self._answers)]
-        self.counted = sorted(self._screen.usable(Slice(0, sum(self._rehearsal.answer.values())), answers))
+        self.counted = sorted(self._usable())
         self.left_out = sorted(self._answers.keys() - self.counted)
         for worker in self.left_out:
             if not self._screen.is_banned(worker):
@@ -122,6 +127,9 @@ class PlainAggregator(Aggregator):
                 why = "far larger than usual" if math.isfinite(answer.norm) else "not finite"
                 self._log(f"round {answer.round}: the result of worker {worker} is {why}; left out")
         return len(self.counted) >= max(1, self._quorum)
+
+    def _usable(self) -> set[int]:
+        return self._screen.usable(self._whole, [self._answers[worker] for worker in sorted(self._answers)])
 
     def result(self) -> Answers:
         self._weights = self._cohort_policy.weights(self.counted)
@@ -138,20 +146,108 @@ class PlainAggregator(Aggregator):
 
     def _mean(self, name: str) -> np.ndarray:
         terms = [(weight, self._vectors(worker)[name]) for worker, weight in self._weights.items()]
-        total, scratch = (self._buffers.take(self._rehearsal.answer[name]) for _ in range(2))
-        robust.weighted_sum(terms, total, scratch)
-        self._buffers.give(scratch)
-        return total
+        return robust.weighted_sum(terms, self._buffers.take(self._rehearsal.answer[name]))
 
     def _total(self, vectors: list[np.ndarray]) -> np.ndarray:
         return robust.ordered_sum(vectors)
 
 
+class SummingAggregator(PlainAggregator):
+    """Sums the answers in the memory of the first one, and frees each of the others once it is added.
+
+    The sum is in worker order, so that it does not depend on timing: an answer waits for those before it. It also waits
+    for the round's end if the update filter or the weighting needs the other answers to judge it.
+
+    Invariant: the mean is bitwise that of `PlainAggregator` if the weights are equal or the whole cohort is counted.
+    """
+
+    def __init__(self, aggregation: Aggregation, shared: np.ndarray, cohort: Collection[int]):
+        super().__init__(aggregation, shared, cohort)
+        self._order = sorted(cohort)
+        # The weights in the sum: those of the whole cohort, or 1 if they are equal.
+        self._factors = _factors(self._cohort_policy.weights(self._order)) if cohort else {}
+        # Other weights do not keep their proportions when an answer is missing.
+        self._adds_early = self._mode.weighting != "kl" and all(self._factors.values())
+        self._summed: list[int] = []
+        self._sum = NO_VALUES
+
+    def add(self, answer: PeerMessage) -> None:
+        super().add(answer)
+        answer.values = NO_VALUES
+        ready = list(itertools.takewhile(self._is_ready, self._order[len(self._summed) :]))
+        # A single answer stays as it is, because its weight may still change.
+        if self._adds_early and len(self._summed) + len(ready) > 1:
+            self._add_to_sum(ready, self._factors)
+
+    def _is_ready(self, worker: int) -> bool:
+        return worker in self._answers and self._screen.is_sure_to_accept(self._whole, self._answers[worker])
+
+    def _add_to_sum(self, workers: list[int], factors: dict[int, float]) -> None:
+        for worker in workers:
+            values, self._answers[worker].values = self._answers[worker].values, NO_VALUES
+            if self._summed:
+                with np.errstate(over="ignore", invalid="ignore"):
+                    robust.add_to(self._sum, values, factors[worker])
+                self._buffers.give(values)
+            else:
+                # A view may be a part of the question.
+                self._sum = values if values.base is None else values.copy()
+                _scale(self._sum, factors[worker])
+            self._summed.append(worker)
+
+    def _usable(self) -> set[int]:
+        # A sender may have been banned since its answer was added.
+        return super()._usable() | set(self._summed)
+
+    def result(self) -> Answers:
+        weights = self._cohort_policy.weights(self.counted)
+        factors = _factors(weights)
+        if self._summed:
+            _scale(self._sum, factors[self._summed[0]] / self._factors[self._summed[0]])
+        self._add_to_sum([worker for worker in self.counted if worker not in self._summed], factors)
+        _scale(self._sum, weights[self.counted[0]] if factors != weights else 1.0)
+
+        sizes = self._rehearsal.answer
+        means = names.split(self._sum, sizes, sizes) if len(sizes) > 1 else dict.fromkeys(sizes, self._sum)
+        self._sum = NO_VALUES
+        return MeansOnce(weights, means)
+
+    def release(self) -> list[np.ndarray]:
+        return []
+
+
+class MeansOnce(Answers):
+    """The answers for an `in_place` algorithm: each mean is handed over once, without a copy."""
+
+    def __init__(self, weights: dict[int, float], means: dict[str, np.ndarray]):
+        def mean(name: str) -> np.ndarray:
+            return means.pop(name) if name in means else _refuse(name)
+
+        super().__init__(weights, dict.fromkeys(weights, 0), _refuse, mean)
+
+    def keep(self) -> None:
+        """The means are not in memory that is reused."""
+
+
+def _refuse(wanted: object) -> NoReturn:
+    raise ValueError(f"with in_place=True, merge gets each mean once, and not answers[{wanted!r}]; remove in_place")
+
+
+def _factors(weights: dict[int, float]) -> dict[int, float]:
+    """The factor of each term of a mean; equal weights are applied once, to the sum."""
+    return dict.fromkeys(weights, 1.0) if len(set(weights.values())) == 1 else weights
+
+
+def _scale(values: np.ndarray, factor: float) -> None:
+    if factor != 1:
+        robust.weighted_sum([(factor, values)], values)
+
+
 class RobustAggregator(PlainAggregator):
     """Reduces the differences between the answers and the shared vectors. Only `clipped_mean` weighs the answers."""
 
-    def __init__(self, aggregation: Aggregation, shared: np.ndarray, asked: int):
-        super().__init__(aggregation, shared, asked)
+    def __init__(self, aggregation: Aggregation, shared: np.ndarray, cohort: Collection[int]):
+        super().__init__(aggregation, shared, cohort)
         self._rule = robust.build(self._mode.reduce, self._mode.byzantine)
 
     def _mean(self, name: str) -> np.ndarray:

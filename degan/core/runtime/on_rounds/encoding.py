@@ -56,6 +56,10 @@ class RoundEncoding:
         # Whether 16 bits have held each answer of the newest round; None before its first answer.
         self._were_narrow: bool | None = None
 
+    @property
+    def sends_differences(self) -> bool:
+        return self._questions is not None or self._answers is not None and self._answers.has_feedback
+
     # --- questions, on the leader -------------------------------------------------------------
 
     def begin(self, shared: np.ndarray, saved: Mapping[str, np.ndarray]) -> np.ndarray:

@@ -114,7 +114,7 @@ class Leader:
         self._open_round(step)
         fields = common_fields | {
             "cohort": cohort,
-            "model": list(self._shared.named),
+            **self._shared.location(),
             "steps": self._shared.steps,
             "digest": self._shared.digest() if self._may_recall else None,
             "deadline_s": deadline_s,
@@ -144,11 +144,12 @@ class Leader:
         if own_answer is not None and round.is_swap:
             self._swaps.begin(round.step, round.cohort, round.deadline_s, self._incarnations)
 
-        aggregator = self._aggregation.begin(self._shared.model, len(round.cohort))
+        aggregator = self._aggregation.begin(self._shared.model, round.cohort, self._driver.needs_only_means)
         awaited = self._awaited_answers(round)
         if own_answer is not None:
             self._shared.encoding.note_answer(own_answer)
             aggregator.add(PeerMessage("result", self._me, "", round.step, values=own_answer))
+            del own_answer
 
         def add(answer: PeerMessage) -> None:
             self._shared.decode_answer(answer, self._shared.question)
@@ -270,6 +271,8 @@ class Leader:
 
         self._state.note_gathered(len(aggregator.counted), aggregator.left_out, is_void=not has_result)
         if has_result:
+            if set(self._rounds.roster.live()) <= gathered.messages.keys():
+                self._shared.trim()
             merged = self._shared.merge(self._driver, aggregator)
             self._shared.adopt(merged, (self._state.term, step), self._shared.steps + self._mode.local_steps)
         else:

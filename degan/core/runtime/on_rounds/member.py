@@ -75,6 +75,8 @@ class Member:
             self._log(f"round {step}: {error}; not taking part in it")
             self._skip_round(sender, received)
         losses = {} if asked is None else self._take_part(sender, received, cohort, asked)
+        del asked
+        self._shared.forget_question()
         if self._shared.is_standby(step) and self._shared.is_separate:
             # Read these after answering, so that the round does not wait for vectors that only potential leaders need.
             try:

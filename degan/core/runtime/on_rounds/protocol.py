@@ -16,9 +16,11 @@ from degan.core.runtime.driver import Driver
 from degan.core.runtime.on_rounds import swaps
 from degan.core.runtime.on_rounds.layout import (
     ASKED,
+    EMA,
     KEPT_ROUNDS,
     KEPT_STATES,
     MODEL,
+    MOMENTS,
     RESULT,
     Kinds,
     answer_codec,
@@ -31,7 +33,7 @@ from degan.core.runtime.on_rounds.recovery import GIVEN
 from degan.core.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.core.runtime.program import Program
 from degan.core.runtime.rehearsal import Rehearsal
-from degan.core.runtime.requirements import Requirements, leaders_of
+from degan.core.runtime.requirements import Requirements, check_board, leaders_of
 from degan.core.runtime.sums import SumOverSites
 from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
@@ -148,6 +150,8 @@ class RoundProtocol(Program, ABC):
         settings = self.settings
         kinds = self.message_kinds(learner, rehearsal)
         layout = RoundLayout(bytes(8), kinds, states=state_kinds(settings, learner, rehearsal))
+        for board in ((MODEL, EMA), (MOMENTS,), (ASKED,)):
+            check_board(layout.states[name] for name in board if name in layout.states)
         sizes = {name: layout.board_layout.payload_bytes(name) for name in layout.states}
         streams: list[tuple[str, ...]] = [(self.answer_kind,)] * min(len(leaders_of(settings)), settings.workers - 1)
         if swaps.SWAP in kinds:

@@ -45,6 +45,7 @@ from degan.core.runtime.meeting import Meeting, peers_met, step_to_load
 from degan.core.runtime.mode import Arrays, Load
 from degan.core.runtime.on_rounds import swaps
 from degan.core.runtime.on_rounds.announcements import Announcements
+from degan.core.runtime.on_rounds.encoding import RoundEncoding
 from degan.core.runtime.on_rounds.layout import (
     state_kinds,
 )
@@ -68,6 +69,7 @@ from degan.settings.schema.modes.optional import optional_settings
 from degan.training.protocol import Learner
 from degan.utils.seeds import spawn_seed
 from peers.bus.interface import Bus
+from peers.codecs.differences import AGREED
 from peers.options import Options
 from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
@@ -135,6 +137,8 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         if settings.mode.is_own:
             facts = facts | {"mode (vectors)": str(rehearsal)}
         agreed = agreed_values(settings, learner, facts)
+        if RoundEncoding(settings, learner, rehearsal).sends_differences:
+            agreed |= AGREED
         leaders = leaders_of(settings)
         values: dict[str, Any] = limits(settings) | {"norm_gate": self._protocol.norm_gate()}
         options = Options(**values)

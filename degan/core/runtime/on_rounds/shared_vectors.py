@@ -52,6 +52,10 @@ from peers.types import PeerMessage
 # In a checkpoint: the networks with which this worker answers next.
 OWN_NETWORKS_PREFIX = "trained"
 
+# The field of a round's announcement with the sync point whose state is the question.
+ENDED_IN = "ended_in"
+LARGE_BYTES = 8 * 2**20
+
 
 class HeldVectors:
     """The shared vectors that one worker holds.
@@ -61,7 +65,7 @@ class HeldVectors:
         training: this worker's networks.
 
     Attributes:
-        model: the concatenated shared vectors, never changed in place.
+        model: the concatenated shared vectors. Only `merge` may change them in place, and only if `is_separate`.
         encoding: all that depends on the codec.
         receipts: which answers were merged into them.
         is_separate: whether the cohort gets the vectors of `ask` instead of the shared vectors.
@@ -203,7 +207,11 @@ class HeldVectors:
     def merge(self, driver: Driver, aggregator: Aggregator) -> np.ndarray:
         """Merge a round's answers; returns the next shared vectors, concatenated."""
         received = aggregator.result()
-        merged = self.joined("merge", driver.merge(self.by_name(), received), self._found.given)
+        shared = self.by_name()
+        given = dict(shared)
+        returned = driver.merge(shared, received)
+        is_in_place = not self._training.copies and _are_same_arrays(returned, given)
+        merged = self.model if is_in_place else self.joined("merge", returned, self._found.given)
         merged = self.encoding.round_shared(merged, self.model, driver.algorithm.t)
         self.receipts.note_merge(driver.algorithm.t, aggregator.counted)
         reference = weakref.ref(received)
@@ -212,6 +220,12 @@ class HeldVectors:
             # The memory of the answers is reused.
             retained.keep()
         return merged
+
+
+def _are_same_arrays(returned: Any, given: Vectors) -> bool:
+    return isinstance(returned, Mapping) and {name: id(one) for name, one in returned.items()} == {
+        name: id(one) for name, one in given.items()
+    }
 
 
 class SharedVectors(HeldVectors):
@@ -244,10 +258,21 @@ class SharedVectors(HeldVectors):
         self._posted: Version = (0, 0)
         # The newest vectors of `ask`, concatenated, if they are not the shared vectors.
         self._request: np.ndarray | None = None
+        # Whether the boards keep only what a reader may lack; for small vectors that is not worth a command.
+        self._is_trimmed = self._bytes[MODEL] > LARGE_BYTES
+        # As the leader: the version on the board `round_end` and its round there; None if the board is empty.
+        self._ended: tuple[Version, int] | None = None
+
+    def merge(self, driver: Driver, aggregator: Aggregator) -> np.ndarray:
+        if self.is_separate:
+            # The sender thread may still be reading the vectors that `merge` changes.
+            self._rounds.session.drain()
+        return super().merge(driver, aggregator)
 
     def adopt(self, model: np.ndarray, version: Version, steps: int) -> None:
         """Adopt new shared vectors; a worker that may lead updates G's EMA as well."""
-        self._rounds.recycle([self.model])
+        if model is not self.model:
+            self._rounds.recycle([self.model])
         self.model, self.version = model, version
         new_steps, self.steps = max(0, steps - self.steps), steps
         if self._may_lead:
@@ -266,16 +291,38 @@ class SharedVectors(HeldVectors):
 
     # --- a round's vectors --------------------------------------------------------------------
 
-    @property
-    def named(self) -> Version:
-        """As the leader: the version that others can read."""
-        return self._posted if self.is_separate else self.version
+    def location(self) -> dict[str, Any]:
+        """As the leader: the fields of a round's announcement that name the version which others can read."""
+        fields = {"model": list(self._posted if self.is_separate else self.version)}
+        return fields | ({} if (round := self._ended_in()) is None else {ENDED_IN: round})
+
+    def _ended_in(self) -> int | None:
+        """The round of the sync point whose state serves as the question, so that no second copy is posted."""
+        if self._ended is None or not self._is_trimmed or self.is_separate:
+            return None
+        return self._ended[1] if self._ended[0] == self.version else None
+
+    def trim(self) -> None:
+        """As the leader, once every live worker has answered this round: delete what they all have read."""
+        if not self._is_trimmed:
+            return
+        boards = ["round_start", "round_end", f"round_end.{MOMENTS}"]
+        if self._ended is not None and self._ended[0] == self._posted:
+            boards += [SHARED, f"{SHARED}.{MOMENTS}"] if self._standby in (1, "on_demand") else []
+        for board in boards:
+            self._rounds.clear(board)
+        self._ended = None
+
+    def forget_question(self) -> None:
+        """As a member after its answer: free the vectors of `ask`."""
+        self._request = None
 
     def ask(self, step: int, asked: Any) -> Vectors:
         """As the leader: post the vectors of `ask` for the cohort; returns them for this worker's answer."""
         self._settle()
         if self._found.asked is None:
-            self._post("round_start", step, {MODEL: self.model}, KEPT_ROUNDS["round_start"])
+            if self._ended_in() is None:
+                self._post("round_start", step, {MODEL: self.model}, KEPT_ROUNDS["round_start"])
             return self.by_name()
         request = self._request = self.encoding.prepare_request(self.joined("ask", asked, self._found.asked), step)
         self._post("round_start", step, {ASKED: request}, KEPT_ROUNDS["round_start"])
@@ -315,8 +362,12 @@ class SharedVectors(HeldVectors):
             return
         if is_start and not self.is_separate:
             steps = read_count(received.fields, "steps")
-            vectors, _ = self._fetch(received, received.kind, received.round, [MODEL])
-            self._predicted.add(received_bytes=self._bytes[MODEL])
+            if ENDED_IN in received.fields:
+                wanted = [name for name in (MODEL, EMA) if name in self._bytes]
+                vectors, _ = self._fetch(received, "round_end", read_count(received.fields, ENDED_IN), wanted)
+            else:
+                vectors, _ = self._fetch(received, received.kind, received.round, [MODEL])
+            self._predicted.add(received_bytes=sum(self._bytes[name] for name in vectors))
             self.adopt(vectors[MODEL], version, steps)
         elif is_start:
             self._read_state(received, SHARED, version[1])
@@ -360,6 +411,7 @@ class SharedVectors(HeldVectors):
         self._settle()
         self.hold()
         self._post_state("round_end", step, KEPT_ROUNDS["round_end"])
+        self._ended = self.version, step
         self._post_for_successors()
         return {"model": list(self.version), "steps": self.steps}
 

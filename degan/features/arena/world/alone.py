@@ -69,7 +69,7 @@ class SimulatedBundles:
             if key not in self._means:
                 self._means[key] = np.empty(self._world.rehearsed.given[name], np.float32)
                 terms = [(weights[sender], vectors[name]) for sender, vectors in usable.items()]
-                weighted_sum(terms, self._means[key], np.empty_like(self._means[key]))
+                weighted_sum(terms, self._means[key])
             return self._means[key].copy()
 
         return Received(weights, dict.fromkeys(weights, 0), lambda sender: copy_vectors(usable[sender]), mean)

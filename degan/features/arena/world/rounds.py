@@ -188,7 +188,7 @@ class SimulatedRounds:
         if self._secure is not None:
             aggregator: Aggregator = self._secure.take(step, leader.worker, cohort, question, answers)
         else:
-            aggregator = self._aggregation.begin(shared.model, len(cohort))
+            aggregator = self._aggregation.begin(shared.model, cohort, leader.driver.needs_only_means)
             for worker, answer in answers.items():
                 aggregator.add(PeerMessage("result", worker, "", step, values=answer))
         world.enter(leader.worker)

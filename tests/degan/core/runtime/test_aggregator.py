@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 
 import numpy as np
@@ -25,8 +26,8 @@ def aggregation_of(lines, offences=9, answer="model", **mode):
     return Aggregation(settings, found, UpdateFilter(0, 10.0, offences), choices, BufferPool(), lines.append)
 
 
-def filled(aggregation, values, round=1, incarnation="a"):
-    aggregator = aggregation.begin(SHARED, 3)
+def filled(aggregation, values, round=1, incarnation="a", needs_only_means=False):
+    aggregator = aggregation.begin(SHARED, range(3), needs_only_means)
     for worker, value in values.items():
         vector = np.full(SIZE, value, np.float32)
         aggregator.add(PeerMessage("result", worker, incarnation, round, values=vector))
@@ -40,6 +41,35 @@ def test_merge_gets_the_weighted_mean_or_the_robust_rule(reduce, expected):
     answers = aggregator.result()
     assert answers.weights == {0: 0.25, 1: 0.25, 2: 0.5} and answers[2]["model"][0] == 104.0
     assert answers.mean("model").tolist() == [expected] * SIZE and answers.sum("model")[0] == 306.0
+
+
+@pytest.mark.parametrize("weighting", ["uniform", "size"])
+@pytest.mark.parametrize("last", [0.7, math.nan, 1e9, None], ids=["usual", "not finite", "far", "missing"])
+def test_the_running_sum_gives_the_mean_of_the_kept_answers_in_any_order(weighting, last):
+    values = {0: 0.1, 1: 100 / 3} | ({} if last is None else {2: last})
+    means = []
+    for order, needs_only_means in [(values, False), *((one, True) for one in itertools.permutations(values))]:
+        aggregation = aggregation_of([], weighting=weighting, quorum=0.5)
+        for round in range(1, 5):
+            filled(aggregation, {0: 1.0, 1: 2.0, 2: 3.0}, round).close()
+        aggregator = filled(aggregation, {one: values[one] for one in order}, 5, needs_only_means=needs_only_means)
+        assert aggregator.close() and aggregator.counted == ([0, 1, 2] if last == 0.7 else [0, 1])
+        means.append(aggregator.result().mean("model").tobytes())
+    # These weights are powers of two, so even a missing answer changes no bit.
+    assert len(set(means)) == 1
+
+
+def test_an_answer_is_freed_once_it_is_summed_and_merge_cannot_read_it():
+    aggregation = aggregation_of([])
+    aggregator = aggregation.begin(SHARED, range(3), needs_only_means=True)
+    messages = [PeerMessage("result", worker, "a", 1, values=np.ones(SIZE, np.float32)) for worker in range(3)]
+    second = messages[1].values
+    for message in messages[:2]:
+        aggregator.add(message)
+    assert aggregation.buffers.take(SIZE) is second and not messages[1].values.size
+    assert aggregator.close()
+    with pytest.raises(ValueError, match="in_place"):
+        aggregator.result()[0]
 
 
 def test_an_answer_that_is_not_finite_is_counted_and_is_missing_from_the_quorum():

@@ -13,7 +13,7 @@ from config import UsageError
 from degan.algorithms import Algorithm, OnRounds
 from degan.assemble import program_of
 from degan.core.runtime.training import Training
-from degan.library.fedavg import FedAvg
+from degan.library.fedprox import FedProx
 from degan.modes.partial_exchange import PartialExchange
 from tests.degan.library.teams import Team, settings_of
 from tests.support.algorithms import experiment_of
@@ -177,10 +177,10 @@ def test_an_algorithm_of_the_library_may_change_what_it_is_asked(monkeypatch):
         asked["model"] -= self.model
         return {"change": asked["model"]}
 
-    settings = settings_of("fedavg", fraction=1.0, local_steps=1, steps=2)
-    expected = Team(settings).run().weights
-    monkeypatch.setattr(FedAvg, "answer", answer)
-    monkeypatch.setattr(FedAvg, "merge", lambda self, shared, got: {"model": shared["model"] - got.mean("change")})
+    expected = Team(settings_of("fedavg", fraction=1.0, local_steps=1, steps=2)).run().weights
+    settings = settings_of("fedprox", fraction=1.0, local_steps=1, steps=2)
+    monkeypatch.setattr(FedProx, "answer", answer)
+    monkeypatch.setattr(FedProx, "merge", lambda self, shared, got: {"model": shared["model"] - got.mean("change")})
     np.testing.assert_allclose(Team(settings).run().weights, expected, atol=1e-6)
 
 
