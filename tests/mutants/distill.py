@@ -59,8 +59,8 @@ MUTANTS = (
     Mutant(
         "a worker keeps its own weights as they were before the codec",
         BUNDLES,
-        "parts[name] = round_trip(self._codec, parts[name])",
-        "pass",
+        "self._as_bundle(rounded or parts)",
+        "self._as_bundle(parts)",
         f"{OF_MODE}test_every_student_has_the_same_bundles_and_becomes_the_same",
     ),
     Mutant(

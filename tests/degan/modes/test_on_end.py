@@ -7,6 +7,7 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
+from msgspec.structs import replace
 from safetensors.numpy import save_file
 
 import config
@@ -125,6 +126,22 @@ def test_a_site_that_is_stopped_before_the_bundles_come_has_not_finished(tmp_pat
 
     # The other site comes after the first has gone, and finds its bundle by the mark.
     assert live(settings, tmp_path, [1], hub=hub)[1].bundles.workers == [0, 1]
+
+
+@pytest.mark.parametrize(
+    ("codec", "lr", "is_raw"), [("float16", 1e-6, True), ("int8", 1e-4, True), ("int8", 0.01, False)]
+)
+def test_a_bundle_is_raw_only_if_its_codec_would_erase_the_training(codec, lr, is_raw, tmp_path):
+    ends, sent_bytes = [], []
+    for name in (codec, "raw"):
+        settings = experiment(2, {"name": "parallel_sgd", "codec": name})
+        settings = replace(settings, optimiser=replace(settings.optimiser, lr=lr))
+        mode = live(settings, tmp_path / name)[0]
+        ends.append(networks(mode.context.learner)["classifier"])
+        sent_bytes.append(mode.bus.sent_bytes)
+    initial = networks(build_setup(settings, 0).learner)["classifier"]
+    assert np.linalg.norm(ends[0] - ends[1]) < 0.1 * np.linalg.norm(ends[1] - initial)
+    assert (sent_bytes[0] > 0.9 * sent_bytes[1]) == is_raw
 
 
 # --- an algorithm of a person's own ---------------------------------------------------------------

@@ -6,8 +6,9 @@
 
 `degan.core.runtime.deployment.BundleDelivery` says whether a bundle also reaches readers that its worker has not met.
 
-Weights are sent with the configured codec; running statistics and metadata are sent raw. A bundle that is damaged, has
-a different architecture, or is not finite is dropped and counted.
+Weights are sent with the configured codec, unless it would erase their training (`rounding`). Running statistics
+and metadata are sent raw. A bundle that is damaged, has a different architecture, or is not finite is dropped and
+counted.
 
 Invariants: a bundle is written once, and read once by each worker that gathers. A restarted worker finds the bundles in
 its folder, and needs no peer.
@@ -30,6 +31,7 @@ from degan.algorithms import Received
 from degan.core.runtime.connect import agreed_values, fingerprint
 from degan.core.runtime.context import Context
 from degan.core.runtime.on_end.bundle import FOLDER, Bundle, BundleError
+from degan.core.runtime.on_end.rounding import BundleRounding, RoundedOrRaw
 from degan.core.runtime.rehearsal import Sizes
 from degan.errors import UsageError
 from degan.settings.schema.modes.one_shot import AtTheEnd
@@ -43,7 +45,6 @@ from degan.utils.atomic import write_atomically
 from degan.utils.integer_vectors import holds_integers
 from peers.board import Board, live_leases
 from peers.bus.interface import Bus
-from peers.codecs.base import Codec, round_trip
 from peers.errors import BusError, MessageError
 from peers.session.session import names
 from peers.session.states import METADATA_KIND
@@ -94,11 +95,11 @@ class BundleLayout:
         """The inverse of `split`, for one vector; a copy."""
         return np.concatenate([vectors[part] for part in self.parts[name]])
 
-    def board_layout(self, digest: bytes, mode: AtTheEnd) -> WholeVectors:
+    def board_layout(self, digest: bytes, mode: AtTheEnd, is_raw: bool = False) -> WholeVectors:
         """The layout of a bundle at a node: the weights use the codec, and the statistics are raw."""
-        kinds = {name: (size, build_codec(mode.codec)) for name, size in self.weights.items()}
+        kinds = {name: (size, build_codec("raw" if is_raw else mode.codec)) for name, size in self.weights.items()}
         kinds |= {name: (size, build_codec("raw")) for name, size in self.rest.items()}
-        return WholeVectors(digest, kinds, frozenset({METADATA_KIND}))
+        return RoundedOrRaw(digest, kinds, frozenset({METADATA_KIND}))
 
 
 class Bundles:
@@ -122,6 +123,7 @@ class Bundles:
         self._delivery = context.deployment.bundles
         self._mode = context.settings.mode_as(AtTheEnd)
         self._log = context.log
+        self._rounding = BundleRounding(build_codec(self._mode.codec), context.learner, layout.weights)
         self.counts = Counter[str]()
         self.wait_s = 0.0
 
@@ -134,10 +136,6 @@ class Bundles:
         return list(self._record.get("workers", []))
 
     @property
-    def _codec(self) -> Codec:
-        return build_codec(self._mode.codec)
-
-    @property
     def _folder(self) -> Path:
         assert self._context.home is not None, "a worker has a folder"
         return self._context.home / FOLDER
@@ -147,10 +145,11 @@ class Bundles:
     def keep(self, vectors: Mapping[str, np.ndarray]) -> None:
         """Write our bundle as the others will read it, and note that this worker has done its steps."""
         parts = self._layout.split(vectors)
-        for name in self._layout.weights:
-            parts[name] = round_trip(self._codec, parts[name])
-        self._as_bundle(parts).write(self._folder)
-        self._write_record({})
+        rounded = self._rounding.rounded(parts)
+        if rounded is None:
+            self._log(f"sends its bundle raw, because mode.codec: {self._mode.codec} would erase its small updates")
+        self._as_bundle(rounded or parts).write(self._folder)
+        self._write_record({} if rounded else {"is_raw": True})
 
     def _as_bundle(self, vectors: dict[str, np.ndarray]) -> Bundle:
         """Our bundle, with the metadata of this worker's data."""
@@ -168,7 +167,7 @@ class Bundles:
         return Bundle(context.worker, vectors, tuple(counts.tolist()), _accuracy(context), mean, std)
 
     def _write_record(self, fields: dict[str, Any]) -> None:
-        self._record = {"digest": run_digest(self._context)} | fields
+        self._record = self._record | {"digest": run_digest(self._context)} | fields
         write_atomically(self._folder / RECORD_FILE, json.dumps(self._record))
 
     def own(self) -> Bundle:
@@ -184,13 +183,15 @@ class Bundles:
             facts = outgoing_fields.without_summary(facts, context.outgoing.sends("samples"))
 
         def post(more: dict[str, Any]) -> None:
-            self._board(bus).post(facts | more, own.vectors, keep_s=context.outgoing.terms.retention_s)
+            board = self._board(bus, is_raw=bool(self._record.get("is_raw")))
+            board.post(facts | more, own.vectors, keep_s=context.outgoing.terms.retention_s)
 
         shape = {"sample_shape": list(context.learner.sample_shape), "classes": _classes(context)}
         self._delivery.publish(bus, post, shape)
 
-    def _board(self, bus: Bus) -> Board:
-        return Board(bus, BOARD, self._layout.board_layout(bytes.fromhex(run_digest(self._context)), self._mode))
+    def _board(self, bus: Bus, is_raw: bool = False) -> Board:
+        digest = bytes.fromhex(run_digest(self._context))
+        return Board(bus, BOARD, self._layout.board_layout(digest, self._mode, is_raw))
 
     # --- the peers' bundles -------------------------------------------------------------------
 

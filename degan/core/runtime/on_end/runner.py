@@ -23,7 +23,7 @@ from degan.core.runtime.on_end.bundles import BundleLayout, Bundles, read_record
 from degan.core.runtime.peer_runner import connect
 from degan.core.runtime.program import Program
 from degan.core.runtime.rehearsal import Rehearsal, returned_sizes
-from degan.core.runtime.requirements import Requirements, float_bytes
+from degan.core.runtime.requirements import Requirements, check_board, float_bytes
 from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import AtTheEnd
@@ -84,6 +84,7 @@ class EndRunner(AloneRunner):
         """The requirements of a worker: room for its bundle, which stays readable at its node."""
         layout = cls.layout_of(program.settings, learner, program.rehearse(learner))
         codec = build_codec(program.settings.mode_as(AtTheEnd).codec)
+        check_board((size, codec) for size in layout.sizes.values())
         size_bytes = sum(sum(payload_sizes(one, codec)) for one in layout.weights.values()) + float_bytes(layout.rest)
         return Requirements(state_bytes=size_bytes, vector_bytes=4 * learner.size)
 

@@ -9,6 +9,7 @@ import numpy as np
 
 from degan.algorithms import Received
 from degan.core.runtime.on_end.bundles import BundleLayout
+from degan.core.runtime.on_end.rounding import BundleRounding
 from degan.core.runtime.on_rounds.selection import quorum
 from degan.core.runtime.rehearsal import copy_vectors
 from degan.core.runtime.requirements import float_bytes
@@ -16,7 +17,6 @@ from degan.features.arena.world.equals import LeaderlessWorker, run
 from degan.features.arena.world.workers import SimulatedWorker, World
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.training.codecs import build_codec
-from peers.codecs.base import round_trip
 from peers.vectors.reduce import is_finite, weighted_sum
 from peers.wire.layout import payload_sizes
 
@@ -40,6 +40,7 @@ class SimulatedBundles:
         self._world = world
         self._codec = build_codec(world.settings.mode_as(AtTheEnd).codec)
         self._layout = BundleLayout(world.rehearsed.given, learner.sizes, (learner.size, learner.statistics().size))
+        self._rounding = BundleRounding(self._codec, learner, self._layout.weights)
         self.size_bytes = float_bytes(self._layout.rest)
         self.size_bytes += sum(sum(payload_sizes(size, self._codec)) for size in self._layout.weights.values())
         # By sender; None for vectors that are not finite.
@@ -48,10 +49,9 @@ class SimulatedBundles:
         self._means: dict[tuple[str, tuple[int, ...]], np.ndarray] = {}
 
     def add(self, giver: int, vectors: dict[str, np.ndarray]) -> None:
-        """Store the vectors of a worker; they are rounded in place."""
+        """Store the vectors of a worker, as the others read them."""
         parts = self._layout.split(vectors)
-        for name in self._layout.weights:
-            round_trip(self._codec, parts[name])
+        parts = self._rounding.rounded(parts) or parts
         rounded = {name: self._layout.joined(parts, name) for name in vectors}
         self.vectors[giver] = rounded if all(map(is_finite, rounded.values())) else None
         self._world.left_out.append(Counter(not_finite=int(self.vectors[giver] is None)))
