@@ -28,6 +28,7 @@ from peers.neighbours.options import Options
 from peers.session.mailbox import Mailbox
 from peers.session.roster import Peer, Roster
 from peers.types import Lease, PeerMessage, RoundQuery
+from peers.vectors.buffers import MAX_KEPT_BYTES
 
 
 class NeighbourState(NamedTuple):
@@ -43,6 +44,11 @@ class NeighbourState(NamedTuple):
     incarnation: str
     vectors: dict[str, np.ndarray]
     extras: dict[str, float]
+
+    @property
+    def is_large(self) -> bool:
+        """Whether its memory is freed as early as possible, instead of being reused."""
+        return any(vector.nbytes > MAX_KEPT_BYTES for vector in self.vectors.values())
 
 
 class NeighbourMailbox(Mailbox):
@@ -170,8 +176,8 @@ class NeighbourMailbox(Mailbox):
             self.refused(peer, incarnation)
             self.count("malformed")
             messages = None
-        if peer in self._states:
-            self._superseded.append(self._states.pop(peer))
+        if (previous := self._states.pop(peer, None)) is not None and not previous.is_large:
+            self._superseded.append(previous)
         if messages:
             vectors = {received.kind: received.values for received in messages}
             extras = {name: value for received in messages for name, value in received.extras.items()}
@@ -288,6 +294,10 @@ class NeighbourMailbox(Mailbox):
                 for number in sorted(self._peers)
                 if number in self._states and self._is_usable(peers[number], self._round)
             }
+            for number, state in usable.items():
+                # No later round can use it.
+                if self._slack == 0 and state.round == self._round and state.is_large:
+                    del self._states[number]
             if self.is_behind and all(peers[number].clock <= self._round for number in self._peers):
                 self.is_behind = False
             return usable

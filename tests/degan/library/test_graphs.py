@@ -132,3 +132,9 @@ def test_neutral_settings_are_dpsgd(name):
     neutral = (whole | complete)[name]
     expected = Team(settings_of("dpsgd", graph=RING if name == "choco" else {"kind": "complete"})).run()
     np.testing.assert_allclose(Team(settings_of(name, **neutral)).run().weights, expected.weights, atol=2e-6)
+
+
+def test_states_that_are_freed_early_give_the_same_weights(monkeypatch):
+    expected = Team(settings_of("dpsgd")).run().weights
+    monkeypatch.setattr("peers.neighbours.states.MAX_KEPT_BYTES", 0)
+    np.testing.assert_array_equal(Team(settings_of("dpsgd")).run().weights, expected)
