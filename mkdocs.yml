@@ -50,6 +50,7 @@ nav:
       - Clusters: clusters.md
       - GPUs: gpu.md
       - Fault tolerance: reliability.md
+      - Large models and many workers: all_reduce.md
       - Averaging as a library: averaging.md
   - Use the results:
       - Watching and comparing runs: dashboard.md

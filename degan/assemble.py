@@ -222,6 +222,10 @@ def runner_of(mode: ModeSettings) -> type[Runner]:
             from degan.core.runtime.alone import AloneRunner
 
             return AloneRunner
+        case PartialExchange() if mode.traits.all_reduces:
+            from degan.core.runtime.on_all.reduced import ReducedAllRunner
+
+            return ReducedAllRunner
         case PartialExchange():
             from degan.core.runtime.on_all.runner import AllRunner
 
@@ -234,6 +238,10 @@ def runner_of(mode: ModeSettings) -> type[Runner]:
             from degan.features.cellular.runner import CellsRunner
 
             return CellsRunner
+        case Federated() if mode.traits.all_reduces:
+            from degan.core.runtime.on_reduce.runner import ReducedRoundsRunner
+
+            return ReducedRoundsRunner
         case Federated() | MultiDiscriminator():
             from degan.core.runtime.on_rounds.runner import RoundsRunner
 
@@ -275,6 +283,10 @@ def program_of(settings: Experiment, before_mask: BeforeMask | None = None, site
         from degan.core.runtime.program import Program
 
         return Program(settings, algorithm)
+    if settings.mode.traits.all_reduces:
+        from degan.core.runtime.on_reduce.program import ReducedProgram
+
+        return ReducedProgram(settings, algorithm)
 
     if settings.privacy.has_secure_sum:
         from degan.features.secure_sum.protocol import SecureProtocol

@@ -15,37 +15,61 @@ copies the values and the round number from a neighbour, and continues with the 
 from __future__ import annotations
 
 import contextlib
+import numbers
 import os
 from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 
+from peers.all_reduce.agreement import MAX_WEIGHT
+from peers.all_reduce.averaging import StaleAverage, SynchronousAverage
+from peers.all_reduce.layout import Plan, Segment
+from peers.all_reduce.mean import unweighted, weighted_mean
 from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.tls import Access
+from peers.codecs.base import Codec
 from peers.codecs.compact import Compact
-from peers.codecs.differences import AGREED, Content, Differences
+from peers.codecs.differences import AGREED
 from peers.codecs.registry import build as codec_of
-from peers.errors import SetupError
+from peers.errors import BusError, MessageError, SetupError, StalledError
+from peers.exchange.options import Options as ExchangeOptions
 from peers.graphs.graph import build
-from peers.neighbours.differences import DifferenceSharing, renewal_rounds
-from peers.neighbours.layout import StateLayout
-from peers.neighbours.neighbours import Neighbours
+from peers.neighbours.averaging import GraphAverage
 from peers.neighbours.options import Options
-from peers.neighbours.sharing import MODEL, FullSharing
-from peers.neighbours.states import NeighbourState
-from peers.session.references import References
-from peers.session.rendezvous import Rendezvous
+from peers.session.lease import LeaseKeeper
+from peers.session.rendezvous import Rendezvous, Start
+from peers.session.roster import Roster
+from peers.types import Slice
 from peers.vectors.tensors import Tensors
 
 __all__ = ["Access", "Averaging"]
 
-KIND = "values"
+ROUTES = ("direct", "all_reduce")
+REDUCE_RULES = ("mean", "median", "trimmed_mean")
 # The dense codecs. The others drop so much that the average would need a step size.
 CODECS = ("raw", "float16", "bfloat16", "int8", "int8_zstd")
 # How many checkpointed rounds are remembered. Workers that stop together differ by one or two.
 SAVED = 8
+
+
+class Route(Protocol):
+    """How the values travel. They are float32 (size,)."""
+
+    roster: Roster
+
+    def start(self, start: Start, values: np.ndarray) -> tuple[int, np.ndarray]:
+        """Return the round after which this worker continues, and its values: for a joiner, those of a peer."""
+
+    def average(self, round: int, values: np.ndarray) -> tuple[np.ndarray, tuple[int, ...]]:
+        """Run a round, and serve joiners. Returns the average, and the peers that have contributed."""
+
+    def finish(self, round: int) -> None:
+        """Say goodbye."""
+
+    def close(self) -> None:
+        """Stop the threads."""
 
 
 class Averaging:
@@ -59,6 +83,11 @@ class Averaging:
         module: instead of `values`, a `torch.nn.Module` or a list or dict of tensors, on any device. The average is
             written into its parameters and floating-point buffers.
         graph, degree: the communication graph; see `peers.graphs.graph`.
+        route: with `direct`, a worker reads the values of each neighbour. With `all_reduce`, it receives at most twice
+            its own values, whatever the number of workers; that needs the complete graph.
+        weight: with `all_reduce`, how much this worker counts in the mean, such as its number of samples.
+        reduce, byzantine: with `all_reduce`: mean, or by coordinate the median or the trimmed_mean without the
+            `byzantine` largest and smallest values.
         codec: the wire encoding: raw, float16, bfloat16, int8 or int8_zstd. A lossy codec encodes differences, and what
             it drops is sent later. With raw, a module's 16-bit tensors take 16 bits.
         slack: how many rounds a neighbour may lag behind; 0 makes the rounds synchronous.
@@ -91,6 +120,10 @@ class Averaging:
         module: Any = None,
         graph: str = "complete",
         degree: int | None = None,
+        route: str = "direct",
+        weight: float = 1.0,
+        reduce: str = "mean",
+        byzantine: int = 1,
         codec: str = "raw",
         slack: int = 0,
         min_peers: int = 0,
@@ -115,6 +148,7 @@ class Averaging:
             raise SetupError("`values` and `module` are both given; pass only one of them")
         if codec not in CODECS:
             raise SetupError(f"`codec` must be one of {', '.join(CODECS)}, but is {codec!r}")
+        _check_route(route, graph, weight, reduce, byzantine, slack, len(urls))
         self._tensors = None if module is None else Tensors(module)
         self.values = _to_float32(values) if self._tensors is None else self._tensors.values
         self.round = 0
@@ -134,75 +168,91 @@ class Averaging:
             "slack": slack,
             "graph": f"{graph} of {len(urls)} workers, checksum {topology.digest}",
         }
+        if route != "direct":
+            agreed |= {"route": route, "reduce": reduce, "byzantine": byzantine}
         dtypes = [(self.values.size, "float32")] if self._tensors is None else self._tensors.dtypes
         encoding = Compact(dtypes) if codec == "raw" else codec_of(codec)
         agreed |= {} if encoding.is_exact else AGREED
-        layout = StateLayout(b"averages", {KIND: (self.values.size, encoding)})
-        options = Options(
-            slack=slack,
-            min_peers=min_peers,
-            norm_gate=0.0,
-            lease_s=lease_s,
-            timeout_s=timeout_s,
-            stall_timeout_s=stall_timeout_s,
-        )
-        with contextlib.ExitStack() as stack:
-            self._bus = RedisBus(
-                run=run,
-                worker=worker,
-                urls=urls,
-                incarnation=os.urandom(6).hex(),
-                peers=near,
-                later=later,
-                connect_timeout_s=timeout_s,
-                log=log,
-                may_take_over=take_over,
-                access=access,
-            )
-            stack.callback(self._bus.close)
-            rendezvous = Rendezvous(
-                self._bus,
-                agreed,
-                options,
-                log,
-                self._fail,
-                may_replay=False,
-                workers=len(urls),
-                peers=near,
-            )
-            stack.callback(rendezvous.close)
-            self._lease = rendezvous.lease
-            self._neighbours = Neighbours(self._bus, layout, topology, options, rendezvous.lease, log)
-            stack.callback(self._neighbours.close)
-            rendezvous.claim(self._saved_rounds)
-            start = rendezvous.meet(self._saved_rounds, {})
-            # A worker that joins a running group has no step of its own, and adopts the group's.
-            self.round = self._neighbours.start(start, start.step, {KIND: self.values.size}, self._load)
-            self._sharing = FullSharing(self.values.size, encoding)
-            if not encoding.is_exact:
-                differences = Differences(encoding, [(size, Content.FLOATS) for size, _ in dtypes])
-                references = References(self._bus, self._neighbours.submit, layout.fingerprint)
-                self._sharing = DifferenceSharing(differences, references, KIND, renewal_rounds(topology, worker))
-            self._sharing.begin(self.values.reshape(-1), self.round, {})
-            if start.kind == "together" and self._saved_rounds and self.round < self._saved_rounds[-1]:
-                log(f"resumes after round {self.round}, the newest of which all workers have a checkpoint")
-            self._saved_rounds = [round for round in self._saved_rounds if round <= self.round]
-            self._exit_stack = stack.pop_all()
+        limits: dict[str, Any] = {"slack": slack, "min_peers": min_peers, "norm_gate": 0.0, "lease_s": lease_s}
+        limits |= {"timeout_s": timeout_s, "stall_timeout_s": stall_timeout_s}
+
+        def open_route(lease: LeaseKeeper) -> Route:
+            if route == "direct":
+                return GraphAverage(self._bus, topology, encoding, dtypes, Options(**limits), lease, log)
+            plan = Plan(self._segments(encoding), len(urls))
+            rule = weighted_mean if reduce == "mean" else unweighted(reduce, byzantine)
+            shared = self._bus, plan, rule, float(weight), ExchangeOptions(**limits, exchange="parameters"), log
+            if not slack:
+                return SynchronousAverage(*shared)
+            return StaleAverage(*shared, self.values.reshape(-1), may_overwrite=self._tensors is not None)
+
+        # A join that fails is repeated as a new incarnation, with another helper: the peers wait for the old one.
+        for remaining in reversed(range(len(urls))):
+            with contextlib.ExitStack() as stack:
+                self._bus = RedisBus(
+                    run=run,
+                    worker=worker,
+                    urls=urls,
+                    incarnation=os.urandom(6).hex(),
+                    peers=near,
+                    later=later,
+                    connect_timeout_s=timeout_s,
+                    log=log,
+                    may_take_over=take_over,
+                    access=access,
+                )
+                stack.callback(self._bus.close)
+                rendezvous = Rendezvous(
+                    self._bus,
+                    agreed,
+                    Options(**limits),
+                    log,
+                    self._fail,
+                    may_replay=False,
+                    workers=len(urls),
+                    peers=near,
+                )
+                stack.callback(rendezvous.close)
+                self._lease = rendezvous.lease
+                self._route = open_route(self._lease)
+                stack.callback(self._route.close)
+                rendezvous.claim(self._saved_rounds)
+                start = rendezvous.meet(self._saved_rounds, {})
+                try:
+                    self._begin(start)
+                except (StalledError, BusError, MessageError) as error:
+                    if start.kind != "join" or route == "direct" or not remaining:
+                        raise
+                    log(f"{error}; meeting the others again")
+                    continue
+                self._exit_stack = stack.pop_all()
+                break
+        if start.kind == "together" and self._saved_rounds and self.round < self._saved_rounds[-1]:
+            log(f"resumes after round {self.round}, the newest of which all workers have a checkpoint")
+        self._saved_rounds = [round for round in self._saved_rounds if round <= self.round]
+
+    def _segments(self, codec: Codec) -> list[Segment]:
+        """The spans of weights and of buffers. A buffer may be a variance, which a difference could make negative."""
+        if self._tensors is None:
+            return [Segment(Slice(0, self.values.size), codec)]
+        exact = codec if codec.is_exact else codec_of("raw")
+        return [Segment(span, exact if is_buffer else codec, is_buffer) for span, is_buffer in self._tensors.spans()]
+
+    def _begin(self, start: Start) -> None:
+        # A worker that joins a running group has no step of its own, and adopts the group's.
+        self.round, values = self._route.start(start, self.values.reshape(-1))
+        if start.kind == "join":
+            self._set_values(values)
+            self._lease.joined(self.round)
 
     def _fail(self, error: BaseException) -> None:
-        self._neighbours.roster.fail(error)
-
-    def _load(self, vectors: Mapping[str, np.ndarray], _: dict[str, Any]) -> None:
-        self._set_values(vectors[KIND])
-
-    def _read(self, peer: int, state: NeighbourState) -> np.ndarray:
-        return self._sharing.read(peer, state._replace(vectors={MODEL: state.vectors[KIND]}))
+        self._route.roster.fail(error)
 
     def _set_values(self, average: np.ndarray) -> None:
         """Store `average`, float32 (size,), in `values` and in the module."""
-        self.values = average.reshape(self.values.shape)
         if self._tensors is not None:
             self._tensors.write(average)
+        self.values = average.reshape(self.values.shape)
 
     def average(self) -> np.ndarray:
         """Run one round: replace `values` by the weighted average with the neighbours, and return it.
@@ -213,15 +263,11 @@ class Averaging:
         if self._tensors is None:
             local_values = np.ascontiguousarray(self.values, np.float32).reshape(-1)
         else:
-            local_values = self._tensors.read()
+            # Release the previous average before the next one arrives.
+            local_values = self.values = self._tensors.read()
         self.round += 1
-        offer = self._sharing.offer(self.round, local_values)
-        self._neighbours.post(self.round, {KIND: offer.vectors[MODEL]}, offer.extras)
-        accepted = self._neighbours.take(self.round, offer.public, self._read)
-        self.peers = tuple(accepted.vectors)
-        mixed = self._neighbours.mix(accepted, offer.public)
-        self._set_values(self._sharing.move(local_values, offer.public, mixed, accepted.weights[self._bus.worker]))
-        self._neighbours.serve(lambda: ({KIND: self.values.reshape(-1).copy()}, {}))
+        average, self.peers = self._route.average(self.round, local_values)
+        self._set_values(average)
         self._lease.progress(self.round)
         return self.values
 
@@ -252,7 +298,30 @@ class Averaging:
         with self._exit_stack:
             if kind is None:
                 self._lease.leaving()
-                self._neighbours.finish(self.round)
+                self._route.finish(self.round)
+
+
+def _check_route(route: str, graph: str, weight: float, reduce: str, byzantine: int, slack: int, workers: int) -> None:
+    """Raises SetupError: the arguments are invalid, or do not fit the route."""
+    if route not in ROUTES:
+        raise SetupError(f"`route` must be one of {', '.join(ROUTES)}, but is {route!r}")
+    if reduce not in REDUCE_RULES:
+        raise SetupError(f"`reduce` must be one of {', '.join(REDUCE_RULES)}, but is {reduce!r}")
+    if not isinstance(weight, numbers.Real) or not 0 < float(weight) <= MAX_WEIGHT:
+        raise SetupError(f"`weight` must be a positive number, but is {weight!r}")
+    if route == "direct":
+        if weight != 1 or reduce != "mean":
+            raise SetupError(f"`{'weight' if weight != 1 else 'reduce'}` needs route='all_reduce'; add that")
+        return
+
+    if graph != "complete":
+        raise SetupError(f"route='all_reduce' averages all workers, but `graph` is {graph!r}; remove one of them")
+    if not isinstance(slack, int) or slack < 0:
+        raise SetupError(f"route='all_reduce' needs a `slack` of 0 or more rounds, but it is {slack!r}")
+    if reduce != "mean" and weight != 1:
+        raise SetupError(f"with `reduce` {reduce} all workers count the same; remove `weight`")
+    if reduce == "trimmed_mean" and not (isinstance(byzantine, int) and 0 <= 2 * byzantine < workers):
+        raise SetupError(f"`byzantine` must be less than half of the {workers} workers, but is {byzantine!r}")
 
 
 def _to_float32(values: Any) -> np.ndarray:

@@ -17,6 +17,7 @@ from degan.compat.renamed_settings import REMOVED_KEYS, RENAMED_KEYS
 from degan.errors import SettingsError
 from degan.settings.schema import base
 from degan.settings.schema.modes.base import ModeSettings
+from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.settings.syntax_trees import ClassSource, parse_source
 from degan.settings.validation import field_types, to_struct
@@ -30,6 +31,8 @@ TYPES |= {"int": int, "float": float, "bool": bool, "str": str, "list": list, "t
 EXCHANGE_BY_METHOD = {"combine": "gradients", "agree": "parameters"}
 # Attributes added to `Algorithm` after its release; existing algorithms may have settings with these names.
 ADDED_ATTRIBUTES = {"layers", "samples", "lr", "in_degree", "out_degree"}
+# Settings added to a mode after its release, for the runtime alone; existing algorithms may use these names otherwise.
+ADDED_SETTINGS = {"route"}
 # Class attributes that are not settings, even if they are annotated.
 DECLARATIONS = "search_space", "keep_local", "mixes_generators"
 
@@ -47,11 +50,13 @@ def fields_of(one: ClassSource, parent: type[ModeSettings]) -> Iterator[tuple[st
                     continue
                 _check_name(one, statement, name, parent)
                 kind = _setting_type(one, statement, name, annotation)
+            case ast.Assign(targets=[ast.Name(id=name)], value=value) if _is_own_attribute(name, value, parent):
+                continue
             case ast.Assign(targets=[ast.Name(id=name)], value=value) if name in inherited:
                 kind = inherited[name]
             case ast.Assign(targets=targets):
                 names = [node.id for target in targets for node in ast.walk(target) if isinstance(node, ast.Name)]
-                if settings_assigned := [name for name in names if name in inherited]:
+                if settings_assigned := [name for name in names if name in inherited.keys() - ADDED_SETTINGS]:
                     raise one.error_at(
                         statement, "is a setting; give each setting a line of its own", settings_assigned[0]
                     )
@@ -59,6 +64,24 @@ def fields_of(one: ClassSource, parent: type[ModeSettings]) -> Iterator[tuple[st
             case _:
                 continue
         yield (name, kind) if value is None else (name, kind, _parse_default(one, statement, name, kind, value))
+
+
+def added_settings(struct: type[ModeSettings]) -> set[str]:
+    """Those of `ADDED_SETTINGS` that a class has from its mode, and has not declared as a setting of its own."""
+    types = field_types(struct)
+    modes = [field_types(mode) for mode in (PartialExchange, Federated)]
+    return {name for name in ADDED_SETTINGS & types.keys() if any(types[name] == mode[name] for mode in modes)}
+
+
+def _is_own_attribute(name: str, value: ast.expr, parent: type[ModeSettings]) -> bool:
+    """Whether an assignment in a class uses the name of an added setting for something else."""
+    if name not in added_settings(parent):
+        return False
+    try:
+        to_struct({name: ast.literal_eval(value)}, msgspec.defstruct("Alone", [(name, field_types(parent)[name])]))
+    except (SettingsError, ValueError, TypeError, SyntaxError):
+        return True
+    return False
 
 
 def declarations_of(one: ClassSource) -> dict[str, Any]:
@@ -80,6 +103,8 @@ def _infer_exchange(source: ClassSource) -> str:
 
 def _check_name(source: ClassSource, statement: ast.stmt, name: str, parent: type[ModeSettings]) -> None:
     """Refuse a setting whose name is already in use. Raises UsageError."""
+    if name in added_settings(parent):
+        return
     if name in field_types(parent):
         fix = f"{name} is a setting already; give it another default without a type: {name} = ..."
         raise source.error_at(statement, fix, name)

@@ -37,7 +37,7 @@ import msgspec
 
 from degan.errors import SettingsError, UsageError
 from degan.settings import algorithm_checks, syntax_trees
-from degan.settings.algorithm_fields import declarations_of, fields_of
+from degan.settings.algorithm_fields import added_settings, declarations_of, fields_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import Mode
 from degan.settings.schema.modes.base import ModeSettings
@@ -130,7 +130,8 @@ def _checked_settings(source: ClassSource, name: str, others: Iterable[str]) -> 
     struct = _build_settings(source, name, tag_of(name), is_own=True)
     if struct is not None:
         _check_name(source, name, others)
-        algorithm_checks.check(source, set(field_types(struct)), set(field_types(struct.__base__)))
+        added = added_settings(struct)
+        algorithm_checks.check(source, field_types(struct).keys() - added, field_types(struct.__base__).keys() - added)
     return struct
 
 

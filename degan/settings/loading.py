@@ -230,7 +230,10 @@ def agreed(experiment: Experiment) -> dict[str, Any]:
     flat = _flatten(_to_dict(experiment))
     unused_prefixes = CLASSIFIER_SETTINGS if experiment.classifier is None else GAN_SETTINGS
     shared = {key: value for key, value in flat.items() if key not in PRIVATE and not key.startswith(unused_prefixes)}
-    shared = {key: value for key, value in shared.items() if (key, value) not in ONLY_WHEN_SET.items()}
+    # Modes may have different defaults for one name.
+    unset = {key: default for key, default in ONLY_WHEN_SET.items() if not key.startswith("mode.")}
+    unset |= marked_settings(Added, type(experiment.mode), "mode.")
+    shared = {key: value for key, value in shared.items() if (key, value) not in unset.items()}
     shared["peers (how many)"] = experiment.workers
     return shared
 

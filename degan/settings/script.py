@@ -20,12 +20,11 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Optimiser
 from degan.settings.schema.modes.base import ModeSettings
 from degan.settings.schema.modes.federated import Federated
+from degan.settings.schema.modes.leader import MAX_PASS_S
 from degan.settings.schema.modes.optional import optional_settings
 from degan.settings.schema.script import Script
 from degan.settings.syntax_trees import parse_source
 
-# How long a live worker may take for one pass.
-MAX_PASS_S = 7 * 86_400.0
 # How long workers wait for a script that has not reached its loop: in general, and under `degan local`, where they can
 # see that it is running.
 START_TIMEOUT_S, LOCAL_START_TIMEOUT_S = 600.0, 15.0

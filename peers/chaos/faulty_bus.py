@@ -9,7 +9,7 @@ import itertools
 import os
 import signal
 import subprocess
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import msgpack
@@ -25,7 +25,7 @@ class FaultyBus:
     """A bus with the hooks `before_publish`, `between_chunks` and `after_publish`; see `peers.bus.interface.Bus`.
 
     A message's round number is its step. `between_chunks` fires after the first entry of a message is written, and
-    never for a message with a single entry.
+    never for a message with a single entry. In an all-reduce it fires after the first mean that this worker owns.
 
     Args:
         bus: the wrapped bus.
@@ -57,6 +57,13 @@ class FaultyBus:
 
         self._bus.post(round, injecting(), kept, board)
         self._fire_hook(round, "after_publish")
+
+    def put_chunks(self, round: int, chunks: Sequence[tuple[int, bytes, Buffer]], board: str) -> None:
+        self._bus.put_chunks(round, chunks[:1], board)
+        if msgpack.unpackb(chunks[0][1])["k"] == "mean":
+            self._fire_hook(round, "between_chunks")
+        if len(chunks) > 1:
+            self._bus.put_chunks(round, chunks[1:], board)
 
     def _inject_around(self, write: Callable[[Entries], None], entries: Entries) -> None:
         rest = iter(entries)

@@ -82,19 +82,19 @@ class Compact(Raw):
             out[~is_wide] = narrow
             out[is_wide] = octets[stop:].view("<f4")
 
-    def _narrow_chunks(self, model: np.ndarray) -> Iterator[tuple[Half, np.ndarray]]:
-        """Views of the 16-bit tensors, a chunk at a time, in a vector that begins with the sender's tensors."""
-        start = 0
+    def _narrow_chunks(self, model: np.ndarray, offset: int = 0) -> Iterator[tuple[Half, np.ndarray]]:
+        """Views of the 16-bit tensors, a chunk at a time, in the sender's tensors from value `offset` on."""
+        start = -offset
         for size, name in self._dtypes:
-            if name in FORMATS:
-                for piece in self.pieces(Slice(start, start + size)):
+            if name in FORMATS and -size < start < model.size:
+                for piece in self.pieces(Slice(max(0, start), min(start + size, model.size))):
                     yield self._halves[FORMATS.index(name)], model[piece.start : piece.stop]
             start += size
 
-    def rounded(self, model: np.ndarray) -> np.ndarray:
-        """A copy of a vector that begins with the sender's tensors, as these would hold it; it travels in 16 bits."""
+    def rounded(self, model: np.ndarray, offset: int = 0) -> np.ndarray:
+        """A copy of the sender's tensors from value `offset` on, as these would hold it; it travels in 16 bits."""
         result = model.copy()
-        for half, chunk in self._narrow_chunks(result):
+        for half, chunk in self._narrow_chunks(result, offset):
             round_trip(half, chunk)
         return result
 

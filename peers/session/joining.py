@@ -51,6 +51,7 @@ def await_state(
     helpers: Mapping[int, str],
     ask: Callable[[int], None],
     log: Callable[[str], None],
+    delay: int = 0,
 ) -> JoinState:
     """Download a state from the first helper that can deliver one.
 
@@ -62,6 +63,7 @@ def await_state(
         helpers: the incarnation of each peer that may help, in order of preference. Give only one if the others wait
             for this incarnation once it has asked: they could not serve it, so it must meet them as a new incarnation.
         ask: requests the state of a helper.
+        delay: how many further steps a helper takes before it serves a request.
 
     Raises:
         StalledError, MessageError: no helper has delivered; the error is that of the last one asked.
@@ -76,7 +78,7 @@ def await_state(
             continue
         ask(helper)
         try:
-            return JoinState(helper, *_download(bus, layout, roster, options, helper, incarnation))
+            return JoinState(helper, *_download(bus, layout, roster, options, helper, incarnation, delay))
         except (StalledError, MessageError) as error:
             roster.check()
             failure = error
@@ -85,7 +87,7 @@ def await_state(
 
 
 def _download(
-    bus: Bus, layout: WholeVectors, roster: Roster, options: Options, helper: int, incarnation: str
+    bus: Bus, layout: WholeVectors, roster: Roster, options: Options, helper: int, incarnation: str, delay: int
 ) -> tuple[Vectors, dict[str, Any]]:
     """Read one helper's state, for as long as it arrives or the helper can still post it."""
     download = Download(bus, layout, helper, RoundQuery(incarnation, 0, 0, bus.incarnation), is_awaited=True)
@@ -112,7 +114,7 @@ def _download(
 
         if lease is not None and _is_training(lease, incarnation):
             steps.add(lease.step)
-            if download.share or len(steps) <= MAX_UNSERVED_STEPS:
+            if download.share or len(steps) <= MAX_UNSERVED_STEPS + delay:
                 hopeful_at = time.monotonic()
         if time.monotonic() - hopeful_at > options.lease_s:
             what = "is gone, and only a part of its state has arrived" if download.share else "has not sent its state"

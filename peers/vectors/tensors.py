@@ -7,12 +7,14 @@ floating-point dtype. Values are written in place, so parameters and optimiser s
 from __future__ import annotations
 
 import hashlib
+import itertools
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 import numpy as np
 
 from peers.errors import SetupError
+from peers.types import Slice
 
 
 class Tensors:
@@ -59,6 +61,16 @@ class Tensors:
         shapes = [(name, tuple(part.shape)) for name, part in self._parts.items()]
         checksum = hashlib.sha256(repr(shapes).encode()).hexdigest()[:8]
         return f"{self.values.size:,} values in {len(shapes)} tensors (checksum of names and shapes {checksum})"
+
+    def spans(self) -> list[tuple[Slice, bool]]:
+        """The consecutive spans of `values`, and whether each holds a module's buffers instead of its parameters."""
+        named = self._module.named_buffers(remove_duplicate=False) if _is_module(self._module) else ()
+        buffers = {name for name, _ in named}
+        spans: list[tuple[Slice, bool]] = []
+        for is_buffer, names in itertools.groupby(self._parts, buffers.__contains__):
+            start = spans[-1][0].stop if spans else 0
+            spans.append((Slice(start, start + sum(self._parts[name].numel() for name in names)), is_buffer))
+        return spans
 
     def read(self) -> np.ndarray:
         """Copy the current values into `values`, and return that array.

@@ -51,7 +51,7 @@ class Assembler:
             raise
 
     def _feed(self, entry: StreamEntry) -> PeerMessage | None:
-        header = self._parse_header(entry)
+        header = checked_header(self._layout, entry)
         if header.k in self._kinds.maps:
             self._partial = None
             fields = decode_fields(entry.payload)
@@ -87,28 +87,6 @@ class Assembler:
         self._partial = None
         return partial
 
-    def _parse_header(self, entry: StreamEntry) -> Header:
-        if len(entry.header) > MAX_HEADER_BYTES:
-            raise MessageError(
-                "oversized", f"the header has {len(entry.header)} bytes; the limit is {MAX_HEADER_BYTES}"
-            )
-        try:
-            header = decode_header(entry.header)
-        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            # ValueError covers the UnicodeDecodeError of invalid UTF-8.
-            raise MessageError("malformed", f"header: {error}") from None
-        if header.v != VERSION:
-            raise MessageError("version", f"expected protocol version {VERSION}, got {header.v}")
-        if header.f != self._layout.fingerprint:
-            raise MessageError("fingerprint", f"worker {entry.sender} runs a different experiment")
-        if header.k not in self._kinds.vectors and header.k not in self._kinds.maps:
-            raise MessageError("kind", f"unknown kind {header.k[:32]!r}")
-        if not 0 <= header.r < MAX_ROUND:
-            raise MessageError("malformed", f"round {header.r} is out of range")
-        if not has_valid_checksum(header, entry.header, entry.payload):
-            raise MessageError("checksum", f"chunk {header.i} of {header.k} {header.r} is corrupted")
-        return header
-
     def _begin(self, entry: StreamEntry, header: Header) -> None:
         span = Slice(header.a, header.b)
         allowed_codecs = self._kinds.vectors[header.k]
@@ -136,3 +114,25 @@ class Assembler:
             # A codec other than the default means that the values are weights, not differences.
             is_whole=codec.name != allowed_codecs[0].name,
         )
+
+
+def checked_header(layout: Layout, entry: StreamEntry) -> Header:
+    """Decode an entry's header, and check its version, run, kind and checksum. Raises MessageError."""
+    if len(entry.header) > MAX_HEADER_BYTES:
+        raise MessageError("oversized", f"the header has {len(entry.header)} bytes; the limit is {MAX_HEADER_BYTES}")
+    try:
+        header = decode_header(entry.header)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        # ValueError covers the UnicodeDecodeError of invalid UTF-8.
+        raise MessageError("malformed", f"header: {error}") from None
+    if header.v != VERSION:
+        raise MessageError("version", f"expected protocol version {VERSION}, got {header.v}")
+    if header.f != layout.fingerprint:
+        raise MessageError("fingerprint", f"worker {entry.sender} runs a different experiment")
+    if header.k not in layout.message_kinds.vectors and header.k not in layout.message_kinds.maps:
+        raise MessageError("kind", f"unknown kind {header.k[:32]!r}")
+    if not 0 <= header.r < MAX_ROUND:
+        raise MessageError("malformed", f"round {header.r} is out of range")
+    if not has_valid_checksum(header, entry.header, entry.payload):
+        raise MessageError("checksum", f"chunk {header.i} of {header.k} {header.r} is corrupted")
+    return header

@@ -59,6 +59,26 @@ def encode_vector(
         yield encode_header(header, payload), payload
 
 
+def encode_chunk(
+    layout: Layout, kind: str, round: int, chunk: Slice, codec: Codec, payload: Buffer, extras: dict[str, float]
+) -> bytes:
+    """Return the header of an encoded chunk that is a message of its own."""
+    header = Header(
+        v=VERSION,
+        k=kind,
+        r=round,
+        i=0,
+        n=1,
+        a=chunk.start,
+        b=chunk.stop,
+        f=layout.fingerprint,
+        c=codec.name,
+        x=extras,
+        z=bytes(CHECKSUM_BYTES),
+    )
+    return encode_header(header, payload)
+
+
 def encode_fields(layout: Layout, kind: str, round: int, fields: dict[str, Any]) -> list[tuple[bytes, Buffer]]:
     """Encode a small map as one entry.
 

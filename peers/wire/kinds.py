@@ -1,11 +1,12 @@
 """Message kinds. The wire format has no fixed list: each pattern and mode defines its own.
 
-| defined by         | kinds that carry a vector        | kinds that carry a small map |
-| ------------------ | -------------------------------- | ---------------------------- |
-| `session.session`  |                                  | hello, goodbye               |
-| `exchange.layout`  | part, state                      | want, admit, stop            |
-| `rounds.layout`    |                                  | round_start, round_end       |
-| a mode with rounds | result, batch, feedback, swap    | stop, want                   |
+| defined by          | kinds that carry a vector     | kinds that carry a small map |
+| ------------------- | ----------------------------- | ---------------------------- |
+| `session.session`   |                               | hello, goodbye               |
+| `exchange.layout`   | part, state                   | want, admit, stop            |
+| `all_reduce.layout` | term, mean, state             | vote, want, stop             |
+| `rounds.layout`     |                               | round_start, round_end       |
+| a mode with rounds  | result, batch, feedback, swap | stop, want                   |
 """
 
 from __future__ import annotations

@@ -36,13 +36,15 @@ def test_all_workers_end_with_the_average(redis_url, codec, error):
     np.testing.assert_allclose(found, 1.0, atol=error)
 
 
+@pytest.mark.parametrize("route", ["direct", "all_reduce"])
 @pytest.mark.parametrize("codec", ["float16", "bfloat16", "int8", "int8_zstd"])
-def test_a_lossy_codec_keeps_small_updates(redis_url, codec):
+def test_a_lossy_codec_keeps_small_updates(redis_url, codec, route):
     """Only one worker learns, by far less in a round than the codec would round a weight."""
     start = np.linspace(-2, 2, 50, dtype=np.float32)
 
     def work(worker: int) -> np.ndarray:
-        with Averaging(f"small-{codec}", worker, [redis_url] * 2, start, codec=codec, log=quietly) as mean:
+        run = f"small-{codec}-{route}"
+        with Averaging(run, worker, [redis_url] * 2, start, route=route, codec=codec, log=quietly) as mean:
             for _ in range(50):
                 mean.values = mean.values + 1e-4 * worker
                 mean.average()

@@ -25,6 +25,7 @@ from degan.core.runtime.algorithm_state import FORMS_KEY, AlgorithmState, encode
 from degan.core.runtime.training import Training
 from degan.data.base import Batch
 from degan.errors import UsageError
+from degan.settings.algorithm_fields import added_settings
 from degan.settings.schema.experiment import Experiment
 from degan.training.schedule import share
 from degan.utils.integer_vectors import pack_integers, unpack_integers
@@ -88,7 +89,7 @@ class Driver:
         vars(self.algorithm)["_exchange"] = exchange
         for name, value in msgspec.structs.asdict(settings.mode).items():
             is_settable = not hasattr(Algorithm, name) or isinstance(getattr(Algorithm, name), Provided)
-            if is_settable and name != "cohort":
+            if is_settable and name not in ("cohort", *added_settings(type(settings.mode))):
                 setattr(self.algorithm, name, value)
         if isinstance(self.algorithm, OnRounds):
             self.algorithm.cohort = []

@@ -1,6 +1,6 @@
 """A worker's session, from rendezvous to shutdown: its lease, the failures of its threads, and cleanup.
 
-A pattern is the object that exchanges vectors: `Exchange`, `Neighbours` or `LeaderRounds`. The lease begins before the
+A pattern is the object that exchanges vectors, such as `Exchange` or `LeaderRounds`. The lease begins before the
 pattern exists, because the pattern needs the result of the rendezvous. A failure in between is stored, and raised as
 soon as the pattern has started.
 """
@@ -24,11 +24,13 @@ from peers.session.lease import LeaseKeeper
 from peers.session.rendezvous import Rendezvous, Start
 
 if TYPE_CHECKING:
+    from peers.all_reduce.exchange import ReducedExchange
+    from peers.all_reduce.group import Group
     from peers.exchange.exchange import Exchange
     from peers.neighbours.neighbours import Neighbours
     from peers.rounds.rounds import LeaderRounds
 
-Pattern = TypeVar("Pattern", bound="Exchange | Neighbours | LeaderRounds")
+Pattern = TypeVar("Pattern", bound="Exchange | Neighbours | LeaderRounds | Group | ReducedExchange")
 
 
 def step_to_load(start: Start, checkpoints: list[int]) -> int:

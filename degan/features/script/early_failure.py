@@ -9,7 +9,7 @@ from degan.core.runtime import connect
 from degan.errors import UsageError
 from degan.features.script import environment
 from degan.features.script.site import ScriptSite
-from degan.settings.script import MAX_PASS_S
+from degan.settings.schema.modes.leader import MAX_PASS_S
 from degan.utils.pid_files import holder
 from peers.errors import PeersError
 

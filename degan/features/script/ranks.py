@@ -19,7 +19,7 @@ from degan.errors import UsageError
 from degan.features.script import environment
 from degan.features.script.kept_state import Kept
 from degan.features.script.tensors import Tensors
-from degan.settings.script import MAX_PASS_S
+from degan.settings.schema.modes.leader import MAX_PASS_S
 from degan.training import state_tree
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from degan.errors import UsageError
 from degan.features.script import environment
-from degan.settings.script import MAX_PASS_S
+from degan.settings.schema.modes.leader import MAX_PASS_S
 from degan.utils.locks import POLL_S, acquire, is_locked
 
 FILE = "starting"

@@ -57,24 +57,34 @@ def has_peers(settings: Experiment) -> bool:
     return not settings.mode.traits.trains_alone
 
 
+def _all_reduces(settings: Experiment) -> bool:
+    return settings.mode.traits.all_reduces
+
+
+def _has_leader(settings: Experiment) -> bool:
+    return isinstance(settings.mode, RoundSettings) and not _all_reduces(settings)
+
+
 def is_custom(settings: Experiment) -> bool:
     """Whether the algorithm is custom or from the library, so that the settings do not determine its vectors."""
     return type(settings.mode) not in get_args(Mode)
 
 
 def _may_send_requests(settings: Experiment) -> bool:
-    return settings.mode.traits.keeps_discriminators or settings.mode.traits.has_rounds and is_custom(settings)
+    return settings.mode.traits.keeps_discriminators or _has_leader(settings) and is_custom(settings)
 
 
 def _may_swap(settings: Experiment) -> bool:
     mode = settings.mode
     if isinstance(mode, MultiDiscriminator):
         return mode.swap_every != 0 and not mode.own_classes and not _is_local(settings, "discriminator")
-    return mode.traits.has_rounds and is_custom(settings)
+    return _has_leader(settings) and is_custom(settings)
 
 
 def _sends_samples(settings: Experiment) -> bool:
     mode = settings.mode
+    if isinstance(mode, Federated) and _all_reduces(settings):
+        return mode.weighting == "size"
     return isinstance(mode, RoundSettings) or isinstance(mode, AtTheEnd) and mode.share_histograms
 
 
@@ -209,6 +219,8 @@ def _describe_announcements(settings: Experiment, terms: Terms) -> list[str]:
 
 
 def _describe_joiner_state(settings: Experiment, terms: Terms) -> list[str]:
+    if settings.mode.traits.has_rounds:
+        return [f"to a worker that joins, the shared model ({terms.networks})"]
     state = "" if settings.mode.traits.has_noise else " and their optimiser state"
     return [f"to a worker that joins, its networks ({terms.networks}){state}"]
 
@@ -226,14 +238,22 @@ KINDS = (
         ("part",),
         "gradients or weights",
         "partial exchange",
-        in_modes(PartialExchange),
+        lambda settings: isinstance(settings.mode, PartialExchange) and not _all_reduces(settings),
         details=lambda settings, terms: [terms.update],
+    ),
+    MessageKind(
+        ("term", "mean", "vote"),
+        "gradients, weights or an algorithm's answers, in chunks; the means of the chunks that it owns; who takes "
+        "part, BatchNorm's counts of batches, and a checksum of the shared model",
+        "`route: all_reduce`",
+        _all_reduces,
+        details=lambda settings, terms: [f"{terms.update}, and a share of their mean"],
     ),
     MessageKind(
         ("result",),
         "answers to a leader: weights, their changes, or a discriminator's gradients at generated images",
-        "rounds",
-        in_modes(RoundSettings),
+        "rounds with a leader",
+        _has_leader,
         WithNoise.NOISED,
         details=lambda settings, terms: [f"answers to a leader: {terms.update}"],
     ),
@@ -247,8 +267,8 @@ KINDS = (
     MessageKind(
         ("model", "given", "smooth"),
         "weights, or the vectors of an algorithm; a leader's shared model and its EMA",
-        "a graph; rounds",
-        in_modes(Gossip, RoundSettings),
+        "a graph; rounds with a leader",
+        lambda settings: isinstance(settings.mode, Gossip) or _has_leader(settings),
         WithNoise.NOISED,
         details=_describe_shared,
     ),
@@ -294,8 +314,8 @@ KINDS = (
     MessageKind(
         ("joiner",),
         "the networks and their optimiser state, for a worker that joins",
-        "partial exchange; a graph; cellular",
-        in_modes(PartialExchange, Gossip),
+        "partial exchange; a graph; cellular; `route: all_reduce`",
+        lambda settings: isinstance(settings.mode, PartialExchange | Gossip) or _all_reduces(settings),
         WithNoise.DERIVED,
         details=_describe_joiner_state,
     ),
@@ -351,7 +371,7 @@ KINDS = (
         "all splits but `own`",
         lambda settings: has_peers(settings) and settings.splits_one_dataset,
     ),
-    MessageKind(("losses",), "the losses of each round, to the leader", "rounds", in_modes(RoundSettings)),
+    MessageKind(("losses",), "the losses of each round, to the leader", "rounds with a leader", _has_leader),
     MessageKind(
         ("metrics",),
         "its newest losses, timings and counters of the exchange, how many samples it has trained on, and each metric "
@@ -393,8 +413,8 @@ KINDS = (
         ("round_start", "round_end"),
         "as a leader, announcements of rounds: who takes part, whose answer counted, and the class totals of balanced "
         "sampling",
-        "rounds",
-        in_modes(RoundSettings),
+        "rounds with a leader",
+        _has_leader,
         WithNoise.PUBLIC,
         details=_describe_announcements,
     ),

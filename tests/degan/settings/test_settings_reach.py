@@ -219,6 +219,8 @@ ELSEWHERE = (
     "mode[gossip].share",
     "mode[cellular].absent",
     "mode[federated].local_time_s",
+    "mode[federated].route",
+    "mode[partial_exchange].route",
 )
 SAME = object()
 

@@ -17,7 +17,7 @@ A sync point evaluates and saves the mean of the workers' running statistics. Ea
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -45,6 +45,9 @@ from peers.exchange.remote import Vector
 from peers.types import Cursor
 from peers.wire.layout import payload_sizes
 
+if TYPE_CHECKING:
+    from peers.all_reduce.exchange import ReducedExchange
+
 # An upper bound on the magnitude of an honest worker's weights.
 MAX_HONEST_WEIGHT = 1e6
 # In a checkpoint: the running statistics with which this worker continues training.
@@ -71,21 +74,23 @@ def _overwrite_head(vector: np.ndarray, head: np.ndarray) -> np.ndarray:
     return vector
 
 
-class AllRunner(PeerRunner[Exchange], AllExchange):
-    """See `degan.core.runtime.mode.Mode`."""
+class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
+    """See `degan.core.runtime.mode.Mode`.
+
+    Attributes:
+        may_replay: whether a restarted worker can read the rounds since its checkpoint again.
+    """
+
+    may_replay = True
 
     def __init__(self, program: Program, context: Context, bus: Bus):
         super().__init__(context, bus)
         settings, learner, log = context.settings, context.learner, context.log
-        mode = self._mode = settings.mode_as(PartialExchange)
+        self._mode = settings.mode_as(PartialExchange)
         agreed = agreed_values(settings, learner, context.facts)
         self._layout = layout_of(settings, learner, fingerprint(agreed))
         self._options = options_of(settings, self._layout, learner)
-        round_bytes = sum(payload_sizes(self._layout.largest.size, self._layout.codec))
-        log(
-            f"{learner.size:,} values in {mode.parts} parts of at most {round_bytes / 1024:,.0f} KiB; "
-            f"the outbox keeps {self._options.keep_rounds} rounds; {exchange_options.needs(settings, learner)}"
-        )
+        log(self._describe())
         self._training = Training(settings, learner, log)
         self.driver = program.driver(bus.worker, self._training, self)
         self._steps = 0
@@ -95,7 +100,19 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         # The mean statistics of the newest sync point, and this worker's statistics while the learner holds the mean.
         self._mean_statistics = np.zeros(self._layout.state_size, np.float32)
         self._own: np.ndarray | None = None
-        self.meeting = Meeting(context, bus, agreed, self._options, follows_all=True, may_replay=True)
+        self.meeting = Meeting(context, bus, agreed, self._options, follows_all=True, may_replay=self.may_replay)
+
+    def _describe(self) -> str:
+        """The exchange's traffic and requirements, for the log."""
+        round_bytes = sum(payload_sizes(self._layout.largest.size, self._layout.codec))
+        needed = exchange_options.needs(self._settings, self._learner)
+        return (
+            f"{self._learner.size:,} values in {self._mode.parts} parts of at most {round_bytes / 1024:,.0f} KiB; "
+            f"the outbox keeps {self._options.keep_rounds} rounds; {needed}"
+        )
+
+    def _new_exchange(self, initial: np.ndarray) -> Exchange | ReducedExchange:
+        return Exchange(self.bus, self._layout, initial, self._options, self._log)
 
     @classmethod
     def open(cls, program: Program, context: Context) -> AllRunner:
@@ -107,7 +124,7 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         return exchange_options.needs(program.settings, learner)
 
     @property
-    def _exchange(self) -> Exchange:
+    def _exchange(self) -> Exchange | ReducedExchange:
         return self.meeting.pattern
 
     # --- beginning ----------------------------------------------------------------------------
@@ -117,7 +134,7 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         followed = {peer: (cursor.incarnation, cursor.sequence) for peer, cursor in cursors.items()}
         start = self.meeting.meet(checkpoints, followed)
         initial = self._learner.parameters((0, self._learner.size))
-        self.meeting.pattern = Exchange(self.bus, self._layout, initial, self._options, self._log)
+        self.meeting.pattern = self._new_exchange(initial)
         arrays: Vectors = {}
         if start.kind == "join":
             if checkpoints and self._learner.own_pass is not None:

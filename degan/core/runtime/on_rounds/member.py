@@ -105,10 +105,15 @@ class Member:
 
     def answer(self, asked: Vectors) -> tuple[np.ndarray, dict[str, float]]:
         """Compute this worker's answer; returns it as one vector, with the mean losses of its local steps."""
-        answer = self._shared.answer(self._driver, asked, self._shared.steps)
-        if self._attack is not None:
-            answer = {name: _apply_attack(self._attack, vector, asked.get(name)) for name, vector in answer.items()}
+        answer = attacked(self._attack, self._shared.answer(self._driver, asked, self._shared.steps), asked)
         return self._shared.joined("answer", answer, self._link.rehearsal.answer), self._training.losses
+
+
+def attacked(attack: Attack | None, answer: Vectors, asked: Vectors) -> Vectors:
+    """An answer as a byzantine worker sends it; unchanged without an attack."""
+    if attack is None:
+        return answer
+    return {name: _apply_attack(attack, vector, asked.get(name)) for name, vector in answer.items()}
 
 
 def _apply_attack(attack: Attack, vector: np.ndarray, before: np.ndarray | None) -> np.ndarray:

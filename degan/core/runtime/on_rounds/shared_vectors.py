@@ -99,12 +99,16 @@ class HeldVectors:
 
     # --- by name and concatenated -------------------------------------------------------------
 
-    def joined(self, method: str, vectors: Any, sizes: Sizes) -> np.ndarray:
-        """Concatenate the vectors that a method has returned. Raises UsageError: they differ from the rehearsal's."""
+    def check_sizes(self, method: str, vectors: Any, sizes: Sizes) -> None:
+        """Raises UsageError: the vectors that a method has returned differ from the rehearsal's."""
         if (actual := returned_sizes(self._name, method, vectors)) != sizes:
             raise UsageError(
                 f"{self._name}.{method}: returned {sizes} at first, and now {actual}; return the same names and sizes"
             )
+
+    def joined(self, method: str, vectors: Any, sizes: Sizes) -> np.ndarray:
+        """Concatenate the vectors that a method has returned. Raises as `check_sizes`."""
+        self.check_sizes(method, vectors, sizes)
         parts = [vectors[name] for name in sizes]
         # Only a `zero_copy` algorithm promises not to change what it has returned.
         return parts[0] if len(parts) == 1 and not self._training.copies else np.concatenate(parts)

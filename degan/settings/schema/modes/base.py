@@ -27,7 +27,8 @@ class Traits(NamedTuple):
 
     Attributes:
         trains_alone: the workers exchange no weights.
-        has_rounds: a leader asks a cohort in each round, and a step of the run is a round.
+        has_rounds: a cohort answers in each round, and a step of the run is a round.
+        all_reduces: the workers average by all-reduce; rounds then have no leader.
         averages: the workers share one model during training, exactly or approximately.
         gossips: a worker averages with its neighbours on a graph only.
         has_noise: noise is added to all weights that leave a worker.
@@ -48,6 +49,7 @@ class Traits(NamedTuple):
     distils: bool = False
     evolves: bool = False
     keeps_discriminators: bool = False
+    all_reduces: bool = False
 
     @property
     def uses_peer_discriminators(self) -> bool:

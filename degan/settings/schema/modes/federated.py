@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Literal
 
 from degan.errors import SettingsError
-from degan.settings.schema.base import Fraction, Positive, Seconds, Settings, Share
+from degan.settings.schema.base import Added, Fraction, Positive, Seconds, Settings, Share
+from degan.settings.schema.modes.all_reduce import ALL_REDUCE, Conflict, check_all_reduce
 from degan.settings.schema.modes.base import Byzantine, FloatCodec, ModeSettings, Robust, Traits, check_trim
-from degan.settings.schema.modes.leader import Deadline, Leaders, Quorum, check_leaders
+from degan.settings.schema.modes.leader import MAX_PASS_S, Deadline, Leaders, Quorum, check_leaders
 
 if TYPE_CHECKING:
     from degan.settings.schema.experiment import Experiment
@@ -67,10 +68,13 @@ class Federated(ModeSettings, frozen=True, tag="federated"):
     reduce: Robust = "mean"
     byzantine: Byzantine = 1
     stragglers: Stragglers = Stragglers()
+    route: Added[Literal["leader", "all_reduce"]] = "leader"
+    """`leader`: one worker reads all answers. `all_reduce`: there is no leader, each worker averages a share of the
+    model, and all take part in each round (`fraction: 1`). See [large models and many workers](all_reduce.md)."""
 
     @property
     def traits(self) -> Traits:
-        return Traits(averages=True, has_rounds=True)
+        return Traits(averages=True, has_rounds=True, all_reduces=self.route == ALL_REDUCE)
 
     def check(self, experiment: Experiment) -> None:
         """Refuse settings that do not fit together.
@@ -82,6 +86,8 @@ class Federated(ModeSettings, frozen=True, tag="federated"):
             raise SettingsError(
                 "mode.order: discriminator_first needs a GAN's two networks, but this is a classifier; remove it"
             )
+        if self.traits.all_reduces:
+            self._check_route(experiment)
         check_trim(self.reduce, self.byzantine, experiment.workers)
         if self.reduce != "mean" and self.optimiser_state == "average":
             raise SettingsError(
@@ -107,3 +113,21 @@ class Federated(ModeSettings, frozen=True, tag="federated"):
                 "mode.codec: float16 underflows Adam's second moments, which optimiser_state: average sends "
                 "with the model; set mode.codec: bfloat16 or raw"
             )
+
+    def _check_route(self, experiment: Experiment) -> None:
+        everybody, leaderless = "all workers take part in each round", "there is no leader"
+        waits, defaults = "a round waits for all live workers", Federated()
+        has_fraction = self.cohort is None and self.fraction < 1
+        has_deadline = self.deadline != defaults.deadline and self.deadline.floor_s < MAX_PASS_S
+        conflicts = [
+            Conflict(self.cohort not in (None, experiment.workers), "mode.cohort", everybody, "remove it"),
+            Conflict(has_fraction, f"mode.fraction: {self.fraction:g}", everybody, "set it to 1"),
+            Conflict(self.sampling != "uniform", "mode.sampling: balanced", everybody, "remove it"),
+            Conflict(self.weighting == "kl", "mode.weighting: kl", leaderless, "choose size or uniform"),
+            Conflict(self.quorum != defaults.quorum, "mode.quorum", waits, "use bus.min_peers"),
+            Conflict(has_deadline, "mode.deadline", waits, "remove it"),
+            Conflict(self.leaders is not None, "mode.leaders", leaderless, "remove it"),
+            Conflict(not self.leader_trains, "mode.leader_trains: false", leaderless, "remove it"),
+            Conflict(self.standby != defaults.standby, "mode.standby", leaderless, "remove it"),
+        ]
+        check_all_reduce(experiment, self.reduce, conflicts, instead="leader")

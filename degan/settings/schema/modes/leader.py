@@ -5,6 +5,9 @@ from __future__ import annotations
 from degan.errors import SettingsError
 from degan.settings.schema.base import Natural, Positive, Seconds, Settings, Share
 
+# How long a live worker may take for one pass of a script. A deadline this long means none.
+MAX_PASS_S = 7 * 86_400.0
+
 Leaders = Positive | list[Natural] | None
 """Workers that may lead, in this order: the first n workers, or a list of numbers. Without a value: the first three
 workers, or all where there are fewer; all with `bus.begin_with` or `bus.on_isolation: wait`."""

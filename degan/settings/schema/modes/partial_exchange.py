@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import msgspec
 
 from degan.errors import SettingsError
-from degan.settings.schema.base import Natural, Share
+from degan.settings.schema.base import Added, Natural, Share
+from degan.settings.schema.modes.all_reduce import ALL_REDUCE, Conflict, check_all_reduce
 from degan.settings.schema.modes.base import (
     Byzantine,
     Codec,
@@ -54,10 +55,14 @@ class PartialExchange(ModeSettings, frozen=True, tag="partial_exchange"):
     """`simultaneous`: both gradients are taken at the same parameters. `alternating`: the discriminator's step comes
     first, and the generator's gradient is taken against the updated discriminator. `alternating` needs `exchange:
     parameters`."""
+    route: Added[Literal["direct", "all_reduce"]] = "direct"
+    """`direct`: each worker reads every peer's slice. `all_reduce`: each averages a share of the slice, so its traffic
+    does not grow with the number of workers. See [large models and many workers](all_reduce.md)."""
 
     @property
     def traits(self) -> Traits:
-        return Traits(averages=True, exchanges_gradients=self.exchange == "gradients")
+        is_gradient = self.exchange == "gradients"
+        return Traits(averages=True, exchanges_gradients=is_gradient, all_reduces=self.route == ALL_REDUCE)
 
     def check(self, experiment: Experiment) -> None:
         """Refuse settings that do not fit together.
@@ -66,6 +71,8 @@ class PartialExchange(ModeSettings, frozen=True, tag="partial_exchange"):
             SettingsError: names the key.
         """
         check_updates(self.updates, experiment)
+        if self.traits.all_reduces:
+            self._check_route(experiment)
         if self.exchange == "parameters":
             self._check_parameters()
         else:
@@ -83,6 +90,19 @@ class PartialExchange(ModeSettings, frozen=True, tag="partial_exchange"):
                 f"mode.reduce: {self.reduce} aggregates the published updates, and own: immediate bypasses "
                 "them; set mode.own: delayed"
             )
+
+    def _check_route(self, experiment: Experiment) -> None:
+        conflicts = [
+            Conflict(self.slack is None, "mode.slack: null", "all workers take part in each round", "give a slack"),
+            Conflict(self.parts == "auto", "mode.parts: auto", "the chunks are fixed", "give a number of parts"),
+            Conflict(
+                self.codec.startswith("rank"),
+                f"mode.codec: {self.codec}",
+                "its chunks split the layers",
+                "choose another codec",
+            ),
+        ]
+        check_all_reduce(experiment, self.reduce, conflicts, instead="direct")
 
     def _check_parameters(self) -> None:
         if self.codec.startswith("rank"):

@@ -1,0 +1,16 @@
+"""A mean of all workers whose cost per worker does not grow with their number: each owns a share of the chunks.
+
+| module       | job |
+| ------------ | --- |
+| `group`      | one worker's side: submit a term, wait for the result, join, help others to join |
+| `reducer`    | the thread that runs one operation after another |
+| `agreement`  | who contributes to an operation, and when it is decided; no I/O |
+| `ballots`    | the mailbox of votes and requests |
+| `transfer`   | moves and reduces the chunks of one ballot |
+| `layout`     | chunks, their owners, and the kinds of messages |
+| `mean`       | a synchronous mean that is equal at all workers |
+| `rules`      | what is sent of weights or gradients under a staleness bound, and how results are applied |
+| `checkpoint` | the terms in flight and the residuals, as arrays |
+| `exchange`   | partial exchange on this route |
+| `averaging`  | `peers.averaging` on this route |
+"""

@@ -1,0 +1,123 @@
+"""The all-reduce route of `peers.averaging.Averaging`; see `peers.averaging.Route`.
+
+The workers' values may differ at the start. So with a lossy codec the first round is exact and synchronous, and its
+mean is the reference for the differences of the next.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from peers.all_reduce.exchange import ReducedExchange, sends_differences
+from peers.all_reduce.group import Group
+from peers.all_reduce.layout import Plan, ReduceLayout, Segment, exact_plan
+from peers.all_reduce.mean import FeedbackEncoder, add_reference, reduce_now
+from peers.all_reduce.transfer import WeightedReduce
+from peers.bus.interface import Bus
+from peers.exchange.options import Options
+from peers.session.rendezvous import Start
+from peers.session.states import Vectors
+
+KIND = "values"
+LAYOUT = ReduceLayout(b"averages")
+
+
+class SynchronousAverage:
+    """With slack 0: after each round all workers hold the same values.
+
+    Args:
+        weight: this worker's weight in the mean.
+    """
+
+    def __init__(
+        self, bus: Bus, plan: Plan, reduce: WeightedReduce, weight: float, options: Options, log: Callable[[str], None]
+    ):
+        self._group = Group(bus, LAYOUT, reduce, options, log)
+        self.roster = self._group.roster
+        self._plan, self._weight = plan, weight
+        self._encoder = FeedbackEncoder(plan.span.size)
+        # With a lossy codec: the latest mean.
+        self._reference: np.ndarray | None = None
+
+    def start(self, start: Start, values: np.ndarray) -> tuple[int, np.ndarray]:
+        def load(vectors: Vectors, facts: dict[str, Any]) -> None:
+            nonlocal values
+            values = vectors[KIND]
+            self._reference = values.copy() if facts["is_reference"] else None
+
+        return self._group.start(start, start.step, {KIND: values.size}, load), values
+
+    def _known(self, chunk: Segment) -> np.ndarray | None:
+        return None if self._reference is None else self._reference[chunk.place]
+
+    def average(self, round: int, values: np.ndarray) -> tuple[np.ndarray, tuple[int, ...]]:
+        plan = self._plan if self._plan.is_exact or self._reference is not None else exact_plan([self._plan])
+        result = reduce_now(self._group, round, self._encoder.encode(plan, values, self._known, self._weight))
+        add_reference(result, self._known)
+        mean = values if result.values is None else result.values
+        if not self._plan.is_exact:
+            # After a void round the workers share no values, so the next one is exact again.
+            self._reference = None if result.values is None else mean.copy()
+
+        self._group.admit([result], round)
+        self._group.serve(lambda: ({KIND: mean}, {"is_reference": self._reference is not None}))
+        return mean, tuple(worker for worker in result.weights if worker != self._group.worker)
+
+    def finish(self, round: int) -> None:
+        self._group.finish(round)
+
+    def close(self) -> None:
+        self._group.close()
+
+
+class StaleAverage:
+    """With slack: a round returns at once, and `slack` rounds later the values move by its mean minus what was sent.
+
+    Args:
+        values: float32 (size,).
+        may_overwrite: whether `average` may change the array that it gets.
+    """
+
+    def __init__(
+        self,
+        bus: Bus,
+        plan: Plan,
+        reduce: WeightedReduce,
+        weight: float,
+        options: Options,
+        log: Callable[[str], None],
+        values: np.ndarray,
+        may_overwrite: bool,
+    ):
+        assert options.slack, "a slack of 0 is synchronous"
+        self._exchange = ReducedExchange(bus, LAYOUT, [plan], values, options, log, reduce)
+        self._exchange.weight = weight
+        self.roster = self._exchange.roster
+        self._worker, self._may_overwrite = bus.worker, may_overwrite
+        self._needs_reference = sends_differences([plan], options.slack)
+
+    def start(self, start: Start, values: np.ndarray) -> tuple[int, np.ndarray]:
+        def load(vectors: Vectors, facts: dict[str, Any]) -> None:
+            nonlocal values
+            values = vectors[KIND]
+            self._needs_reference = bool(facts["needs_reference"])
+
+        return self._exchange.start(start, start.step, {KIND: values.size}, load), values
+
+    def average(self, round: int, values: np.ndarray) -> tuple[np.ndarray, tuple[int, ...]]:
+        values = values if self._may_overwrite else values.copy()
+        if self._needs_reference:
+            self._needs_reference = not self._exchange.align(values)
+        else:
+            self._exchange.exchange(values)
+        self._exchange.serve(lambda: ({KIND: values}, {"needs_reference": self._needs_reference}))
+        return values, tuple(worker for worker in self._exchange.contributors if worker != self._worker)
+
+    def finish(self, round: int) -> None:
+        self._exchange.finish_pending()
+
+    def close(self) -> None:
+        self._exchange.close()

@@ -1,0 +1,120 @@
+"""The mailbox of an all-reduce: the members, their latest votes, and the requests of joiners.
+
+The roster says who is alive. Who is a member follows from decisions alone, so it is the same at all members.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Collection
+
+import msgspec
+
+from peers.all_reduce.agreement import Operation, Vote, is_outranked
+from peers.errors import LeaseExpiredError
+from peers.session.mailbox import Mailbox
+from peers.session.roster import Roster
+from peers.session.session import names
+from peers.types import PeerMessage
+
+# A `state` message is read in its own round, and a peer is at most one evaluation ahead.
+KEPT_MESSAGES = 4
+
+
+class Ballots(Mailbox):
+    """See `peers.session.mailbox.Mailbox`. Hold the roster's lock for all methods and attributes.
+
+    Attributes:
+        members: the incarnation of each peer in the latest decision, or admitted since.
+        requests: the incarnation of each peer that waits for this worker's state.
+        changed: notified with each message.
+    """
+
+    def __init__(self, worker: int, roster: Roster, refused: Callable[[int, str], None]):
+        super().__init__(roster, refused, KEPT_MESSAGES)
+        self._worker = worker
+        self.members: dict[int, str] = {}
+        self.requests: dict[int, str] = {}
+        self.changed = threading.Condition(roster.lock)
+        # By peer: its latest vote, and the incarnation that sent it.
+        self._votes: dict[int, tuple[str, Vote]] = {}
+        self._seen: defaultdict[int, set[str]] = defaultdict(set)
+        self._replaced: set[tuple[int, str]] = set()
+
+    def accept(self, received: PeerMessage) -> None:
+        sender = received.sender
+        self._seen[sender].add(received.incarnation)
+        match received.kind:
+            case "vote":
+                vote = self._parse(received)
+                self._votes[sender] = received.incarnation, vote
+                if vote.has_result and self._worker in vote.ballot.view:
+                    self.roster.note(sender, received.round)
+            case "want":
+                self.requests[sender] = received.incarnation
+            case "stop":
+                self.roster.stop(received.round)
+            case "hello" if received.fields["is_joining"] and self.members.get(sender) == received.incarnation:
+                # It was admitted before its hello was read.
+                pass
+            case _:
+                super().accept(received)
+        self.changed.notify_all()
+
+    def _parse(self, received: PeerMessage) -> Vote:
+        try:
+            vote = msgspec.convert(received.fields, Vote)
+        except msgspec.ValidationError as error:
+            raise ValueError(str(error)) from None
+        named = {*vote.ballot.view, *(worker for worker, _ in vote.joiners)}
+        if received.sender not in vote.ballot.view or not named <= {self._worker, *self.roster.peers}:
+            raise ValueError("a vote must name its sender, and only workers of this run")
+        return vote
+
+    def restarted(self, sender: int, incarnation: str) -> None:
+        with self.roster.lock:
+            self._replaced |= {(sender, old) for old in self._seen[sender] if old != incarnation}
+            self._seen[sender].add(incarnation)
+            self.changed.notify_all()
+
+    def admit(self, peer: int, incarnation: str, round: int, is_late: bool = False) -> None:
+        """Make a peer a member of the operations after a round."""
+        self.members[peer] = incarnation
+        self._seen[peer].add(incarnation)
+        if self.requests.get(peer) == incarnation:
+            del self.requests[peer]
+        if (peer, incarnation) not in self._replaced:
+            self.roster.admit(peer, round, incarnation, is_late=is_late)
+
+    def is_alive(self, peer: int, incarnation: str) -> bool:
+        record = self.roster.peers[peer]
+        return record.is_here and record.incarnation == incarnation and (peer, incarnation) not in self._replaced
+
+    def live_members(self) -> list[int]:
+        return [peer for peer, incarnation in self.members.items() if self.is_alive(peer, incarnation)]
+
+    def joiners(self) -> dict[int, str]:
+        """The live peers that wait for this worker's state."""
+        return {peer: one for peer, one in sorted(self.requests.items()) if self.is_alive(peer, one)}
+
+    def votes(self) -> dict[int, Vote]:
+        """The latest vote of each member that has voted."""
+        return {
+            peer: vote for peer, (incarnation, vote) in self._votes.items() if self.members.get(peer) == incarnation
+        }
+
+    def undecided(self, operation: Operation) -> list[int]:
+        """The live members that have voted in an operation, and have not decided it."""
+        with self.roster.lock:
+            votes = self.votes()
+            voters = [peer for peer in self.live_members() if peer in votes and votes[peer].operation == operation]
+            return [peer for peer in voters if not votes[peer].has_decided(operation)]
+
+    def check_rank(self, view: Collection[int], since: Operation) -> None:
+        """Raise LeaseExpiredError if a stronger group has continued without this worker, a member after `since`."""
+        for peer, (incarnation, vote) in self._votes.items():
+            other = vote.ballot.view
+            is_apart = self._worker not in other and peer not in view and vote.operation > since
+            if is_apart and self.is_alive(peer, incarnation) and is_outranked(view, other):
+                raise LeaseExpiredError(f"workers {names(other)} have continued without this one")

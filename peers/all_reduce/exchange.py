@@ -1,0 +1,216 @@
+"""Partial exchange by all-reduce. It has the methods of `peers.exchange.exchange.Exchange`, which describes them.
+
+    round t:  wait for the result of round t - slack -> apply it -> submit part t mod parts
+
+One round's transfer runs behind the next `slack` steps. A round that admits a joiner is synchronous, so that the
+helper's state includes everything that was sent before.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+
+from peers.all_reduce.checkpoint import group_state, load_group_state
+from peers.all_reduce.group import Group, Load, MakeState
+from peers.all_reduce.layout import Plan, ReduceLayout, exact_plan
+from peers.all_reduce.mean import unweighted
+from peers.all_reduce.reducer import Result
+from peers.all_reduce.rules import GradientRule, Rule, WeightRule
+from peers.all_reduce.transfer import Term, WeightedReduce
+from peers.bus.interface import Bus
+from peers.exchange.options import Options
+from peers.exchange.remote import Vector
+from peers.session.rendezvous import Start
+from peers.session.states import Vectors
+
+# The prefix of the rule's vectors, beside the caller's.
+RULE = "rule."
+
+
+def sends_differences(plans: Sequence[Plan], slack: int) -> bool:
+    """Whether weights are sent as differences from a reference; see `peers.all_reduce.rules`."""
+    return slack > len(plans) or not all(plan.is_exact for plan in plans)
+
+
+class ReducedExchange:
+    """One worker's side of the exchange of a vector.
+
+    Args:
+        plans: one for each part of the vector, in order.
+        initial: the initial vector of every worker, float32 (size,); used only for parameters.
+        options: `slack` must be a number, and `reduce` one of `peers.all_reduce.mean.RULES`.
+        reduce: replaces `options.reduce`.
+
+    Attributes:
+        weight: the weight of this worker's terms.
+        contributors: the workers in the latest result that was applied.
+    """
+
+    def __init__(
+        self,
+        bus: Bus,
+        layout: ReduceLayout,
+        plans: Sequence[Plan],
+        initial: np.ndarray,
+        options: Options,
+        log: Callable[[str], None],
+        reduce: WeightedReduce | None = None,
+    ):
+        assert options.slack is not None, "an all-reduce needs a staleness bound"
+        self._slack, self._plans = options.slack, plans
+        is_gradient = options.exchange == "gradients"
+        rule = "sum" if is_gradient and options.reduce == "mean" else options.reduce
+        self._group = Group(bus, layout, reduce or unweighted(rule, options.byzantine), options, log)
+        self.roster = self._group.roster
+        self._rule = self._gradient_rule(options) if is_gradient else self._weight_rule(initial)
+        self.weight = 1.0
+        self.contributors: tuple[int, ...] = ()
+        self._round = self._first_members = 0
+        self._restored: list[tuple[int, Term]] = []
+        self.exchange_s = 0.0
+        self._staleness: list[int] = []
+
+    def _gradient_rule(self, options: Options) -> Rule:
+        size, is_delayed, is_mean = self._plans[-1].span.stop, options.own == "delayed", options.reduce == "mean"
+        return GradientRule(size, len(self._plans), is_delayed, is_mean, lambda: self._first_members)
+
+    def _weight_rule(self, initial: np.ndarray) -> Rule:
+        is_relative = sends_differences(self._plans, self._slack)
+        return WeightRule(initial if is_relative else None, is_relative or len(self._plans) > 1)
+
+    def _plan(self, round: int) -> Plan:
+        return self._plans[(round - 1) % len(self._plans)]
+
+    # --- start --------------------------------------------------------------------------------
+
+    def start(self, start: Start, round: int, sizes: dict[str, int] | None = None, load: Load | None = None) -> int:
+        def adopt(vectors: Vectors, values: dict[str, Any]) -> None:
+            assert load is not None, "a join needs a load function"
+            self._rule.load_state(_rule_vectors(vectors))
+            load({name: vector for name, vector in vectors.items() if not name.startswith(RULE)}, values)
+
+        rule_sizes = {RULE + name: vector.size for name, vector in self._rule.shared().items()}
+        self._round = self._group.start(start, round, (sizes or {}) | rule_sizes, adopt, self._slack)
+        self._first_members = 1 + len(self._group.members())
+        self._rule.set_in_flight([term for _, term in self._restored])
+        while self._restored:
+            self._group.submit(*self._restored.pop(0))
+        return self._round
+
+    def admit_alone(self) -> None:
+        """For a worker that runs no round without a peer: admit joiners without one. Call `serve` afterwards."""
+        if self._group.admit_alone(self._round):
+            self._rule.set_in_flight([])
+
+    def serve(self, make_state: MakeState) -> None:
+        def with_rule() -> tuple[Vectors, dict[str, Any]]:
+            vectors, values = make_state()
+            return vectors | {RULE + name: vector for name, vector in self._rule.shared().items()}, values
+
+        self._group.serve(with_rule)
+
+    # --- one round ----------------------------------------------------------------------------
+
+    def exchange(self, values: Vector, is_sync_point: Callable[[], bool] = lambda: False) -> Vector:
+        """`is_sync_point` marks the last round, which admits nobody; it must give the same answer at all workers."""
+        began_s, waited_s = time.monotonic(), self.roster.wait_s
+        round = self._round = self._round + 1
+        results = self._collect(round - self._slack)
+        is_last = is_sync_point()
+        has_joiners = any(vote.joiners for result in results for vote in result.votes.values())
+        is_synchronous = is_last or has_joiners or not self._slack
+
+        def submit(term: Term) -> list[Result]:
+            newer = self._submit(term, is_synchronous)
+            results.extend(newer)
+            return newer
+
+        self._rule.run(values, self._plan(round), list(results), submit, is_synchronous)
+        if is_synchronous and not is_last:
+            self._group.admit(results, round)
+        self.exchange_s += time.monotonic() - began_s - (self.roster.wait_s - waited_s)
+        return values
+
+    def align(self, values: np.ndarray) -> bool:
+        """Run a synchronous round that sends all weights exactly; returns whether the workers hold the same now."""
+        self._round += 1
+        results: list[Result] = []
+
+        def submit(term: Term) -> list[Result]:
+            results.extend(self._submit(term, is_synchronous=True))
+            return list(results)
+
+        self._rule.flush(values, exact_plan(self._plans), submit)
+        self._group.admit(results, self._round)
+        return bool(results[-1].weights)
+
+    def _submit(self, term: Term, is_synchronous: bool) -> list[Result]:
+        term.weight *= self.weight
+        self._group.submit(self._round, term)
+        return self._collect(self._round) if is_synchronous else []
+
+    def _collect(self, round: int) -> list[Result]:
+        results = self._group.collect(round)
+        for result in results:
+            self.contributors = tuple(result.weights)
+            self._staleness.append(self._round - result.operation.round)
+        return results
+
+    def complete(self) -> None:
+        """Nothing to wait for: `state` has the terms in flight."""
+
+    def average(self, values: np.ndarray) -> np.ndarray:
+        return self._group.average(self._round, values)
+
+    def ask_to_stop(self, step: int) -> None:
+        self._group.ask_to_stop(step + 1 + self._slack)
+
+    # --- end ----------------------------------------------------------------------------------
+
+    def finish(self, values: Vector) -> Vector | None:
+        needs_flush = self._rule.needs_flush or bool(self._group.pending)
+        if needs_flush:
+            self._round += 1
+            self._rule.flush(values, exact_plan(self._plans), lambda term: self._submit(term, is_synchronous=True))
+        self._group.finish(self._round)
+        return values if needs_flush else None
+
+    def finish_pending(self) -> None:
+        """Finish without a last round, in which the other workers might not take part."""
+        self._collect(self._round)
+        self._group.finish(self._round)
+
+    def leave(self, is_resumable: bool = False) -> None:
+        self._group.leave(self._round)
+
+    def close(self) -> None:
+        self._group.close()
+
+    # --- state and statistics -----------------------------------------------------------------
+
+    def state(self) -> tuple[Vectors, dict[str, Any]]:
+        arrays, values = group_state(self._group)
+        return arrays | {RULE + name: vector.copy() for name, vector in self._rule.state().items()}, values
+
+    def load_state(self, arrays: Vectors, values: dict[str, Any]) -> None:
+        self._rule.load_state(_rule_vectors(arrays))
+        self._restored = load_group_state(self._group, arrays, values, self._plan)
+
+    def stats(self) -> dict[str, Any]:
+        staleness, self._staleness = self._staleness, []
+        peers = self.roster.peers
+        return self._group.stats() | {
+            "staleness_mean": sum(staleness) / len(staleness) if staleness else 0.0,
+            "staleness_max": max(staleness, default=0),
+            "behind": {str(peer): max(0, self._round - peers[peer].clock) for peer in self._group.members()},
+            "parts": len(self._plans),
+            "exchange_s": self.exchange_s,
+        }
+
+
+def _rule_vectors(vectors: Vectors) -> Vectors:
+    return {name.removeprefix(RULE): vector for name, vector in vectors.items() if name.startswith(RULE)}

@@ -1,0 +1,284 @@
+"""One worker's side of a group that all-reduces, from hello to goodbye. Callers need no locks.
+
+    group.submit(7, term)                 returns at once; a thread does the rest
+    for result in group.collect(7): ...   waits for the decisions up to round 7
+    group.admit(results, 7)               the joiners that these name take part from round 8
+    group.serve(make_state)               their helper sends its state
+
+A joiner asks one member for its state, and that member names the joiner in its votes. So all members learn of it from
+the same decision, and admit it after the same round. They then wait for it.
+
+Invariants: all members submit the same operations in the same order, and no operation is pending at an admission.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from peers.all_reduce.agreement import Operation
+from peers.all_reduce.ballots import Ballots
+from peers.all_reduce.layout import ReduceLayout
+from peers.all_reduce.reducer import Pending, Reducer, Result
+from peers.all_reduce.transfer import Residuals, Term, WeightedReduce, Wire
+from peers.bus.interface import Bus
+from peers.codecs.registry import CODECS
+from peers.errors import MessageError
+from peers.options import Options
+from peers.session.joining import await_state
+from peers.session.rendezvous import Start
+from peers.session.roster import Roster
+from peers.session.session import Session, names
+from peers.session.states import Vectors, state_layout
+from peers.types import Count, Short
+from peers.vectors.buffers import BufferPool
+from peers.vectors.reduce import mean
+from peers.vectors.update_filter import UpdateFilter
+from peers.wire.layout import MIN_PAYLOAD_BYTES, payload_sizes
+
+# A reader needs only the latest vote. The rest is room for hello, stop and goodbye.
+OUTBOX_VOTES = 256
+
+MakeState = Callable[[], tuple[Vectors, dict[str, Any]]]
+Load = Callable[[Vectors, dict[str, Any]], None]
+
+
+class Welcome(msgspec.Struct, forbid_unknown_fields=True):
+    """What a helper sends with its vectors: after which round and operation the joiner takes part, and with whom."""
+
+    round: Count
+    latest: Operation
+    members: list[tuple[Count, Short]]
+    stop_at: Count | None
+    values: dict[str, Any]
+
+
+class Group:
+    """See the module's description.
+
+    Args:
+        bus: this worker's bus, which follows all others. Call the rendezvous's `claim` and `meet` before `start`.
+        reduce: reduces the terms of a chunk; it must work coordinate by coordinate.
+        log: receives each log line.
+
+    Attributes:
+        roster: the peers; the main thread waits on it.
+        seats: the number of workers that the run has room for.
+        pending: the submitted operations that have not been collected, oldest first.
+        residuals: this worker's as an owner, after the latest collected operation.
+    """
+
+    def __init__(
+        self, bus: Bus, layout: ReduceLayout, reduce: WeightedReduce, options: Options, log: Callable[[str], None]
+    ):
+        self._bus, self._layout, self._options, self._log = bus, layout, options, log
+        self.worker = bus.worker
+        self.roster = Roster([peer for group in bus.servers for peer in group], options, log)
+        self.seats = 1 + len(self.roster.peers)
+        self._screen = UpdateFilter(bus.worker, 0.0, options.offences, log=log)
+        self._ballots = Ballots(bus.worker, self.roster, self._screen.note_invalid)
+        self._session = Session(bus, layout, self._ballots, options, log, BufferPool(0))
+        self._reducer = Reducer(Wire(bus, layout, reduce), self._session, self._ballots, options.lease_s, log)
+        self.pending: deque[Pending] = deque()
+        self.residuals: Residuals = {}
+        # The admitted joiners that wait for this worker's state, and the round of their admission.
+        self._unserved: dict[int, str] = {}
+        self._admitted_after = self._started_after = 0
+        self._latest = Operation(0)
+        state_payloads = payload_sizes(layout.state_size, CODECS["raw"])
+        bus.configure(OUTBOX_VOTES + 4 * len(state_payloads), max(MIN_PAYLOAD_BYTES, *state_payloads))
+
+    # --- start --------------------------------------------------------------------------------
+
+    def start(self, start: Start, round: int, sizes: dict[str, int], load: Load, delay: int = 0) -> int:
+        """Follow the peers and publish hello. Returns the round after which this worker takes part.
+
+        Args:
+            round: the last round of the loaded checkpoint; 0 for a fresh start.
+            sizes, load: for a join, the sizes of the helper's vectors by name, and the function that adopts them.
+            delay: how many rounds after its submission a member collects an operation.
+
+        Raises:
+            StalledError, BusError, MessageError: for a join, the helper's state did not arrive. The members may wait
+                for this incarnation, so repeat the rendezvous with a new one.
+        """
+        is_joining = start.kind == "join"
+        members = dict(start.incarnations)
+        self._session.hello(round, is_joining)
+        if is_joining:
+            round, members = self._join(start, sizes, load, delay)
+        self._started_after = round
+        self._reducer.since, self._reducer.residuals = self._latest, self.residuals
+        with self.roster.lock:
+            for peer, incarnation in members.items():
+                self._bus.follow(peer, incarnation)
+                self._ballots.admit(peer, incarnation, round)
+        self._session.read(members)
+        if is_joining:
+            self._session.hello(round, is_joining=False)
+        return round
+
+    def _join(self, start: Start, sizes: dict[str, int], load: Load, delay: int) -> tuple[int, dict[int, str]]:
+        assert start.helper is not None, "a join needs a helper"
+        helper, vectors, facts = await_state(
+            self._bus,
+            state_layout(self._layout.fingerprint, sizes),
+            self.roster,
+            self._options,
+            {start.helper: start.incarnations[start.helper]},
+            lambda helper: self._session.send(helper, "want", 0, {}),
+            self._log,
+            delay,
+        )
+        try:
+            welcome = msgspec.convert(facts, Welcome)
+            members = {peer: incarnation for peer, incarnation in welcome.members if peer in self.roster.peers}
+            load(vectors, welcome.values)
+        except (msgspec.ValidationError, KeyError, TypeError, ValueError, OverflowError) as error:
+            raise MessageError("malformed", f"the state of worker {helper} is invalid: {error}") from None
+        self._latest = welcome.latest
+        if welcome.stop_at is not None:
+            self.roster.stop(welcome.stop_at)
+        self._log(f"took the state of worker {helper} at round {welcome.round}")
+        return welcome.round, members
+
+    # --- operations ---------------------------------------------------------------------------
+
+    def submit(self, round: int, term: Term) -> None:
+        """Begin an operation. The memory of the term's payloads must not change until it has been collected."""
+        self._latest = max(Operation(round), Operation(self._latest.round, self._latest.turn + 1))
+        self.pending.append(Pending(self._latest, term))
+        self._reducer.submit(self.pending[-1])
+
+    def collect(self, round: int) -> list[Result]:
+        """Wait for the pending operations up to a round, and return their results in order.
+
+        Raises:
+            StalledError: a live member made no progress for the stall timeout.
+            LeaseExpiredError: the others have continued without this worker.
+            PeersError: the first failure of another thread.
+        """
+        self.roster.check()
+        results = []
+        while self.pending and self.pending[0].operation.round <= round:
+            oldest = self.pending[0]
+            self.roster.until(partial(_is_decided, oldest), self._reducer.describe)
+            assert oldest.result is not None
+            results.append(oldest.result)
+            self.pending.popleft()
+            self.residuals = oldest.result.residuals
+            self._note_left_out(oldest.result)
+        return results
+
+    def _note_left_out(self, result: Result) -> None:
+        round = result.operation.round
+        if workers := [worker for worker, vote in result.votes.items() if not vote.is_finite]:
+            self._ballots.count("not_finite", len(workers))
+            self._log(f"round {round}: the values of worker {names(workers)} are not finite; left out")
+        elif result.values is None and result.weights:
+            self._ballots.count("not_finite")
+            self._log(f"round {round}: the result is not finite; left out")
+
+    def average(self, round: int, values: np.ndarray) -> np.ndarray:
+        """Average a small vector, float32 (layout.state_size,), which each member sends to all others."""
+        if not values.size:
+            return values
+        own = values.copy()
+        self._session.publish("state", round, own)
+
+        def missing() -> list[int]:
+            # A peer that was admitted in this round sends no state for it.
+            peers = set(self._ballots.live_members()) & set(self.roster.members(round))
+            return [peer for peer in peers if self._ballots.get("state", peer, round) is None]
+
+        if round > self._started_after:
+            self.roster.until(lambda: not missing(), lambda: f"the buffers of worker {names(missing())}")
+        states = {item.sender: item.values for item in self._ballots.take("state", round) if item.round == round}
+        states[self.worker] = own
+        return mean([states[worker] for worker in sorted(states)])
+
+    def members(self) -> list[int]:
+        """The live peers that are members."""
+        with self.roster.lock:
+            return self._ballots.live_members()
+
+    # --- joiners ------------------------------------------------------------------------------
+
+    def admit(self, results: Sequence[Result], round: int) -> None:
+        """Admit the joiners that the results name to the rounds after this one."""
+        for result in results:
+            for helper, vote in result.votes.items():
+                self._admit(dict(vote.joiners), helper, round)
+
+    def admit_alone(self, round: int) -> bool:
+        """If no other member lives, admit the waiting joiners and discard what is pending; returns if it did."""
+        with self.roster.lock:
+            joiners = {} if self._ballots.live_members() else self._ballots.joiners()
+        if joiners:
+            self.collect(self._latest.round)
+            self._admit(joiners, self.worker, round)
+        return bool(joiners)
+
+    def _admit(self, joiners: dict[int, str], helper: int, round: int) -> None:
+        with self.roster.lock:
+            for peer, incarnation in joiners.items():
+                if peer == self.worker or self._ballots.members.get(peer) == incarnation:
+                    continue
+                assert not self.pending, "a joiner cannot take part in a pending operation"
+                self._ballots.admit(peer, incarnation, round, is_late=True)
+                if helper == self.worker:
+                    self._unserved[peer], self._admitted_after = incarnation, round
+
+    def serve(self, make_state: MakeState) -> None:
+        """Send this worker's state to the admitted joiners that have asked it. Call it before the next `submit`.
+
+        Args:
+            make_state: returns float32 vectors by name, and a small dict. They may change again when this returns.
+        """
+        if not self._unserved:
+            return
+        vectors, values = make_state()
+        layout = state_layout(self._layout.fingerprint, {name: vector.size for name, vector in vectors.items()})
+        members = [*self._ballots.members.items(), (self.worker, self._bus.incarnation)]
+        facts = msgspec.to_builtins(Welcome(self._admitted_after, self._latest, members, self.roster.stop_at, values))
+        for peer, incarnation in self._unserved.items():
+            self._session.submit(partial(self._session.join_states.put, layout, peer, incarnation, vectors, facts))
+        self._unserved = {}
+        # The next operation waits for the joiner anyway, and so the vectors need no copy.
+        self._session.drain()
+
+    # --- end ----------------------------------------------------------------------------------
+
+    def ask_to_stop(self, step: int) -> None:
+        """Propose that all workers stop after a step that none of them can finish before this worker's next one."""
+        self.roster.stop(step)
+        self._session.publish("stop", step, {})
+
+    def finish(self, round: int) -> None:
+        """Say goodbye after the last round, and wait for the members that may still need this worker's votes."""
+        self._reducer.close()
+        if missing := self._session.finish(round, lambda: self._ballots.undecided(self._latest)):
+            self._ballots.count("unfinished", missing)
+
+    def leave(self, round: int) -> None:
+        """Say goodbye in the middle of the run. The members decide the pending operations without this worker."""
+        self._reducer.close()
+        self._session.leave(round)
+
+    def close(self) -> None:
+        """Stop the threads. The caller closes the bus."""
+        self._reducer.close()
+        self._session.close()
+
+    def stats(self) -> dict[str, Any]:
+        """See `peers.session.session.Session.stats`. `repeated_ballots` counts the tries after a loss."""
+        return self._session.stats(self._screen) | {"repeated_ballots": self._reducer.repeated}
+
+
+def _is_decided(pending: Pending) -> bool:
+    return pending.result is not None

@@ -1,0 +1,92 @@
+"""A synchronous mean that is bitwise equal at all workers, for federated rounds and for `peers.averaging`.
+
+With a lossy codec, a worker sends its difference from a reference that all workers share, usually the previous mean.
+What the codec drops stays in a residual, and is added to its next difference (error feedback).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import numpy as np
+
+from peers.all_reduce.group import Group
+from peers.all_reduce.layout import Plan, Segment
+from peers.all_reduce.reducer import Result
+from peers.all_reduce.transfer import Term, WeightedReduce
+from peers.types import Buffer
+from peers.vectors import reduce as robust
+from peers.vectors.pool import POOL
+
+# Returns the shared values from which a chunk is sent as a difference; None to send the chunk itself.
+Reference = Callable[[Segment], np.ndarray | None]
+# The rules of `peers.vectors.reduce` that work coordinate by coordinate. The others need the norm of a whole term.
+RULES = ("mean", "sum", "median", "trimmed_mean")
+
+
+def weighted_mean(vectors: list[np.ndarray], weights: list[float]) -> np.ndarray:
+    """The weighted mean, computed as a leader computes it."""
+    total = sum(weights)
+    result = np.empty_like(vectors[0])
+    with np.errstate(over="ignore", invalid="ignore"):
+        robust.weighted_sum(zip((one / total for one in weights), vectors, strict=True), result)
+    return result
+
+
+def unweighted(rule: str, byzantine: int = 1) -> WeightedReduce:
+    """One of `RULES`, for which every contributor counts the same."""
+    reduce = robust.ordered_sum if rule == "sum" else robust.build(rule, byzantine)
+    return lambda vectors, weights: reduce(vectors)
+
+
+def no_reference(chunk: Segment) -> None:
+    """The `Reference` of values that are changes already, such as gradients."""
+
+
+class FeedbackEncoder:
+    """Encodes the terms of one vector, with error feedback for its lossy chunks.
+
+    Attributes:
+        residual: float32 (size,); empty until a lossy codec is used.
+    """
+
+    def __init__(self, size: int):
+        self._size = size
+        self.residual = np.zeros(0, np.float32)
+
+    def encode(self, plan: Plan, values: np.ndarray, reference: Reference = no_reference, weight: float = 1.0) -> Term:
+        """Encode float32 (plan.span.size,). The payloads of an exact codec may be views of it."""
+        is_finite = robust.is_finite(values)
+        if not is_finite or not weight:
+            return Term(plan, [], 0.0, is_finite=is_finite)
+        if not plan.is_exact and not self.residual.size:
+            self.residual = np.zeros(self._size, np.float32)
+
+        def encode_chunk(chunk: Segment) -> Buffer:
+            part = values[plan.local(chunk)]
+            if chunk.codec.is_exact:
+                return chunk.codec.encode(part)
+            known = reference(chunk)
+            return chunk.codec.encode_with_feedback(part if known is None else part - known, self.residual[chunk.place])
+
+        with np.errstate(over="ignore", invalid="ignore"):
+            return Term(plan, POOL.map(encode_chunk, plan.chunks), weight)
+
+
+def add_reference(result: Result, reference: Reference) -> None:
+    """Turn the differences in a result into values, in place."""
+    plan, values = result.term.plan, result.values
+
+    def add(chunk: Segment) -> None:
+        if values is not None and not chunk.codec.is_exact and (known := reference(chunk)) is not None:
+            values[plan.local(chunk)] += known
+
+    POOL.map(add, plan.chunks)
+
+
+def reduce_now(group: Group, round: int, term: Term) -> Result:
+    """Run one operation to its end. The result does not keep the term's memory. Raises as `Group.collect`."""
+    group.submit(round, term)
+    (result,) = group.collect(round)
+    term.payloads = []
+    return result

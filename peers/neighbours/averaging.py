@@ -1,0 +1,82 @@
+"""The direct route of `peers.averaging.Averaging`: each worker reads the values of all its neighbours on a graph."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import numpy as np
+
+from peers.bus.interface import Bus
+from peers.codecs.base import Codec
+from peers.codecs.compact import Dtypes
+from peers.codecs.differences import Content, Differences
+from peers.graphs.graph import Graph
+from peers.neighbours.differences import DifferenceSharing, renewal_rounds
+from peers.neighbours.layout import StateLayout
+from peers.neighbours.neighbours import Neighbours
+from peers.neighbours.options import Options
+from peers.neighbours.sharing import MODEL, FullSharing
+from peers.neighbours.states import NeighbourState
+from peers.session.lease import LeaseKeeper
+from peers.session.references import References
+from peers.session.rendezvous import Start
+
+KIND = "values"
+
+
+class GraphAverage:
+    """See `peers.averaging.Route`.
+
+    Args:
+        dtypes: the size and dtype of each tensor in the values.
+    """
+
+    def __init__(
+        self,
+        bus: Bus,
+        graph: Graph,
+        codec: Codec,
+        dtypes: Dtypes,
+        options: Options,
+        lease: LeaseKeeper,
+        log: Callable[[str], None],
+    ):
+        self._bus, self._graph, self._codec, self._dtypes = bus, graph, codec, dtypes
+        self._size = sum(size for size, _ in dtypes)
+        self._layout = StateLayout(b"averages", {KIND: (self._size, codec)})
+        self._neighbours = Neighbours(bus, self._layout, graph, options, lease, log)
+        self.roster = self._neighbours.roster
+        self._sharing = FullSharing(self._size, codec)
+
+    def start(self, start: Start, values: np.ndarray) -> tuple[int, np.ndarray]:
+        def load(vectors: Mapping[str, np.ndarray], _: dict[str, Any]) -> None:
+            nonlocal values
+            values = vectors[KIND]
+
+        round = self._neighbours.start(start, start.step, {KIND: self._size}, load)
+        if not self._codec.is_exact:
+            differences = Differences(self._codec, [(size, Content.FLOATS) for size, _ in self._dtypes])
+            references = References(self._bus, self._neighbours.submit, self._layout.fingerprint)
+            renewal = renewal_rounds(self._graph, self._bus.worker)
+            self._sharing = DifferenceSharing(differences, references, KIND, renewal)
+        self._sharing.begin(values, round, {})
+        return round, values
+
+    def _read(self, peer: int, state: NeighbourState) -> np.ndarray:
+        return self._sharing.read(peer, state._replace(vectors={MODEL: state.vectors[KIND]}))
+
+    def average(self, round: int, values: np.ndarray) -> tuple[np.ndarray, tuple[int, ...]]:
+        offer = self._sharing.offer(round, values)
+        self._neighbours.post(round, {KIND: offer.vectors[MODEL]}, offer.extras)
+        accepted = self._neighbours.take(round, offer.public, self._read)
+        mixed = self._neighbours.mix(accepted, offer.public)
+        average = self._sharing.move(values, offer.public, mixed, accepted.weights[self._bus.worker])
+        self._neighbours.serve(lambda: ({KIND: average.copy()}, {}))
+        return average, tuple(accepted.vectors)
+
+    def finish(self, round: int) -> None:
+        self._neighbours.finish(round)
+
+    def close(self) -> None:
+        self._neighbours.close()
