@@ -10,9 +10,11 @@ import contextlib
 from collections.abc import Callable, Mapping
 
 from degan.storage.runs.provenance import INITIAL
+from degan.training.codecs import torch_cast
 from degan.training.protocol import Learner
 from peers.board import Board, Wait, live_leases
 from peers.bus.interface import Bus
+from peers.codecs.compact import Compact
 from peers.errors import BusError, StalledError
 from peers.session.states import POLL_S, state_layout
 
@@ -26,7 +28,8 @@ class InitialWeights:
 
     def __init__(self, bus: Bus, learner: Learner, fingerprint: bytes):
         self._bus, self._learner = bus, learner
-        self._board = Board(bus, INITIAL, state_layout(fingerprint, learner.sizes))
+        codec = Compact(learner.dtypes, torch_cast)
+        self._board = Board(bus, INITIAL, state_layout(fingerprint, learner.sizes, codec))
 
     def give(self) -> None:
         """Post this worker's weights. Raises BusError."""

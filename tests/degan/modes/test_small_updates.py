@@ -18,6 +18,8 @@ GOSSIP = {"name": "gossip", "slack": 0}
 CLASSIFIER = {"classifier": {"name": "mlp", "hidden": 8, "image_size": 8}, "optimiser": {"lr": 2e-6}}
 MODES = {
     "federated": {"name": "federated", "codec": "bfloat16", **ROUNDS},
+    # A member that has missed the round in which the reference was renewed fetches it.
+    "federated-cohorts": {"name": "federated", "codec": "bfloat16", "local_steps": 1, "cohort": 1},
     "diloco": {"name": "diloco", "codec": "bfloat16", **ROUNDS},
     "fedper": {"name": "fedper", "codec": "bfloat16", **ROUNDS},
     "gossip-int8": GOSSIP | {"codec": "int8", "graph": {"kind": "ring"}},

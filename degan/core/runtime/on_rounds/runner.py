@@ -306,6 +306,10 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         self._shared.before_save()
         self.meeting.lease.leaving()
         self._rounds.finish(self._state.step)
+        if not self._rounds.roster.live():
+            # Make room for the final model.
+            self._shared.trim()
+            self._rounds.session.drain()
         self._protocol.finish(self.driver, self._shared)
 
     def leave(self, is_together: bool) -> None:

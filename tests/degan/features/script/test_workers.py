@@ -76,6 +76,16 @@ def test_an_algorithm_that_averages_begins_alike_and_brings_the_workers_together
     assert not torch.allclose(final[0], run.saved("top0")[WEIGHT], atol=1e-2)
 
 
+@pytest.mark.parametrize("mode", ["federated", "gossip"])
+def test_a_model_of_16_bits_travels_in_16_bits(sites, mode):
+    wide = "model.register_parameter('wide', torch.nn.Parameter(torch.randn(250_000)))"
+    run = sites(2, f"mode.name={mode}", before=f"{wide}; model, x, y = (one.bfloat16() for one in (model, x, y))")
+    assert run.train() == [0, 0]
+    last = json.loads((run.run / "w1" / "stats.jsonl").read_text().splitlines()[-1])
+    # The initial weights, and one model in each round.
+    assert 1 < last["received_bytes"] / ((1 + last["step"]) * 500_000) < 1.1
+
+
 def test_the_initial_weights_spread_over_a_graph(sites):
     run = sites(4, "mode.name=gossip", "mode.graph.kind=ring")
     assert run.train() == [0] * 4
