@@ -83,7 +83,8 @@ class Group:
         self._screen = UpdateFilter(bus.worker, 0.0, options.offences, log=log)
         self._ballots = Ballots(bus.worker, self.roster, self._screen.note_invalid)
         self._session = Session(bus, layout, self._ballots, options, log, BufferPool(0))
-        self._reducer = Reducer(Wire(bus, layout, reduce), self._session, self._ballots, options.lease_s, log)
+        wire = Wire(bus, layout, reduce, self._ballots.count)
+        self._reducer = Reducer(wire, self._session, self._ballots, options.lease_s, log)
         self.pending: deque[Pending] = deque()
         self.residuals: Residuals = {}
         # The admitted joiners that wait for this worker's state, and the round of their admission.

@@ -89,11 +89,16 @@ class InvalidChunkError(Exception):
 
 
 class Wire(NamedTuple):
-    """What all transfers of a worker have in common."""
+    """What all transfers of a worker have in common.
+
+    Attributes:
+        count: called with the reason for each entry that is not used.
+    """
 
     bus: Bus
     layout: ReduceLayout
     reduce: WeightedReduce
+    count: Callable[[str], None]
 
 
 def post_terms(wire: Wire, operation: Operation, term: Term) -> None:
@@ -279,5 +284,6 @@ class Transfer:
             self._failed_reads[query] += 1
             if is_intact(entry) or self._failed_reads[query] >= MAX_READS:
                 raise InvalidChunkError(query.peer, error) from None
+            self.wire.count("damaged")
             return False
         return True

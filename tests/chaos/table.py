@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tests.chaos import (
+    all_reduce_faults,
     byzantine_faults,
     data_faults,
     network_faults,
@@ -13,7 +14,16 @@ from tests.chaos import (
 )
 from tests.chaos.trial import Scenario
 
-KINDS = (worker_faults, redis_faults, network_faults, data_faults, byzantine_faults, node_faults, secure_faults)
+KINDS = (
+    worker_faults,
+    redis_faults,
+    network_faults,
+    data_faults,
+    byzantine_faults,
+    node_faults,
+    secure_faults,
+    all_reduce_faults,
+)
 
 
 def scenarios() -> list[Scenario]:

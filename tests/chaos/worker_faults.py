@@ -23,11 +23,17 @@ MODES = {
     "gossip": ("gossip", ("mode.graph={kind: ring}",)),
     "cellular": ("cellular", ("mode.neighbourhood=ring", "mode.batches=2", "mode.fitness_samples=16")),
 }
+ALL_REDUCE = "mode.route=all_reduce"
+REDUCED_MODES = {
+    "all-reduce of weights": ("partial_exchange", (ALL_REDUCE,)),
+    "all-reduce of gradients": ("partial_exchange", (ALL_REDUCE, *SYNC)),
+    "all-reduce, DiLoCo": ("diloco", (ALL_REDUCE, "mode.local_steps=2", "mode.codec=bfloat16")),
+}
 EXACT_STEPS = 60
 
 
 def options(mode: str, *more: str) -> dict:
-    name, settings = MODES[mode]
+    name, settings = (MODES | REDUCED_MODES)[mode]
     return {"mode": name, "settings": (*settings, *more)}
 
 

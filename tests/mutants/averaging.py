@@ -38,8 +38,8 @@ MUTANTS = (
     Mutant(
         "nobody waits for company",
         AVERAGING,
-        "            min_peers=min_peers,\n",
-        "            min_peers=0,\n",
+        '"min_peers": min_peers,',
+        '"min_peers": 0,',
         f"{TESTS}test_a_worker_without_company_waits_for_min_peers",
     ),
     Mutant(
