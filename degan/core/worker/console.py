@@ -160,16 +160,17 @@ class Console(Log):
     def write(self, kind: Kind, text: str, **fields: object) -> None:
         """Show and log a message, with worker numbers replaced by seat names."""
         if kind == "warning" and self.records_warnings:
-            self._record_warning(text)
+            self.record_warning(text)
         super().write(kind, with_seat_names(text, self._seats), **fields)
 
     def warn_launcher(self, text: str) -> None:
         """Like `warn`, and a launcher repeats it at the end of the run."""
         if not self.records_warnings:
-            self._record_warning(text)
+            self.record_warning(text)
         self.warn(text)
 
-    def _record_warning(self, text: str) -> None:
+    def record_warning(self, text: str) -> None:
+        """Record a warning for a launcher or a service to show."""
         self._warnings.append(with_seat_names(text, self._seats))
         self.record("warning", why=self._warnings[-1])
 

@@ -29,6 +29,7 @@ from degan.features.study.service.admission import ServiceSite, WorkerCommand
 from degan.features.study.service.inbox import DISK_FULL, QueueInbox
 from degan.features.study.service.starter import WorkerStarter
 from degan.features.study.submission import Submission
+from degan.features.verdict.report_section import log_verdicts
 from degan.reports.text import printable
 from degan.storage.runs import contributors, events
 from degan.utils import service_terms
@@ -123,9 +124,12 @@ class Service:
         # By experiment, the organiser's last request for its model that this site has served.
         self._offered: dict[int, float] = {}
         self._trimmed: list[int] | None = None
+        # Most warnings are about the site's data, and would recur in each experiment.
+        self._shown_warnings: set[str] = set()
         self._pacer = Pacer(now, first_s=FIRST_REMINDER_S)
 
     def poll_once(self) -> None:
+        self._show_warnings()
         self._reap()
         try:
             self._exchange()
@@ -361,11 +365,22 @@ class Service:
         if not self._absent_file.exists() or self._absent_file.read_text() != content:
             write_atomically(self._absent_file, content)
 
+    def _show_warnings(self) -> None:
+        if (run := self.run) is None:
+            return
+        for text in events.warnings_of(self._site.folder.run(run.number) / f"w{run.worker}"):
+            if text not in self._shown_warnings:
+                self._shown_warnings.add(text)
+                self._log.warn(
+                    f"experiment {run.submission.label}: warning: {printable(text.removeprefix('warning: '))}"
+                )
+
     def _reap(self) -> None:
         """If the worker has ended, record how."""
         run = self.run
         if run is None or (code := run.process.poll()) is None:
             return
+        self._show_warnings()
         self.run = None
         self._read_sums(run)
         inbox = self.inbox
@@ -382,6 +397,7 @@ class Service:
         if code == 0:
             is_stopped = end is not None and end.name == "stopped"
             inbox.conclude(run.number, *(("stopped", "at the site") if is_stopped else ("finished", "")))
+            log_verdicts(folder, self._log)
             return
 
         if (folder / service_terms.HELD).exists():

@@ -34,6 +34,10 @@ class SiteCheck(WorkerHook):
 
     def prepare(self, site: Site) -> None:
         service_terms.check_patients(site.workload.patients, site.run)
+        if service_terms.is_served():
+            # The worker's output goes to a file; the service shows what is recorded.
+            for warning in site.workload.found.warnings:
+                site.console.record_warning(f"data: {warning}")
 
     def dry_run(self, site: Site) -> None:
         conclude(site.workload.found, site.console.log)

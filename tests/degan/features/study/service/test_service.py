@@ -218,6 +218,21 @@ def test_a_grid_runs_in_turn_and_a_failure_or_a_stop_ends_only_its_experiment(st
     assert main(["stop", FILE, "--experiment", "1"]) == 0 and QueueFolder(study.folder).index().stopped == (2,)
 
 
+def test_a_service_shows_a_warning_once_and_the_verdict_of_each_experiment(study, capsys, monkeypatch):
+    judged = []
+    monkeypatch.setattr(loop, "log_verdicts", lambda folder, log: judged.append(folder))
+    study.serve(*"abc")
+    study.submit("--grid", "seed=1..2")
+    runs = [study.services["a"]._site.folder.run(number) for number in (1, 2)]
+    for run in runs:
+        (run / "w0").mkdir()
+        lines = [{"event": "started"}, {"event": "warning", "why": "data: 3 files are unreadable"}]
+        (run / "w0/events.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
+        study.end("abc")
+    assert "".join(capsys.readouterr()).count("warning: data: 3 files are unreadable") == 1
+    assert set(runs) <= set(judged)
+
+
 def test_new_code_waits_for_each_site_and_holds_up_no_other_experiment(study, capsys):
     Path("net.py").write_text(CODE)
     study.serve(*"abc")
