@@ -7,7 +7,7 @@ with one thread, however many workers are on it, and has at most 8 threads for a
 For more workers than one machine can run there is a model, fitted to the measured figures and printed with its
 residuals:
 
-    sent bytes = s                received bytes = r (n - 1)
+    written bytes = s             received bytes = r (n - 1)
     CPU time = c0 + c1 (n - 1)    threads = t0 + servers followed, at most 8
     RSS = m0 + m1 servers followed
 
@@ -91,14 +91,14 @@ def worker(options: argparse.Namespace) -> None:
         for number in range(warm + counted):
             if number == warm:
                 began, spent = time.monotonic(), cpu_s()
-                sent, received = bus.sent_bytes, bus.received_bytes
+                sent, received = bus.written_bytes, bus.received_bytes
             exchange.exchange(gradient)
             next_s = max(time.monotonic(), next_s + options.pace)
             time.sleep(max(0.0, next_s - time.monotonic()))
         found = {
             "round_s": (time.monotonic() - began) / counted,
             "cpu_s": (cpu_s() - spent) / counted,
-            "sent_bytes": (bus.sent_bytes - sent) / counted,
+            "sent_bytes": (bus.written_bytes - sent) / counted,
             "received_bytes": (bus.received_bytes - received) / counted,
             "threads": processes.status("self", "Threads"),
             "rss_mib": processes.status("self", "VmRSS") / 1024,
@@ -207,7 +207,7 @@ def main() -> int:
         {
             "workers": count,
             "Redis": servers,
-            "sent kB": point["sent_bytes"] / 1e3,
+            "written kB": point["sent_bytes"] / 1e3,
             "received kB": point["received_bytes"] / 1e3,
             "received kB / (n-1)": point["received_bytes"] / 1e3 / (count - 1),
             "CPU ms": 1e3 * point["cpu_s"],
@@ -248,7 +248,7 @@ def main() -> int:
     even_received = spread([p["received_bytes"] / (n - 1) for n, p in zip(counts, swept, strict=True)])
     beyond = max(point["threads"] - point["followed"] for point in points.values()) - threads
     bars = [
-        ("sent bytes, most over least", even_sent, EVEN, even_sent <= EVEN),
+        ("written bytes, most over least", even_sent, EVEN, even_sent <= EVEN),
         ("received bytes / (n - 1), most over least", even_received, EVEN, even_received <= EVEN),
         ("threads beyond the model", beyond, 0, beyond <= 0),
     ]

@@ -17,6 +17,7 @@ Invariant: a post is read completely, with the expected vectors and fingerprint,
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple
@@ -100,6 +101,11 @@ def live_leases(bus: Bus, peers: Collection[int] | None = None) -> dict[int, Lea
     return leases
 
 
+def transfers(bus: Bus) -> dict[str, int]:
+    """The `progress` of a `Wait` for something that the peers must first read or write themselves."""
+    return {lease.incarnation: lease.transfers for lease in live_leases(bus).values() if lease.transfers}
+
+
 class Wait:
     """The polls of one wait. Iteration yields the seconds waited, and ends after a poll that finishes too late.
 
@@ -107,6 +113,7 @@ class Wait:
 
     Args:
         timeout_s: `math.inf` if the caller ends the wait by its own rule.
+        progress: returns a value that changes with progress. If it has changed, the timeout begins again when it ends.
     """
 
     def __init__(
@@ -115,20 +122,29 @@ class Wait:
         max_poll_s: float = MAX_POLL_S,
         now: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
+        progress: Callable[[], object] = lambda: None,
     ):
         self._max_poll_s, self._now, self._sleep = max_poll_s, now, sleep
         self._began_s = now()
-        self._deadline_s = self._began_s + timeout_s
+        self._timeout_s, self._progress = timeout_s, progress
+        self._end_s = math.inf
 
     def shorten(self, seconds: float) -> None:
         """End the wait in so many seconds at the latest."""
-        self._deadline_s = min(self._deadline_s, self._now() + seconds)
+        self._end_s = min(self._end_s, self._now() + seconds)
 
     def __iter__(self) -> Iterator[float]:
         poll_s = MIN_POLL_S
+        deadline_s = self._began_s + self._timeout_s
+        latest = self._progress()
         while True:
             yield self._now() - self._began_s
-            if self._now() >= self._deadline_s:
+            now_s = self._now()
+            if now_s >= deadline_s:
+                before, latest = latest, self._progress()
+                if latest != before:
+                    deadline_s = now_s + self._timeout_s
+            if now_s >= min(deadline_s, self._end_s):
                 return
             self._sleep(poll_s)
             poll_s = min(1.5 * poll_s, self._max_poll_s)

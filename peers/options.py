@@ -31,3 +31,8 @@ class Options:
     stall_timeout_s: float = 600.0
     finish_timeout_s: float = 60.0
     step_s: float = 0.0
+
+    @property
+    def may_start_apart(self) -> bool:
+        """Whether workers without a common checkpoint may each resume from their newest one."""
+        return False

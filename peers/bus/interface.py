@@ -14,6 +14,7 @@ contract suite runs on both (tests/peers/bus/test_bus.py).
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from typing import Protocol
 
 from peers.types import Buffer, ChunkQuery, Lease, PostedRound, RoundEntry, RoundQuery, StreamEntry
@@ -26,9 +27,12 @@ class Bus(Protocol):
         worker, incarnation: this worker's number and incarnation.
         may_take_over: whether the user asked to replace a live worker that has the same number.
         servers: for each followed server, the peers that write to it.
-        sent_bytes, written_bytes, received_bytes: total payload and header bytes, including states.
+        written_bytes, received_bytes: total payload and header bytes, including states.
+        sent_bytes: like `written_bytes`, but with each message once per reader: an entry of the outbox for each live
+            peer, and any other once unless `read_by` says otherwise.
         sequence: the number of the latest entry in this worker's outbox.
         retries: how many commands were retried because this worker's Redis was unreachable or full.
+        slow_read_s: the part of `read_busy_s` that was spent in long replies, including the current one.
         publish_busy_s: total seconds spent appending, from the first byte sent to the last reply.
         read_busy_s: total seconds during which at least one reply was arriving, from its first byte to its last.
             Waiting for the first byte does not count. 0 for an in-memory bus.
@@ -66,6 +70,9 @@ class Bus(Protocol):
 
     @property
     def publish_busy_s(self) -> float: ...
+
+    @property
+    def slow_read_s(self) -> float: ...
 
     @property
     def read_busy_s(self) -> float: ...
@@ -134,6 +141,9 @@ class Bus(Protocol):
         Raises:
             BusError: as in `look`.
         """
+
+    def read_by(self, readers: int) -> AbstractContextManager[None]:
+        """Count the boards that this thread writes in the block as read by so many peers; see `sent_bytes`."""
 
     def stream(self, peer: int, sought: RoundQuery, after: int | None = None) -> Iterator[RoundEntry]:
         """Yield the entries of one round of a peer's board as they arrive, and then its end; see `fetch`.

@@ -213,9 +213,11 @@ class Neighbours:
         if self.roster.stop_at is not None:
             scalars["stop"] = float(self.roster.stop_at)
         board = "" if to < 0 else str(to)
+        readers = self._count_readers(round) if to < 0 else 1
 
         def write(vectors: Mapping[str, np.ndarray]) -> None:
-            self._bus.post(round, encode_state(self._layout, round, vectors, scalars), self.kept_rounds, board)
+            with self._bus.read_by(readers):
+                self._bus.post(round, encode_state(self._layout, round, vectors, scalars), self.kept_rounds, board)
 
         # With slack 0 this thread waits for the neighbours next anyway, so it can write the state itself.
         if self._options.slack == 0 and self._session.run(lambda: write(vectors)):
@@ -232,9 +234,25 @@ class Neighbours:
 
         self._session.submit(write_copies)
 
-    def submit(self, job: Callable[[], None]) -> None:
-        """Queue a job for the sender thread, in order with the posts."""
-        self._session.submit(job)
+    def submit(self, job: Callable[[], None], is_for_all: bool = False) -> None:
+        """Queue a job for the sender thread, in order with the posts.
+
+        Args:
+            is_for_all: whether all readers of the next round read what it writes.
+        """
+        readers = self._count_readers(self._round + 1) if is_for_all else 1
+
+        def write() -> None:
+            with self._bus.read_by(readers):
+                job()
+
+        self._session.submit(write)
+
+    def _count_readers(self, round: int) -> int:
+        # A reader that this worker does not follow is presumed to be alive.
+        peers = self.roster.peers
+        readers = (peers.get(reader) for reader in self._graph.readers(self._me, round))
+        return sum(peer is None or not peer.incarnation or peer.takes_part for peer in readers)
 
     def collect(self, round: int, absent: Collection[int] = ()) -> dict[int, NeighbourState]:
         """Wait for the neighbours' states of a round, and return them unfiltered, in worker order.

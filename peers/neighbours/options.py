@@ -22,3 +22,7 @@ class Options(options.Options):
     lead: int | None = None
     rounds_per_step: int = 1
     is_direct: bool = False
+
+    @property
+    def may_start_apart(self) -> bool:
+        return self.slack is None

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterable
 
 from peers.rounds.deadline import AdaptiveDeadline
+from peers.rounds.pace import ENDED
 from peers.session.mailbox import Mailbox
 from peers.session.roster import Roster
 from peers.types import PeerMessage
@@ -17,6 +18,8 @@ from peers.types import PeerMessage
 MAX_KEPT_MESSAGES = 4
 # How many rounds' start times are remembered, to time late answers.
 MAX_TIMED_ROUNDS = 16
+# The field of a hello with which a worker reports on its download of the state of the hello's round.
+READS = "reads"
 
 
 class RoundMailbox(Mailbox):
@@ -28,6 +31,7 @@ class RoundMailbox(Mailbox):
 
     Attributes:
         arrivals: the number of messages kept so far, which lets a caller detect new ones.
+        slow_reads: the round and the content of each peer's latest report (`peers.rounds.pace`).
     """
 
     def __init__(
@@ -41,6 +45,7 @@ class RoundMailbox(Mailbox):
         self._deadline = deadline
         self._now = now
         self.arrivals = 0
+        self.slow_reads: dict[int, tuple[int, str]] = {}
         self._closed: dict[str, int] = {}
         # When the answers were requested, by kind and round.
         self._opened_at: dict[tuple[str, int], float] = {}
@@ -48,9 +53,20 @@ class RoundMailbox(Mailbox):
     def restarted(self, sender: int, incarnation: str) -> None:
         """Until its hello arrives, a restarted peer can neither lead nor be in a cohort."""
         self.roster.join(sender, incarnation)
+        self.slow_reads.pop(sender, None)
+
+    def accept(self, received: PeerMessage) -> None:
+        if received.kind == "hello" and received.fields.get(READS):
+            report = str(received.fields[READS])
+            self.slow_reads[received.sender] = received.round, report
+            (self.roster.end_transfer if report == ENDED else self.roster.note_transfer)(received.sender)
+        else:
+            super().accept(received)
 
     def keep(self, received: PeerMessage) -> None:
         received.at_s = self._now()
+        if received.values.size:
+            self.roster.end_transfer(received.sender)
         if received.round <= self._closed.get(received.kind, -1):
             self.count("late")
             self.note_answer(received.kind, received.round, received.at_s)
@@ -73,6 +89,10 @@ class RoundMailbox(Mailbox):
             self._closed[kind] = min(round - 1, self._closed.get(kind, -1))
             for old in sorted(self._opened_at, key=self._opened_at.__getitem__)[:-MAX_TIMED_ROUNDS]:
                 del self._opened_at[old]
+
+    def opened_at(self, kind: str, round: int) -> float | None:
+        """The time of `open_round` for these answers, if it is known."""
+        return self._opened_at.get((kind, round))
 
     def close_round(self, kind: str, round: int) -> None:
         """From now on, count messages of this kind as late if they belong to this round or an earlier round."""

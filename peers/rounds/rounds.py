@@ -10,13 +10,18 @@ One thread encodes and publishes, in call order. The reader threads decode messa
 for them (`peers.rounds.messages`). The main thread reads states. A worker that will need the next state prefetches it,
 and so gets it as soon as it is posted.
 
-Invariants: a gather ends by its deadline. An answer counts only in its own round, or is counted as late. A departed
-peer blocks nobody.
+A worker whose download of a state is slow says so by repeating its hello. While a joiner does, the leader posts no
+later round, which would trim the state. The deadline of a gather is for stragglers, so it does not cut off a transfer
+that most of the cohort is still busy with, or that a returning worker needs for its first answer.
+
+Invariants: a gather ends by its deadline, or a lease after the last such transfer. An answer counts only in
+its own round, or is counted as late. A departed peer blocks nobody.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from types import MappingProxyType
@@ -30,11 +35,12 @@ from peers.options import Options
 from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import ANNOUNCEMENTS, RoundLayout
 from peers.rounds.leadership import Leadership
-from peers.rounds.messages import RoundMailbox
+from peers.rounds.messages import READS, RoundMailbox
+from peers.rounds.pace import ENDED, READING, ReadPace
 from peers.session.rendezvous import Start
 from peers.session.roster import Roster, no_progress
 from peers.session.session import Session, names
-from peers.session.states import Vectors, read_state
+from peers.session.states import Download, Vectors, read_state
 from peers.types import PeerMessage, RoundQuery
 from peers.vectors.buffers import BufferPool
 from peers.vectors.update_filter import UpdateFilter
@@ -43,8 +49,12 @@ from peers.wire.encode import encode_state
 # How many vectors, and how many small messages, a stream retains for a slow reader.
 KEPT_VECTORS = 3
 KEPT_MAPS = 64
+MAPS_AFTER_VECTOR = 16
 # How often a read of a state stops to check that its sender is still alive.
 READ_TIMEOUT_S = 0.2
+# A larger state is polled and decoded entry by entry, so that its reader does not hold it twice.
+MAX_BUFFERED_BYTES = 32 * 2**20
+DOWNLOAD_POLL_S = 0.01
 
 
 class AwaitedAnswers(NamedTuple):
@@ -120,8 +130,14 @@ class LeaderRounds:
         self._newest: PeerMessage | None = None
         self._processed_count, self._processed_at = 0, 0.0
         self._is_caught_up = True
+        self._pace = ReadPace(self._report_read, options.lease_s / 4)
+        self.keep_vectors(KEPT_VECTORS)
+
+    def keep_vectors(self, count: int) -> None:
+        """Set how many vectors each stream retains from its next entry on; 1 if its reader has all earlier ones."""
+        layout = self._layout
         round_entries = sum(map(layout.board_layout.entries, layout.states))
-        bus.configure(kept_entries(layout), layout.largest_payload_bytes(), round_entries=round_entries)
+        self._bus.configure(kept_entries(layout, count), layout.largest_payload_bytes(), round_entries=round_entries)
 
     # --- start and end ------------------------------------------------------------------------
 
@@ -156,22 +172,50 @@ class LeaderRounds:
         vectors: Mapping[str, np.ndarray],
         kept: int,
         extras: dict[str, float] | None = None,
+        readers: int = 1,
     ) -> None:
-        """Post a state.
+        """Post a state, once no joining worker is reading an earlier round.
 
         Args:
             board, round, kept: as in `peers.bus.interface.Bus.post`.
             vectors: float32 vectors by name, as in the layout's `states`. The sender thread reads them later, as in
                 `Session.publish`.
             extras: scalars to send with them.
+            readers: how many peers will read it.
         """
-        layout = self._layout.board_layout
-        self.session.submit(
-            lambda: self._bus.post(round, encode_state(layout, round, vectors, extras or {}), kept, board)
-        )
+
+        def write() -> None:
+            with self._bus.read_by(readers):
+                self._bus.post(
+                    round, encode_state(self._layout.board_layout, round, vectors, extras or {}), kept, board
+                )
+
+        self._await_joiners(before=round)
+        self.session.submit(write)
+
+    def _await_joiners(self, before: float) -> None:
+        """Wait while a joining worker is reading a state of an earlier round than this."""
+
+        def reading() -> list[int]:
+            peers, now_s = self.roster.peers, time.monotonic()
+            slow = [number for number, (round, _) in self.messages.slow_reads.copy().items() if round < before]
+            joiners = [number for number in slow if peers[number].is_here and peers[number].is_joining]
+            return [number for number in joiners if self._transfer_ends_s(number) > now_s]
+
+        if reading():
+            with contextlib.suppress(StalledError):
+                self.roster.until(lambda: not reading(), lambda: f"worker {names(reading())} to read the model")
+
+    def _transfer_ends_s(self, peer: int) -> float:
+        """The time at which a peer's transfer counts as ended, unless it shows further progress."""
+        _, report = self.messages.slow_reads.get(peer, (0, ENDED))
+        # One reply of a slow download may take longer than a lease, but its reader reports the end.
+        limit_s = self._options.stall_timeout_s if report == READING else self._options.lease_s
+        return self.roster.transferred_at(peer) + limit_s
 
     def clear(self, board: str) -> None:
-        """Empty a board, so that a round can be posted there again."""
+        """Empty a board, so that a round can be posted there again, once no joining worker is reading a state."""
+        self._await_joiners(before=math.inf)
         self.session.submit(lambda: self._bus.clear(board))
 
     def recycle(self, vectors: Iterable[np.ndarray]) -> None:
@@ -196,6 +240,8 @@ class LeaderRounds:
             announcement: the newest announcement of the worker that will post it.
             board, round: as in `look_up`.
         """
+        if self._is_large(self._layout.states):
+            return
         # Any failure recurs in `look_up`, which reports it.
         with contextlib.suppress(BusError):
             self._bus.expect({announcement.sender: RoundQuery(announcement.incarnation, round, round, board)})
@@ -215,30 +261,78 @@ class LeaderRounds:
         Raises:
             StalledError, BusError, MessageError: the state is missing, unreadable or corrupted.
         """
+        is_joining = not self._is_caught_up
+        self._pace.begin(round, is_joining and sum(map(self._layout.board_layout.entries, names)) > len(names))
+        state = None
+        try:
+            state = self._read_state(announcement, board, round, names)
+        finally:
+            self._pace.end(is_lost=is_joining and state is None)
+        return state
+
+    def _read_state(
+        self, announcement: PeerMessage, board: str, round: int, names: Collection[str]
+    ) -> tuple[Vectors, dict[str, float]]:
         sender = announcement.sender
         query = RoundQuery(announcement.incarnation, round, round, board)
         timer = self.roster.start_timer(lambda: f"the state of round {round} of worker {sender}")
+        layout = self._layout.board_layout
+        download = (
+            Download(self._bus, layout, sender, query, True, names, self.buffers) if self._is_large(names) else None
+        )
+        seen_bytes = self._bus.received_bytes
         has_failed = False
+
+        def note_progress() -> int:
+            """Return the bytes read since the last call."""
+            nonlocal seen_bytes
+            before_bytes, seen_bytes = seen_bytes, self._bus.received_bytes
+            self._pace.note(seen_bytes - before_bytes)
+            return seen_bytes - before_bytes
+
+        def on_entry() -> None:
+            nonlocal has_failed
+            has_failed = False
+            note_progress()
+            timer.tick()
+
         # Read on the calling thread: handing over to another one would add two wake-ups to the critical path.
         with self.roster.waiting:
             while True:
                 self.roster.check()
                 is_last = round < announcement.round or self.is_superseded(announcement)
+                posted = None
                 try:
-                    # Short reads let the timer log a slow transfer, or time it out.
-                    rounds = self._bus.look({sender: query}, 0.0 if is_last else READ_TIMEOUT_S, reads_on=is_last)
-                    posted = rounds.get(sender)
+                    if download is None:
+                        # Short reads let this worker log and report a slow transfer, or time it out.
+                        rounds = self._bus.look({sender: query}, 0.0 if is_last else READ_TIMEOUT_S, reads_on=False)
+                        posted = rounds.get(sender)
+                    elif (state := download.resume(on_entry)) is not None:
+                        return state
+                    else:
+                        time.sleep(DOWNLOAD_POLL_S)
+                    read_bytes = note_progress()
                     if posted is not None and posted.entries is not None:
-                        return read_state(self._layout.board_layout, posted, names, self.buffers)
+                        return read_state(layout, posted, names, self.buffers)
                 except (BusError, MessageError) as error:
                     # Retry once: the data may have been corrupted in transit, or the connection may be stale.
                     if has_failed or isinstance(error, MessageError) and not error.is_damage:
                         raise
                     has_failed = True
                     continue
-                if posted is not None or is_last:
+                if posted is not None or is_last and not read_bytes:
                     raise StalledError(f"worker {sender} no longer has the state of round {round}")
                 timer.tick()
+
+    def _report_read(self, round: int, report: str) -> None:
+        # Workers of earlier releases ignore the extra field, and learn nothing new from the rest.
+        self.session.publish(
+            "hello", round, {"is_joining": not self._is_caught_up, "is_replaying": False, READS: report}
+        )
+
+    def _is_large(self, names: Collection[str]) -> bool:
+        """Whether a state with these vectors is decoded as it arrives, instead of being buffered first."""
+        return sum(map(self._layout.board_layout.payload_bytes, names)) > MAX_BUFFERED_BYTES
 
     def is_superseded(self, announcement: PeerMessage) -> bool:
         """Whether the sender of an announcement is gone, or has made a later announcement."""
@@ -263,23 +357,44 @@ class LeaderRounds:
             The answers by sender.
         """
         answers: dict[int, PeerMessage] = {}
-        until_s = time.monotonic() + awaited.timeout_s
-        try:
+        began_s = time.monotonic()
+        until_s = began_s + awaited.timeout_s
+
+        def is_ready() -> object:
+            return self._new_answers(awaited, answers) or self._is_gather_done(awaited, answers)
+
+        def describe() -> str:
+            return f"the {awaited.kind} {awaited.round} of workers {names(self._missing(awaited, answers))}"
+
+        def collect(ends_s: Callable[[], float]) -> bool:
+            """Take answers until the gather is done, or until the time `ends_s()`; returns whether it is done."""
             while True:
-                left_s = until_s + (awaited.grace_s if len(answers) < awaited.least else 0.0) - time.monotonic()
-                self.roster.until(
-                    lambda: self._new_answers(awaited, answers) or self._is_gather_done(awaited, answers),
-                    lambda: f"the {awaited.kind} {awaited.round} of workers {names(self._missing(awaited, answers))}",
-                    left_s,
-                    no_progress,
-                )
+                try:
+                    self.roster.until(is_ready, describe, (end_s := ends_s()) - time.monotonic(), no_progress)
+                except StalledError:
+                    if ends_s() > end_s:
+                        continue
+                    return False
                 if not (fresh := self._new_answers(awaited, answers)):
-                    break
+                    return True
                 for received in fresh:
                     answers[received.sender] = received
                     self._note_contribution(received)
                     add(received)
-        except StalledError:
+
+        if collect(lambda: until_s + (awaited.grace_s if len(answers) < awaited.least else 0.0)):
+            return answers
+
+        opened_s = self.messages.opened_at(awaited.kind, awaited.round) or began_s
+        are_most_missing = 2 * len(answers) < len(awaited.senders)
+
+        def transfers_end_s() -> float:
+            missing = self._missing(awaited, answers)
+            excused = [sender for sender in missing if are_most_missing or self.roster.is_returning(sender)]
+            busy = [sender for sender in excused if self.roster.transferred_at(sender) >= opened_s]
+            return max(map(self._transfer_ends_s, busy), default=began_s)
+
+        if transfers_end_s() <= time.monotonic() or not collect(transfers_end_s):
             who = names(self._missing(awaited, answers))
             self._log(f"round {awaited.round}: no {awaited.kind} from workers {who} within {awaited.timeout_s:.1f} s")
         return answers
@@ -374,9 +489,10 @@ def _announcement_order(announcement: PeerMessage) -> tuple[int, bool]:
     return announcement.round, announcement.kind == "round_end"
 
 
-def kept_entries(layout: RoundLayout) -> int:
+def kept_entries(layout: RoundLayout, vectors: int = KEPT_VECTORS) -> int:
     """How many entries a stream keeps."""
-    return KEPT_VECTORS * max((layout.entries(kind) for kind in layout.kinds), default=1) + KEPT_MAPS
+    entries = max((layout.entries(kind) for kind in layout.kinds), default=1)
+    return vectors * entries + KEPT_MAPS if vectors > 1 else max(entries + MAPS_AFTER_VECTOR, KEPT_MAPS)
 
 
 def term_of(received: PeerMessage) -> int:

@@ -17,6 +17,7 @@ import msgspec
 
 from peers.bus.interface import Bus
 from peers.bus.outage import Outage
+from peers.bus.traffic import moved_bytes
 from peers.errors import BusError, DuplicateError, LeaseExpiredError, PeersError, SetupError
 from peers.session.processes import is_dead, is_same_host, process_birth, this_host
 from peers.types import MAX_WORKERS, MIN_TRANSFER_BYTES, TRANSFER_BEAT, Lease
@@ -230,7 +231,7 @@ class LeaseKeeper:
         me = self._lease.worker
         heard = [*self._lease.heard, *[0] * (me + 1 - len(self._lease.heard))]
         heard[me] = EXIT_HEARTBEAT if self._lease.phase == "leaving" else int(time.time())
-        before, self._moved_bytes = self._moved_bytes, self._bus.received_bytes + self._bus.written_bytes
+        before, self._moved_bytes = self._moved_bytes, moved_bytes(self._bus)
         beat = self._lease.beat + 1 + (TRANSFER_BEAT if self._moved_bytes - before >= MIN_TRANSFER_BYTES else 0)
         return msgspec.structs.replace(self._lease, beat=beat, heard=heard)
 

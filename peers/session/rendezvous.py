@@ -4,7 +4,8 @@ There is no coordinator and no barrier at worker 0. Each worker claims its numbe
 publishes its experiment, and polls the leases of the workers that it follows, which need not be all. There are three
 cases:
 
-* Together: all workers are waiting. They start from the latest checkpoint that all have, or from step 0.
+* Together: all workers are waiting. They start from the latest checkpoint that all have, or from step 0. Workers
+  that never wait for each other may have drifted too far apart for that; each then starts from its own latest one.
 * Replay: this worker replaced the unexpired lease of a training worker, so no peer has dropped it. Its checkpoint is
   from that training history, and every entry that the peers published since is still readable. It replays from the
   checkpoint.
@@ -50,6 +51,8 @@ POLL_S = 0.05
 SEEN_S = 2.0
 # A worker that finishes within this time of starting waits for the peers that have not started yet.
 PEER_START_TIMEOUT_S = 10.0
+# How long after the last arrival a healthy peer may take to notice this worker.
+MAX_NOTICE_S = 60.0
 # The longest interval between log lines during an indefinite wait.
 MAX_LOG_INTERVAL_S = 600.0
 
@@ -142,6 +145,7 @@ class Rendezvous:
         self._finished: Collection[int] = ()
         self._lease_s, self._timeout_s, self._begin_with = options.lease_s, options.timeout_s, options.begin_with
         self._follows_all = workers is None
+        self._may_start_apart = options.may_start_apart and options.begin_with is None
         self._log = log
         self.lease = LeaseKeeper(bus, options.lease_s, log, on_failure, 1 + max(self._all_workers))
         # By peer: the incarnation and beat of its lease when first seen.
@@ -241,12 +245,11 @@ class Rendezvous:
             if now >= deadline and self._begin_with is None:
                 raise self._absent_error(leases, missing)
             if now >= next_log_at and (missing or self._unaware_peers(leases) or self._unreported_workers()):
-                until = self._describe_timeout(deadline - now)
-                self._log(
-                    "; ".join(
-                        [f"waiting{self._describe_awaited(missing)}, {until}", *self._address_hints(leases, missing)]
-                    )
-                )
+                # On a busy host a peer takes a while to notice this worker, which says nothing about its settings.
+                is_settled = now - (deadline - self._timeout_s) >= min(self._timeout_s / 2, MAX_NOTICE_S)
+                hints = self._address_hints(leases, missing) if is_settled or not self._unaware_peers(leases) else []
+                awaited = self._describe_awaited(missing) or " for the others to notice this worker"
+                self._log("; ".join([f"waiting{awaited}, {self._describe_timeout(deadline - now)}", *hints]))
                 next_log_at = now + log_interval_s
                 log_interval_s = min(2 * log_interval_s, MAX_LOG_INTERVAL_S) if self._begin_with else log_interval_s
             time.sleep(POLL_S)
@@ -350,6 +353,8 @@ class Rendezvous:
                 )
         if not is_complete:
             return None
+        if not common and self._may_start_apart and checkpoints and all(agreeing[peer][1] for peer in present):
+            return self._start_together(max(checkpoints), seen)
         if not common and self._begin_with is None:
             raise self._no_common_step_error(checkpoints, {peer: agreeing[peer][1] for peer in present})
         if common:

@@ -217,6 +217,8 @@ class Roster:
                     shown = lease.incarnation, lease.transfers
                     if lease.transfers and self._transfers.get(number) != shown:
                         self._transfer_count += 1
+                        if number in self._transferred_at:
+                            self.note_transfer(number)
                     self._transfers[number] = shown
 
     def note_transfer(self, number: int) -> None:
@@ -224,8 +226,12 @@ class Roster:
         with self.lock:
             self._transferred_at[number] = self._now()
 
+    def end_transfer(self, number: int) -> None:
+        """Record that a peer's vector has arrived completely."""
+        self._transferred_at.pop(number, None)
+
     def transferred_at(self, number: int) -> float:
-        """The time of the latest `note_transfer` for a peer."""
+        """When a peer's transfer was noted, or its lease last showed progress, if that transfer has not ended."""
         return self._transferred_at.get(number, -math.inf)
 
     def leave(self, number: int, last: int) -> None:

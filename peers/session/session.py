@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 
 from peers.bus.interface import Bus
+from peers.bus.traffic import moved_bytes
 from peers.errors import StalledError
 from peers.options import Options
 from peers.session.decode import Decoder
@@ -64,7 +65,7 @@ class Session:
         self._mailbox = mailbox
         self._roster = mailbox.roster
         self._decoder = Decoder(layout, buffers)
-        self._roster.moved_bytes = lambda: bus.received_bytes + bus.written_bytes
+        self._roster.moved_bytes = lambda: moved_bytes(bus)
         self._sender = Sender(lambda error: self._roster.fail(failed(error, "publishing")), lambda: bus.written_bytes)
         self.join_states = JoinStates(bus, options.lease_s)
         self._readers: ReaderThreads | None = None

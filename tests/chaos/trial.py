@@ -128,10 +128,14 @@ class Trial:
         Args:
             may_differ: a round was divided by a cut, so even synchronous replicas are only nearly alike.
         """
+        if fleet.mode == "cellular":
+            # Each cell has a GAN of its own and waits for nobody, so the cells may stop, and resume, far apart.
+            unsaved = [n for n in range(fleet.workers) if fleet.checkpoints(n)[-1:] != [fleet.stats(n)[-1]["step"]]]
+            self.expect(not unsaved, f"workers {unsaved} have not saved their last step")
+            return
         steps = set.intersection(*(set(fleet.checkpoints(number)) for number in range(fleet.workers)))
         self.expect(steps, "no checkpoint of a step that all have")
-        # Each cell has a GAN of its own.
-        if not steps or fleet.mode == "cellular":
+        if not steps:
             return
         first, *others = (fleet.weights(number, max(steps)) for number in range(fleet.workers))
         # Of several discriminators each is its worker's own.

@@ -8,6 +8,7 @@ import time
 
 from peers.chaos.faults import SAVING, WIRE_HOOKS
 from tests.chaos.trial import MARGIN_S, Scenario, Trial
+from tests.support.proxy import CLEAR, Weather
 
 SYNC = ("mode.exchange=gradients", "mode.slack=0", "mode.codec=raw", "mode.parts=1")
 FEDERATED = ("mode.local_steps=2", "mode.fraction=0.99", "mode.deadline.floor_s=2", "mode.deadline.ceiling_s=4")
@@ -30,6 +31,8 @@ REDUCED_MODES = {
     "all-reduce, DiLoCo": ("diloco", (ALL_REDUCE, "mode.local_steps=2", "mode.codec=bfloat16")),
 }
 EXACT_STEPS = 60
+# A lower bound of what a joiner downloads in `rejoins_slowly`.
+SLOW_JOIN_BYTES = {"partial_exchange": 12e6, "federated": 3.1e6, "gossip": 9e6}
 
 
 def options(mode: str, *more: str) -> dict:
@@ -118,6 +121,43 @@ def killed_and_late(mode: str, victim: int) -> Scenario:
         "the others pause at most a lease; it joins them",
         run,
         lambda draw: f"w{victim}@step{draw.randint(20, 35)}{_hook(draw)}:kill",
+    )
+
+
+def rejoins_slowly(mode: str) -> Scenario:
+    """The restarted worker's link needs ten leases for the state, and the stall timeout is only six."""
+    lease_s = 3.0
+    settings = options(mode, "model.hidden=512", f"bus.stall_timeout_s={6 * lease_s}", "run.checkpoint_every=1000")
+
+    def run(trial: Trial) -> None:
+        with trial.network() as network, trial.fleet(2, network=network, lease_s=lease_s, pace=3, **settings) as fleet:
+            fleet.start_all()
+            fleet.incarnation(1).end()
+            fleet.until_log(0, "alone since")
+            link = fleet.links[1, 0]
+            link.weather = Weather(bytes_per_s=SLOW_JOIN_BYTES[mode] / (10 * lease_s))
+            fleet.resume(1)
+            began = fleet.until_log(0, "worker 1 was restarted")
+            fleet.wait(lambda: "joins at" in fleet.text(1) or "is back" in fleet.text(0), "the join", 40 * lease_s)
+            leases = (time.monotonic() - began) / lease_s
+            trial.expect("joins at" in fleet.text(1), "the survivor says that it is back before it has the state")
+            trial.expect(leases >= 10, f"the join took only {leases:.1f} leases")
+            trial.expect("rejoining them" not in fleet.text(1), "the joiner gave up and began again")
+            trial.see(f"joined after {leases:.1f} leases")
+
+            link.weather = CLEAR
+            fleet.until_log(0, "worker 1 is back")
+            fleet.wait(lambda: fleet.step(1) >= fleet.step(0) - 5, "it to have caught up", 120)
+            fleet.advance([0, 1], 10)
+            trial.check_end(fleet)
+
+    return Scenario(
+        1,
+        "a rejoin that takes ten leases",
+        mode,
+        "it joins, and is reported as back only then",
+        run,
+        lambda draw: f"w1@step{draw.randint(8, 15)}:kill",
     )
 
 
@@ -335,6 +375,7 @@ def scenarios() -> list[Scenario]:
     return [
         *(killed_at(hook, hook == "between_chunks") for hook in ("", *WIRE_HOOKS, "before_apply", SAVING)),
         *(killed_and_late(mode, victim) for mode in MODES for victim in ((0, 2) if is_leader_based(mode) else (1,))),
+        *map(rejoins_slowly, SLOW_JOIN_BYTES),
         *(frozen(plain, seconds) for seconds in (2, 10, 30)),
         *(frozen(mode, 10) for mode in MODES if mode != plain),
         slow("2"),

@@ -142,3 +142,13 @@ def test_a_wait_can_be_shortened_but_not_extended(timeout_s, end_s):
         if waited_s >= 1:
             wait.shorten(2)
     assert end_s <= waited_s <= end_s + 0.5
+
+
+@pytest.mark.parametrize(("shortened_at_s", "ends_s"), [(None, 50), (12, 17)])
+def test_a_wait_lasts_while_there_is_progress_unless_it_is_shortened(shortened_at_s, ends_s):
+    pauses = []
+    wait = Wait(10, now=lambda: len(pauses), sleep=pauses.append, progress=lambda: min(len(pauses), 35))
+    for waited_s in wait:
+        if waited_s == shortened_at_s:
+            wait.shorten(5)
+    assert waited_s == ends_s

@@ -7,6 +7,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
+from peers.bus.traffic import Traffic
 from peers.errors import BusError, DuplicateError
 from peers.types import Buffer, ChunkQuery, Lease, PostedRound, RoundEntry, RoundQuery, StreamEntry
 
@@ -49,9 +50,11 @@ class MemoryBus:
     def __init__(self, hub: MemoryHub, worker: int, peers: tuple[int, ...], incarnation: str):
         self.worker, self.incarnation, self.may_take_over = worker, incarnation, False
         self.servers = (tuple(peers),) if peers else ()
-        self.written_bytes = self.received_bytes = self.retries = 0
+        self.received_bytes = self.retries = 0
+        self._traffic = Traffic()
+        self.read_by = self._traffic.read_by
         self.is_asked_to_stop = False
-        self.publish_busy_s = self.read_busy_s = 0.0
+        self.publish_busy_s = self.read_busy_s = self.slow_read_s = 0.0
         self._hub = hub
         self._peers = tuple(peers)
         self._max_entries = 1 << 20
@@ -67,7 +70,11 @@ class MemoryBus:
 
     @property
     def sent_bytes(self) -> int:
-        return self.written_bytes
+        return self._traffic.sent_bytes
+
+    @property
+    def written_bytes(self) -> int:
+        return self._traffic.written_bytes
 
     @property
     def sequence(self) -> int:
@@ -80,7 +87,8 @@ class MemoryBus:
         self._max_entries = max_entries
 
     def publish(self, entries: Iterable[tuple[bytes, Buffer]]) -> None:
-        self._append(TO_ALL, entries)
+        with self.read_by(sum(peer in self._hub.leases for peer in self._peers)):
+            self._append(TO_ALL, entries)
 
     def send(self, peer: int, entries: Iterable[tuple[bytes, Buffer]]) -> None:
         self._append(peer, entries)
@@ -94,7 +102,7 @@ class MemoryBus:
             for header, payload in entries:
                 stream.last += 1
                 stream.entries.append((stream.last, bytes(header), bytes(payload)))
-                self.written_bytes += len(header) + len(payload)
+                self._traffic.add(len(header) + len(payload))
                 if len(stream.entries) > self._max_entries:
                     stream.entries.popleft()
             self._hub.changed.notify_all()
@@ -110,7 +118,7 @@ class MemoryBus:
             rounds[round] = posted
             for old in [number for number in rounds if number <= round - kept]:
                 del rounds[old]
-            self.written_bytes += sum(len(header) + len(payload) for header, payload in posted)
+            self._traffic.add(sum(len(header) + len(payload) for header, payload in posted))
             self._hub.changed.notify_all()
 
     def put_chunks(self, round: int, chunks: Sequence[tuple[int, bytes, Buffer]], board: str) -> None:
@@ -120,7 +128,7 @@ class MemoryBus:
             entries = self._hub.chunks.setdefault((self.worker, self.incarnation, board), {})
             for chunk, header, payload in chunks:
                 entries[round, chunk] = bytes(header), bytes(payload)
-                self.written_bytes += len(header) + len(payload)
+                self._traffic.add(len(header) + len(payload))
             self._hub.changed.notify_all()
 
     def gather(self, round: int, wanted: Sequence[ChunkQuery], entry_bytes: int):
@@ -323,7 +331,7 @@ class MemoryBus:
         with self._hub.changed:
             state = self._hub.states.setdefault((self.worker, self.incarnation), {})
             state.update({name: bytes(value) for name, value in fields.items()})
-            self.written_bytes += sum(map(len, fields.values()))
+            self._traffic.add(sum(map(len, fields.values())))
 
     def delete_state(self, names: Sequence[str]) -> None:
         with self._hub.changed:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from degan.storage.runs.provenance import INITIAL
 from degan.training.codecs import torch_cast
 from degan.training.protocol import Learner
-from peers.board import Board, Wait, live_leases
+from peers.board import Board, Wait, live_leases, transfers
 from peers.bus.interface import Bus
 from peers.codecs.compact import Compact
 from peers.errors import BusError, StalledError
@@ -31,10 +31,11 @@ class InitialWeights:
         codec = Compact(learner.dtypes, torch_cast)
         self._board = Board(bus, INITIAL, state_layout(fingerprint, learner.sizes, codec))
 
-    def give(self) -> None:
-        """Post this worker's weights. Raises BusError."""
+    def give(self, readers: int = 1) -> None:
+        """Post this worker's weights, which so many peers will read. Raises BusError."""
         vectors, counters = self._learner.state()
-        self._board.post({"counters": counters}, vectors)
+        with self._bus.read_by(readers):
+            self._board.post({"counters": counters}, vectors)
 
     def take(self, peers: Mapping[int, str]) -> bool:
         """Load the weights from one of these incarnations; returns whether any has them. Raises MessageError."""
@@ -53,9 +54,9 @@ class InitialWeights:
             check: called between two polls; raises the failure of another thread.
 
         Raises:
-            StalledError: they have not arrived in time, or within a lease after a peer has gone.
+            StalledError: nothing was transferred for `timeout_s`, or a peer has been gone for a lease.
         """
-        wait = Wait(timeout_s, POLL_S)
+        wait = Wait(timeout_s, POLL_S, progress=lambda: transfers(self._bus))
         for _ in wait:
             if self.take(peers):
                 return

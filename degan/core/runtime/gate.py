@@ -42,10 +42,10 @@ EVERYBODY = "all"
 # The attributes of a bus that send no content.
 FORWARDED_ATTRIBUTES = frozenset(
     {"worker", "incarnation", "may_take_over", "servers", "here", "is_asked_to_stop", "configure", "rest"}
-    | {"sent_bytes", "received_bytes", "sequence", "retries", "publish_busy_s", "read_busy_s"}
+    | {"sent_bytes", "received_bytes", "sequence", "retries", "publish_busy_s", "read_busy_s", "slow_read_s"}
     | {"look", "expect", "fetch", "last", "finished", "follow", "holds", "newest", "receive", "read_again", "leases"}
     | {"refused", "with_notice", "strangers", "sightings", "keep", "clear", "delete_state", "release"}
-    | {"gather", "stream", "written_bytes", "get_state", "withdraw_notice"}
+    | {"gather", "stream", "written_bytes", "read_by", "get_state", "withdraw_notice"}
 )
 # The boards that have the name of their kind. In a run that lacks the kind, all their entries are refused.
 KIND_BOARDS = ("best", "validation", "initial", "lone_model", "lone_state", "masked_sums")

@@ -152,7 +152,7 @@ class Meeting(Generic[Pattern]):
         if not is_lowest:
             weights.wait(start.incarnations, self._options.lease_s, self._options.stall_timeout_s, self.check)
         if is_lowest or not self._follows_all:
-            weights.give()
+            weights.give(len(start.incarnations) if is_lowest else 1)
 
     def _known_others(self, start: Start) -> set[int]:
         return {*start.incarnations, *self.rendezvous.heard} - {self._bus.worker}

@@ -25,7 +25,7 @@ from degan.core.runtime.final_model import StopRequestedError
 from degan.errors import UsageError
 from degan.storage.runs.provenance import training_seats
 from degan.training.total import Summed, Total, digest_of
-from peers.board import Board, Wait, live_leases
+from peers.board import Board, Wait, live_leases, transfers
 from peers.bus.interface import Bus
 from peers.errors import AbsentError
 from peers.session.rendezvous import Start
@@ -74,7 +74,8 @@ class SumOverSites:
             self._post_own_term()
 
     def _post_own_term(self) -> None:
-        self._post(f"{BOARD}.{self._bus.worker}", self._own, {})
+        with self._bus.read_by(sum(map(len, self._bus.servers))):
+            self._post(f"{BOARD}.{self._bus.worker}", self._own, {})
 
     def _post_total(self, total: Total) -> None:
         self._post(BOARD, total.values, {"terms": total.terms})
@@ -104,7 +105,7 @@ class SumOverSites:
         # If bus.begin_with is in effect, wait for every contribution without a timeout.
         timeout_s = settings.connect_timeout_s if begin_with(settings) is None else math.inf
         next_log_s = MIN_LOG_INTERVAL_S
-        for waited_s in Wait(timeout_s):
+        for waited_s in Wait(timeout_s, progress=lambda: transfers(self._bus)):
             check()
             self._poll_leases()
             # If others are already training, their total applies, even if the data has changed since.

@@ -19,7 +19,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import redis
@@ -29,7 +29,15 @@ from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.board import MAX_ENTRIES, BoardCursor, BoardReader, RoundLimits
 from peers.bus.redis.chunks import ChunkReader, Node
 from peers.bus.redis.cipher import ReplayDetector
-from peers.bus.redis.client import REPLY_BYTES, OutboxReader, as_bus_errors, connect_all, disconnect, make_client
+from peers.bus.redis.client import (
+    REPLY_BYTES,
+    OutboxReader,
+    as_bus_errors,
+    connect_all,
+    disconnect,
+    make_client,
+    set_client_name,
+)
 from peers.bus.redis.fetch import stream
 from peers.bus.redis.keys import Keys
 from peers.bus.redis.misplaced import MisplacedWorkers, client_name
@@ -40,7 +48,7 @@ from peers.bus.redis.tls import Access
 from peers.bus.redis.url import RedisUrl
 from peers.bus.redis.writer import Writer
 from peers.errors import BusError
-from peers.types import ChunkQuery, Lease, PostedRound, RoundEntry, RoundQuery, StreamEntry
+from peers.types import Buffer, ChunkQuery, Lease, PostedRound, RoundEntry, RoundQuery, StreamEntry
 
 
 class RedisBus:
@@ -129,7 +137,7 @@ class RedisBus:
 
         self._node = OwnNode(client, str(RedisUrl.of(own_url.near)), worker, patience_s, full_patience_s, log)
         self._writer = Writer(self._node, self._keys, incarnation, self._authenticator)
-        self.publish = self._writer.publish
+        self.read_by = self._writer.traffic.read_by
         self.send = self._writer.send
         self.post = self._writer.post
         self.put_chunks = self._writer.put_chunks
@@ -167,6 +175,10 @@ class RedisBus:
         self._round_limits = RoundLimits(MAX_ENTRIES, REPLY_BYTES)
         # The host of each followed worker, from its newest lease.
         self._hosts: dict[int, str] = {}
+        # The peers that had a lease at the latest poll. They read this worker's outbox.
+        self._live: set[int] = set()
+        # The servers on which this worker has named its connections as those of a worker with a lease.
+        self._polled: set[int] = set()
         # Bytes received through redis-py: states, and the rounds of `fetch`.
         self._fetched_bytes = 0
         self._bytes_lock = threading.Lock()
@@ -181,11 +193,11 @@ class RedisBus:
 
     @property
     def sent_bytes(self) -> int:
-        return self._writer.written_bytes
+        return self._writer.traffic.sent_bytes
 
     @property
     def written_bytes(self) -> int:
-        return self._writer.written_bytes
+        return self._writer.traffic.written_bytes
 
     @property
     def received_bytes(self) -> int:
@@ -199,6 +211,10 @@ class RedisBus:
     @property
     def publish_busy_s(self) -> float:
         return self._writer.busy.total_s
+
+    @property
+    def slow_read_s(self) -> float:
+        return self._read_busy.long_s
 
     @property
     def read_busy_s(self) -> float:
@@ -225,6 +241,10 @@ class RedisBus:
 
     def sightings(self, missing: Collection[int]) -> list[str]:
         return self._misplaced.lines(self._nodes, self._may_inspect, missing)
+
+    def publish(self, entries: Iterable[tuple[bytes, Buffer]]) -> None:
+        with self.read_by(len(self._live)):
+            self._writer.publish(entries)
 
     def follow(self, peer: int, incarnation: str, after: int = 0) -> None:
         out = self._keys.out(peer, incarnation)
@@ -278,7 +298,7 @@ class RedisBus:
         key, (client, name) = self._keys.board(peer, sought.incarnation, sought.board), self._node_of[peer]
         board = BoardCursor(key, peer, sought, self._authenticator, ReplayDetector())
         with as_bus_errors(client, name):
-            for item in stream(client, key, board, after):
+            for item in stream(client, key, board, after, self._read_busy):
                 with self._bytes_lock:
                     self._fetched_bytes += len(item.entry.header) + len(item.entry.payload) if item.entry else 0
                 yield item
@@ -309,12 +329,18 @@ class RedisBus:
         group = self.servers[server] if peers is None else tuple(peers)
         reader = self._readers[server]
         keys = [key for peer in group for key in (self._keys.lease(peer), self._keys.notice(peer))]
-        with as_bus_errors(reader.client, reader.name):
+        with as_bus_errors(reader.client, reader.name, lambda: self._live.difference_update(group)):
             values = dict(zip(keys, reader.client.mget(keys), strict=True))
+        if self._may_inspect and self._lease.host is not None and server not in self._polled:
+            self._polled.add(server)
+            set_client_name(reader.client, client_name(self._keys.run, self.worker, has_claimed=True))
         leases = {peer: self._authenticator.open_lease(peer, values[self._keys.lease(peer)]) for peer in group}
         for peer, lease in leases.items():
             self._notices.note_refusal(peer, self._keys.notice(peer), values[self._keys.notice(peer)])
-            if lease is not None:
+            if lease is None:
+                self._live.discard(peer)
+            else:
+                self._live.add(peer)
                 self._hosts[peer] = lease.host
                 self._notices.note_clock(lease)
         return leases

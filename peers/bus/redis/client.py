@@ -101,7 +101,7 @@ def connect_all(
                     raise invalid_url_error(url) from None
                 del waiting[url]
                 if name:
-                    _set_client_name(client, name)
+                    set_client_name(client, name)
                 try:
                     admit(url, client)
                 except SetupError as error:
@@ -128,7 +128,7 @@ def connect_all(
         raise
 
 
-def _set_client_name(client: redis.Redis, name: str) -> None:
+def set_client_name(client: redis.Redis, name: str) -> None:
     """Name all present and future connections of a client, if its ACL user may run CLIENT."""
     with contextlib.suppress(redis.RedisError):
         client.client_setname(name)

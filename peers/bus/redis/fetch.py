@@ -6,12 +6,14 @@ round trip costs little, and a broken connection loses little.
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Iterator
 from typing import Any
 
 import redis
 
+from peers.bus.busy import BusyTimer
 from peers.bus.redis.board import END_MARKER, BoardCursor, newest_round
 from peers.types import RoundEntry
 
@@ -20,8 +22,10 @@ MAX_BATCH_ENTRIES, MAX_BATCH_BYTES = 64, 8 * 1024 * 1024
 FAST_BATCH_S = 0.25
 
 
-def stream(client: redis.Redis, key: str, board: BoardCursor, after: int | None) -> Iterator[RoundEntry]:
-    """See `peers.bus.interface.Bus.stream`.
+def stream(
+    client: redis.Redis, key: str, board: BoardCursor, after: int | None, busy: BusyTimer
+) -> Iterator[RoundEntry]:
+    """See `peers.bus.interface.Bus.stream`; `busy` is entered while a batch is arriving.
 
     Raises:
         redis.RedisError, OSError: the server does not answer.
@@ -40,7 +44,9 @@ def stream(client: redis.Redis, key: str, board: BoardCursor, after: int | None)
     batch_size = 1 if after else 2
     while True:
         began_s = time.monotonic()
-        items: Any = client.xrange(key, b"%d-%d" % (round, count + 1), b"%d" % round, count=batch_size)
+        # The first request may only be a poll.
+        with busy if count > (after or 0) else contextlib.nullcontext():
+            items: Any = client.xrange(key, b"%d-%d" % (round, count + 1), b"%d" % round, count=batch_size)
         is_fast = time.monotonic() - began_s < FAST_BATCH_S
         entry_bytes = 1
         for item_id, fields in items:

@@ -18,7 +18,8 @@ from __future__ import annotations
 import contextlib
 import itertools
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -34,13 +35,14 @@ from peers.wording import term
 # How many extra worker numbers to search, because another host's settings may list more workers.
 EXTRA_WORKER_NUMBERS = 8
 SCAN_TIMEOUT_S, MAX_LINES = 0.3, 4
+CLAIMED = "+lease"
 WAITING_PHASES = ("waiting", "ready")
 _lease_decoder = msgspec.msgpack.Decoder(Lease)
 
 
-def client_name(run: str, worker: int) -> str:
-    """Return the name of a worker's connections in CLIENT LIST."""
-    return f"degan:{run}:{worker}"
+def client_name(run: str, worker: int, has_claimed: bool = False) -> str:
+    """Return the name of a worker's connections in CLIENT LIST, which shows whether it has written its lease."""
+    return f"degan:{run}:{worker}" + CLAIMED * has_claimed
 
 
 class MisplacedWorkers:
@@ -77,11 +79,11 @@ class MisplacedWorkers:
             missing: workers that have no lease on their expected node.
         """
         own_node = dict(itertools.islice(nodes.items(), 1))
-        searches = [
+        searches: list[tuple[Callable[..., Any], Mapping[str, redis.Redis]]] = [
             (self._search_leases, nodes),
             (self._runs, nodes),
             (self._search_databases, nodes),
-            (self._search_clients, own_node),
+            (partial(self._search_clients, nodes), own_node),
         ]
         hints: dict[tuple[str, int], str] = {}
         for search, searched_nodes in searches if may_inspect else searches[:1]:
@@ -150,11 +152,13 @@ class MisplacedWorkers:
                 finally:
                     other.connection_pool.disconnect()
 
-    def _search_clients(self, client: redis.Redis, node: DatabaseAddress, missing: Collection[int]) -> Any:
+    def _search_clients(
+        self, nodes: Mapping[str, redis.Redis], client: redis.Redis, node: DatabaseAddress, missing: Collection[int]
+    ) -> Any:
         name = str(node)
         own_database = node.database
         for connection in client.client_list():
-            prefix, _, rest = connection["name"].partition(":")
+            prefix, _, rest = connection["name"].removesuffix(CLAIMED).partition(":")
             run, _, number = rest.rpartition(":")
             # A reader from another run may be sharing the nodes legitimately; `_runs` reports those that are waiting.
             if prefix != "degan" or run != self._keys.run or not number.isdecimal():
@@ -172,9 +176,15 @@ class MisplacedWorkers:
                     worker,
                     f"{who} reads {name} from {host}, and {term('urls')} has {len(self._addresses)} workers here",
                 )
-            elif worker in missing and self._addresses[worker] != node:
+            elif worker in missing and connection["name"].endswith(CLAIMED) and self._lacks_lease(nodes, worker, node):
                 line = f"{who} reads {name} from {host}, and holds no lease at {self._addresses[worker]}"
                 yield run, worker, f"{line}: its own {term('urls')} names another address for it"
+
+    def _lacks_lease(self, nodes: Mapping[str, redis.Redis], worker: int, own_node: DatabaseAddress) -> bool:
+        """Whether a worker on another node has no lease there. It may have arrived since the caller's poll."""
+        address = self._addresses[worker]
+        clients = [client for url, client in nodes.items() if RedisUrl.of(url).place == address]
+        return address != own_node and all(client.get(self._keys.lease(worker)) is None for client in clients[:1])
 
 
 def _describe_process(lease: Lease) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import redis
@@ -21,11 +22,14 @@ from peers.bus.redis.client import open_link, parse_sequence
 from peers.bus.redis.keys import KEY_TTL_S, Keys
 from peers.bus.redis.own_node import OwnNode
 from peers.bus.redis.resp import Connection, ReplyError, encode_bulks
+from peers.bus.traffic import Traffic
 from peers.errors import LeaseExpiredError
 from peers.types import Buffer
 
 # How many bytes to buffer for one system call while more entries are being produced.
 SEND_BYTES = 1024 * 1024
+# How many bytes may await Redis's acknowledgement. They are kept for a retry, as copies if encoded or encrypted.
+MAX_PENDING_BYTES = 16 * 1024 * 1024
 # The MAXLEN of a board of chunks, which is deleted as a whole.
 UNTRIMMED = 2**31 - 1
 # The prefix of the error when Redis rejects a whole transaction.
@@ -45,12 +49,12 @@ class Writer:
         authenticator: encrypts the entries.
 
     Attributes:
-        written_bytes: total header and payload bytes, including states.
+        traffic: counts the headers and payloads, including states.
         busy: entered from the first byte sent to the last reply.
     """
 
     def __init__(self, node: OwnNode, keys: Keys, incarnation: str, authenticator: Authenticator):
-        self.written_bytes = 0
+        self.traffic = Traffic()
         self.busy = BusyTimer()
         self._node = node
         self._keys = keys
@@ -68,7 +72,6 @@ class Writer:
         self._posted: dict[str, int] = {}
         # By key: the TTL in seconds, for keys that must outlive the default.
         self._custom_ttls_s: dict[str, int] = {}
-        self._bytes_lock = threading.Lock()
         # Numbers must reach Redis in order, whichever thread publishes.
         self._append_lock = threading.Lock()
         node.make_room = self.make_room
@@ -188,8 +191,11 @@ class Writer:
         batch = CommandBatch()
         try:
             for item_id, number, header, payload, max_length in entries:
-                with self._bytes_lock:
-                    self.written_bytes += len(header) + len(payload)
+                if batch.total_bytes >= MAX_PENDING_BYTES:
+                    self._node.with_retries(partial(self._deliver, key, batch, is_last=True), "publish")
+                    batch = CommandBatch()
+                    is_round = False
+                self.traffic.add(len(header) + len(payload))
                 nonce_counter = None
                 if cipher is not None:
                     header, payload, nonce_counter = cipher.entry(number, header, payload)
@@ -198,7 +204,7 @@ class Writer:
                 )
                 if batch.waiting_bytes >= SEND_BYTES:
                     self._node.with_retries(
-                        lambda: self._deliver(key, batch, is_last=False), "publish", is_answered=False
+                        partial(self._deliver, key, batch, is_last=False), "publish", is_answered=False
                     )
             if is_new:
                 batch.add(b"*3\r\n" + encode_bulks(b"EXPIRE", name, b"%d" % KEY_TTL_S), b":1\r\n")
@@ -296,8 +302,7 @@ class Writer:
             pipeline.execute()
 
         self._node.with_retries(put, "store its state")
-        with self._bytes_lock:
-            self.written_bytes += sum(map(len, fields.values()))
+        self.traffic.add(sum(map(len, fields.values())))
 
     def delete_state(self, names: Sequence[str]) -> None:
         if names:
@@ -342,7 +347,7 @@ class CommandBatch:
     def __init__(self) -> None:
         self.pieces: list[Buffer] = []
         self.answers: list[bytes] = []
-        self.sent = self.waiting_bytes = 0
+        self.sent = self.waiting_bytes = self.total_bytes = 0
         self._is_transaction = False
 
     def add_entry(self, prefix: bytes, item_id: bytes, header: bytes, payload: Buffer, count: bytes | None) -> None:
@@ -359,7 +364,9 @@ class CommandBatch:
     def add(self, head: bytes, answer: bytes, *rest: Buffer) -> None:
         self.pieces += (head, *rest)
         self.answers.append(answer)
-        self.waiting_bytes += len(head) + sum(map(len, rest))
+        size_bytes = len(head) + sum(map(len, rest))
+        self.waiting_bytes += size_bytes
+        self.total_bytes += size_bytes
 
     def wrap_in_transaction(self) -> None:
         """Wrap all commands in one transaction, so that a blocked reader gets all entries in one reply."""

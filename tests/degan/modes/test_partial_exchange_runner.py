@@ -156,16 +156,16 @@ def test_a_step_gives_the_state_to_a_joiner(run_of):
     assert at >= 3 and counters_of(joiner.context.learner)["applied"] == at
 
 
-@pytest.mark.parametrize("error", [StalledError("x"), BusError("x"), MessageError("malformed", "x")])
+@pytest.mark.parametrize("error", [StalledError("x"), MessageError("malformed", "x")])
 def test_a_join_that_fails_is_tried_in_another_incarnation(run_of, error):
     run = run_of()
     helper_after_two_steps(run)
     joiner = run.new(1)
 
-    def fetch(*arguments):
+    def stream(*arguments):
         raise error
 
-    joiner.bus.fetch = fetch
+    joiner.bus.stream = stream
     with pytest.raises(LeaseExpiredError, match="x"):
         joiner.begin([], {}, None)
 

@@ -9,8 +9,9 @@ import time
 import pytest
 
 from peers.bus.redis.bus import RedisBus
+from peers.bus.busy import BusyTimer
 from peers.errors import DuplicateError
-from peers.types import ChunkQuery, Lease
+from peers.types import ChunkQuery, Lease, RoundQuery
 from tests.support.fleets import in_threads
 
 
@@ -316,3 +317,45 @@ def test_an_abandoned_gather_leaves_no_reply_for_the_next(open_buses):
     next(entries)
     entries.close()
     assert gathered(reader, 1, wanted[::-1]) == [b"3", b"2", b"1", b"0"]
+
+
+def test_the_bytes_sent_are_those_that_the_peers_read(open_buses):
+    writer, *readers = open_buses(4)
+    for reader in readers:
+        reader.claim(lease(reader), 20.0, lambda old: False)
+        reader.follow(0, writer.incarnation)
+    readers.pop().release()
+    writer.leases(0)
+
+    writer.publish([(b"h", bytes(999))])
+    writer.send(1, [(b"h", bytes(99))])
+    with writer.read_by(2):
+        writer.post(1, [(b"h", bytes(9))], 1, "model")
+    for reader, count in zip(readers, (2, 1), strict=True):
+        read(reader, count)
+        assert reader.fetch(0, RoundQuery(writer.incarnation, 1, 1, "model"), 1000)
+
+    assert writer.written_bytes == 1110
+    assert writer.sent_bytes == sum(reader.received_bytes for reader in readers) == 2120
+
+
+def test_a_round_of_several_batches_arrives_whole(open_buses, monkeypatch):
+    monkeypatch.setattr("peers.bus.redis.writer.MAX_PENDING_BYTES", 250)
+    writer, reader = open_buses(2)
+    payloads = [bytes([number]) * 100 for number in range(9)]
+    writer.post(3, [(b"h", payload) for payload in payloads], 1)
+    posted = reader.fetch(0, RoundQuery(writer.incarnation, 0, None), 1000)
+    assert [bytes(entry.payload) for entry in posted.entries] == payloads
+
+
+def test_a_slow_reply_is_progress_while_it_arrives_and_short_ones_never_are():
+    clock = [0.0]
+    busy = BusyTimer(lambda: clock[0])
+    for _ in range(100):
+        with busy:
+            clock[0] += 0.125
+    assert busy.long_s == 0.0
+    with busy:
+        clock[0] += 2.25
+        assert busy.long_s == 2.0
+    assert busy.long_s == 2.0

@@ -113,9 +113,24 @@ def test_a_shared_server_with_two_databases(nodes, start, run):
 
 def test_another_port_is_seen_by_the_one_that_is_read(nodes, start, run):
     a, b, empty = nodes
-    first, _ = start(run, 0, [a, empty]), start(run, 1, [a, b])
+    first, second = start(run, 0, [a, empty]), start(run, 1, [a, b])
+    second.leases(0)
     line = only(first.sightings([1]))
     assert line.startswith("worker 1 reads ") and f"holds no lease at {empty.removeprefix('redis://')}" in line
+
+
+def test_a_worker_that_starts_slowly_is_not_blamed(nodes, start, run):
+    """It has connected, and takes its time to claim; or it has claimed since the waiting worker's last poll."""
+    a, b, _ = nodes
+    first = start(run, 0, [a, b])
+    with contextlib.closing(RedisBus(run, 1, [a, b], "slow", [0], 5.0)) as slow:
+        slow.leases(0)
+        assert first.sightings([1]) == []
+        slow.claim(Lease(1, "slow", "host1/boot/1", 77, ""), 20.0, lambda old: False)
+        slow.leases(0)
+        found = first.sightings([1])
+        slow.release()
+    assert found == []
 
 
 def test_more_workers_are_seen(nodes, start, run):

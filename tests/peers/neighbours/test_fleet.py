@@ -272,8 +272,8 @@ def test_bytes_and_memory_depend_on_the_neighbours_alone(workers):
     members = fleet(graph, hub)
     run(members, ROUNDS)
     sent = {member.bus.sent_bytes for member in members}
-    assert max(sent) - min(sent) == 0 and max(sent) < ROUNDS * (4 * SIZE + 80) + 200
-    assert all(member.bus.received_bytes <= 2 * max(sent) for member in members)
+    assert max(sent) - min(sent) == 0 and 2 * ROUNDS * 4 * SIZE < max(sent) < 2 * ROUNDS * (4 * SIZE + 80) + 200
+    assert all(member.bus.received_bytes <= max(sent) + 200 for member in members)
     # The last two rounds and the goodbye.
     assert all(len(rounds) <= 3 for rounds in hub.boards.values())
 

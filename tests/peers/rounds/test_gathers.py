@@ -13,6 +13,7 @@ from peers.options import Options
 from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership
+from peers.rounds.pace import ENDED, ENDED_SLOWLY, READING, ReadPace
 from peers.rounds.rounds import LeaderRounds, kept_entries, term_of
 from peers.session.rendezvous import Start
 from peers.types import Lease, Slice, StreamEntry
@@ -265,3 +266,72 @@ def test_the_time_that_a_worker_waits_is_counted(make):
     gather(first, 1, [1], 0.05)
     gather(first, 2, [1], 0.07)
     assert 0.12 <= first.roster.wait_s == first.stats()["wait_s"] < LONG_S
+
+
+# --- slow transfers -------------------------------------------------------------------------------
+
+
+def report_reading(leader, sender, round, is_joining=False):
+    tell(leader, sender, "hello", round, is_joining=is_joining, is_replaying=False, reads=READING)
+
+
+def on_long_wait(rounds, act):
+    """Call `act` when the worker begins a wait of over a second."""
+    plain = rounds.roster.until
+
+    def until(is_done, describe, timeout_s=None, progress=None):
+        if (timeout_s is None or timeout_s > 1.0) and not is_done():
+            act()
+        plain(is_done, describe, timeout_s, progress)
+
+    rounds.roster.until = until
+
+
+@pytest.mark.parametrize(
+    ("others", "is_reading", "is_returning", "is_awaited"),
+    [([], True, False, True), ([], False, True, False), ([2], True, False, False), ([2], True, True, True)],
+)
+def test_the_deadline_spares_only_the_transfers_of_a_majority_and_of_a_returning_worker(
+    make, others, is_reading, is_returning, is_awaited
+):
+    first, slow, quick = make(3)
+    for sender in (slow, quick):
+        answer(sender, first, 0)
+    first.messages.open_round("result", 1)
+    if others:
+        answer(quick, first, 1)
+    if is_returning:
+        first.roster.drop(1, "its lease has expired")
+        first.roster.back(1)
+    if is_reading:
+        report_reading(first, 1, 1)
+
+    on_long_wait(first, lambda: slow.session.send(0, "result", 1, ones()))
+    assert sorted(gather(first, 1, [1, *others], 0.01)) == [1] * is_awaited + others
+    assert first.roster.is_returning(1) == (is_returning and not is_awaited)
+
+
+@pytest.mark.parametrize(("round", "waits"), [(4, False), (5, True), (None, True)])
+def test_a_leader_deletes_no_state_that_a_joiner_is_reading(make, round, waits):
+    first, joiner = make(2, joining=(1,))
+    wait(first, lambda: first.roster.peers[1].is_joining)
+    report_reading(first, 1, 4, is_joining=True)
+    waited = []
+    on_long_wait(first, lambda: waited.append(joiner.note_caught_up(4)))
+    first.clear("model") if round is None else first.post("model", round, {}, 1)
+    assert bool(waited) == waits
+
+
+def test_a_download_is_reported_while_it_is_slow_and_from_the_start_of_the_next():
+    now_s, reports = 0.0, []
+    pace = ReadPace(lambda round, report: reports.append((now_s, round, report)), 2.0, lambda: now_s)
+    for round, times_s in {1: (0.0, 0.1), 2: (1.0, 2.0, 3.0, 4.0, 5.0), 3: (5.0, 5.1), 4: (6.0,), 5: (30.0,)}.items():
+        pace.begin(round, may_be_slow=False)
+        for now_s in times_s:  # noqa: B007 (the clock reads it)
+            pace.note(10**6)
+        pace.end(is_lost=False)
+    assert reports == [
+        *((2.0, 2, READING), (4.0, 2, READING), (5.0, 2, ENDED_SLOWLY)),
+        *((5.0, 3, READING), (5.1, 3, ENDED)),
+        *((30.0, 5, READING), (30.0, 5, ENDED_SLOWLY)),
+    ]

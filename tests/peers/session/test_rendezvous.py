@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import subprocess
 import sys
 import threading
+from functools import partial
 from types import SimpleNamespace
 
+import msgpack
 import msgspec
 import pytest
 
 from peers.errors import AbsentError, DisagreementError, DuplicateError, LeaseExpiredError
 from peers.graphs.graph import build
+from peers.neighbours.options import Options as GraphOptions
 from peers.options import Options
 from peers.session.lease import LeaseKeeper
 from peers.session.processes import is_dead, process_birth, this_host
@@ -276,6 +280,40 @@ def test_a_peer_that_does_not_find_us_is_named(town):
     bus.claim(Lease(1, "deaf1", this_host(), os.getpid(), process_birth(os.getpid())), 60, lambda old: False)
     with pytest.raises(AbsentError, match="worker 1 .*still waits.*worker 0.*`urls`"):
         come(town.worker(0, timeout_s=0.3))
+
+
+def test_a_peer_that_is_slow_to_notice_this_worker_is_not_blamed(town, monkeypatch):
+    bus, pauses = town.hub.bus(1, (0,), "slow1"), []
+    lease = Lease(1, "slow1", this_host(), os.getpid(), process_birth(os.getpid()), common=[0])
+    bus.put_state({"hello": msgpack.packb({"agreed": {"seed": 1}, "checkpoints": [], "peer_info": {}})})
+    bus.claim(lease, 60, lambda old: False)
+
+    def sleep(_):
+        pauses.append(1.0)
+        if len(pauses) == 45:
+            bus.claim(msgspec.structs.replace(lease, seen={0: "a0"}), 60, lambda old: True)
+
+    monkeypatch.setattr("peers.session.rendezvous.time", SimpleNamespace(monotonic=lambda: sum(pauses), sleep=sleep))
+    assert come(town.worker(0, timeout_s=300.0)).kind == "together"
+    assert town.lines and not any("address" in line for line in town.lines)
+
+
+@pytest.mark.parametrize(
+    ("slack", "second", "steps"),
+    [(None, [80, 100], [47, 100]), (None, [40, 60], [40, 40]), (None, [], None), (2, [80, 100], None)],
+)
+def test_only_workers_without_a_bound_resume_from_different_steps(town, monkeypatch, slack, second, steps):
+    monkeypatch.setattr("peers.session.rendezvous.SEEN_S", 0.0)
+    for number in (0, 1):
+        bus = town.hub.bus(number, (1 - number,), f"a{number}")
+        town.open.append(Rendezvous(bus, {}, GraphOptions(slack=slack), town.lines.append, town.fail))
+
+    def step_of(meeting, checkpoints):
+        with contextlib.suppress(DisagreementError):
+            return come(meeting, checkpoints).step
+
+    found = in_threads([partial(step_of, *one) for one in zip(town.open, ([20, 40, 47], second), strict=True)])
+    assert found == (steps or [None, None])
 
 
 def test_a_sign_ends_with_the_incarnation_that_may_have_left_it(town):

@@ -241,3 +241,14 @@ def test_a_lone_worker_stops_after_its_patience_and_both_go_on_together(two, tmp
     finally:
         for worker in again:
             worker.kill()
+
+
+def test_a_joining_peer_postpones_the_stop_and_is_back_only_with_its_contribution():
+    lines = []
+    isolation = Isolation(config.load("smoke", ("connect_timeout_s=10",)), lines.append)
+    isolation.note(1, MembershipView((), (1,), False), 0.0)
+    for step in (2, 3, 4):
+        isolation.note(step, MembershipView((), (1,), False, returning=(1,)), 9.0 * step)
+        assert not isolation.must_stop and len(lines) == 1
+    isolation.note(5, MembershipView((1,), (), False), 45.0)
+    assert lines[1:] == ["worker 1 is back; trained alone from step 1 to 4"] and isolation.alone_steps == 4
