@@ -8,8 +8,8 @@ import time
 
 import pytest
 
-from peers.bus.redis.bus import RedisBus
 from peers.bus.busy import BusyTimer
+from peers.bus.redis.bus import RedisBus
 from peers.errors import DuplicateError
 from peers.types import ChunkQuery, Lease, RoundQuery
 from tests.support.fleets import in_threads
