@@ -429,6 +429,7 @@ def test_of_a_large_model_the_boards_keep_only_what_a_reader_may_lack(monkeypatc
     settings = experiment(3, local_steps=1, **mode)
     expected = Fleet(settings, memory_buses(3), sync_points=(2, 3)).run(6)
     monkeypatch.setattr(shared_vectors, "LARGE_BYTES", 0)
+    monkeypatch.setattr("peers.rounds.rounds.MAX_BUFFERED_BYTES", 0)
     fleet, counts = Fleet(settings, memory_buses(3), sync_points=(2, 3)), []
     bus = fleet.buses[0]
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from degan.algorithms import Vectors
 from degan.core.runtime.mode import DesertedError
 from degan.core.runtime.on_rounds.aggregator import Aggregation, Aggregator
-from degan.core.runtime.on_rounds.member import Member, RoundParts
+from degan.core.runtime.on_rounds.member import UNREAD, Member, RoundParts
 from degan.core.runtime.on_rounds.peer_fields import mean_losses
 from degan.core.runtime.on_rounds.reminders import DECLINE
 from degan.data.base import Batch
@@ -79,6 +79,8 @@ class Leader:
         self._may_recall = not (is_replicated or shared.is_separate)
         # The incarnation of each worker that can be asked.
         self._incarnations: dict[int, str] = {}
+        # The members whose newest answer has not arrived; they must keep it in their streams.
+        self._unread: set[int] = set()
 
     def meet(self, incarnations: Mapping[int, str]) -> None:
         """Called with the peers of the rendezvous. Raises UsageError: no round can take place with them."""
@@ -120,6 +122,8 @@ class Leader:
             "deadline_s": deadline_s,
             "sampled": self._cohort.to_plain(),
         }
+        if self._shared.is_large:
+            fields[UNREAD] = sorted(self._unread)
         if self._swaps.network:
             # In a repeated round the others may have swapped with this worker's former incarnation.
             fields["is_swap"] = self._state.joined_at != step - 1 and self._cohort.swaps_after(step, len(cohort))
@@ -128,6 +132,7 @@ class Leader:
         asked = self._shared.ask(step, self._driver.ask(self._shared.by_name()))
         self._state.note_asked(cohort)
         gathered = self._gather(Round(step, cohort, began_s, deadline_s, bool(fields.get("is_swap"))), asked)
+        self._unread = (self._unread | set(cohort)) - {self._me, *gathered.messages}
         answered = gathered.messages if self._conclude(step, gathered) else {}
         self._swaps.wait(step, lambda sender: sender in answered)
         return gathered.losses or mean_losses(answered, self._driver.training.learner.losses)

@@ -20,7 +20,11 @@ from degan.core.runtime.on_rounds.swaps import Swaps
 from degan.data.base import Batch
 from peers.chaos.attacks import Attack
 from peers.errors import LeaseExpiredError
+from peers.rounds.rounds import KEPT_VECTORS
 from peers.types import PeerMessage
+
+# With a large model, the field of a round's announcement with the members whose newest answer has not arrived.
+UNREAD = "unread"
 
 
 class RoundParts(NamedTuple):
@@ -97,6 +101,8 @@ class Member:
         sent, scalars = self._shared.encoding.encode_answer(answer, self._shared.question)
         extras = answer_extras(received, losses if self._sends_losses else {}) | scalars
         self._link.predicted.add(sent_bytes=self._link.layout.payload_bytes("result"))
+        if isinstance(unread := received.fields.get(UNREAD), list) and not self._swaps.network:
+            self._rounds.keep_vectors(KEPT_VECTORS if self._me in unread else 1)
         self._rounds.session.send(sender, "result", step, sent, extras)
         self._rounds.recycle([answer])
         if self._swaps.network and received.fields.get("is_swap") is True and len(cohort) > 1:

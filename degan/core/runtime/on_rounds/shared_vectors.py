@@ -238,6 +238,7 @@ class SharedVectors(HeldVectors):
     Attributes:
         version: the model's version: the term of its leader, and the round that produced it.
         steps: the number of sequential local steps that produced the model.
+        is_large: whether Redis keeps only what a reader may lack; for small vectors that is not worth a command.
     """
 
     def __init__(self, program: Program, link: Link, training: Training):
@@ -262,8 +263,7 @@ class SharedVectors(HeldVectors):
         self._posted: Version = (0, 0)
         # The newest vectors of `ask`, concatenated, if they are not the shared vectors.
         self._request: np.ndarray | None = None
-        # Whether the boards keep only what a reader may lack; for small vectors that is not worth a command.
-        self._is_trimmed = self._bytes[MODEL] > LARGE_BYTES
+        self.is_large = self._bytes[MODEL] > LARGE_BYTES
         # As the leader: the version on the board `round_end` and its round there; None if the board is empty.
         self._ended: tuple[Version, int] | None = None
 
@@ -302,13 +302,13 @@ class SharedVectors(HeldVectors):
 
     def _ended_in(self) -> int | None:
         """The round of the sync point whose state serves as the question, so that no second copy is posted."""
-        if self._ended is None or not self._is_trimmed or self.is_separate:
+        if self._ended is None or not self.is_large or self.is_separate:
             return None
         return self._ended[1] if self._ended[0] == self.version else None
 
     def trim(self) -> None:
         """As the leader, once every live worker has answered this round: delete what they all have read."""
-        if not self._is_trimmed:
+        if not self.is_large:
             return
         boards = ["round_start", "round_end", f"round_end.{MOMENTS}"]
         if self._ended is not None and self._ended[0] == self._posted:
