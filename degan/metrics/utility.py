@@ -82,11 +82,14 @@ def predict(network: nn.Module, samples: torch.Tensor) -> np.ndarray:
 class _Standardise(nn.Module):
     """Standardises each feature with its mean and standard deviation in the training samples."""
 
+    _mean: torch.Tensor
+    _deviation: torch.Tensor
+
     def __init__(self, samples: torch.Tensor):
         super().__init__()
         deviation = samples.std(dim=0, correction=0)
-        self._mean = nn.Buffer(samples.mean(dim=0))
-        self._deviation = nn.Buffer(torch.where(deviation > 0, deviation, 1.0))
+        self.register_buffer("_mean", samples.mean(dim=0))
+        self.register_buffer("_deviation", torch.where(deviation > 0, deviation, 1.0))
 
     def forward(self, samples: torch.Tensor) -> torch.Tensor:
         return (samples - self._mean) / self._deviation

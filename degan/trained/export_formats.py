@@ -114,6 +114,31 @@ def _write_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metada
             "ONNX cannot hold a network that replaces its parameters in forward; use a file that ends with .pt"
         )
 
+    # torch's default exporter is that of dynamo from 2.9, and the tracer before.
+    is_traced = torch.__version__ < "2.9"
+    (_trace_to_onnx if is_traced else _compile_to_onnx)(network, inputs, file, metadata)
+    session = onnxruntime.InferenceSession(file, providers=["CPUExecutionProvider"])
+    return torch.as_tensor(session.run(None, {name: tensor.numpy() for name, tensor in inputs.items()})[0])
+
+
+def _trace_to_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> None:
+    import onnx
+
+    batched = [name for name, tensor in inputs.items() if tensor.dim()]
+    torch.onnx.export(
+        network,
+        tuple(inputs.values()),
+        str(file),
+        input_names=list(inputs),
+        output_names=["outputs"],
+        dynamic_axes={name: {0: "batch"} for name in [*batched, "outputs"]},
+    )
+    model = onnx.load_from_string(file.read_bytes())
+    onnx.helper.set_model_props(model, dict(metadata))
+    file.write_bytes(model.SerializeToString())
+
+
+def _compile_to_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> None:
     shapes = tuple({0: torch.export.Dim.DYNAMIC} if tensor.dim() else {} for tensor in inputs.values())
     has_varargs = any(one.kind is one.VAR_POSITIONAL for one in inspect.signature(network.forward).parameters.values())
     program = torch.onnx.export(
@@ -128,8 +153,6 @@ def _write_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metada
     assert program is not None, "the exporter of dynamo returns its program"
     program.model.metadata_props.update(metadata)
     program.save(file, external_data=False)
-    session = onnxruntime.InferenceSession(file, providers=["CPUExecutionProvider"])
-    return torch.as_tensor(session.run(None, {name: tensor.numpy() for name, tensor in inputs.items()})[0])
 
 
 def _write_torchscript(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> torch.Tensor:

@@ -53,7 +53,7 @@ def read(path: Path, reading: Reading = DEFAULT) -> Volume:
     image = _nibabel().load(path, mmap=False)
     if not hasattr(image, "affine") or len(image.shape) < 2:
         raise ValueError("it holds no volume")
-    stored = np.atleast_3d(image.dataobj[(..., *[0] * (len(image.shape) - 3))])
+    stored = np.atleast_3d(image.dataobj[(...,) + (0,) * (len(image.shape) - 3)])
 
     v1_slices = _version_1_slices(stored, image.affine)
     slices, view = (v1_slices, SliceView()) if reading.is_first else _slices(stored, image.affine, reading.plane)
