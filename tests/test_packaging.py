@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from launch.commands import COMMANDS
+from tests.support import wheels
 from tests.support.wheels import clean, run
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -153,6 +154,20 @@ def test_the_examples_come_with_the_package(installed, tmp_path):
     said = run(installed / "degan", "examples", cwd=tmp_path)
     for file in (ROOT / "examples").glob("*.py"):
         assert (tmp_path / "examples" / file.name).read_bytes() == file.read_bytes() and file.name in said
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", [wheels.sdist, wheels.git_url])
+def test_the_other_forms_install_the_files_of_the_wheel_and_train(installed, tmp_path, form):
+    def files(commands: Path) -> set[Path]:
+        (packages,) = commands.parent.glob("lib/*/site-packages")
+        return {path.relative_to(packages) for path in packages.rglob("*")}
+
+    commands = wheels.install(tmp_path, form)
+    assert files(commands) == files(installed)
+    assert str(commands.parent) in run(commands / "python", "-c", "import degan; print(degan)", cwd=tmp_path)
+    run(commands / "degan", "local", "smoke", "--out", "run", *FEW.split(), cwd=tmp_path)
+    assert (tmp_path / "run" / "report.html").exists()
 
 
 @pytest.mark.slow
