@@ -2,6 +2,9 @@
 PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
+OLDEST ?= build/oldest
+# Or mamba, or conda.
+CONDA ?= micromamba
 RUN ?= runs/demo
 export OMP_NUM_THREADS ?= 1
 # A test run starts many processes; without bytecode on disk each of them compiles everything again.
@@ -10,15 +13,16 @@ unexport PYTHONDONTWRITEBYTECODE
 TESTS_AT_ONCE ?= $(shell echo $$((1 + $$(getconf _NPROCESSORS_ONLN))))
 PYTEST = $(BIN)/python -m pytest -q --numprocesses $(TESTS_AT_ONCE) --maxprocesses 8 --dist worksteal $(OPTIONS)
 
-.PHONY: help demo test test-changed test-all test-device slow properties check lint docs mutants bench quality chaos soak clean
+.PHONY: help demo test test-changed test-all test-device test-oldest slow properties check lint docs mutants bench quality chaos soak clean
 
 help:
 	@echo "make demo        a small real run: three workers, samples, a report, a verdict (two minutes after the set-up)"
-	@echo "make test        the quick tier of the tests (about two minutes on two cores)"
+	@echo "make test        the quick tier of the tests (under three minutes on two cores)"
 	@echo "make test-changed all tiers, for the folders that differ from main (or from BASE=COMMIT)"
 	@echo "make test-all    all three tiers, also the extended one that CI leaves out (an hour or more)"
 	@echo "make slow        the long tier: tests that start processes or servers, or compute for long"
 	@echo "make test-device the tests on an accelerator: a simulated one, or with DEVICE=cuda (or mps, xpu) a real one"
+	@echo "make test-oldest training and some tests with the oldest Python and libraries of setup.cfg (needs $(CONDA))"
 	@echo "make properties  the property tests with four times the examples"
 	@echo "make check       make lint, make docs and make test"
 	@echo "make lint        formatting, lint, types and import contracts"
@@ -42,6 +46,16 @@ $(VENV)/demo-ready: setup.cfg pyproject.toml
 $(VENV)/ready: $(VENV)/demo-ready
 	@echo "== adding the tools for tests and docs to $(VENV)"
 	$(BIN)/python -m pip install --quiet --editable '.[demo,test,docs]'
+	@touch $@
+
+$(OLDEST)/ready: setup.cfg tests/support/oldest.py
+	@echo "== setting up $(OLDEST): the oldest Python and libraries that setup.cfg allows"
+	rm -rf $(OLDEST)
+	set -f; pins=$$($(PYTHON) -m tests.support.oldest conda) && \
+	$(CONDA) create --yes --quiet --prefix $(abspath $(OLDEST)) --override-channels --channel conda-forge pip $$pins
+	$(OLDEST)/bin/python -m pip install --quiet --prefer-binary --editable '.[demo,export]' \
+		$$($(PYTHON) -m tests.support.oldest pip) pytest pytest-timeout hypothesis
+	$(OLDEST)/bin/python -m tests.support.oldest check
 	@touch $@
 
 demo: $(VENV)/demo-ready
@@ -72,6 +86,13 @@ test-device: $(VENV)/ready
 	@echo "== the tests on the device: $(or $(DEVICE),simulated)"
 	DEGAN_TEST_DEVICE=$(DEVICE) $(PYTEST) --tier=all -m device --timeout 1800
 
+# The installed package, and the tests that reach most of the libraries.
+OLDEST_TESTS ?= tests/test_versions.py tests/degan/cli/test_export.py tests/degan/modes/test_oracles.py \
+	tests/degan/metrics/test_utility.py tests/degan/data/test_femnist.py tests/peers/codecs
+test-oldest: $(OLDEST)/ready
+	@echo "== the oldest Python and libraries"
+	$(OLDEST)/bin/python -m pytest -q --tier=all -W ignore::DeprecationWarning $(OPTIONS) $(OLDEST_TESTS)
+
 properties: $(VENV)/ready
 	@echo "== the property tests with more examples"
 	$(PYTEST) -m "hypothesis and not slow" --hypothesis-profile thorough --timeout 600
@@ -84,8 +105,9 @@ lint: $(VENV)/ready
 	@echo "== formatting and lint"
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
-	@echo "== types"
+	@echo "== types, for the oldest Python and for this one"
 	$(BIN)/mypy
+	$(BIN)/mypy --warn-return-any --python-version $$($(BIN)/python -c 'import sys; print(*sys.version_info[:2], sep=".")')
 	@echo "== import contracts"
 	$(BIN)/lint-imports
 

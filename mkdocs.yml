@@ -78,6 +78,7 @@ nav:
       - Custom algorithms: own-algorithm.md
       - Arena: arena.md
   - Reference:
+      - Versions and installation: versions.md
       - Commands: commands.md
       - Settings: settings.md
       - Data reference: data-reference.md

@@ -1,0 +1,55 @@
+"""`python -m tests.support.oldest conda|pip` prints the lower bounds of setup.cfg as exact versions.
+
+`python -m tests.support.oldest check` fails unless the environment has these versions.
+
+Python and PyTorch come from conda-forge, whose builds for the CPU are a tenth of the size of PyPI's. This module needs
+only the standard library.
+"""
+
+from __future__ import annotations
+
+import configparser
+import platform
+import re
+import sys
+from importlib import metadata
+from pathlib import Path
+
+SETUP = Path(__file__).resolve().parents[2] / "setup.cfg"
+# Each torch has one torchvision, which therefore needs no bound.
+FOLLOWER = "torchvision"
+
+
+def lower_bounds(setup: Path = SETUP) -> dict[str, str]:
+    """The oldest version of Python and of each requirement. Raises ValueError if one has none."""
+    parser = configparser.ConfigParser()
+    parser.read(setup)
+    options = parser["options"]
+    bounds = {}
+    for line in ["python" + options["python_requires"], *options["install_requires"].strip().splitlines()]:
+        if line == FOLLOWER:
+            continue
+        found = re.match(r"([\w-]+)[^;]*?>=\s*([\d.]+)", line)
+        if found is None:
+            raise ValueError(f"{setup}: {line} has no lower bound; add >=VERSION")
+        bounds[found[1]] = found[2]
+    return bounds
+
+
+def pins(installer: str, bounds: dict[str, str]) -> list[str]:
+    if installer == "conda":
+        return [f"python={bounds['python']}", f"pytorch=={bounds['torch']}=cpu*", f"{FOLLOWER}=*=cpu*"]
+    return [f"{name}=={version}" for name, version in bounds.items() if name not in ("python", "torch")]
+
+
+def others(bounds: dict[str, str]) -> list[str]:
+    """The installed packages that do not have the version of their bound."""
+    found = {name: platform.python_version() if name == "python" else metadata.version(name) for name in bounds}
+    return [f"{name} {found[name]}" for name in bounds if not f"{found[name]}.".startswith(f"{bounds[name]}.")]
+
+
+if __name__ == "__main__":
+    if sys.argv[1] != "check":
+        print(*pins(sys.argv[1], lower_bounds()), sep="\n")
+    elif wrong := others(lower_bounds()):
+        sys.exit(f"not the oldest versions of setup.cfg: {', '.join(wrong)}")

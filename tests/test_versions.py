@@ -1,0 +1,89 @@
+"""The promised versions agree everywhere, and the installed package works with those of this environment.
+
+`make test-oldest` runs this file with the oldest ones.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+import torch
+
+import degan
+from launch.hosts import boot
+from tests.support import oldest
+from tests.support.wheels import ROOT, run
+
+SCRIPT = """
+import torch
+import degan
+
+inputs = torch.randn(300, 8)
+(x, valid, test), (y, y_valid, y_test) = inputs.split(100), (inputs.sum(1) > 0).long().split(100)
+model = torch.nn.Linear(8, 2)
+optimiser = torch.optim.Adam(model.parameters(), lr=0.1)
+for _ in degan.rounds(model, samples=len(x), rounds=20, keep=[optimiser]):
+    optimiser.zero_grad()
+    torch.nn.functional.cross_entropy(model(x), y).backward()
+    optimiser.step()
+    degan.score(model(valid), y_valid, metrics="accuracy")
+degan.score(model(test), y_test, metrics="accuracy")
+"""
+PATIENT = ("--set", "connect_timeout_s=100")
+
+
+def test_the_tools_and_the_pages_name_the_oldest_versions():
+    bounds = oldest.lower_bounds()
+    python, tools = bounds["python"], (ROOT / "pyproject.toml").read_text()
+    assert f'python_version = "{python}"' in tools and f'target-version = "py{python.replace(".", "")}"' in tools
+    assert ".".join(map(str, boot.MIN_PYTHON)) == python
+    pages = "".join(path.read_text() for path in [ROOT / "README.md", *(ROOT / "docs").glob("*.md")])
+    assert set(re.findall(r"Python ([\d.]+) or newer", pages)) == {python}
+    assert set(re.findall(r"PyTorch ([\d.]+) or newer", pages)) == {bounds["torch"]}
+
+
+def test_every_requirement_is_pinned_to_its_lower_bound(tmp_path):
+    setup = tmp_path / "setup.cfg"
+    text = "[options]\npython_requires = >=3.9\ninstall_requires =\n torch>=2.1\n torchvision\n a[b]<4,>=1.2.3\n"
+    setup.write_text(text)
+    bounds = oldest.lower_bounds(setup)
+    assert oldest.pins("conda", bounds) == ["python=3.9", "pytorch==2.1=cpu*", "torchvision=*=cpu*"]
+    assert oldest.pins("pip", bounds) == ["a==1.2.3"]
+
+    setup.write_text(text + ' numpy; python_version >= "3"')
+    with pytest.raises(ValueError, match="numpy"):
+        oldest.lower_bounds(setup)
+
+
+def test_an_environment_with_a_newer_package_is_noticed():
+    assert oldest.others({"python": "3", "pytest": pytest.__version__}) == []
+    assert oldest.others({"python": "3", "pytest": "1.0"}) == [f"pytest {pytest.__version__}"]
+
+
+def steps_of(folder: Path) -> list[int]:
+    """The step of each worker's last checkpoint."""
+    return [max(int(one.name) for one in each.glob("[0-9]*")) for each in folder.glob("w*/checkpoints")]
+
+
+@pytest.mark.slow
+def test_smoke_trains_resumes_and_exports(installed, tmp_path):
+    run(installed / "degan", "local", "smoke", "--out", "run", *PATIENT, cwd=tmp_path)
+    assert steps_of(tmp_path / "run") == [60] * 3
+    longer = ("--resume", "latest", "--set", "run.steps=70")
+    run(installed / "degan", "local", "run", "--out", "run", *longer, cwd=tmp_path)
+    assert steps_of(tmp_path / "run") == [70] * 3
+
+    run(installed / "degan", "export", "run", "--out", "generator.safetensors", cwd=tmp_path)
+    run(installed / "degan", "generate", "generator.safetensors", "--count", 4, "--out", "samples.png", cwd=tmp_path)
+    assert (tmp_path / "samples.png").exists()
+
+
+@pytest.mark.slow
+def test_a_script_learns(installed, tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    run(installed / "degan", "local", "--script", "train.py", "--out", "run", *PATIENT, cwd=tmp_path)
+    model, inputs = torch.nn.Linear(8, 2), torch.randn(1000, 8)
+    degan.load(tmp_path / "run", model)
+    assert (model(inputs).argmax(1) == (inputs.sum(1) > 0)).float().mean() > 0.65
