@@ -93,7 +93,9 @@ def _write_and_run(network: nn.Module, inputs: Inputs, file: Path, out: Path, me
     except Exception as error:
         first_line, _, _ = str(error).strip().partition("\n")
         reason = f"{type(error).__name__}: {first_line}"
-        if out.suffix == ".pt" and sys.version_info >= (3, 14):
+        if out.suffix == ".pt" and not hasattr(torch.jit, "trace"):
+            reason = f"PyTorch {torch.__version__} no longer writes TorchScript"
+        elif out.suffix == ".pt" and sys.version_info >= (3, 14):
             reason = "PyTorch does not support TorchScript on Python 3.14 and later"
         alternative = out.with_suffix(".safetensors" if out.suffix == ".onnx" else ".onnx")
         raise UsageError(f"cannot write this network as {out.suffix} ({reason}); use --out {alternative}") from None

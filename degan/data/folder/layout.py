@@ -13,6 +13,7 @@ splits, folder names are not interpreted. A "role" is the standard name of a spl
 from __future__ import annotations
 
 import functools
+import itertools
 import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
@@ -86,7 +87,8 @@ class FolderLayout:
             ]
             start = len(class_path) + 1 if class_path else 0
             folders = [path[start:].split("/")[:-1] for path in paths]
-            depth = len(os.path.commonprefix(folders))
+            shared = itertools.takewhile(lambda level: len(set(level)) == 1, zip(*folders, strict=False))
+            depth = len(list(shared))
             names |= {
                 path: segments[min(depth, len(segments) - 1)]
                 for path, segments in zip(paths, folders, strict=True)

@@ -40,11 +40,17 @@ def test_a_network_that_torchscript_cannot_hold_goes_to_onnx(monkeypatch, capsys
     def fail(*arguments):
         raise RuntimeError("no such graph\nand a long story")
 
-    monkeypatch.setattr(torch.jit, "trace", fail)
+    monkeypatch.setattr(torch.jit, "trace", fail, raising=False)
     monkeypatch.setattr(sys, "version_info", version)
     out = tmp_path / "generator.pt"
     assert f"({reason}); use --out {tmp_path / 'generator.onnx'}\n" in refused(capsys, out)
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_torch_without_torchscript_is_named(monkeypatch, capsys, tmp_path):
+    monkeypatch.delattr(torch.jit, "trace", raising=False)
+    said = refused(capsys, tmp_path / "generator.pt")
+    assert torch.__version__ in said and "generator.onnx" in said
 
 
 def test_a_file_with_other_answers_does_not_replace_the_old_one(monkeypatch, capsys, tmp_path):
