@@ -92,13 +92,13 @@ class Wire(NamedTuple):
     """What all transfers of a worker have in common.
 
     Attributes:
-        count: called with the reason for each entry that is not used.
+        note_unused: called with the reason for each entry that is not used.
     """
 
     bus: Bus
     layout: ReduceLayout
     reduce: WeightedReduce
-    count: Callable[[str], None]
+    note_unused: Callable[[str], None]
 
 
 def post_terms(wire: Wire, operation: Operation, term: Term) -> None:
@@ -284,6 +284,6 @@ class Transfer:
             self._failed_reads[query] += 1
             if is_intact(entry) or self._failed_reads[query] >= MAX_READS:
                 raise InvalidChunkError(query.peer, error) from None
-            self.wire.count("damaged")
+            self.wire.note_unused("damaged")
             return False
         return True
