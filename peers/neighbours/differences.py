@@ -11,6 +11,7 @@ reveals nothing beyond the states, so noise protects as it does without it.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Mapping
 from typing import Protocol
 
@@ -27,6 +28,9 @@ RENEWS = "renews"
 # On a graph that changes, a worker with more neighbours than this would keep and fetch too many references.
 MAX_CHANGING_NEIGHBOURS = 32
 EVERYBODY = -1
+# In a checkpoint: the values of an `InitialReference`.
+ORIGIN = "origin"
+MAX_OTHER_ORIGINS = 8
 
 
 class ReferenceBoards(Protocol):
@@ -43,6 +47,49 @@ def renewal_rounds(graph: Graph, worker: int) -> int | None:
         return REFERENCE_ROUNDS
     neighbours = len(graph.all_neighbours(worker))
     return REFERENCE_ROUNDS * max(1, neighbours) if neighbours <= MAX_CHANGING_NEIGHBOURS else None
+
+
+class InitialReference:
+    """The `Origin` of a strategy that sends some weights: the rounding of the run's initial weights.
+
+    No reader sees all of a sender's later weights, so it is never renewed. A joiner adopts that of a neighbour.
+
+    Args:
+        boards, name: as in `DifferenceSharing`.
+        size: the number of weights.
+    """
+
+    def __init__(self, boards: ReferenceBoards, name: str, size: int):
+        self._boards, self._name, self._size = boards, name, size
+        self._own: Reference | None = None
+        # Those of the neighbours that have begun with other weights.
+        self._others: deque[Reference] = deque(maxlen=MAX_OTHER_ORIGINS)
+
+    def begin(self, values: np.ndarray, round: int, saved: Mapping[str, np.ndarray]) -> None:
+        """As in `FullSharing`."""
+        if ORIGIN in saved or not round and values.any():
+            self._own = Reference.of(saved.get(ORIGIN, values))
+
+    def state(self) -> dict[str, np.ndarray]:
+        """As in `FullSharing`."""
+        return {} if self._own is None else {ORIGIN: self._own.values}
+
+    def own(self) -> tuple[np.ndarray | None, dict[str, float]]:
+        return (None, {}) if self._own is None else (self._own.values, self._boards.publish(self._name, self._own))
+
+    def of(self, peer: int, state: NeighbourState) -> np.ndarray | None:
+        """Raises MissingReferenceError."""
+        if KEY not in state.extras:
+            return None
+        for reference in (self._own, *self._others):
+            if reference is not None and reference.key == state.extras[KEY]:
+                return reference.values
+        reference = self._boards.fetch(self._name, self._size, peer, state.incarnation, state.extras)
+        if self._own is None:
+            self._own = reference
+        else:
+            self._others.append(reference)
+        return reference.values
 
 
 class DifferenceSharing(FullSharing):

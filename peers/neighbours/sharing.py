@@ -11,7 +11,8 @@
 A strategy returns the vectors to post, and a public vector: this worker's counterpart of the vectors reconstructed from
 the neighbours' states. The average is taken over the public vectors, and the weights move by the difference between
 that average and this worker's public vector. With a lossy codec, `peers.neighbours.differences` shares in full.
-The strategies that send some weights compare them with the reader's own, rounded alike, so rounding erases no update.
+The strategies that send some weights send their differences from an `Origin`, and the reader compares these with its
+own, rounded alike. So rounding erases no update, and what it hides is sent once the workers differ by more.
 
 Invariants: if all values are sent (fraction 1, and step 1 for Choco), every strategy equals `FullSharing` up to
 rounding. Choco preserves the mean of all workers.
@@ -26,7 +27,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
@@ -56,6 +57,26 @@ class SharingOffer(NamedTuple):
     public: np.ndarray
 
 
+class Origin(Protocol):
+    """The weights from which some are sent as differences; see `peers.neighbours.differences.InitialReference`."""
+
+    def own(self) -> tuple[np.ndarray | None, dict[str, float]]:
+        """This worker's, and the scalars that name them in a state."""
+
+    def of(self, peer: int, state: NeighbourState) -> np.ndarray | None:
+        """Those that a neighbour's state names."""
+
+
+class NoOrigin:
+    """For an exact codec."""
+
+    def own(self) -> tuple[np.ndarray | None, dict[str, float]]:
+        return None, {}
+
+    def of(self, peer: int, state: NeighbourState) -> np.ndarray | None:
+        return None
+
+
 class FullSharing:
     """Sends all weights. The base class of the other strategies; not thread-safe.
 
@@ -65,7 +86,10 @@ class FullSharing:
 
     Attributes:
         kinds: the size and codec of each kind of vector that may be sent. A state contains one of these kinds.
+        origin: used by the strategies that send some of the weights.
     """
+
+    origin: Origin = NoOrigin()
 
     def __init__(self, size: int, codec: Codec):
         self._size = size
@@ -139,7 +163,10 @@ class TopKSharing(FullSharing):
         positions = sparse_codec.choose(self._public - self._last_sent)
         sent = np.full_like(self._public, np.nan)
         sent[positions] = self._last_sent[positions] = self._public[positions]
-        return SharingOffer({kind: sent}, {}, self._public)
+        origin, extras = self.origin.own()
+        if origin is not None:
+            sent -= self._transform(origin)
+        return SharingOffer({kind: sent}, extras, self._public)
 
     def _kind(self, round: int) -> tuple[str, Chosen]:
         return MODEL, self._sparse_codec
@@ -149,7 +176,9 @@ class TopKSharing(FullSharing):
         is_missing = np.isnan(sent)
         if not self._codec.is_exact:
             own = np.where(is_missing, sent, self._public)
-            sent = sent + (own - round_trip(self.kinds[kind][1], own.copy()))
+            if (origin := self.origin.of(peer, state)) is not None:
+                own -= self._transform(origin)
+            sent = self._public + (sent - round_trip(self.kinds[kind][1], own))
         return np.where(is_missing, self._public, sent)
 
     def move(self, values: np.ndarray, public: np.ndarray, mixed: np.ndarray, own: float) -> np.ndarray:
@@ -217,14 +246,17 @@ class RandomSharing(FullSharing):
 
     def offer(self, round: int, values: np.ndarray) -> SharingOffer:
         self._public = values
-        return SharingOffer({MODEL: values[self._places(self._worker, round)]}, {}, values)
+        places, (origin, extras) = self._places(self._worker, round), self.origin.own()
+        return SharingOffer({MODEL: values[places] - (0 if origin is None else origin[places])}, extras, values)
 
     def read(self, peer: int, state: NeighbourState) -> np.ndarray:
         public = self._public.copy()
         places = self._places(peer, state.round)
         sent = state.vectors[MODEL]
         if not self._codec.is_exact:
-            sent = sent + (public[places] - round_trip(self._codec, public[places]))
+            origin = self.origin.of(peer, state)
+            own = public[places] - (0 if origin is None else origin[places])
+            sent = public[places] + (sent - round_trip(self._codec, own))
         public[places] = sent
         return public
 

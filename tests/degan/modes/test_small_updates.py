@@ -24,6 +24,11 @@ MODES = {
     "fedper": {"name": "fedper", "codec": "bfloat16", **ROUNDS},
     "gossip-int8": GOSSIP | {"codec": "int8", "graph": {"kind": "ring"}},
     "gossip-changing": GOSSIP | {"codec": "float16", "graph": {"kind": "one_peer_exponential"}},
+    "gossip-random": GOSSIP | {"codec": "bfloat16", "share": {"kind": "random", "fraction": 0.5}},
+    "gossip-topk": GOSSIP | {"codec": "bfloat16", "share": {"kind": "topk", "fraction": 0.5}},
+    "gossip-wavelet": GOSSIP | {"codec": "bfloat16", "share": {"kind": "wavelet"}},
+    "gossip-choco": GOSSIP | {"codec": "bfloat16", "share": {"kind": "choco", "fraction": 1.0}},
+    "diloco-all_reduce": {"name": "diloco", "codec": "bfloat16", "route": "all_reduce", **ROUNDS},
     "epidemic_learning": {"name": "epidemic_learning", "codec": "bfloat16"},
     "partial_exchange": {"name": "partial_exchange", "exchange": "parameters", "slack": 0, "codec": "bfloat16"},
 }

@@ -23,7 +23,7 @@ from degan.utils.seeds import spawn_seed
 from peers.codecs.base import Codec
 from peers.codecs.differences import Content, Differences
 from peers.neighbours import sharing
-from peers.neighbours.differences import DifferenceSharing, ReferenceBoards
+from peers.neighbours.differences import DifferenceSharing, InitialReference, ReferenceBoards
 from peers.neighbours.sharing import MODEL
 from peers.neighbours.states import NeighbourState
 from peers.neighbours.weighing import AcceptedStates
@@ -73,7 +73,7 @@ class Channel:
         kinds: size and codec of the vectors of a state, by kind.
         alternatives: the kinds of which a state contains exactly one.
         release: applies clipping and noise.
-        may_send_differences: whether all values are sent, through a lossy codec.
+        may_send_differences: whether values pass a lossy codec, unless the sharing has differences of its own.
     """
 
     def __init__(
@@ -92,7 +92,9 @@ class Channel:
         mode = settings.mode_as(Gossip)
         codec = self._codec = codec_for(model_codec(settings, learner), {name: size})
         self._name, self._has_noise = name, mode.traits.has_noise
-        self.may_send_differences = not codec.is_exact and kind_of(mode.share) == "full"
+        self.may_send_differences = not codec.is_exact and kind_of(mode.share) != "choco"
+        self._is_full = kind_of(mode.share) == "full"
+        self._origin: InitialReference | None = None
         seed = spawn_seed(settings.seed, "share")
         if not holds_integers(name):
             self._sharing = sharing.build(mode.share, self._values_size, codec, seed, worker)
@@ -115,6 +117,9 @@ class Channel:
 
     def send_differences(self, boards: ReferenceBoards, period: int | None, worker: int) -> None:
         """Call this before `begin`; see `DifferenceSharing` for the arguments."""
+        if not self._is_full:
+            self._origin = self._sharing.origin = InitialReference(boards, self._name, self._values_size)
+            return
         differences = Differences(self._codec, [(self._values_size, Content.FLOATS)])
         self._sharing = DifferenceSharing(differences, boards, self._name, period, worker)
 
@@ -135,7 +140,10 @@ class Channel:
         names = [name for name in saved if name.startswith(prefix) and "/" not in name.removeprefix(prefix)]
         # The sharing may send these values, and after a restart no noise has hidden them.
         public = np.zeros_like(values) if self._has_noise else values
-        self._sharing.begin(public, round, {name.removeprefix(prefix): saved[name] for name in names})
+        of_sharing = {name.removeprefix(prefix): saved[name] for name in names}
+        self._sharing.begin(public, round, of_sharing)
+        if self._origin is not None:
+            self._origin.begin(public, round, of_sharing)
         self.release.last_noise = saved.get(self._prefix + "noise")
         if self.release.needs_known:
             self.release.known = saved.get(self._prefix + KNOWN, values).copy()
@@ -143,7 +151,8 @@ class Channel:
 
     def state(self) -> Vectors:
         """The vectors for a checkpoint."""
-        arrays = {f"{SHARING_PREFIX}{self._prefix}{name}": vector for name, vector in self._sharing.state().items()}
+        of_sharing = self._sharing.state() | ({} if self._origin is None else self._origin.state())
+        arrays = {f"{SHARING_PREFIX}{self._prefix}{name}": vector for name, vector in of_sharing.items()}
         if self.release.last_noise is not None:
             arrays[self._prefix + "noise"] = self.release.last_noise
         if self.release.known is not None:
