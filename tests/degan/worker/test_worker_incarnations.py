@@ -54,7 +54,7 @@ class Incarnations:
         found = SimpleNamespace(lines=list)
         context = Context(settings, number, pair, "facts", "peer_info", print, outgoing_of(settings))
         told = {"found": found, "samples": 9, "check": list, "close": list, "context": lambda log: context}
-        return SimpleNamespace(settings=settings, worker=number, learner=pair, **told)
+        return SimpleNamespace(settings=settings, worker=number, learner=pair, device_name="cpu", **told)
 
     def build_mode(self, context, *_) -> Any:
         self.built.append((context.worker, context.facts, context.peer_info, context.may_take_over))
