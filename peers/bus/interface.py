@@ -98,6 +98,9 @@ class Bus(Protocol):
             SetupError: this worker's Redis refuses it for a reason that the user must fix, such as a wrong password.
         """
 
+    def trim(self, sequence: int) -> None:
+        """Delete the outbox's entries up to this number, but never the latest. Raises the same errors as `publish`."""
+
     def send(self, peer: int, entries: Iterable[tuple[bytes, Buffer]]) -> None:
         """Append to the direct stream for one peer. Raises the same errors as `publish`."""
 

@@ -90,6 +90,12 @@ class MemoryBus:
         with self.read_by(sum(peer in self._hub.leases for peer in self._peers)):
             self._append(TO_ALL, entries)
 
+    def trim(self, sequence: int) -> None:
+        with self._hub.changed:
+            entries = self._hub.streams.get((self.worker, self.incarnation, TO_ALL), _Stream()).entries
+            while len(entries) > 1 and entries[0][0] <= sequence:
+                entries.popleft()
+
     def send(self, peer: int, entries: Iterable[tuple[bytes, Buffer]]) -> None:
         self._append(peer, entries)
 

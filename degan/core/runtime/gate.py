@@ -41,7 +41,7 @@ from peers.wire.header import Header, decode_header
 EVERYBODY = "all"
 # The attributes of a bus that send no content.
 FORWARDED_ATTRIBUTES = frozenset(
-    {"worker", "incarnation", "may_take_over", "servers", "here", "is_asked_to_stop", "configure", "rest"}
+    {"worker", "incarnation", "may_take_over", "servers", "here", "is_asked_to_stop", "configure", "rest", "trim"}
     | {"sent_bytes", "received_bytes", "sequence", "retries", "publish_busy_s", "read_busy_s", "slow_read_s"}
     | {"look", "expect", "fetch", "last", "finished", "follow", "holds", "newest", "receive", "read_again", "leases"}
     | {"refused", "with_notice", "strangers", "sightings", "keep", "clear", "delete_state", "release"}

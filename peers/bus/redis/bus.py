@@ -138,6 +138,7 @@ class RedisBus:
         self._node = OwnNode(client, str(RedisUrl.of(own_url.near)), worker, patience_s, full_patience_s, log)
         self._writer = Writer(self._node, self._keys, incarnation, self._authenticator)
         self.read_by = self._writer.traffic.read_by
+        self.trim = self._writer.trim
         self.send = self._writer.send
         self.post = self._writer.post
         self.put_chunks = self._writer.put_chunks

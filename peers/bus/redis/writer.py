@@ -124,6 +124,13 @@ class Writer:
     def publish(self, entries: Iterable[tuple[bytes, Buffer]]) -> None:
         self._append_next(self._keys.out(self._worker, self._incarnation), entries)
 
+    def trim(self, sequence: int) -> None:
+        key = self._keys.out(self._worker, self._incarnation)
+        with self._append_lock:
+            # The latest entry shows that Redis has lost nothing.
+            kept = max(1, self.sequence - sequence)
+            self._node.with_retries(lambda: self._node.client.xtrim(key, kept, approximate=False), "trim its outbox")
+
     def send(self, peer: int, entries: Iterable[tuple[bytes, Buffer]]) -> None:
         self._append_next(self._keys.direct(self._worker, self._incarnation, peer), entries)
 

@@ -52,6 +52,16 @@ def test_the_workers_of_ones_own_host_are_known_by_their_leases(open_buses):
     assert list(first.here) == [1]
 
 
+@pytest.mark.parametrize(("through", "left"), [(0, [1, 2, 3, 4]), (2, [3, 4]), (4, [4])])
+def test_trimming_deletes_the_entries_up_to_a_number_but_not_the_latest(open_buses, through, left):
+    writer, reader = open_buses(2)
+    writer.trim(0)
+    writer.publish([(b"h", b"x")] * 4)
+    writer.trim(through)
+    reader.follow(0, "a0")
+    assert [entry.sequence for entry in read(reader, len(left))] == left
+
+
 def test_one_entry_serves_every_follower(open_buses):
     writer, *readers = open_buses(4)
     for reader in readers:
