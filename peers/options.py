@@ -19,6 +19,7 @@ class Options:
             `timeout_s`.
         stall_timeout_s: how long a live peer may block a wait.
         step_s: how long a peer's step may take, if that is longer than a lease.
+        checkpoint_lag: by how many steps the newest checkpoints of workers that were killed together may differ.
         finish_timeout_s: how long to wait for the others to finish.
     """
 
@@ -31,6 +32,7 @@ class Options:
     stall_timeout_s: float = 600.0
     finish_timeout_s: float = 60.0
     step_s: float = 0.0
+    checkpoint_lag: int = 0
 
     @property
     def may_start_apart(self) -> bool:

@@ -144,6 +144,7 @@ class Rendezvous:
         self._changed = changed
         self._finished: Collection[int] = ()
         self._lease_s, self._timeout_s, self._begin_with = options.lease_s, options.timeout_s, options.begin_with
+        self._checkpoint_lag = options.checkpoint_lag
         self._follows_all = workers is None
         self._may_start_apart = options.may_start_apart and options.begin_with is None
         self._log = log
@@ -392,14 +393,15 @@ class Rendezvous:
     def _choose_start(
         self, checkpoints: list[int], aware: dict[int, Lease], agreeing: dict[int, tuple[str, list[int]]]
     ) -> Start | None:
-        """Start at the latest checkpoint step with the workers that have it; only the lowest-numbered one decides."""
-        steps = {peer: max(agreeing[peer][1], default=0) for peer in aware}
-        steps[self._bus.worker] = max(checkpoints, default=0)
-        newest = max(steps.values())
-        candidates = [worker for worker, step in steps.items() if step == newest]
+        """Start at the recent checkpoint step that most workers have; only the lowest-numbered of them decides."""
+        held = {peer: agreeing[peer][1] or [0] for peer in aware} | {self._bus.worker: checkpoints or [0]}
+        oldest = max(map(max, held.values())) - self._checkpoint_lag
+        recent = {step for steps in held.values() for step in steps if step >= oldest}
+        chosen = max(recent, key=lambda step: (sum(step in steps for steps in held.values()), step))
+        candidates = [worker for worker, steps in held.items() if chosen in steps]
         if self._bus.worker != min(candidates):
             return None
-        return self._start_together(newest, {peer: aware[peer].incarnation for peer in candidates if peer in aware})
+        return self._start_together(chosen, {peer: aware[peer].incarnation for peer in candidates if peer in aware})
 
     def _no_common_step_error(self, checkpoints: list[int], theirs: dict[int, list[int]]) -> DisagreementError:
         time.sleep(SEEN_S)

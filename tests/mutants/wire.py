@@ -92,8 +92,8 @@ MUTANTS = (
     Mutant(
         "a run without some workers goes on with those that lack its step",
         "peers/session/rendezvous.py",
-        "if step == newest]",
-        "if step >= 0]",
+        "if chosen in steps]",
+        "if steps]",
         "tests/peers/session/test_seats.py::test_a_run_goes_on_from_the_newest_step_and_who_lacks_it_joins",
     ),
     Mutant(

@@ -59,6 +59,14 @@ def test_those_that_are_here_begin_and_the_last_one_joins(make):
     assert (late.kind, set(late.incarnations)) == ("join", {0, 2, 3})
 
 
+@pytest.mark.parametrize(("lag", "behind", "step"), [(2, [5, 6, 7], 7), (3, [5, 6], 6), (3, [5, 6, 7, 8, 9], 9)])
+def test_workers_that_save_without_a_barrier_resume_from_a_common_step(make, lag, behind, step):
+    town = make(2, 1, timeout_s=10 * HANG_S)
+    town.limits = Options(lease_s=5.0, timeout_s=10 * HANG_S, begin_with=1, checkpoint_lag=lag)
+    starts = town.together([0, 1], {0: behind, 1: [6, 7, 8, 9]})
+    assert [(start.kind, start.step, len(start.incarnations)) for start in starts] == [("together", step, 1)] * 2
+
+
 def test_when_all_are_here_nobody_waits(make):
     starts = make(3, 2, timeout_s=10 * HANG_S).together([0, 1, 2])
     assert {start.kind for start in starts} == {"together"}
