@@ -507,10 +507,18 @@ class GradientLearner(SteppedLearner):
                 if is_count and name not in flat.local_names:
                     yield f"{network}.{name}", buffer
 
+    def all_counters(self) -> Counters:
+        networks = set(map(network_of, self.sizes))
+        return {name: n for name, n in self._counters().items() if self._network_of_counter(name) in networks}
+
     def model_tensors(self, but: Iterable[str] = ()) -> State:
+        tensors = self.live_tensors(but)
+        return {name: one.cpu().clone(memory_format=torch.contiguous_format) for name, one in tensors.items()}
+
+    def live_tensors(self, but: Iterable[str] = ()) -> State:
         excluded = set(but)
         return {
-            f"{network}.{name}": tensor.detach().cpu().clone(memory_format=torch.contiguous_format)
+            f"{network}.{name}": tensor.detach()
             for network, module in self.saved_modules.items()
             for name, tensor in module.state_dict().items()
             if f"{network}.{name}" not in excluded

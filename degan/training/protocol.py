@@ -25,6 +25,7 @@ from degan.training.total import Summed
 
 if TYPE_CHECKING:
     from degan.training.custom_optimiser import CustomOptimiser
+    from peers.exchange.remote import Remote
 
 # float32, one-dimensional, by name.
 Vectors = dict[str, np.ndarray]
@@ -137,6 +138,10 @@ class Learner:
         """The weights and the gradient themselves, float32 (size,) each, if on an accelerator; else None."""
         return None
 
+    def remote_weights(self) -> Remote | None:
+        """The weights, to be read and changed part by part, if they are not one array or tensor; else None."""
+        return None
+
     def statistics(self) -> np.ndarray:
         """The running statistics of all networks, float32 (buffers,); a copy."""
         raise NotImplementedError
@@ -148,6 +153,14 @@ class Learner:
     def view(self, name: str) -> np.ndarray:
         """A vector of `sizes`, read-only."""
         raise NotImplementedError
+
+    def read(self, name: str, out: np.ndarray) -> None:
+        """Copy a vector of `sizes` into `out`, float32 (its size,); unlike `view`, without a temporary copy."""
+        out[:] = self.view(name)
+
+    def all_counters(self) -> Counters:
+        """The counters of `state`, without copying the vectors."""
+        return self.state()[1]
 
     def state(self, names: Iterable[str] | None = None) -> tuple[Vectors, Counters]:
         """Copies of the named vectors (without names: all), and the counters of their networks."""
@@ -188,6 +201,10 @@ class Learner:
     def model_tensors(self, but: Iterable[str] = ()) -> State:
         """The tensors of the networks as NETWORK.TENSOR, copied to the CPU; excluding the names in `but`."""
         raise NotImplementedError
+
+    def live_tensors(self, but: Iterable[str] = ()) -> State:
+        """Like `model_tensors`, but may return the tensors themselves, on any device; valid until the next change."""
+        return self.model_tensors(but)
 
     @property
     def custom_optimiser(self) -> CustomOptimiser | None:

@@ -16,8 +16,8 @@ import torch
 TREE = "tree"
 
 
-def flatten(tree: Any) -> dict[str, torch.Tensor]:
-    """Copy the tensors to the CPU, and encode the structure. Raises TypeError: a value has an unsupported type."""
+def flatten(tree: Any, copies: bool = True) -> dict[str, torch.Tensor]:
+    """Name the tensors and encode the structure; `copies` them to the CPU. Raises TypeError: an unsupported value."""
     tensors: dict[str, torch.Tensor] = {}
 
     def plain(value: Any) -> Any:
@@ -25,7 +25,9 @@ def flatten(tree: Any) -> dict[str, torch.Tensor]:
             return value
         if isinstance(value, torch.Tensor):
             name = str(len(tensors))
-            tensors[name] = value.detach().cpu().clone(memory_format=torch.contiguous_format)
+            tensors[name] = value.detach()
+            if copies:
+                tensors[name] = tensors[name].cpu().clone(memory_format=torch.contiguous_format)
             return {"tensor": name}
         if isinstance(value, np.ndarray) and value.dtype.kind in "biufc":
             data = torch.from_numpy(np.frombuffer(value.tobytes(), np.uint8).copy())
