@@ -18,8 +18,8 @@ class Options:
             `timeout_s`. Until there are that many, a worker waits indefinitely. None requires all workers within
             `timeout_s`.
         stall_timeout_s: how long a live peer may block a wait.
-        step_s: how long a peer's step may take, if that is longer than a lease.
         checkpoint_lag: by how many steps the newest checkpoints of workers that were killed together may differ.
+        stall_timeout_s: how long a live peer may block a wait while nothing is transferred.
         finish_timeout_s: how long to wait for the others to finish.
     """
 
@@ -31,7 +31,6 @@ class Options:
     begin_with: int | None = None
     stall_timeout_s: float = 600.0
     finish_timeout_s: float = 60.0
-    step_s: float = 0.0
     checkpoint_lag: int = 0
 
     @property

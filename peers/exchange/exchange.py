@@ -37,10 +37,11 @@ from peers.exchange.options import Options
 from peers.exchange.parameters import ParameterRule
 from peers.exchange.remote import Remote, Vector
 from peers.exchange.rule import ExchangeRule, OutgoingPart, Owner
+from peers.session.joining import await_state
 from peers.session.rendezvous import Start
 from peers.session.roster import Roster
 from peers.session.session import Session
-from peers.session.states import JoinStates, Vectors, await_state, state_layout
+from peers.session.states import Vectors, state_layout
 from peers.types import Cursor, PeerMessage
 from peers.vectors import reduce as robust
 from peers.vectors.buffers import BufferPool
@@ -85,7 +86,6 @@ class Exchange:
         self._rule = make_rule(options, bus.worker, layout, initial, self._buffers, log)
         self._inbox = Inbox(bus.worker, self.roster, self.bound, self._auto, self._rule.screen.note_invalid)
         self._session = Session(bus, layout, self._inbox, options, log, self._buffers)
-        self._join_states = JoinStates(bus, self._session.submit, options.lease_s)
         self._round = 0
         # How far each peer's messages have been applied.
         self._cursors: dict[int, Cursor] = {}
@@ -150,12 +150,14 @@ class Exchange:
         assert start.helper is not None and load is not None, "a join needs a helper and a load function"
         helper = start.helper
         incarnation = start.incarnations[start.helper]
-        self._log(f"the others are training; asking worker {helper} for its state")
         layout = state_layout(self._layout.fingerprint, merge_rule_vectors(sizes, self._rule.shared_sizes()))
-        self._session.send(helper, "want", 0, {})
-        vectors, metadata = await_state(
-            self._bus, layout, helper, incarnation, self._options.lease_s, self.roster.check, self._options.step_s
-        )
+
+        def ask(helper: int) -> None:
+            self._session.send(helper, "want", 0, {})
+
+        # After the helper's `admit` the others wait for this incarnation, so only a new one can ask another helper.
+        helpers = {helper: incarnation}
+        _, vectors, metadata = await_state(self._bus, layout, self.roster, self._options, helpers, ask, self._log)
         try:
             progress = HelperProgress.from_plain(metadata, helper, incarnation, self._bus.worker)
             self._round, self._cursors = progress.round, progress.cursors
@@ -176,7 +178,6 @@ class Exchange:
             make_state: returns float32 vectors by name, whose ownership passes to this object, and a small dict of
                 values.
         """
-        self._join_states.delete_expired()
         for peer, incarnation in self._inbox.take_requests().items():
             caller_vectors, values = make_state()
             rule_vectors, rule_values = self._rule.shared()
@@ -190,13 +191,13 @@ class Exchange:
             # All workers wait for the peer from the next round on, because they read `admit` before that round.
             self._session.publish("admit", self._round, {"worker": peer, "incarnation": incarnation})
             self.roster.admit(peer, self._round, incarnation, is_late=True)
-            self._session.submit(partial(self._post_join_state, incarnation, vectors, progress))
+            self._session.submit(partial(self._post_join_state, peer, incarnation, vectors, progress))
 
-    def _post_join_state(self, joiner: str, vectors: Vectors, progress: HelperProgress) -> None:
+    def _post_join_state(self, peer: int, joiner: str, vectors: Vectors, progress: HelperProgress) -> None:
         """Post the state, with this outbox's cursor at the first unapplied round. Runs on the sender thread."""
         layout = state_layout(self._layout.fingerprint, {name: vector.size for name, vector in vectors.items()})
         sequence = self._sequences.get(progress.applied + 1, self._bus.sequence)
-        self._join_states.put(layout, joiner, vectors, progress.to_plain() | {"sequence": sequence})
+        self._session.join_states.put(layout, peer, joiner, vectors, progress.to_plain() | {"sequence": sequence})
 
     # --- one round ----------------------------------------------------------------------------
 
@@ -348,7 +349,7 @@ class Exchange:
         """
         self._flush(values)
         last = self._round
-        missing = self._session.finish(last, lambda: self.bound.unfinished(last))
+        missing = self._session.finish(last, lambda: self.bound.unfinished(last), self._options.slack is not None)
         if missing:
             self._inbox.count("unfinished", missing)
         has_any = bool(self._inbox.messages_by_sender("part") or self._restored)

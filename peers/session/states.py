@@ -12,9 +12,7 @@ few of its entries at a time.
 from __future__ import annotations
 
 import copy
-import time
 from collections.abc import Callable, Collection, Mapping
-from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -24,7 +22,7 @@ from peers.bus.interface import Bus
 from peers.bus.redis.board import MAX_ENTRIES
 from peers.codecs.base import Codec
 from peers.codecs.registry import CODECS
-from peers.errors import BusError, MessageError, StalledError
+from peers.errors import BusError, MessageError
 from peers.types import PostedRound, RoundQuery, StreamEntry
 from peers.vectors.buffers import BufferPool
 from peers.wire.assembler import Assembler
@@ -40,8 +38,6 @@ POLL_S = 0.05
 MAX_REREADS = 3
 # The largest chunk of a state, in values. A board then holds 274 billion.
 MAX_CHUNK_VALUES = 1 << 23
-# How much longer than a lease a joining worker waits for a state.
-STATE_GRACE_S = 5.0
 
 
 def state_layout(fingerprint: bytes, sizes: Mapping[str, int], codec: Codec = CODECS["raw"]) -> WholeVectors:
@@ -191,70 +187,3 @@ def read_state(
     for entry in posted.entries or ():
         state.feed(posted.round, entry)
     return state.result()
-
-
-def await_state(
-    bus: Bus,
-    layout: WholeVectors,
-    helper: int,
-    incarnation: str,
-    lease_s: float,
-    check: Callable[[], None],
-    step_s: float = 0.0,
-) -> tuple[Vectors, dict[str, Any]]:
-    """Wait for the state that a helper posts for this worker's incarnation.
-
-    Args:
-        incarnation: the helper's incarnation.
-        lease_s: how long a lease lasts.
-        check: called between polls; raises the failure of another thread.
-        step_s: extra time for a helper that is still training, because it posts states only between steps.
-
-    Raises:
-        StalledError: no state arrived in time, or the helper has restarted.
-        BusError, MessageError: as in `fetch_state`.
-    """
-    deadline = time.monotonic() + step_s + lease_s + STATE_GRACE_S
-    server = next(number for number, peers in enumerate(bus.servers) if helper in peers)
-    while True:
-        check()
-        state = fetch_state(bus, layout, helper, RoundQuery(incarnation, 0, None, bus.incarnation))
-        if state is not None:
-            return state
-        if time.monotonic() >= deadline:
-            raise StalledError(f"worker {helper} has not sent its state")
-        lease = bus.leases(server, [helper])[helper]
-        if lease is not None and lease.incarnation != incarnation:
-            raise StalledError(f"worker {helper} was restarted before it sent its state")
-        if lease is None or lease.phase != "training":
-            deadline = min(deadline, time.monotonic() + lease_s + STATE_GRACE_S)
-        time.sleep(POLL_S)
-
-
-class JoinStates:
-    """The states that a worker posts for joining peers, each on a board named after the joiner's incarnation.
-
-    Args:
-        bus: this worker's bus.
-        submit: queues a job for the sender thread.
-        lease_s: the lease duration; a state is kept for twice as long.
-    """
-
-    def __init__(self, bus: Bus, submit: Callable[[Callable[[], None]], None], lease_s: float):
-        self._bus = bus
-        self._submit = submit
-        self._lease_s = lease_s
-        # The expiry time of each board.
-        self._expires_at: dict[str, float] = {}
-
-    def put(self, layout: WholeVectors, joiner: str, vectors: Vectors, facts: dict[str, Any]) -> None:
-        """Write a state for this incarnation of a joiner. Runs on the sender thread."""
-        self._expires_at[joiner] = time.monotonic() + 2 * self._lease_s
-        post_state(self._bus, layout, joiner, 0, vectors, facts)
-
-    def delete_expired(self) -> None:
-        """Delete the expired states. Runs on the main thread."""
-        now = time.monotonic()
-        for joiner in [joiner for joiner, until_s in self._expires_at.copy().items() if now >= until_s]:
-            del self._expires_at[joiner]
-            self._submit(partial(self._bus.clear, joiner))

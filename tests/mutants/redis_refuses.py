@@ -45,9 +45,9 @@ MUTANTS = (
     ),
     Mutant(
         "a state is awaited from a worker that was started again",
-        "peers/session/states.py",
+        "peers/session/joining.py",
         "lease is not None and lease.incarnation != incarnation",
         "lease is None",
-        "tests/peers/session/test_states.py::test_a_state_is_not_awaited_from_a_worker_that_was_started_again",
+        "tests/peers/session/test_joining.py::test_the_next_helper_serves_if_the_first_is_lost_in_the_download",
     ),
 )

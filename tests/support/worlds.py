@@ -66,11 +66,11 @@ from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership
 from peers.rounds.rounds import LeaderRounds
+from peers.session.joining import JoinStates
 from peers.session.reader import ServerReader
 from peers.session.rendezvous import Rendezvous
 from peers.session.roster import Roster
 from peers.session.sender import Sender
-from peers.session.states import JoinStates
 from peers.vectors import reduce as robust
 from peers.vectors.update_filter import UpdateFilter
 from tests.support.fleets import in_threads

@@ -179,12 +179,8 @@ def begin_with(settings: Experiment) -> int | None:
     return settings.bus.begin_with
 
 
-def limits(settings: Experiment, learner: Learner | None = None) -> dict[str, Any]:
-    """The timeouts and limits for dealing with peers, by their names in `peers.options.Options`.
-
-    Args:
-        learner: for a pattern in which a joiner waits for a peer's step; an `own_pass` may outlast a lease.
-    """
+def limits(settings: Experiment) -> dict[str, Any]:
+    """The timeouts and limits for dealing with peers, by their names in `peers.options.Options`."""
     bus = settings.bus
     # A worker that joins, or is not in the cohort, waits for a whole round.
     training_s = optional_settings(settings.mode).local_time_s or 0.0
@@ -197,7 +193,6 @@ def limits(settings: Experiment, learner: Learner | None = None) -> dict[str, An
         "timeout_s": settings.connect_timeout_s,
         "stall_timeout_s": bus.stall_timeout_s + 2 * training_s,
         "finish_timeout_s": bus.finish_timeout_s,
-        "step_s": bus.stall_timeout_s if learner is not None and learner.own_pass is not None else 0.0,
     }
 
 

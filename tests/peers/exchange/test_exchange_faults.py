@@ -128,7 +128,7 @@ def test_a_peer_that_does_not_finish_is_awaited_until_the_time_out_and_counted(m
 def test_a_state_without_sense_is_malformed(monkeypatch, meta):
     """The error is none of our own, so that the worker asks another peer."""
     fleet = Lockstep(monkeypatch, 2, make_layout(SIZE), SIZE, rules(slack=1), first=[0])
-    monkeypatch.setattr("peers.exchange.exchange.await_state", lambda *args: ({}, meta))
+    monkeypatch.setattr("peers.exchange.exchange.await_state", lambda *args: (0, {}, meta))
     with pytest.raises(MessageError, match="^malformed: .*worker 0"):
         fleet.join(1, 0, {}, lambda *state: None)
 

@@ -117,7 +117,8 @@ def test_the_next_helper_serves_if_the_first_is_lost_in_the_download(scene, fate
     scene.post(1)
     scene.post(2)
     scene.before_each_entry(lose)
-    assert scene.join(1, 2) == 2 and scene.asked == [1, 2] and scene.now_s <= LEASE_S + 2
+    assert scene.join(1, 2) == 2 and scene.asked == [1, 2]
+    assert scene.now_s <= (1 if fate == "restarts" else LEASE_S + 2)
 
 
 def test_a_complete_state_is_read_after_its_helper_has_exited(scene):

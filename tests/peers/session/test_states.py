@@ -7,9 +7,8 @@ import pytest
 
 from peers.codecs.exact import Raw
 from peers.codecs.registry import CODECS
-from peers.errors import MessageError, PeersError, StalledError
-from peers.session import states
-from peers.session.states import JoinStates, await_state, fetch_state, post_state, read_state, state_layout
+from peers.errors import MessageError
+from peers.session.states import fetch_state, post_state, read_state, state_layout
 from peers.types import Lease, PostedRound, RoundQuery
 from peers.vectors.buffers import BufferPool
 from tests.support.memory_bus import MemoryHub
@@ -126,72 +125,3 @@ def test_a_state_may_be_rounded_on_its_way(giver, joiner, name):
     np.testing.assert_array_equal(vectors["model"], expected)
     np.testing.assert_allclose(vectors["model"], values, atol=0.02)
     assert facts == {}
-
-
-# --- waiting for it --------------------------------------------------------------------------------
-
-
-class Hours:
-    """The time of a waiting worker; `at` has what happens after a number of looks."""
-
-    def __init__(self, at=None):
-        self.now, self.looks, self.at = 100.0, 0, at or {}
-
-    def monotonic(self):
-        return self.now
-
-    def sleep(self, s):
-        self.now += 10 * s
-        self.looks += 1
-        self.at.get(self.looks, lambda: None)()
-
-
-def wait_for(joiner, check=lambda: None):
-    return await_state(joiner, LAYOUT, 3, "giver", 20.0, check)
-
-
-def test_a_state_is_awaited_and_meanwhile_other_failures_are_looked_for(giver, joiner, monkeypatch):
-    checks = []
-    hours = Hours({3: lambda: post_state(giver, LAYOUT, "joiner", 0, VECTORS, FACTS)})
-    monkeypatch.setattr(states, "time", hours)
-    assert_is_the_state(wait_for(joiner, lambda: checks.append(1)))
-    assert len(checks) == 4
-
-    def fail():
-        raise PeersError("elsewhere")
-
-    with pytest.raises(PeersError, match="elsewhere"):
-        wait_for(joiner, fail)
-
-
-def test_a_state_that_does_not_come_names_its_giver(giver, joiner, monkeypatch):
-    hours = Hours()
-    monkeypatch.setattr(states, "time", hours)
-    with pytest.raises(StalledError, match="worker 3 .*not sent"):
-        wait_for(joiner)
-    assert 125.0 <= hours.now <= 126.0, "a lease, and some patience"
-
-
-def test_a_state_is_not_awaited_from_a_worker_that_was_started_again(hub, giver, joiner):
-    """Of two workers that have lost their Redis at once, one may ask the other for a state that it has no more."""
-    hub.bus(3, (1,), "second").claim(Lease(3, "second", "here", 1, ""), 600.0, lambda old: True)
-    with pytest.raises(StalledError, match="worker 3 was restarted"):
-        wait_for(joiner)
-
-
-# --- giving it -------------------------------------------------------------------------------------
-
-
-def test_a_state_stays_for_two_leases(hub, giver, joiner, monkeypatch):
-    hours = Hours()
-    monkeypatch.setattr(states, "time", hours)
-    shelf = JoinStates(giver, lambda job: job(), 20.0)
-    shelf.put(LAYOUT, "joiner", VECTORS, FACTS)
-    hours.now += 39.0
-    shelf.put(LAYOUT, "later", VECTORS, FACTS)
-    shelf.delete_expired()
-    assert_is_the_state(fetch_state(joiner, LAYOUT, 3, SOUGHT))
-    hours.now += 1.0
-    shelf.delete_expired()
-    assert fetch_state(joiner, LAYOUT, 3, SOUGHT) is None
-    assert_is_the_state(fetch_state(joiner, LAYOUT, 3, RoundQuery("giver", 0, None, "later")))

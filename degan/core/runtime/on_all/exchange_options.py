@@ -59,7 +59,7 @@ def options_of(settings: Experiment, layout: ExchangeLayout, learner: Learner | 
     run = settings.run
     round_bytes = sum(payload_sizes(layout.largest.size, layout.codec))
     return Options(
-        **limits(settings, learner),
+        **limits(settings),
         slack=mode.slack,
         exchange=mode.exchange,
         own=mode.own,

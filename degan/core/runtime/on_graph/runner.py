@@ -149,7 +149,7 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         self._exchange_s = 0.0
 
         self.rounds_per_step = self.rehearsal.exchanges * self.way.rounds
-        options = limits(settings, learner) | self.way.options()
+        options = limits(settings) | self.way.options()
         self._options = Options(**options, slack=graph_mode(settings).slack, rounds_per_step=self.rounds_per_step)
         self.meeting = Meeting(context, bus, agreed, self._options, near=graph.rendezvous_peers(bus.worker))
         context.log(f"{self.describe()}; {_needs(settings, learner, graph, self.rehearsal)}")

@@ -227,7 +227,7 @@ def test_a_late_worker_joins_during_a_long_pass_with_the_shared_weights(sites):
 
 
 def test_a_worker_that_dies_rejoins_with_what_it_keeps_although_a_pass_outlasts_a_lease(sites):
-    before = "import peers.session.states, time; peers.session.states.STATE_GRACE_S = 0"
+    before = "import time"
     inside = (
         "optimiser.state['passes'] = optimiser.state.get('passes', []) + [epoch]\n"
         "if (epoch, W) == (1, 1): os.kill(os.getpid(), signal.SIGKILL)\n"
