@@ -188,7 +188,8 @@ class Transfer:
                 self.check()
                 if len(self.ballot.view) > 1:
                     payloads = dict(zip(batch, means, strict=True))
-                    _put(self.wire, self._plan, MEAN, self.operation.round, self._tags[MEAN], payloads)
+                    with self.wire.bus.read_by(len(self.ballot.view) - 1):
+                        _put(self.wire, self._plan, MEAN, self.operation.round, self._tags[MEAN], payloads)
 
     def _reduce_chunk(self, number: int, payloads: dict[int, Buffer]) -> Buffer:
         """Reduce one chunk into the result, and return it encoded."""

@@ -83,6 +83,9 @@ class SecureVectors(SharedVectors):
         public = {name: 0.0 if name in self._learner.sizes else count for name, count in (extras or {}).items()}
         super()._post(board, step, vectors, kept, public | {name: float(one) for name, one in self._counts.items()})
 
+    def _is_held_by_all(self) -> bool:
+        return self.version != (0, 0) and super()._is_held_by_all()
+
     def _holds(self, received: PeerMessage) -> bool:
         # Initial weights that two hosts have computed may differ in their last bits, and then no masks would cancel.
         is_exact = self.is_separate or self._source == (received.incarnation, self.version)

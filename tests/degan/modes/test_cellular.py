@@ -195,7 +195,7 @@ def test_an_individual_travels_once_and_only_when_it_has_changed():
         stats = mode.stats()
         # Nobody had a better child, so each of the two neighbours was read in the first generation alone.
         assert 2 * 4 * values <= stats["received_bytes"] < 2.2 * 4 * values
-        assert 4 * values <= stats["sent_bytes"] < 1.2 * 4 * values
+        assert 2 * 4 * values <= stats["sent_bytes"] < 2.2 * 4 * values
         assert all(given["states"] == 5 for given in stats["neighbours"].values())
 
 

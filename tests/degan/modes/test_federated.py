@@ -165,6 +165,9 @@ def test_predicted_bytes_are_the_measured_ones(request, backend):
             # Small messages and leases' hellos are a few kilobytes.
             assert abs(measured - predicted) <= 0.02 * measured + 8192, (worker, way, predicted, measured)
     assert fleet.stats[0]["predicted_sent_bytes"] > 4 * 4.5e6
+    # What the leader's node has sent is what the others have read, and the questions that they held already.
+    read_bytes = sum(stats["received_bytes"] for stats in fleet.stats[1:])
+    assert read_bytes - 50_000 <= fleet.stats[0]["sent_bytes"] <= read_bytes + 2 * 4.6e6
 
 
 # --- missing workers ------------------------------------------------------------------------------

@@ -334,7 +334,7 @@ def test_predicted_bytes_worked_out_by_hand(codec, size_bytes):
     model, average = size_bytes * (of_g + of_d), 4 * of_g
     sent = [stats["predicted_sent_bytes"] for stats in fleet.stats]
     received = [stats["predicted_received_bytes"] for stats in fleet.stats]
-    # The leader posts a model for each round, also one that all hold, and for each sync point.
+    # Three members read round 2 and both sync points. The models of rounds 1 and 3, which all hold, count once.
     reference = 0 if codec == "raw" else model
-    assert sent == [5 * model + reference + 2 * average] + [3 * model] * 3
+    assert sent == [3 * (3 * model + 2 * average) + 2 * model + reference] + [3 * model] * 3
     assert received == [9 * model] + [3 * model + 2 * average] * 3

@@ -290,7 +290,7 @@ def test_the_bytes_of_a_round_are_those_of_the_specification(buses):
     for worker in (1, 2):
         assert stats[worker]["predicted_received_bytes"] == rounds * 2 * values * 2
         assert stats[worker]["predicted_sent_bytes"] == rounds * values * 2
-    assert stats[0]["predicted_sent_bytes"] == rounds * 2 * values * 2
+    assert stats[0]["predicted_sent_bytes"] == sum(line["predicted_received_bytes"] for line in stats[1:])
     assert stats[0]["predicted_received_bytes"] == rounds * 2 * values * 2
     for line, bus in zip(stats, fleet.buses, strict=True):
         assert line["predicted_sent_bytes"] <= bus.sent_bytes <= 1.02 * line["predicted_sent_bytes"]

@@ -48,7 +48,7 @@ def test_a_bundle_travels_once_to_each_student(whole):
     for worker in modes:
         last = read_lines(out / f"w{worker}" / "stats.jsonl")[-1]
         # Besides: the lease's greeting, and the small facts of a bundle.
-        assert size <= last["sent_bytes"] < size + 4000
+        assert 2 * size <= last["sent_bytes"] < 2 * (size + 4000)
         assert 2 * size <= last["received_bytes"] < 2 * (size + 4000)
 
 

@@ -93,7 +93,7 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         log(self._describe())
         self._training = Training(settings, learner, log)
         self.driver = program.driver(bus.worker, self._training, self)
-        self._steps = 0
+        self._full_exchange_bytes = 0
         # The weights before this step; kept only for an attack, which corrupts the step's update.
         self._weights_before = np.zeros(0, np.float32)
         self._is_last_step = self._is_flushing = self._has_exchanged = False
@@ -163,7 +163,7 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
             self._learner.load_statistics(self._own)
         self._own, self._is_last_step = None, step == self._settings.run.steps
         losses = self._run_step(step, next_batch)
-        self._steps += 1
+        self._full_exchange_bytes += 4 * self._learner.size * max(1, len(self._exchange.roster.live()))
         self._exchange.serve(self._learner.state)
         self.meeting.lease.progress(step)
         return losses
@@ -287,6 +287,6 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
     def stats(self) -> dict[str, Any]:
         stats = self._exchange.stats()
         return stats | {
-            "full_exchange_bytes": self._steps * 4 * self._learner.size,
+            "full_exchange_bytes": self._full_exchange_bytes,
             "dropped": self._training.guard.dropped(stats["dropped"]),
         }

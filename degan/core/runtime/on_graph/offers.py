@@ -192,7 +192,7 @@ class Offers:
         self._states, self.round = states, round
         self._parcels = Parcels(
             self._bus,
-            states.submit,
+            lambda job: states.submit(job, is_for_all=True),
             self._fingerprint,
             self._sizes,
             self._codecs,

@@ -129,7 +129,7 @@ class Leader:
             fields["is_swap"] = self._state.joined_at != step - 1 and self._cohort.swaps_after(step, len(cohort))
         self._rounds.session.publish("round_start", step, fields)
         # The members learn of the round, and wait for its vectors, while this worker is still sending them.
-        asked = self._shared.ask(step, self._driver.ask(self._shared.by_name()))
+        asked = self._shared.ask(step, self._driver.ask(self._shared.by_name()), cohort)
         self._state.note_asked(cohort)
         gathered = self._gather(Round(step, cohort, began_s, deadline_s, bool(fields.get("is_swap"))), asked)
         self._unread = (self._unread | set(cohort)) - {self._me, *gathered.messages}

@@ -263,6 +263,8 @@ class SharedVectors(HeldVectors):
         self._posted: Version = (0, 0)
         # The newest vectors of `ask`, concatenated, if they are not the shared vectors.
         self._request: np.ndarray | None = None
+        # As the leader: the newest round's cohort.
+        self._cohort: Collection[int] = ()
         self.is_large = self._bytes[MODEL] > LARGE_BYTES
         # As the leader: the version on the board `round_end` and its round there; None if the board is empty.
         self._ended: tuple[Version, int] | None = None
@@ -321,9 +323,10 @@ class SharedVectors(HeldVectors):
         """As a member after its answer: free the vectors of `ask`."""
         self._request = None
 
-    def ask(self, step: int, asked: Any) -> Vectors:
+    def ask(self, step: int, asked: Any, cohort: Collection[int]) -> Vectors:
         """As the leader: post the vectors of `ask` for the cohort; returns them for this worker's answer."""
         self._settle()
+        self._cohort = cohort
         if self._found.asked is None:
             if self._ended_in() is None:
                 self._post("round_start", step, {MODEL: self.model}, KEPT_ROUNDS["round_start"])
@@ -405,8 +408,26 @@ class SharedVectors(HeldVectors):
             sent, scalars = self.encoding.encode_question(vectors[name])
             vectors = vectors | {name: sent}
             extras = (extras or {}) | scalars | self._references.publish(name, self.encoding.reference)
-        self._rounds.post(board, step, vectors, kept, extras)
-        self._predicted.add(sent_bytes=sum(self._bytes[name] for name in vectors))
+        readers = max(1, sum(self._reads(worker, board, step) for worker in self._rounds.roster.members()))
+        self._rounds.post(board, step, vectors, kept, extras, readers)
+        self._predicted.add(sent_bytes=readers * sum(self._bytes[name] for name in vectors))
+
+    def _is_held_by_all(self) -> bool:
+        """As the leader: whether every member holds the shared vectors, as at the start and after a sync point."""
+        return self.version == (self._ended[0] if self._ended else (0, 0))
+
+    def _reads(self, worker: int, board: str, step: int) -> bool:
+        """As the leader: whether a member will read this post; see `Member.follow` and `read`."""
+        may_lead = self._rounds.leadership.may_lead(worker)
+        if board.startswith("round_end"):
+            return may_lead or board == "round_end"
+        is_standby = may_lead and self._standby != "on_demand"
+        is_held = self._is_held_by_all()
+        if board != "round_start":
+            return is_standby and not is_held
+        if self.is_separate:
+            return worker in self._cohort
+        return not is_held and (worker in self._cohort or is_standby and step % int(self._standby) == 0)
 
     # --- with the EMA and the counters --------------------------------------------------------
 
