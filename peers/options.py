@@ -17,7 +17,6 @@ class Options:
         begin_with: the run starts with this many workers, including this one, once no other has arrived for
             `timeout_s`. Until there are that many, a worker waits indefinitely. None requires all workers within
             `timeout_s`.
-        stall_timeout_s: how long a live peer may block a wait.
         checkpoint_lag: by how many steps the newest checkpoints of workers that were killed together may differ.
         stall_timeout_s: how long a live peer may block a wait while nothing is transferred.
         finish_timeout_s: how long to wait for the others to finish.
