@@ -203,8 +203,8 @@ def _to_str(value: Any) -> str:
     return value.decode("utf-8", "replace") if isinstance(value, bytes) else str(value)
 
 
-def open_link(client: redis.Redis, buffer_bytes: int, busy: BusyTimer | None = None) -> Connection:
-    """Open a raw RESP connection with the client's address, credentials and socket options.
+def open_socket(client: redis.Redis) -> Any:
+    """Open a socket, plain or with TLS, with the client's address, credentials and socket options.
 
     Raises:
         redis.RedisError: the server accepts no connection.
@@ -216,6 +216,12 @@ def open_link(client: redis.Redis, buffer_bytes: int, busy: BusyTimer | None = N
     # Take ownership of the socket, which redis-py would otherwise close along with its connection.
     socket: Any = vars(connection)["_sock"]
     vars(connection)["_sock"] = None
+    return socket
+
+
+def open_link(client: redis.Redis, buffer_bytes: int, busy: BusyTimer | None = None) -> Connection:
+    """Open a raw RESP connection. Raises as `open_socket`."""
+    socket = open_socket(client)
     link: Any = TlsLink(socket) if isinstance(socket, ssl.SSLSocket) else socket
     return Connection(link, buffer_bytes, busy)
 
