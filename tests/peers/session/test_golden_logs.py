@@ -324,7 +324,7 @@ def test_the_messages_of_federated_workers():
         "goodbye": {("map",)},
         "round_start": {("map", "term", "stop_at", "void", *ANNOUNCED)},
         "round_end": {("map", "term", "stop_at", "void", "model", "steps")},
-        "result": {("float16", "term", "d_loss", "g_loss")},
+        "result": {("float16", "term", "d_loss", "g_loss", "exponent")},
     }
     assert boards(hub) == {"round_start": {1: ["model"]}, "round_end": {1: ["model", "smooth"]}}
 
