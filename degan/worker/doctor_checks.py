@@ -13,6 +13,7 @@ import torch
 
 import degan.settings
 from degan import assemble, datasets
+from degan.core.runtime.checkpoint_lag import kept_checkpoints
 from degan.core.runtime.connect import node_requirements
 from degan.core.runtime.requirements import Requirements, float_bytes
 from degan.core.worker import capacity
@@ -188,7 +189,7 @@ def _check_disk(settings: degan.settings.Experiment, out: Path, local_workers: i
     kept = 0
     if settings.checkpoint_every:
         # The best checkpoint is kept in addition to the newest ones.
-        kept = run.keep_checkpoints + bool(run.keep_best and run.evaluate_every)
+        kept = kept_checkpoints(settings) + bool(run.keep_best and run.evaluate_every)
     # One more checkpoint exists while it is written. The last one is written in any case.
     needed_bytes = local_workers * (kept + 1) * saved_bytes
     folder = next((path for path in (out, *out.absolute().parents) if path.exists()), Path("/"))

@@ -7,6 +7,10 @@ received ones are applied. This module runs the rounds, and handles starting, jo
 finishing. The main thread copies parts out and reduces them with the thread pool (`peers.vectors.pool`). Encoding,
 publishing, reading and decoding run on background threads (`peers.session.session`).
 
+A checkpoint waits for no peer (`peers.exchange.sent`). Beyond `Options.replay_rounds`, a round is deleted from the
+outbox once every peer has applied it. That needs no acknowledgement: a peer publishes round t only after it has applied
+round t - 1 - slack.
+
 With slack 0 every worker applies exactly the rounds up to t, summed in worker order, so the run is bitwise
 reproducible.
 
@@ -18,14 +22,14 @@ time.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
 import numpy as np
 
 from peers.bus.interface import Bus
-from peers.errors import MessageError
+from peers.errors import MessageError, StalledError
 from peers.exchange import in_flight
 from peers.exchange.auto import AutoParts, queued_s
 from peers.exchange.bound import Bound
@@ -37,12 +41,13 @@ from peers.exchange.options import Options
 from peers.exchange.parameters import ParameterRule
 from peers.exchange.remote import Remote, Vector
 from peers.exchange.rule import ExchangeRule, OutgoingPart, Owner
+from peers.exchange.sent import SentRounds, Span
 from peers.session.joining import await_state
 from peers.session.rendezvous import Start
 from peers.session.roster import Roster
 from peers.session.session import Session
 from peers.session.states import Vectors, state_layout
-from peers.types import Cursor, PeerMessage
+from peers.types import Buffer, Cursor, PeerMessage
 from peers.vectors import reduce as robust
 from peers.vectors.buffers import BufferPool
 from peers.vectors.partition import Schedule
@@ -51,6 +56,9 @@ from peers.vectors.update_filter import UpdateFilter
 from peers.wire.header import MAX_ROUND
 
 Load = Callable[[Vectors, dict[str, Any]], None]
+
+# The final flush of a larger vector of parameters is exchanged in batches of about this many values.
+FLUSH_VALUES = 2**22
 
 
 class Exchange:
@@ -84,7 +92,9 @@ class Exchange:
         self._auto = AutoParts(options.slack) if layout.parts else None
         self._buffers = BufferPool(2 * len(peers) + 4)
         self._rule = make_rule(options, bus.worker, layout, initial, self._buffers, log)
-        self._inbox = Inbox(bus.worker, self.roster, self.bound, self._auto, self._rule.screen.note_invalid)
+        self._inbox = Inbox(
+            bus.worker, self.roster, self.bound, self._auto, self._rule.screen.note_invalid, self._rule.shrink
+        )
         self._session = Session(bus, layout, self._inbox, options, log, self._buffers)
         self._round = 0
         # How far each peer's messages have been applied.
@@ -93,10 +103,13 @@ class Exchange:
         self._completed: int | None = None
         self._restored: list[PeerMessage] = []
         self._own_in_flight: tuple[Vectors, dict[str, Any]] | None = None
+        # Whether the loaded checkpoint may lack parts that the peers publish again.
+        self._awaits_repeats = False
         # The round that is being published directly from the caller's array; 0 for none.
         self._borrowed_round = 0
-        # The outbox's sequence number before each recent round, from which a joining worker may have to read.
-        self._sequences: dict[int, int] = {}
+        self._sent = SentRounds(options.slack or 0, options.keep_rounds, self._buffers)
+        # Whether the rounds have gone beyond the last step.
+        self._is_flushed = False
         # Without a staleness bound: each peer's latest model buffers, such as BatchNorm statistics.
         self._newest_states: dict[int, np.ndarray] = {}
         self.exchange_s = self._computed_s = 0.0
@@ -127,13 +140,22 @@ class Exchange:
         self._rule.begin(round)
         if self._own_in_flight is not None:
             self._rule.load_in_flight(*self._own_in_flight)
-            self._completed = round
+            self._completed = None if self._awaits_repeats else round
             self._own_in_flight = None
-        self._session.hello(round, is_joining, start.kind == "replay")
+        self._inbox.resumed_after = round if start.kind == "together" else 0
+        repeated = dict(self._sent.in_flight)
+        self._sent.newest = round
+        self._session.hello(round - len(repeated), is_joining, start.kind == "replay")
+        for earlier, entries in repeated.items():
+            self._session.submit(partial(self._append, earlier, entries))
         if is_joining:
             self._join(start, sizes or {}, load)
+            self._sent.newest = self._round
         elif start.kind == "together" or not self._cursors:
-            self._cursors = {peer: Cursor(incarnation, round, 0) for peer, incarnation in start.incarnations.items()}
+            self._cursors = {
+                peer: Cursor(incarnation, self._received_before(peer, round), 0)
+                for peer, incarnation in start.incarnations.items()
+            }
         for peer, cursor in self._cursors.items():
             self._bus.follow(peer, cursor.incarnation, cursor.sequence)
             self.roster.admit(peer, cursor.round, cursor.incarnation)
@@ -144,6 +166,12 @@ class Exchange:
         if is_joining:
             self._session.hello(self._round, is_joining=False)
         return self._round
+
+    def _received_before(self, peer: int, round: int) -> int:
+        """The peer's last round that this worker has from its checkpoint; the peer's hello says what it repeats."""
+        if not self._awaits_repeats or peer not in self._cursors:
+            return round
+        return min(round, max(self._cursors[peer].round, round - (self._options.slack or 0)))
 
     def _join(self, start: Start, sizes: dict[str, int], load: Load | None) -> None:
         """Request the helper's state, and adopt its weights, round and cursors."""
@@ -196,7 +224,8 @@ class Exchange:
     def _post_join_state(self, peer: int, joiner: str, vectors: Vectors, progress: HelperProgress) -> None:
         """Post the state, with this outbox's cursor at the first unapplied round. Runs on the sender thread."""
         layout = state_layout(self._layout.fingerprint, {name: vector.size for name, vector in vectors.items()})
-        sequence = self._sequences.get(progress.applied + 1, self._bus.sequence)
+        span = self._sent.spans.get(progress.applied + 1)
+        sequence = self._bus.sequence if span is None else span.before
         self._session.join_states.put(layout, peer, joiner, vectors, progress.to_plain() | {"sequence": sequence})
 
     # --- one round ----------------------------------------------------------------------------
@@ -208,8 +237,8 @@ class Exchange:
             values: float32 (size,): the gradient, or the parameters after this worker's own step. For a
                 `peers.exchange.remote.Remote`, the sender thread waits for the copy of the outgoing part.
             is_sync_point: called once the bound is satisfied. If it returns True, the round waits for every member to
-                reach this round, and applies all parts at once. This changes the result; see `complete` for a
-                checkpoint that does not.
+                reach this round, and applies all parts at once. This changes the result; `complete` and `state`
+                do not.
         """
         began = time.monotonic()
         waited_s = self.roster.wait_s
@@ -236,15 +265,47 @@ class Exchange:
     def _publish(self, outgoing: OutgoingPart, extras: dict[str, float]) -> None:
         """Encode and publish a round, and return its array to its owner. Runs on the sender thread."""
         entries = self._rule.encode(outgoing, extras)
+        pooled = outgoing.values if outgoing.owner is Owner.POOL else None
+        if self._options.slack and not self._is_flushed:
+            entries = list(entries)
+            is_viewed = self._layout.codec.is_exact
+            self._sent.hold(outgoing.round, entries, pooled if is_viewed else None)
+            if pooled is not None and not is_viewed:
+                self._buffers.give(pooled)
+            pooled = None
         self.roster.touch()
-        self._sequences[outgoing.round] = self._bus.sequence
-        self._sequences.pop(outgoing.round - self._options.keep_rounds, None)
-        self._bus.publish(entries)
+
+        self._trim_applied(outgoing.round)
+        self._append(outgoing.round, entries)
         if outgoing.owner is Owner.CALLER:
             self._borrowed_round = 0
-        elif outgoing.owner is Owner.POOL:
-            self._buffers.give(outgoing.values)
+        elif pooled is not None:
+            self._buffers.give(pooled)
         self.roster.touch()
+
+    def _append(self, round: int, entries: Iterable[tuple[bytes, Buffer]]) -> None:
+        before = self._bus.sequence
+        self._bus.publish(entries)
+        self._sent.note(round, Span(before, self._bus.sequence))
+
+    def _trim_applied(self, round: int) -> None:
+        """Before publishing a round, delete those that every worker has applied. Runs on the sender thread."""
+        slack, replayable = self._options.slack, self._options.replay_rounds
+        # The rounds of a flush are published without waiting, so they acknowledge nothing.
+        if slack is not None and replayable is not None and not self._is_flushed:
+            slowest = min(round, self._slowest_clock())
+            self._trim(min(slowest - 1 - slack, round - replayable))
+
+    def _slowest_clock(self) -> int:
+        """The lowest clock of the peers that read this outbox; a lost peer may come back."""
+        with self.roster.lock:
+            peers = self.roster.peers.values()
+            return min((peer.clock for peer in peers if peer.takes_part or peer.is_lost), default=MAX_ROUND)
+
+    def _trim(self, through: int) -> None:
+        """Delete the outbox's entries up to the end of a round. Runs on the sender thread."""
+        if (span := self._sent.spans.get(through)) is not None:
+            self._bus.trim(span.last)
 
     def _wait_for_bound(self, round: int, is_sync_point: Callable[[], bool]) -> tuple[int, int]:
         """Wait for the bound. Returns the last round to apply, and the number of peers in the mean."""
@@ -272,7 +333,8 @@ class Exchange:
         with VECTOR_LOCK:
             values = self._rule.collect(through, values, items, peer_count)
         for item in items:
-            self._buffers.give(item.values)
+            if item.values.dtype == np.float32:
+                self._buffers.give(item.values)
         return values
 
     def _decide_parts(self, auto: AutoParts, step: int) -> None:
@@ -295,7 +357,7 @@ class Exchange:
             self._reschedule(self._auto.load_plain(plain, self._schedule))
 
     def complete(self) -> None:
-        """With a bound, wait for all parts up to this round, so that `state` includes every in-flight part."""
+        """With a bound, wait for all parts up to this round: a barrier, after which `state` includes them."""
         if self._options.slack is not None:
             self.bound.wait(self._round, slack=0)
             self._completed = self._round
@@ -336,7 +398,7 @@ class Exchange:
 
     # --- end ----------------------------------------------------------------------------------
 
-    def finish(self, values: np.ndarray) -> np.ndarray | None:
+    def finish(self, values: Vector) -> Vector | None:
         """Publish the unsent values, collect the peers' remaining ones, and return what is left to apply or load.
 
         Waits up to `finish_timeout_s` for the members to finish. Those that have not are counted as `unfinished`.
@@ -347,9 +409,14 @@ class Exchange:
         Returns:
             The values, or None if nothing was left.
         """
-        self._flush(values)
+        is_batched = self._flush(values, may_wait=True)
         last = self._round
-        missing = self._session.finish(last, lambda: self.bound.unfinished(last), self._options.slack is not None)
+        # After batches, a goodbye also says that its sender has read everything.
+        unfinished = self.roster.members if is_batched else lambda: self.bound.unfinished(last)
+        missing = self._session.finish(last, unfinished, self._options.slack is not None)
+        if is_batched and self._slowest_clock() == MAX_ROUND:
+            self._session.submit(partial(self._trim, last))
+            self._session.drain()
         if missing:
             self._inbox.count("unfinished", missing)
         has_any = bool(self._inbox.messages_by_sender("part") or self._restored)
@@ -367,11 +434,45 @@ class Exchange:
             self._flush(np.zeros(self._schedule.size, np.float32))
         self._session.leave(self._round)
 
-    def _flush(self, values: np.ndarray) -> None:
-        """Publish every part that may still have values to send."""
-        for _ in range(self._rule.begin_flush()):
+    def _flush(self, values: np.ndarray | Remote, may_wait: bool = False) -> bool:
+        """Publish every part that may still have values to send. Returns whether all were exchanged in batches."""
+        self._is_flushed = True
+        # A pending round would change the weights between two batches.
+        is_batched = (
+            may_wait
+            and self._options.exchange == "parameters"
+            and self._options.slack is not None
+            and self._schedule.size > FLUSH_VALUES
+            and self._rule.applied(self._round) == self._round
+        )
+        batch = -(-FLUSH_VALUES // max(1, self._schedule.largest.size))
+        applied = self._round
+        last = self._round + self._rule.begin_flush()
+        while self._round < last:
             self._round += 1
             self._offer(self._round, values)
+            if is_batched and (self._round - applied == batch or self._round == last):
+                is_batched = self._apply_batch(values, applied)
+                applied = self._round
+        return is_batched
+
+    def _apply_batch(self, values: np.ndarray | Remote, applied: int) -> bool:
+        """Wait for the flush's rounds after `applied`, and apply them. Returns False if they are overdue."""
+        round = self._round
+        try:
+            self.roster.until(
+                lambda: not self.bound.unfinished(round) and self._rule.is_ready(round),
+                lambda: f"the final weights of workers {self.bound.unfinished(round)}",
+                self._options.finish_timeout_s,
+                self.roster.any_progress,
+            )
+        except StalledError:
+            self.roster.check()
+            return False
+        self._collect(round, len(self.bound.contributors(round)), values)
+        if self._slowest_clock() >= round:
+            self._session.submit(partial(self._trim, applied))
+        return True
 
     def close(self) -> None:
         """Stop the threads. The caller closes the bus."""
@@ -380,22 +481,31 @@ class Exchange:
     # --- state and statistics -----------------------------------------------------------------
 
     def state(self) -> tuple[Vectors, dict[str, Any]]:
-        """Return the checkpoint state: unsent values, cursors and, after `complete`, the in-flight parts."""
-        self._session.drain()
+        """Return the checkpoint state: unsent values, cursors and in-flight parts. It waits for no peer.
+
+        The arrays may be the exchange's own, and are valid until the next round.
+        """
+        is_complete = self._completed == self._round
+        is_open = self._options.slack is not None and not is_complete and not self._is_flushed
+        if is_open and self._options.slack and self._options.exchange == "parameters":
+            # The upload continues behind the checkpoint and the next step.
+            self.roster.until(lambda: self._sent.newest >= self._round, lambda: "this worker's own part to be encoded")
+        else:
+            self._session.drain()
+
         arrays, rule = self._rule.state()
         cursors = dict(self._cursors)
         values: dict[str, Any] = {"rule": rule, "parts": self._parts_state()}
-        if self._completed == self._round:
-            unapplied = [
-                one
-                for some in self._inbox.messages_by_sender("part").values()
-                for one in some
-                if one.round <= self._round
-            ]
+        if is_complete or is_open:
+            received = self._inbox.messages_by_sender("part").values() if is_complete else ()
+            unapplied = [one for some in received for one in some if one.round <= self._round]
             cursors |= {one.sender: Cursor(one.incarnation, one.round, one.last_sequence) for one in unapplied}
             peer_arrays, values["in_flight"] = in_flight.to_state("in_flight", [*self._restored, *unapplied])
             rule_arrays, values["own_in_flight"] = self._rule.in_flight()
             arrays |= peer_arrays | rule_arrays
+        if is_open:
+            payloads, values["sent"] = self._sent.state()
+            arrays |= payloads
         return arrays, values | {"followed": {str(peer): cursor.to_plain() for peer, cursor in cursors.items()}}
 
     def load_state(self, arrays: Vectors, values: dict[str, Any]) -> None:
@@ -406,6 +516,8 @@ class Exchange:
         if "in_flight" in values:
             self._restored = in_flight.from_state("in_flight", arrays, values["in_flight"])
             self._own_in_flight = arrays, values["own_in_flight"]
+        self._awaits_repeats = "sent" in values
+        self._sent.load_state(arrays, values.get("sent", []), self._layout.fingerprint)
 
     def stats(self) -> dict[str, Any]:
         """Return the exchange's statistics.

@@ -137,6 +137,9 @@ class GradientRule:
         own = PeerMessage("part", self._worker, "", outgoing.round, outgoing.part, decoded, norm=part_norm)
         self._outgoing.add(own)
 
+    def shrink(self, received: PeerMessage) -> None:
+        pass
+
     def through(self, round: int, is_synchronous: bool) -> int:
         # Without a bound, any received round is applied, even a later one from a faster peer.
         if self._lag is None:

@@ -16,11 +16,11 @@ from peers.types import PeerMessage, Slice
 
 
 def to_state(name: str, parts: Iterable[PeerMessage]) -> tuple[dict[str, np.ndarray], list[dict[str, Any]]]:
-    """Return copies of the parts' arrays, keyed with the prefix `name`, and their other fields as plain values."""
+    """Return the parts' arrays, keyed with the prefix `name`, and their other fields as plain values."""
     arrays = {}
     fields = []
     for number, part in enumerate(parts):
-        arrays[f"{name}.{number}"] = part.values.copy()
+        arrays[f"{name}.{number}"] = part.values
         fields.append(
             {
                 "sender": part.sender,

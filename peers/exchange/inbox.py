@@ -22,6 +22,10 @@ class Inbox(Mailbox):
         worker: this worker's number.
         bound: notified when this worker has caught up after a restart.
         proposals: receives the peers' proposals for the number of parts; None if that number is fixed.
+        shrink: `peers.exchange.rule.ExchangeRule.shrink`.
+
+    Attributes:
+        resumed_after: the round from which all workers have resumed; a repetition up to it is expected, and no loss.
     """
 
     def __init__(
@@ -31,11 +35,14 @@ class Inbox(Mailbox):
         bound: Bound,
         proposals: AutoParts | None = None,
         refused: Callable[[int, str], None] = lambda sender, incarnation: None,
+        shrink: Callable[[PeerMessage], None] = lambda received: None,
     ):
         super().__init__(roster, refused)
         self._worker = worker
+        self._shrink = shrink
         self._bound = bound
         self._proposals = proposals
+        self.resumed_after = 0
         # By peer: the incarnation that has requested this worker's state.
         self._requests: dict[int, str] = {}
         # By peer: its latest sequence number at the time of this worker's restart.
@@ -52,6 +59,11 @@ class Inbox(Mailbox):
         with self.roster.lock:
             requests, self._requests = self._requests, {}
             return requests
+
+    def feed(self, received: PeerMessage) -> None:
+        if received.kind == "part":
+            self._shrink(received)
+        super().feed(received)
 
     def accept(self, received: PeerMessage) -> None:
         peer = received.sender
@@ -86,7 +98,8 @@ class Inbox(Mailbox):
         is_first = not peer.incarnation and not peer.clock
         newest = message.round - 1 if is_first else peer.clock
         if message.round <= newest:
-            self.count("replayed")
+            if message.round > self.resumed_after:
+                self.count("replayed")
             return
         if message.round > newest + 1:
             self.count("overrun", message.round - newest - 1)

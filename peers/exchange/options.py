@@ -20,6 +20,7 @@ class Options(options.Options):
         byzantine: for the trimmed mean, how many of the workers may be byzantine.
         keep_rounds: how many rounds an outbox keeps for peers that lag or replay.
         least_rounds: how many rounds it keeps when Redis is full; None for `keep_rounds`.
+        replay_rounds: how many rounds it keeps even if every peer has applied them; None for `keep_rounds`.
         sync_periods: steps between the `state` messages, for sizing the outbox.
     """
 
@@ -30,4 +31,5 @@ class Options(options.Options):
     byzantine: int = 1
     keep_rounds: int = 64
     least_rounds: int | None = None
+    replay_rounds: int | None = None
     sync_periods: tuple[int, ...] = ()

@@ -39,16 +39,19 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from peers.codecs.base import as_bytes
 from peers.codecs.checksum import checksum
+from peers.codecs.half import Half
 from peers.codecs.registry import CODECS
 from peers.exchange import remote
 from peers.exchange.layout import ExchangeLayout
-from peers.exchange.remote import Remote, Vector
+from peers.exchange.remote import Gathered, Remote, Vector
 from peers.exchange.rule import OutgoingPart, Owner, PublishedRounds, State
 from peers.types import Buffer, PeerMessage, Slice
 from peers.vectors.buffers import BufferPool
@@ -59,6 +62,8 @@ from peers.wire.encode import decode_own_entries, encode_vector
 
 # If the vectors' norms sum to less than this, adding the vectors cannot overflow float32.
 MAX_SAFE_NORM = 1e37
+# A larger part waits in encoded form, and is decoded again when it is applied.
+MAX_DECODED_VALUES = 2**21
 
 
 class ParameterRule:
@@ -132,11 +137,13 @@ class ParameterRule:
             is_whole |= any(_overlap(part, diverged) for diverged in self._diverged)
             self._diverged = {diverged for diverged in self._diverged if not _overlap(part, diverged)}
             reference = None if is_whole else self._reference[part.start : part.stop]
+        owner = Owner.RULE if is_whole and self._lag is not None else self._owner
         buffer = self._buffers.take(part.size)
         extras = dict[str, float]()
-        if isinstance(values, np.ndarray):
-            _fill_outgoing(buffer, extras, values[part.start : part.stop], reference)
-            return OutgoingPart(round, part, buffer, extras, is_whole, self._owner)
+        if isinstance(values, np.ndarray | Gathered):
+            weights = values[part.start : part.stop] if isinstance(values, np.ndarray) else values.gather(part, buffer)
+            _fill_outgoing(buffer, extras, weights, reference)
+            return OutgoingPart(round, part, buffer, extras, is_whole, owner)
 
         fetch = values.read(part)
         if reference is not None:
@@ -148,14 +155,14 @@ class ParameterRule:
             buffer,
             extras,
             is_whole,
-            self._owner,
+            owner,
             lambda: _fill_outgoing(buffer, extras, fetch(), reference),
         )
 
     def encode(self, leaving: OutgoingPart, extras: dict[str, float]) -> Iterable[tuple[bytes, Buffer]]:
         """Encode a part, and keep a copy of it as the others decode it."""
         leaving.complete()
-        codec = CODECS["raw"] if leaving.is_whole else self._layout.codec
+        codec = CODECS["raw"] if leaving.is_whole and not self._layout.codec.is_exact else self._layout.codec
         entries: Iterable[tuple[bytes, Buffer]] = encode_vector(
             self._layout,
             "part",
@@ -166,17 +173,49 @@ class ParameterRule:
             extras=leaving.extras | extras,
         )
         decoded = leaving.values
+        decode_later = None
         if codec.is_exact and leaving.owner is not Owner.RULE:
             # The array goes back to its owner after it has been published.
             decoded = decoded.copy()
         elif not codec.is_exact:
             entries = encoded = list(entries)
-            decoded = decode_own_entries(encoded, codec, leaving.part.size)
+            if self._lag is not None and leaving.part.size > MAX_DECODED_VALUES:
+                decode_later = partial(self._decode, encoded, leaving.part)
+                self._decode(encoded, leaving.part, out=decoded)
+            else:
+                decoded = decode_own_entries(encoded, codec, leaving.part.size)
         own_message = PeerMessage("part", self._worker, "", leaving.round, leaving.part, decoded, extras=leaving.extras)
         own_message.is_whole = leaving.is_whole
         own_message.norm = norm(decoded)
-        self._outgoing.add(own_message)
+        if decode_later is not None:
+            own_message.values = np.empty(0, np.float32)
+        self._outgoing.add(own_message, decode_later)
         return entries
+
+    def _decode(self, entries: list[tuple[bytes, Buffer]], part: Slice, out: np.ndarray | None = None) -> np.ndarray:
+        out = self._buffers.take(part.size) if out is None else out
+        codec = self._layout.codec
+        for chunk, (_, payload) in zip(codec.pieces(Slice(0, part.size)), entries, strict=True):
+            codec.at(chunk).decode(payload, out[chunk.start : chunk.stop])
+        return out
+
+    def shrink(self, received: PeerMessage) -> None:
+        """Store a large part in 16 bits again, as bytes, if it came in them; only these codecs repeat exactly."""
+        codec, values = self._layout.codec, received.values
+        if isinstance(codec, Half) and self._lag and not received.is_whole and values.size > MAX_DECODED_VALUES:
+            packed = np.empty(2 * values.size, np.uint8)
+            for start, stop in codec.pieces(Slice(0, values.size)):
+                packed[2 * start : 2 * stop] = np.frombuffer(codec.encode(values[start:stop]), np.uint8)
+            received.values = packed
+            self._buffers.give(values)
+
+    def _expanded(self, received: PeerMessage) -> PeerMessage:
+        """The inverse of `shrink`."""
+        if received.values.dtype != np.uint8:
+            return received
+        values = self._buffers.take(received.slice.size)
+        self._layout.codec.decode(received.values.data, values)
+        return replace(received, values=values)
 
     def through(self, round: int, is_synchronous: bool) -> int:
         if self._lag is None:
@@ -191,9 +230,10 @@ class ParameterRule:
         if self._lag is None and not self._is_flushing:
             self._apply_on_arrival(values, items, sharers)
             return values
-        published = self._outgoing.take(through)
-        for round in sorted(published.keys() | {item.round for item in items}):
-            self._apply(round, values, published.get(round), [item for item in items if item.round == round])
+        for round in sorted({*self._outgoing.due(through), *(item.round for item in items)}):
+            received = [self._expanded(item) for item in items if item.round == round]
+            self._apply(round, values, self._outgoing.take(round).get(round), received)
+            del received
         self._applied = max(self._applied, through)
         return values
 
@@ -258,8 +298,8 @@ class ParameterRule:
         if is_non_finite:
             assert reference is not None, "differences need a reference"
             remote.write(values, part, reference)
-            own_change = np.float32(0)
-        self._correct(round, part, values, average - own_change, average)
+            own_change = np.zeros_like(average)
+        self._correct(round, part, values, np.subtract(average, own_change, out=own_change), average)
 
     def _filter_contributions(self, part: Slice, by_worker: dict[int, PeerMessage]) -> tuple[list[PeerMessage], float]:
         """Return a round's contributions that the update filter accepts, in worker order, and their largest norm."""
@@ -347,7 +387,7 @@ class ParameterRule:
         """Return the reference and the state of the update filter."""
         arrays, offences = self.screen.state(self._schedule, self._layout.parts)
         if self._agreed is not None:
-            arrays["reference"] = self._agreed.copy()
+            arrays["reference"] = self._agreed
         return arrays, {"broken": [list(part) for part in self._diverged], "offences": offences}
 
     def load_state(self, arrays: State, values: dict[str, Any]) -> None:
@@ -386,7 +426,8 @@ class ParameterRule:
         return round if self._lag is None else max(self._applied, round - self._lag)
 
     def shared(self) -> tuple[State, dict[str, Any]]:
-        return self.state()
+        arrays, values = self.state()
+        return {name: array.copy() for name, array in arrays.items()}, values
 
     def load_shared(self, arrays: State, values: dict[str, Any], helper: int, round: int, applied: int) -> None:
         self.load_state(arrays, values)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from typing import Protocol, TypeVar, runtime_checkable
 
 import numpy as np
 
@@ -36,6 +36,14 @@ class Remote(Protocol):
 
     def beside(self, values: np.ndarray) -> Remote:
         """Return a new vector with these values on the same device."""
+
+
+@runtime_checkable
+class Gathered(Protocol):
+    """A `Remote` in host memory, whose parts can be copied at once."""
+
+    def gather(self, part: Slice, out: np.ndarray) -> np.ndarray:
+        """Copy a part into `out`, float32 (part.size,), and return `out`."""
 
 
 Vector = TypeVar("Vector", bound=np.ndarray | Remote)

@@ -12,7 +12,7 @@ import enum
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
 import numpy as np
@@ -68,6 +68,7 @@ class PublishedRounds:
     def __init__(self, backlog: int | None = None):
         self._lock = threading.Lock()
         self._published: dict[int, PeerMessage] = {}
+        self._decoders: dict[int, Callable[[], np.ndarray]] = {}
         self._backlog = backlog
         self.newest = 0
 
@@ -75,10 +76,14 @@ class PublishedRounds:
         """Start or resume training after this round."""
         with self._lock:
             self._published.clear()
+            self._decoders.clear()
             self.newest = round
 
-    def add(self, published: PeerMessage) -> None:
+    def add(self, published: PeerMessage, decode: Callable[[], np.ndarray] | None = None) -> None:
+        """Remember a round. With `decode` the message has no values, and `take` and `state` decode them."""
         with self._lock:
+            if decode is not None:
+                self._decoders[published.round] = decode
             self._published[published.round] = published
             self.newest = published.round
             if self._backlog is not None:
@@ -88,22 +93,33 @@ class PublishedRounds:
         with self._lock:
             return self._published.get(round)
 
+    def due(self, through: int) -> list[int]:
+        """Return the numbers of the rounds up to `through`."""
+        with self._lock:
+            return [round for round in self._published if round <= through]
+
     def take(self, through: int) -> dict[int, PeerMessage]:
         """Remove and return the rounds up to `through`."""
+        due = self.due(through)
         with self._lock:
-            due = [round for round in self._published if round <= through]
-            return {round: self._published.pop(round) for round in due}
+            taken = [(self._published.pop(round), self._decoders.pop(round, None)) for round in due]
+        return {message.round: _decoded(message, decode) for message, decode in taken}
 
     def state(self) -> tuple[State, dict[str, Any]]:
         """Return the stored rounds, for a checkpoint."""
         with self._lock:
-            arrays, fields = in_flight.to_state("outgoing", self._published.values())
+            messages = (_decoded(message, self._decoders.get(round)) for round, message in self._published.items())
+            arrays, fields = in_flight.to_state("outgoing", messages)
         return arrays, {"outgoing": fields}
 
     def load_state(self, arrays: State, values: dict[str, Any]) -> None:
         """The inverse of `state`. Call it after `begin`."""
         with self._lock:
             self._published = {one.round: one for one in in_flight.from_state("outgoing", arrays, values["outgoing"])}
+
+
+def _decoded(message: PeerMessage, decode: Callable[[], np.ndarray] | None) -> PeerMessage:
+    return message if decode is None else replace(message, values=decode())
 
 
 class ExchangeRule(Protocol):
@@ -129,6 +145,9 @@ class ExchangeRule(Protocol):
         Args:
             extras: the exchange's own scalars for the message header.
         """
+
+    def shrink(self, received: PeerMessage) -> None:
+        """May replace a peer's values by a smaller form that `collect` accepts. Called on a reader thread."""
 
     def through(self, round: int, is_synchronous: bool) -> int:
         """Return the last round to apply during `round`."""
@@ -159,7 +178,7 @@ class ExchangeRule(Protocol):
         """Whether the caller must use the values that `collect` returned for the flush."""
 
     def state(self) -> tuple[State, dict[str, Any]]:
-        """Return the vectors and the metadata for a checkpoint."""
+        """Return the vectors, which may be the rule's own, and the metadata for a checkpoint."""
 
     def load_state(self, arrays: State, values: dict[str, Any]) -> None: ...
 

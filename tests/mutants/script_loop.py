@@ -15,8 +15,8 @@ MUTANTS = (
     Mutant(
         "a resumed script begins with a new optimiser",
         "degan/features/script/workload.py",
-        "self.script.is_restored, self.script.passes = True,",
-        "self.script.is_restored, self.script.passes = False,",
+        "self.script.restored = [[",
+        "_ = [[",
         WORKERS + "test_a_killed_run_resumes_bitwise",
     ),
     Mutant(

@@ -16,12 +16,14 @@ from degan.core.runtime.context import Context
 from degan.core.runtime.first_weights import InitialWeights
 from degan.core.runtime.sums import SumOverSites
 from degan.storage.runs.outgoing_fields import has_unchecked_range
+from degan.storage.runs.provenance import INITIAL
 from degan.training.total import Summed
+from peers.board import Wait, live_leases
 from peers.bus.interface import Bus
 from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError, StalledError
 from peers.options import Options
 from peers.session.lease import LeaseKeeper
-from peers.session.rendezvous import Rendezvous, Start
+from peers.session.rendezvous import POLL_S, Rendezvous, Start
 
 if TYPE_CHECKING:
     from peers.all_reduce.exchange import ReducedExchange
@@ -31,6 +33,9 @@ if TYPE_CHECKING:
     from peers.rounds.rounds import LeaderRounds
 
 Pattern = TypeVar("Pattern", bound="Exchange | Neighbours | LeaderRounds | Group | ReducedExchange")
+
+# Smaller initial weights stay at the node, for a worker that starts again without its folder.
+KEPT_INITIAL_BYTES = 2**26
 
 
 def step_to_load(start: Start, checkpoints: list[int]) -> int:
@@ -81,6 +86,10 @@ class Meeting(Generic[Pattern]):
         self._first = (
             None if context.learner.starts_alike else InitialWeights(bus, context.learner, fingerprint(agreed))
         )
+        # In these patterns a joiner gets a whole state at any step, so only its verdict needs the initial weights.
+        has_join_states = may_replay or settings.mode.traits.all_reduces
+        self._deletes_initial = has_join_states and 4 * context.learner.size > KEPT_INITIAL_BYTES
+        self._workers = settings.workers
         self._may_be_joined = settings.workers > 1
         self._pattern: Pattern | None = None
         self._failure: BaseException | None = None
@@ -153,6 +162,21 @@ class Meeting(Generic[Pattern]):
             weights.wait(start.incarnations, self._options.lease_s, self._options.stall_timeout_s, self.check)
         if is_lowest or not self._follows_all:
             weights.give(len(start.incarnations) if is_lowest else 1)
+        if is_lowest and self._deletes_initial and 1 + len(start.incarnations) == self._workers:
+            self._delete_initial_once_taken(start.incarnations)
+
+    def _delete_initial_once_taken(self, peers: dict[int, str]) -> None:
+        """Free this node of the initial weights. A peer publishes its first entry after it has taken them."""
+        for _ in Wait(self._options.stall_timeout_s, POLL_S):
+            self.check()
+            if {peer: lease.incarnation for peer, lease in live_leases(self._bus, peers).items()} != peers:
+                return
+            try:
+                if all(self._bus.newest(peer, incarnation) for peer, incarnation in peers.items()):
+                    self._bus.clear(INITIAL)
+                    return
+            except BusError:
+                return
 
     def _known_others(self, start: Start) -> set[int]:
         return {*start.incarnations, *self.rendezvous.heard} - {self._bus.worker}

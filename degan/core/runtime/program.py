@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+
 from degan.algorithms import Algorithm, AllExchange, GraphExchange, Received, Vectors
 from degan.core.runtime import rehearsal
 from degan.core.runtime.driver import Driver
@@ -37,6 +39,9 @@ class Program:
         steps = max(2, min(MAX_STEPS, VALUE_BUDGET // max(1, learner.size))) if self.settings.mode.is_own else 1
         if self._rehearsed is None or self._rehearsed[0] is not learner:
             self._rehearsed = learner, self._rehearse(StandIn(self.settings, learner), steps)
+            if learner.size > VALUE_BUDGET // MAX_STEPS:
+                # The algorithm and its driver refer to each other, and hold whole vectors.
+                gc.collect()
         return self._rehearsed[1]
 
     def batches_a_step(self, learner: Learner) -> float:

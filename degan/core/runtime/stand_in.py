@@ -28,7 +28,6 @@ class StandIn(SteppedLearner):
         self.size, self.sizes, self.losses = learner.size, learner.sizes, learner.losses
         self.sample_shape, self.local_networks = learner.sample_shape, learner.local_networks
         self._statistics, self._original = learner.statistics().size, learner
-        self._constants = np.full(learner.size, CONSTANT)
         self.classes, self.latent = learner.classes, learner.latent
         self._batch_size = settings.data.batch_size
         self._has_ratings = settings.data.name == "movielens"
@@ -78,7 +77,7 @@ class StandIn(SteppedLearner):
         pass
 
     def parameters(self, section: Section) -> np.ndarray:
-        return self._constants[slice(*section)]
+        return np.full(section[1] - section[0], CONSTANT)
 
     def load_parameters(self, section: Section, values: np.ndarray) -> None:
         pass
@@ -102,7 +101,7 @@ class StandIn(SteppedLearner):
         return {name: np.full(self.sizes[name], CONSTANT) for name in names or self.sizes}, {}
 
     def view(self, name: str) -> np.ndarray:
-        return np.full(self.sizes[name], CONSTANT)
+        return np.broadcast_to(CONSTANT, self.sizes[name])
 
     def load(self, vectors: Mapping[str, np.ndarray], counters: Counters) -> None:
         pass

@@ -32,6 +32,7 @@ from degan.training.flat import to_numpy
 from degan.training.guard import MAX_MAGNITUDE, NonFiniteGuard
 from degan.training.protocol import Counters, Learner, Section, stepped
 from degan.training.transfers import any_nonzero, vector_to_device
+from peers.exchange.remote import Remote
 
 
 def empty_vector(size: int) -> np.ndarray:
@@ -135,8 +136,10 @@ class Training:
         if caller is not None:
             return self.writes.watched(self.model(), NetworkVector(self._pieces, self.load_model), caller)
         if self.vectors is not None:
-            size = names.size_of(self.learner.sizes, self.vectors)
-            return np.concatenate([empty_vector(0), *self._pieces()], out=self.allocate(size))
+            model = self.allocate(names.size_of(self.learner.sizes, self.vectors))
+            for name, piece in names.split(model, self.learner.sizes, self.vectors).items():
+                self.learner.read(name, piece)
+            return model
         weights, statistics = self._pieces()
         return np.concatenate([weights, statistics], out=self.writes.spare(weights.size + statistics.size))
 
@@ -166,10 +169,13 @@ class Training:
     def _statistics_size(self) -> int:
         return self.learner.statistics().size
 
-    def change_weights(self, change: Callable[[np.ndarray | DeviceVector], object]) -> None:
+    def change_weights(self, change: Callable[[np.ndarray | Remote], object]) -> None:
         """Let a function change the parameters in place."""
         if (on_device := self.learner.device_tensors()) is not None:
             change(DeviceVector(on_device[0]))
+            return
+        if (remote := self.learner.remote_weights()) is not None:
+            change(remote)
             return
         weights = self.learner.parameters(self._full_section)
         change(weights)

@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 
 import degan.settings
+from degan.core.runtime.checkpoint_lag import kept_checkpoints
 from degan.core.runtime.mode import Runner
 from degan.core.worker.faults import FaultInjector, parse
 from degan.core.worker.hooks import Outcome, Site
@@ -44,7 +45,7 @@ class TrainingJob:
 
         self._checkpoints = Checkpoints(
             site.home / "checkpoints",
-            keep=settings.run.keep_checkpoints,
+            keep=kept_checkpoints(settings),
             log=log,
             keeps_best=settings.run.keep_best,
             written=self._injector.saving,

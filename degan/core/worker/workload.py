@@ -123,7 +123,7 @@ class Workload(ABC):
 
     @abstractmethod
     def checkpoint(self, step: int, mode_state: ModeState, **values: Any) -> Checkpoint:
-        """A checkpoint with everything needed to continue from this step."""
+        """Everything needed to continue from this step. Its tensors may be the learner's own, so save it at once."""
 
     @abstractmethod
     def restore(self, checkpoint: Checkpoint) -> ModeState:

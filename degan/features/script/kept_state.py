@@ -42,11 +42,15 @@ class KeptState:
                 )
 
     def saved(self) -> Kept:
-        """Copy the state to the CPU. Raises UsageError: a state has a value that only pickle could save."""
+        """The state with the objects' own tensors, so valid until the script continues; the generators' are copies.
+
+        Raises:
+            UsageError: a state has a value that only pickle could save.
+        """
         states = []
         for obj in self.objects:
             try:
-                states.append(state_tree.flatten([type(obj).__name__, _state_of(obj)]))
+                states.append(state_tree.flatten([type(obj).__name__, _state_of(obj)], copies=False))
             except TypeError as error:
                 raise UsageError(f"keep: the state of your {type(obj).__name__} {error}") from None
         # As an array, which is far quicker to save than 625 numbers.

@@ -2,13 +2,16 @@
 
     runtime <-> vectors, float32 <-> the script's tensors, of any type, device and memory format
 
-The runtime sees only the vectors. They are copied into the script's tensors before a pass and after the last one, and
-out of them after a pass, so a parameter keeps its memory. All networks together are one vector, named `classifier` like
-a task's network.
+The runtime sees only the vectors. All networks together are one vector, named `classifier` like a task's network.
+Float32 parameters on the CPU are the pieces of that vector themselves, which the runtime changes between two passes.
+Other tensors are copied into the script's before a pass and after the last one, and out of them after a pass. Either
+way a parameter keeps its memory.
 """
 
 from __future__ import annotations
 
+import math
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -17,9 +20,11 @@ import torch
 from torch import nn
 
 from degan.errors import UsageError
+from degan.features.script.split_vector import SplitVector
 from degan.features.script.tensors import Layout, ScriptTensors, SharedTensor, Tensors
 from degan.training.names import BUFFERS, CLASSIFIER
 from degan.training.protocol import Counters, Learner, Section, State, Vectors
+from peers.types import Slice
 
 STATISTICS = f"{CLASSIFIER}.{BUFFERS}"
 
@@ -44,16 +49,26 @@ class SharedWeights(Learner):
         self._entries = {CLASSIFIER: layout.trained, STATISTICS: layout.statistics}
         self.sizes = {name: sum(one.size for one in entries) for name, entries in self._entries.items()}
         self.size = self.sizes[CLASSIFIER]
+        # The pages of a tensor that is a piece of the vector itself are never touched, and so take no memory.
         self._vectors = {name: np.zeros(size, np.float32) for name, size in self.sizes.items()}
+        self._split: SplitVector | None = None
         # Keyed by index, because the counters' names would not fit into a header.
         self._counts = dict.fromkeys(map(str, range(len(layout.counters))), 0)
 
+    def _own_parts(self, name: str) -> list[torch.Tensor]:
+        """The views of one of `_vectors`, in the shapes of its tensors; complex ones have a last dimension of 2."""
+        entries = self._entries[name]
+        parts = torch.from_numpy(self._vectors[name]).split([one.size for one in entries]) if entries else ()
+        return [
+            part.view(*entry.shape, 2) if entry.dtype.startswith("complex") else part.view(entry.shape)
+            for entry, part in zip(entries, parts, strict=True)
+        ]
+
     def _parts(self) -> Iterator[tuple[SharedTensor, torch.Tensor]]:
-        """Each shared tensor with its view of the vectors, float32 or complex64."""
-        for name, entries in self._entries.items():
-            parts = torch.from_numpy(self._vectors[name]).split([one.size for one in entries]) if entries else ()
-            for entry, part in zip(entries, parts, strict=True):
-                yield entry, part.view(*entry.shape, 2) if entry.dtype.startswith("complex") else part.view(entry.shape)
+        """Each shared tensor with its float32 values."""
+        weights = self._own_parts(CLASSIFIER) if self._split is None else self._split.pieces
+        yield from zip(self.layout.trained, weights, strict=True)
+        yield from zip(self.layout.statistics, self._own_parts(STATISTICS), strict=True)
 
     @property
     def facts(self) -> dict[str, Any]:
@@ -83,10 +98,18 @@ class SharedWeights(Learner):
         return [(one.size, one.dtype) for one in (*self.layout.trained, *self.layout.statistics)]
 
     def parameters(self, section: Section) -> np.ndarray:
+        if self._split is not None:
+            return self._split.gather(Slice(*section))
         return self._vectors[CLASSIFIER][section[0] : section[1]]
 
     def load_parameters(self, section: Section, values: np.ndarray) -> None:
-        self._vectors[CLASSIFIER][section[0] : section[1]] = values
+        if self._split is not None:
+            self._split.write(Slice(*section), values)
+        else:
+            self._vectors[CLASSIFIER][section[0] : section[1]] = values
+
+    def remote_weights(self) -> SplitVector | None:
+        return self._split
 
     def statistics(self) -> np.ndarray:
         return self._vectors[STATISTICS].copy()
@@ -95,10 +118,21 @@ class SharedWeights(Learner):
         self._vectors[STATISTICS][:] = values
 
     def view(self, name: str) -> np.ndarray:
-        return self._vectors[name]
+        return self.parameters((0, self.size)) if name == CLASSIFIER else self._vectors[name]
+
+    def read(self, name: str, out: np.ndarray) -> None:
+        if name == CLASSIFIER and self._split is not None:
+            self._split.gather(Slice(0, self.size), out)
+        else:
+            out[:] = self._vectors[name]
+
+    def all_counters(self) -> Counters:
+        return dict(self._counts)
 
     def state(self, names: Iterable[str] | None = None) -> tuple[Vectors, Counters]:
-        vectors = {name: self._vectors[name].copy() for name in (self.sizes if names is None else names)}
+        vectors = {name: np.empty(self.sizes[name], np.float32) for name in (self.sizes if names is None else names)}
+        for name, vector in vectors.items():
+            self.read(name, vector)
         return vectors, dict(self._counts) if vectors else {}
 
     def load(self, vectors: Mapping[str, np.ndarray], counters: Counters) -> None:
@@ -108,15 +142,22 @@ class SharedWeights(Learner):
         if unknown := counters.keys() - self._counts.keys():
             raise ValueError(f"there is no counter {min(unknown)}")
         for name, values in vectors.items():
-            self._vectors[name][:] = values
+            if name == CLASSIFIER:
+                self.load_parameters((0, self.size), values)
+            else:
+                self.load_statistics(values)
         self._counts |= {name: int(count) for name, count in counters.items()}
 
     def model_tensors(self, but: Iterable[str] = ()) -> State:
-        """The shared tensors by name, in their own types; copies."""
+        tensors = self.live_tensors(but)
+        return {name: one.cpu().clone(memory_format=torch.contiguous_format) for name, one in tensors.items()}
+
+    def live_tensors(self, but: Iterable[str] = ()) -> State:
+        """The shared tensors by name, in their own types."""
         state: State = {}
         for entry, part in self._parts():
             values = torch.view_as_complex(part.clone()) if entry.dtype.startswith("complex") else part
-            state |= {name: values.to(getattr(torch, entry.dtype), copy=True) for name in entry.names}
+            state |= dict.fromkeys(entry.names, values.to(getattr(torch, entry.dtype)))
         counts = zip(self.layout.counters, self._counts.values(), strict=True)
         state |= {name: torch.tensor(count) for name, count in counts}
         return {name: state[name] for name in state.keys() - set(but)}
@@ -148,7 +189,7 @@ class ScriptLearner(SharedWeights):
 
     def note_initial(self) -> None:
         if not self._is_alone:
-            self.keep_initial(super().model_tensors())
+            self.keep_initial(super().live_tensors())
 
     @property
     def modules(self) -> dict[str, nn.Module]:
@@ -159,15 +200,40 @@ class ScriptLearner(SharedWeights):
         """Copy the script's shared tensors into the vectors. Raises UsageError: they cannot be shared any more."""
         tensors = self.tensors.now()
         self.tensors.check_frozen(tensors)
+        self._split = self._split_over([tensors[entry.names[0]] for entry in self.layout.trained])
         for entry, part in self._parts():
-            part.copy_(_as_real(tensors[entry.names[0]]))
+            if not _is_same_memory(part, tensors[entry.names[0]]):
+                part.copy_(_as_real(tensors[entry.names[0]]))
         self._counts = {str(number): int(tensors[name]) for number, name in enumerate(self.layout.counters)}
 
-        if not all(np.isfinite(vector).all() for vector in self._vectors.values()):
-            name = next(entry.names[0] for entry, part in self._parts() if not part.isfinite().all())
-            raise UsageError(
-                f"{name} has NaN or infinite values, which are not sent; check the data and the learning rate"
-            )
+        for entry, part in self._parts():
+            if part.numel() and not all(math.isfinite(bound) for bound in part.aminmax()):
+                raise UsageError(
+                    f"{entry.names[0]} has NaN or infinite values, which are not sent; check the data and the "
+                    "learning rate"
+                )
+
+    def _split_over(self, weights: list[torch.Tensor]) -> SplitVector | None:
+        """The vector made of the script's own parameters; None unless all are plain float32 tensors on the CPU."""
+        if not weights or not all(
+            type(one) in (torch.Tensor, nn.Parameter) and one.dtype == torch.float32 and one.is_cpu for one in weights
+        ):
+            return None
+        # Parameters with a common storage may overlap, and would be changed twice.
+        users = Counter(one.untyped_storage().data_ptr() for one in weights)
+        return SplitVector(
+            [
+                one.detach() if one.is_contiguous() and users[one.untyped_storage().data_ptr()] == 1 else own
+                for one, own in zip(weights, self._own_parts(CLASSIFIER), strict=True)
+            ]
+        )
+
+    def detach(self) -> None:
+        """Copy the weights into memory of their own, before the script may change its parameters for good."""
+        if self._split is not None:
+            for own, piece in zip(self._own_parts(CLASSIFIER), self._split.pieces, strict=True):
+                own.copy_(piece)
+            self._split = None
 
     @torch.no_grad()
     def push(self) -> None:
@@ -175,7 +241,7 @@ class ScriptLearner(SharedWeights):
         tensors = self.tensors.now()
         for entry, part in self._parts():
             tensor = _as_real(tensors[entry.names[0]])
-            if not self._has_more_precision(tensor, part):
+            if not _is_same_memory(part, tensor) and not self._has_more_precision(tensor, part):
                 tensor.copy_(part)
         for name, count in zip(self.layout.counters, self._counts.values(), strict=True):
             tensors[name].fill_(count)
@@ -184,17 +250,15 @@ class ScriptLearner(SharedWeights):
         """Whether this is the only worker, and the tensor equals its slice of the vector at a higher precision."""
         return self._is_alone and tensor.element_size() > 4 and torch.equal(tensor.cpu().float(), part)
 
-    def model_tensors(self, but: Iterable[str] = ()) -> State:
-        """All tensors but the frozen parameters, as the next pass would find them; copies on the CPU."""
+    def live_tensors(self, but: Iterable[str] = ()) -> State:
+        """All tensors but the frozen parameters, as the next pass would find them."""
         tensors = self.tensors.now()
-        state = super().model_tensors(but)
+        state = super().live_tensors(but)
         for entry, part in self._parts():
             if self._has_more_precision(_as_real(tensors[entry.names[0]].detach()), part):
                 state = {name: one for name, one in state.items() if name not in entry.names}
         local = tensors.keys() - state.keys() - {*self.tensors.frozen, *but}
-        return state | {
-            name: tensors[name].detach().cpu().clone(memory_format=torch.contiguous_format) for name in local
-        }
+        return state | {name: tensors[name].detach() for name in local}
 
     @property
     def is_rounded(self) -> bool:
@@ -223,6 +287,10 @@ def copy_into(tensors: Tensors, saved: Tensors, optional: Sequence[str] = ()) ->
             )
     for name, values in saved.items():
         tensors[name].copy_(values)
+
+
+def _is_same_memory(part: torch.Tensor, tensor: torch.Tensor) -> bool:
+    return tensor.is_cpu and type(tensor) in (torch.Tensor, nn.Parameter) and part.data_ptr() == tensor.data_ptr()
 
 
 def _as_real(tensor: torch.Tensor) -> torch.Tensor:

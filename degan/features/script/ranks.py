@@ -20,6 +20,7 @@ from degan.features.script import environment
 from degan.features.script.kept_state import Kept
 from degan.features.script.tensors import Tensors
 from degan.settings.schema.modes.leader import MAX_PASS_S
+from degan.storage.artifacts.tensor_file import tensor_bytes
 from degan.training import state_tree
 
 
@@ -70,11 +71,16 @@ class Ranks:
             if self.rank:
                 tensors[name].copy_(values)
 
+    def wait_for_all(self) -> None:
+        """Return when every rank has called this."""
+        if self.count > 1:
+            dist.all_reduce(torch.zeros(1, device="cpu"), group=self._group)
+
     def gather(self, kept: Kept) -> list[Kept]:
         """Gather each rank's state. A state that equals rank 0's, as most optimiser states do, is left empty."""
         if self.count == 1:
             return [kept]
-        digests = [hashlib.sha256(_serialise(one)).hexdigest() for one in kept]
+        digests = [_digest(one) for one in kept]
         first = self.tell(digests)
         own = [{} if mine == theirs else one for one, mine, theirs in zip(kept, digests, first, strict=True)]
         return [kept, *(self.tell(own, source) for source in range(1, self.count))]
@@ -83,6 +89,14 @@ class Ranks:
         """This rank's state from the result of `gather`, which may come from a run with fewer ranks."""
         own = gathered[self.rank] if self.rank < len(gathered) else gathered[0]
         return [mine or first for mine, first in zip(own, gathered[0], strict=True)]
+
+
+def _digest(tensors: Tensors) -> str:
+    digest = hashlib.sha256(repr([(name, one.dtype, one.shape) for name, one in tensors.items()]).encode())
+    for tensor in tensors.values():
+        for block in tensor_bytes(tensor):
+            digest.update(block)
+    return digest.hexdigest()
 
 
 def _serialise(tensors: Tensors) -> bytes:

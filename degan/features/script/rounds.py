@@ -22,7 +22,7 @@ from torch import nn
 from degan.errors import UsageError
 from degan.features.script import environment, ranks, site
 from degan.features.script.accountants import Accountants
-from degan.features.script.kept_state import KeptState
+from degan.features.script.kept_state import Kept, KeptState
 from degan.features.script.loop import Rounds, exit_with_error
 from degan.features.script.place import RoundsCall
 from degan.features.script.samplers import reseed_samplers
@@ -30,7 +30,7 @@ from degan.features.script.site import ScriptSite, StopScript
 from degan.features.script.tensors import ScriptTensors, bit_checksums, networks_of
 from degan.features.script.turns import Finished, Train, Trained
 
-TRAIN, FINISH, STOP = "train", "finish", "stop"
+TRAIN, FINISH, STOP, GATHER = "train", "finish", "stop", "gather"
 # How many initial passes may leave the model unchanged, as with a learning rate that starts at 0.
 MAX_IDLE_PASSES = 2
 
@@ -65,16 +65,22 @@ class WorkerRounds(Rounds):
         # How many passes have changed nothing since the start; None once one has.
         self._idle_passes: int | None = 0
 
-        kept = self._ranks.gather(self._kept.saved())
+        # This rank's state while it waits for the worker. Only a checkpoint reads its tensors.
+        self._waiting_state = self._kept.saved()
         if self.site is not None:
-            self.site.kept = kept
+            self.site.gather_kept = self._gather_kept
             self.site.prepare(self._tensors, samples, call.refusal)
 
     def _advance(self, has_trained: bool) -> None:
         try:
-            kept = self._ranks.gather(self._kept.saved()) if has_trained else None
-            action = self._exchange_with_worker(self.site, kept) if self.site is not None else None
+            self._waiting_state = self._kept.saved()
+            self._ranks.wait_for_all()
+            action = self._exchange_with_worker(self.site, has_trained) if self.site is not None else None
             kind, index, restored = self._ranks.tell(action)
+            while kind == GATHER:
+                self._ranks.gather(self._waiting_state)
+                kind, index, restored = self._ranks.tell()
+            self._waiting_state = []
             if kind == STOP:
                 self._has_left = True
                 raise StopScript(0)
@@ -97,13 +103,20 @@ class WorkerRounds(Rounds):
         self.is_finished = kind == FINISH
         self._checksums = self._compute_checksums()
 
-    def _exchange_with_worker(self, site: ScriptSite, kept: Any) -> tuple[str, int, Any]:
+    def _gather_kept(self) -> list[Kept]:
+        """The state of all ranks, for a checkpoint. Runs on the worker's thread, while they wait in `_advance`."""
+        if not self._waiting_state:
+            raise UsageError("cannot save a checkpoint, because the script has left its loop during a pass")
+        self._ranks.tell((GATHER, 0, None))
+        return self._ranks.gather(self._waiting_state)
+
+    def _exchange_with_worker(self, site: ScriptSite, has_trained: bool) -> tuple[str, int, Any]:
         """Give the worker the result of a pass, if any, and load the next weights.
 
         Returns:
             What to broadcast to all ranks: the next action, the pass index, and any restored state.
         """
-        if kept is None:
+        if not has_trained:
             # The script may have loaded weights since it called `rounds`.
             site.learner.pull()
             message = site.start()
@@ -111,7 +124,6 @@ class WorkerRounds(Rounds):
             site.learner.pull()
             self._check_trained(site)
             self._accountants.save()
-            site.kept = kept
             metrics = self._metrics
             self._metrics = {}
             message = site.answer(Trained(metrics))
@@ -119,8 +131,7 @@ class WorkerRounds(Rounds):
             return STOP, 0, None
 
         site.learner.push()
-        restored = site.kept if site.is_restored else None
-        site.is_restored = False
+        restored, site.restored = site.restored, None
         return (TRAIN, message.step - 1, restored) if isinstance(message, Train) else (FINISH, message.step, restored)
 
     def _compute_checksums(self) -> list[int]:

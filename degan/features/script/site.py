@@ -16,8 +16,6 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NoReturn
 
-import safetensors.torch
-
 from degan import user_code
 from degan.core.worker.incarnation import Incarnation
 from degan.errors import UsageError
@@ -39,6 +37,7 @@ from degan.features.script.turns import (
 )
 from degan.metrics.metric import Metric
 from degan.settings.script import with_steps
+from degan.storage.artifacts.tensor_file import write_tensors
 from degan.training.protocol import LeftError
 from degan.utils.atomic import write_atomically
 
@@ -66,8 +65,8 @@ class ScriptSite:
         step: the step of the current pass, or of the final model.
         learner: set by `prepare`.
         failure: the usage error that has ended the script's loop.
-        kept: the state of each rank after the latest pass.
-        is_restored: whether `kept` comes from a checkpoint, and the script has yet to load it.
+        gather_kept: returns the state of each rank after the latest pass; call it only while the script waits.
+        restored: the state of each rank from a checkpoint, until the script has loaded it.
         passes: the number of passes that the script has run, including any before a resume.
         next_step: the step that the worker has begun.
         test: the final model's metrics. They are recorded when the script ends, because a second test voids them.
@@ -83,9 +82,9 @@ class ScriptSite:
         self.folder = Path.cwd()
         self.began_s = time.time()
         self.step = self.next_step = self.passes = 0
-        self.kept: list[Kept] = []
+        self.gather_kept: Callable[[], list[Kept]] = list
+        self.restored: list[Kept] | None = None
         self.test: list[Metric] = []
-        self.is_restored = False
         self.failure: UsageError | None = None
         self._first, self._startup_lock, self._is_dry = first, startup_lock, is_dry
         self.outgoing = first.plan.outgoing
@@ -192,7 +191,7 @@ class ScriptSite:
 
     def _keep_initial(self, tensors: Tensors) -> None:
         try:
-            write_atomically(self.home / INITIAL, safetensors.torch.save(tensors))
+            write_atomically(self.home / INITIAL, lambda path: write_tensors(path, tensors))
         except OSError as error:
             self.console.warn(f"warning: cannot keep the initial weights for the verdict: {error}")
 
@@ -205,6 +204,8 @@ class ScriptSite:
 
     def await_exit(self, step: int | None) -> None:
         """Let the script run to its end; `step` is the final model's, or None. Raises the script's error."""
+        if step is not None:
+            self.learner.detach()
         answer = self._turns.to_script(Stopped() if step is None else Finished(step))
         if isinstance(answer, Exited) and answer.error is not None:
             raise answer.error

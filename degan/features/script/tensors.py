@@ -45,6 +45,8 @@ BATCH_COUNT = "num_batches_tracked"
 MAX_COUNTERS = 200
 # A buffer with larger values is a mask, whose mean may not be finite.
 MAX_STATISTIC = 1e19
+# How many values a checksum adds at a time.
+SUM_BLOCK = 2**21
 # Bounds of a layout that comes from another machine.
 MAX_LAYOUT_BYTES, MAX_VALUES = 2**24, 2**36
 
@@ -248,5 +250,6 @@ def bit_checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
     """The sum of each tensor's bits, as integers. It is computed where the tensor is, and detects nearly any change."""
     widths = {1: torch.int8, 2: torch.int16}
     bits = (one.detach().reshape(-1).contiguous().view(widths.get(one.element_size(), torch.int32)) for one in tensors)
-    sums = [one.sum(dtype=torch.int64) for one in bits]
+    # In blocks, because the sum first converts its input.
+    sums = [sum(block.sum(dtype=torch.int64) for block in one.split(SUM_BLOCK)) for one in bits]
     return [int(one) for one in sums]

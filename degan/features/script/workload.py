@@ -88,20 +88,21 @@ class ScriptWorkload(Workload):
     def checkpoint(self, step: int, mode_state: ModeState, **values: Any) -> Checkpoint:
         learner, (arrays, mode_values) = self.learner, mode_state
         # The algorithm computes in float32, even if the model has a lower precision.
-        exact = learner.state()[0] if learner.is_rounded else {}
+        exact = {name: learner.view(name) for name in learner.sizes} if learner.is_rounded else {}
         optimiser = {
             f"{prefix}{name}": torch.from_numpy(array)
             for prefix, group in ((MODE_PREFIX, arrays), (EXACT_PREFIX, exact))
             for name, array in group.items()
         }
-        for rank, kept in enumerate(self.script.kept):
+        ranks = self.script.restored or self.script.gather_kept()
+        for rank, kept in enumerate(ranks):
             for index, tensors in enumerate(kept):
                 optimiser |= {f"{KEEP_PREFIX}{rank}.{index}.{name}": one for name, one in tensors.items()}
 
         all_values = {
             "passes": self.script.passes,
             "code": user_code.code_metadata(),
-            "kept": [len(self.script.kept), len(self.script.kept[0])],
+            "kept": [len(ranks), len(ranks[0])],
             "data_digest": DATA_DIGEST,
             "mode": mode_values,
             "sample_shape": [],
@@ -112,7 +113,7 @@ class ScriptWorkload(Workload):
         tensors = learner.tensors.now()
         frozen = {name: tensors[name].detach() for name in learner.tensors.frozen}
         return Checkpoint(
-            step, learner.model_tensors(), optimiser, all_values, degan.settings.agreed(self.settings), frozen
+            step, learner.live_tensors(), optimiser, all_values, degan.settings.agreed(self.settings), frozen
         )
 
     def restore(self, checkpoint: Checkpoint) -> ModeState:
@@ -134,8 +135,8 @@ class ScriptWorkload(Workload):
             rank, index, name = key.split(".")
             parts[int(rank), int(index)][name] = tensor
         ranks, count = values["kept"]
-        self.script.kept = [[parts[rank, index] for index in range(count)] for rank in range(ranks)]
-        self.script.is_restored, self.script.passes = True, values["passes"]
+        self.script.restored = [[parts[rank, index] for index in range(count)] for rank in range(ranks)]
+        self.script.passes = values["passes"]
         arrays = {name: one.numpy() for name, one in strip_prefix(MODE_PREFIX, checkpoint.optimiser).items()}
         return arrays, values["mode"]
 

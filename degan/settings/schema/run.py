@@ -37,7 +37,8 @@ class Run(Settings, frozen=True):
     checkpoint_every: Natural | None = None
     """Steps between two checkpoints. Without a value: `snapshot_every`."""
     keep_checkpoints: Positive = 3
-    """How many recent checkpoints to keep."""
+    """How many recent checkpoints to keep. Partial exchange keeps more if its slack needs them, so that all workers
+    have one in common."""
     keep_best: bool = True
     """Also keep the checkpoint of [the best round](evaluation.md#the-best-round)."""
     patience: Added[Positive | None] = None

@@ -32,12 +32,13 @@ from degan.data.history import History
 from degan.errors import DamagedError, UsageError
 from degan.settings.loading import ONLY_WHEN_SET
 from degan.settings.security import LEGACY_STUDY_PREFIX
+from degan.storage.artifacts.tensor_file import write_tensors
 from degan.storage.runs import choice
 from degan.storage.runs.named_classes import CLASS_NAMES, as_metadata
 from degan.training.frozen import digest_of, frozen_parameters
 from degan.training.names import CLASSIFIER
 from degan.utils.atomic import atomic_folder, restore_backups, write_atomically
-from degan.utils.cache import save_tensors, sha256_of_file
+from degan.utils.cache import sha256_of_file
 from degan.utils.console import format_os_error
 
 FORMAT = 2
@@ -56,7 +57,7 @@ class Checkpoint:
 
     Attributes:
         step: the last step before the checkpoint.
-        model, optimiser: tensors by name.
+        model, optimiser: tensors by name. Before `save` they may be the learner's own, on any device.
         values: small state, as plain JSON values.
         agreed: the settings of its experiment (`config.agreed`).
         frozen: the parameters that `model` omits, if they are to be saved separately; `values` has their digest.
@@ -168,26 +169,23 @@ class Checkpoints:
     def _save_frozen(self, checkpoint: Checkpoint) -> None:
         path = self.folder.parent / FROZEN_FILE.format(checkpoint.values.get(FROZEN_DIGEST_KEY))
         if checkpoint.frozen and not path.exists():
-            # Copies, because layers may share a tensor.
-            tensors = {
-                name: one.cpu().clone(memory_format=torch.contiguous_format) for name, one in checkpoint.frozen.items()
-            }
             path.parent.mkdir(parents=True, exist_ok=True)
-            write_atomically(path, lambda file: save_tensors(file, tensors))
+            write_atomically(path, lambda file: write_tensors(file, checkpoint.frozen))
 
     def _write(self, checkpoint: Checkpoint, folder: Path) -> None:
         # Store the class names in the weights file too, since it may be shared without the manifest.
         class_metadata = as_metadata(checkpoint.values.get(CLASS_NAMES, ())) or None
+        digests = {}
         for name, tensors, metadata in (
             (MODEL, checkpoint.model, class_metadata),
             (OPTIMISER, checkpoint.optimiser, None),
         ):
-            save_tensors(folder / name, tensors, metadata)
+            digests[name] = write_tensors(folder / name, tensors, metadata)
             self._on_written(folder / name)
         manifest = {
             "format": FORMAT,
             "step": checkpoint.step,
-            "files": {name: sha256_of_file(folder / name) for name in (MODEL, OPTIMISER)},
+            "files": digests,
             "agreed": checkpoint.agreed,
             "values": checkpoint.values,
         }

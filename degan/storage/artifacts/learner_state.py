@@ -26,19 +26,17 @@ def frozen_tensors(learner: Learner) -> State:
 
 
 def model_tensors(learner: Learner, frozen: State | None = None) -> State:
-    """Every tensor of the networks as NETWORK.TENSOR, copied to the CPU; omits the tensors in `frozen`."""
-    return learner.model_tensors(but=(f"{CLASSIFIER}.{name}" for name in frozen or ()))
+    """Every tensor of the networks as NETWORK.TENSOR, not copied; omits the tensors in `frozen`."""
+    return learner.live_tensors(but=(f"{CLASSIFIER}.{name}" for name in frozen or ()))
 
 
 def optimiser_tensors(learner: Learner) -> State:
-    """Adam's moments as vectors, and the states of the random generators."""
-    moments, _ = learner.state(_moment_names(learner))
+    """Adam's moments as vectors, not copied, and the states of the random generators."""
+    moments = {name: torch.from_numpy(learner.view(name)) for name in _moment_names(learner)}
     custom = learner.custom_optimiser
     state = {f"{CUSTOM_PREFIX}{name}": tensor for name, tensor in (custom.saved() if custom else {}).items()}
     random = {f"{RANDOM_PREFIX}{name}": tensor for name, tensor in learner.random_state().items()}
-    return (
-        {name: torch.from_numpy(vector) for name, vector in moments.items()} | learner.local_state()[0] | random | state
-    )
+    return moments | learner.local_state()[0] | random | state
 
 
 def _moment_names(learner: Learner) -> list[str]:
@@ -47,7 +45,7 @@ def _moment_names(learner: Learner) -> list[str]:
 
 def counters(learner: Learner) -> Counters:
     """All counters of a learner."""
-    return learner.state()[1] | learner.local_state()[1]
+    return learner.all_counters() | learner.local_state()[1]
 
 
 def load(learner: Learner, model: State, optimiser: State, counted: Counters) -> None:
@@ -75,7 +73,7 @@ def load(learner: Learner, model: State, optimiser: State, counted: Counters) ->
         if name not in optimiser or optimiser[name].numel() != learner.sizes[name]:
             raise ValueError(f"the state has no {name} of {learner.sizes[name]} values")
         moments[name] = optimiser[name].numpy()
-    learner.load(moments, {name: int(counted[name]) for name in learner.state()[1]})
+    learner.load(moments, {name: int(counted[name]) for name in learner.all_counters()})
     learner.load_local_state(optimiser, counted)
     learner.load_random_state(strip_prefix(RANDOM_PREFIX, optimiser))
 

@@ -33,7 +33,7 @@ MODES = {
 QUICK = ("gradients", "multi_discriminator", "gossip to each")
 
 
-def train(url: str, mode: dict, workers: int = 2) -> tuple[config.Experiment, GanPair]:
+def train(url: str, mode: dict, workers: int = 2, replay_bytes: int | None = 0) -> tuple[config.Experiment, GanPair]:
     """Run workers to the end, on one Redis; returns the settings, and a pair of their kind."""
     settings = config.build(
         {
@@ -42,7 +42,7 @@ def train(url: str, mode: dict, workers: int = 2) -> tuple[config.Experiment, Ga
             "data": {"name": "mnist", "batch_size": 4},
             "model": {"name": "mlp", "latent": 4, "hidden": 8, "image_size": SHAPE[1]},
             "mode": mode,
-            "bus": {"replay_bytes": 0},
+            "bus": {"replay_bytes": replay_bytes},
             "run": {"steps": STEPS, "evaluate_every": 0, "snapshot_every": 0},
         }
     )
@@ -96,7 +96,8 @@ def test_a_redis_holds_no_more_than_the_stated_needs(redis_url, name):
 @pytest.mark.parametrize("name", ["gradients", "federated", "gossip"])
 def test_the_stated_needs_are_no_more_than_a_run_comes_to(redis_url, name):
     """The bound is tight: a run that has filled its streams uses most of it."""
-    settings, pair = train(redis_url, MODES[name])
+    # Within the budget for replays nothing is trimmed, as when a peer is lost.
+    settings, pair = train(redis_url, MODES[name], replay_bytes=None)
     used = max(kept(redis_url, settings, worker)[0] for worker in range(settings.workers))
     assert used > assemble.needs(settings, pair).outbox_bytes / 2
 

@@ -8,6 +8,8 @@ import numpy as np
 import pytest
 import torch
 
+import config
+from degan.core.runtime.checkpoint_lag import checkpoint_lag, kept_checkpoints
 from degan.core.runtime.connect import agreed_values, fingerprint
 from degan.training.gan_pair import GanPair
 from peers.errors import BusError, LeaseExpiredError, MessageError, StalledError
@@ -70,6 +72,21 @@ def sends(runner, vector):
     algorithm, results = runner.driver.algorithm, []
     algorithm.step = lambda: results.append(algorithm.agree(vector.copy()))
     return results
+
+
+@pytest.mark.parametrize(
+    ("overrides", "lag", "kept"),
+    [
+        (["mode.slack=2", "run.checkpoint_every=1"], 3, 4),
+        (["mode.slack=4", "run.checkpoint_every=2"], 6, 4),
+        (["mode.slack=2", "run.checkpoint_every=7", "run.keep_checkpoints=1"], 7, 2),
+        (["mode.slack=2", "run.checkpoint_every=20", "run.keep_checkpoints=1"], 0, 1),
+        (["mode.slack=0", "run.checkpoint_every=1"], 0, 3),
+    ],
+)
+def test_workers_keep_enough_checkpoints_to_have_one_in_common(overrides, lag, kept):
+    settings = config.load("smoke", ["run.evaluate_every=10", "run.snapshot_every=0", *overrides])
+    assert (checkpoint_lag(settings), kept_checkpoints(settings)) == (lag, kept)
 
 
 # --- beginning ------------------------------------------------------------------------------------

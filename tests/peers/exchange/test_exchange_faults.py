@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+
 import numpy as np
 import pytest
 
@@ -143,7 +145,7 @@ def test_a_replaying_worker_reads_and_publishes_again_the_rounds_since_its_check
         found, state = [], None
         for step in range(1, 7):
             found.append(exchange.exchange(gradients[step - 1, worker].copy(), lambda step=step: step == 4))
-            state = exchange.state() if step == 4 else state
+            state = copy.deepcopy(exchange.state()) if step == 4 else state
         return found, state
 
     (_, _), (found, state) = fleet.together(job)
@@ -158,7 +160,8 @@ def test_a_replaying_worker_reads_and_publishes_again_the_rounds_since_its_check
     for step in (5, 6):
         np.testing.assert_array_equal(again.exchange(gradients[step - 1, 1].copy()), found[step - 1])
     assert not again.bound.is_replaying
-    assert fleet.dropped() == [{"replayed": 2}, {}]
+    # Round 4 was in flight at the checkpoint, so it is published again too.
+    assert fleet.dropped() == [{"replayed": 3}, {}]
     # The run goes on: in step 7 both apply step 6.
     last = [fleet.exchanges[worker].exchange(gradients[6, worker].copy()) for worker in (0, 1)]
     np.testing.assert_array_equal(last[0], last[1])

@@ -170,6 +170,7 @@ class Pair:
 
     size = SIZE
     shapes = ((SIZE,),)
+    dtypes = ()
 
     def statistics(self):
         return np.zeros(3, np.float32)

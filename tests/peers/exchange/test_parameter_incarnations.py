@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+
 import numpy as np
 import pytest
 
@@ -127,18 +129,16 @@ def test_a_run_goes_on_from_its_checkpoint(monkeypatch):
             for step in steps:
                 weights[worker] += changes[step - 1, worker]
                 exchange.exchange(weights[worker], lambda step=step: step == 5)
-            return exchange.state()
+            return copy.deepcopy(exchange.state())
 
         return fleet.together(job)
 
     states = run(fleet, weights, range(1, 6))
-    copies = [{name: array.copy() for name, array in arrays.items()} for arrays, _ in states]
     saved = weights.copy()
     run(fleet, weights, range(6, 10))
     again = Lockstep(monkeypatch, 2, layout, SIZE, settings, first=[])
-    for worker, (exchange, (arrays, values)) in enumerate(zip(again.exchanges, states, strict=True)):
+    for exchange, (arrays, values) in zip(again.exchanges, states, strict=True):
         assert arrays["reference"].any()
-        np.testing.assert_array_equal(arrays["reference"], copies[worker]["reference"])
         exchange.load_state(arrays, values)
     for worker in (0, 1):
         again.exchanges[worker].start(Start("together", 5, again.incarnations([1 - worker])), 5)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import numpy as np
 
+from degan.core.runtime.checkpoint_lag import checkpoint_lag
 from degan.core.runtime.connect import limits
 from degan.core.runtime.requirements import Requirements, entry_bytes, float_bytes
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.training.codecs import build_codec
+from degan.training.codecs import build_codec, model_codec
 from degan.training.protocol import Learner
 from peers.exchange.auto import INITIAL_PARTS, PART_COUNTS
 from peers.exchange.exchange import make_rule
@@ -31,14 +32,18 @@ def min_keep_rounds(settings: Experiment) -> int:
 
 def keep_rounds(settings: Experiment, round_bytes: int) -> int:
     """The rounds that an outbox keeps: enough for the slack and, if they fit, for a replay from the last checkpoint."""
-    mode = settings.mode_as(PartialExchange)
     every = settings.checkpoint_every
     needed = min_keep_rounds(settings)
     replay = every + needed if every else 0
+    return max(needed, min(replay, _affordable_rounds(settings, round_bytes)))
+
+
+def _affordable_rounds(settings: Experiment, round_bytes: int) -> int:
+    """How many rounds fit into `bus.replay_bytes`."""
     budget_bytes = settings.bus.replay_bytes
     if budget_bytes is None:
-        budget_bytes = (512 if mode.slack == 0 else 64) * 2**20
-    return max(needed, min(replay, budget_bytes // max(1, round_bytes)))
+        budget_bytes = (512 if settings.mode_as(PartialExchange).slack == 0 else 64) * 2**20
+    return budget_bytes // max(1, round_bytes)
 
 
 def layout_of(settings: Experiment, learner: Learner, fingerprint: bytes = bytes(8)) -> ExchangeLayout:
@@ -46,7 +51,7 @@ def layout_of(settings: Experiment, learner: Learner, fingerprint: bytes = bytes
     mode = settings.mode_as(PartialExchange)
     return ExchangeLayout(
         schedule=Schedule(learner.size, INITIAL_PARTS if mode.parts == "auto" else mode.parts),
-        codec=build_codec(mode.codec, mode.topk_fraction, mode.rounding, learner.shapes),
+        codec=model_codec(settings, learner),
         state_size=learner.statistics().size,
         fingerprint=fingerprint,
         parts=PART_COUNTS if mode.parts == "auto" else (),
@@ -58,6 +63,7 @@ def options_of(settings: Experiment, layout: ExchangeLayout, learner: Learner | 
     mode = settings.mode_as(PartialExchange)
     run = settings.run
     round_bytes = sum(payload_sizes(layout.largest.size, layout.codec))
+    kept, affordable = keep_rounds(settings, round_bytes), _affordable_rounds(settings, round_bytes)
     return Options(
         **limits(settings),
         slack=mode.slack,
@@ -65,7 +71,9 @@ def options_of(settings: Experiment, layout: ExchangeLayout, learner: Learner | 
         own=mode.own,
         reduce=mode.reduce,
         byzantine=mode.byzantine,
-        keep_rounds=keep_rounds(settings, round_bytes),
+        checkpoint_lag=checkpoint_lag(settings),
+        keep_rounds=kept,
+        replay_rounds=affordable if affordable < kept else None,
         least_rounds=min_keep_rounds(settings),
         sync_periods=tuple(n for n in (settings.checkpoint_every, run.evaluate_every, run.snapshot_every) if n),
     )

@@ -6,12 +6,13 @@
         average of what all workers published in that step
 
 Invariants: each gradient of each worker reaches each live peer exactly once, at most p - 1 + slack steps late
-(with slack null, without a bound). With a slack bound, all workers wait for each other at a sync point, and a
-checkpoint holds the parts that are not due yet. With slack null no worker waits, and a run that is resumed as a whole
-loses the gradients in flight. Parameters are bitwise reproducible under any slack, and all workers end with the same
-weights.
+(with slack null, without a bound). With a slack bound, a run that is resumed as a whole continues as if it had not
+stopped. With slack null it loses the gradients in flight. Parameters are bitwise reproducible under any slack, and all
+workers end with the same weights.
 
-A sync point evaluates and saves the mean of the workers' running statistics. Each worker then continues with its own.
+With a bound, the workers wait for each other at a step that is evaluated, drawn or last. Such a step evaluates and
+saves the mean of their running statistics; each worker then continues with its own. A checkpoint alone is no barrier,
+and has the worker's own statistics.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from degan import user_code
 from degan.algorithms import AllExchange
 from degan.core.runtime.connect import agreed_values, fingerprint
 from degan.core.runtime.context import Context
@@ -41,7 +43,7 @@ from degan.training.device_vector import DeviceVector
 from degan.training.protocol import Learner, Vectors
 from peers.bus.interface import Bus
 from peers.exchange.exchange import Exchange
-from peers.exchange.remote import Vector
+from peers.exchange.remote import Remote, Vector
 from peers.types import Cursor
 from peers.wire.layout import payload_sizes
 
@@ -52,6 +54,8 @@ if TYPE_CHECKING:
 MAX_HONEST_WEIGHT = 1e6
 # In a checkpoint: the running statistics with which this worker continues training.
 OWN_STATISTICS = "trained.statistics"
+# In a checkpoint whose model has this worker's own running statistics: their newest mean.
+MEAN_STATISTICS = "mean.statistics"
 
 
 def check_exchange(settings: Experiment, learner: Learner, found: Rehearsal) -> None:
@@ -133,8 +137,7 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         cursors = {int(peer): Cursor.from_plain(fields) for peer, fields in saved.get("followed", {}).items()}
         followed = {peer: (cursor.incarnation, cursor.sequence) for peer, cursor in cursors.items()}
         start = self.meeting.meet(checkpoints, followed)
-        initial = self._learner.parameters((0, self._learner.size))
-        self.meeting.pattern = self._new_exchange(initial)
+        self.meeting.pattern = self._new_exchange(self._learner.parameters((0, self._learner.size)))
         arrays: Vectors = {}
         if start.kind == "join":
             if checkpoints and self._learner.own_pass is not None:
@@ -147,7 +150,7 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
             if start.step:
                 arrays, values = load(start.step)
                 self._exchange.load_state(arrays, values)
-                self._mean_statistics = self._learner.statistics()
+                self._mean_statistics = arrays.get(MEAN_STATISTICS, self._learner.statistics()).copy()
                 self._own = arrays.get(OWN_STATISTICS)
             last_step = self._exchange.start(start, start.step)
         self.meeting.check()
@@ -197,11 +200,17 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         return _overwrite_head(model, self._agree(model[: self._learner.size]))
 
     def agree_in_place(self) -> bool:
-        if self.attack or self._is_flushing:
+        def agree(weights: np.ndarray | Remote) -> None:
+            if self._is_flushing:
+                self._exchange.finish(weights)
+            else:
+                self._exchange.exchange(weights, lambda: self._is_last_step)
+
+        if self.attack:
             return False
         with self.driver.exchanging():
             self._count_exchange("parameters")
-            self._training.change_weights(lambda weights: self._exchange.exchange(weights, lambda: self._is_last_step))
+            self._training.change_weights(agree)
         return True
 
     def combine_in_place(self) -> bool:
@@ -255,6 +264,8 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
     # --- sync points and the end --------------------------------------------------------------
 
     def synchronise(self, step: int) -> bool:
+        if self._is_only_saved(step):
+            return True
         self._exchange.complete()
         own = self._learner.statistics() if self._own is None else self._own
         mean = self._exchange.average(own)
@@ -263,6 +274,16 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         self._learner.load_statistics(self._mean_statistics)
         self._own = own if own.size and step < self._settings.run.steps else None
         return True
+
+    def _is_only_saved(self, step: int) -> bool:
+        """Whether a sync point is just a checkpoint, for which no worker waits; the same answer at all workers."""
+        run = self._settings.run
+        is_saved, *is_shown = (
+            every and step % every == 0
+            for every in (self._settings.checkpoint_every, run.evaluate_every, run.snapshot_every)
+        )
+        is_last = step == run.steps or self.is_stopping(step)
+        return bool(is_saved) and not any(is_shown) and not is_last and user_code.callback() is None
 
     def finish(self) -> None:
         self.meeting.lease.leaving()
@@ -282,6 +303,8 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
     def state(self) -> tuple[Arrays, dict[str, Any]]:
         arrays, values = self._exchange.state()
         own = {} if self._own is None else {OWN_STATISTICS: self._own}
+        if self._own is None and self._mean_statistics.any() and not self._is_flushing:
+            own = {MEAN_STATISTICS: self._mean_statistics}
         return arrays | own | self.driver.state(), values
 
     def stats(self) -> dict[str, Any]:

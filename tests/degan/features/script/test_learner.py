@@ -12,6 +12,7 @@ from degan.errors import UsageError
 from degan.features.script.kept_state import KeptState
 from degan.features.script.learner import ScriptLearner, SharedWeights
 from degan.features.script.tensors import Layout, ScriptTensors, networks_of
+from peers.types import Slice
 from tests.support.devices import on_device
 
 
@@ -39,6 +40,51 @@ def test_the_parameters_keep_their_memory_type_and_format(dtype):
 
     assert [(one.data_ptr(), one.dtype, one.stride()) for one in model.parameters()] == before
     assert torch.cat([one.detach().flatten() for one in model.parameters()]).tolist() == values.tolist()
+
+
+def test_float32_parameters_are_changed_in_place_part_by_part():
+    """The first weight is not contiguous, and the last two share their memory."""
+    model = network().to(memory_format=torch.channels_last)
+    model[1].bias = nn.Parameter(model[1].weight.data)
+    learner = learner_of(model)
+    expected = learner.state()[0]["classifier"]
+    weights = learner.remote_weights()
+    part = Slice(5, learner.size - 2)
+    sent = weights.read(part)
+    weights.add(part, np.full(part.size, 2, np.float32))
+    weights.write(Slice(0, 2), np.float32([7, 8]))
+
+    assert sent().tolist() == expected[5:-2].tolist()
+    expected[5:-2] += 2
+    expected[:2] = 7, 8
+    assert model[0].bias.tolist() == expected[24:27].tolist()
+    learner.push()
+    assert torch.cat([one.detach().flatten() for one in model.parameters()]).tolist() == expected.tolist()
+    assert learner.live_tensors()["classifier.0.bias"].data_ptr() == model[0].bias.data_ptr()
+
+
+def test_the_final_model_outlasts_what_the_script_does_after_its_loop():
+    model = network()
+    learner = learner_of(model)
+    values = counting(learner)
+    learner.detach()
+    model[3].weight.data.zero_()
+    assert learner.view("classifier").tolist() == values.tolist()
+
+
+@pytest.mark.parametrize("value", [torch.nan, torch.inf, -torch.inf])
+def test_a_value_that_is_not_finite_is_refused(value):
+    model = network()
+    learner = learner_of(model)
+    model[3].weight.data[0, 1] = value
+    with pytest.raises(UsageError, match=r"classifier\.3\.weight has NaN"):
+        learner.pull()
+
+
+def test_kept_tensors_are_not_copied():
+    moment = torch.ones(3)
+    (state, _) = KeptState([Holder({"m": moment})], torch.device("cpu")).saved()
+    assert state["0"].data_ptr() == moment.data_ptr()
 
 
 @on_device

@@ -76,6 +76,15 @@ def test_an_algorithm_that_averages_begins_alike_and_brings_the_workers_together
     assert not torch.allclose(final[0], run.saved("top0")[WEIGHT], atol=1e-2)
 
 
+def test_partial_exchange_sends_the_raw_parts_of_a_16_bit_model_in_16_bits(sites):
+    wide = "model.register_parameter('wide', torch.nn.Parameter(torch.randn(250_000)))"
+    before = f"{wide}; model, x, y = (one.bfloat16() for one in (model, x, y))"
+    run = sites(2, "mode={name: partial_exchange, codec: raw, parts: 1, slack: 0}", before=before)
+    assert run.train() == [0, 0]
+    second, third = map(json.loads, (run.run / "w0" / "stats.jsonl").read_text().splitlines()[1:3])
+    assert third["received_bytes"] < 4.1 * 500_000 and second["received_bytes"] > 2 * 500_000
+
+
 @pytest.mark.parametrize("mode", ["federated", "gossip"])
 def test_a_model_of_16_bits_travels_in_16_bits(sites, mode):
     wide = "model.register_parameter('wide', torch.nn.Parameter(torch.randn(250_000)))"
@@ -84,6 +93,19 @@ def test_a_model_of_16_bits_travels_in_16_bits(sites, mode):
     last = json.loads((run.run / "w1" / "stats.jsonl").read_text().splitlines()[-1])
     # The initial weights, and one model in each round.
     assert 1 < last["received_bytes"] / ((1 + last["step"]) * 500_000) < 1.1
+
+
+@pytest.mark.parametrize("route", ["direct", "all_reduce"])
+def test_large_initial_weights_leave_the_node_once_all_have_them(sites, route):
+    before = "import degan.core.runtime.meeting; degan.core.runtime.meeting.KEPT_INITIAL_BYTES = 0"
+    inside = """\
+if W == epoch == 0:
+    import redis
+    settings = degan.features.script.site.current().settings
+    assert not redis.Redis.from_url(settings.peers[0]).keys(f"*{settings.name}*:board:initial")"""
+    run = sites(2, "mode.name=partial_exchange", f"mode.route={route}", before=before, inside=inside)
+    assert run.train() == [0, 0]
+    assert_equal(run.saved("top0", 1), run.saved("top0", 0))
 
 
 def test_the_initial_weights_spread_over_a_graph(sites):
@@ -105,6 +127,24 @@ def test_a_killed_run_resumes_bitwise(sites, dtype, mode):
     (killed.folder / "kill").unlink()
     assert killed.train("--resume", "latest") == [0, 0]
     assert_equal(killed.saved("final", 1), whole.saved("final", 1))
+
+
+def test_a_worker_runs_ahead_by_its_slack_and_the_killed_run_resumes_bitwise(sites):
+    """Worker 1 stays in its second pass until worker 0 has saved two more checkpoints; then both die."""
+    inside = """\
+if os.path.exists(f"{HERE}/kill") and (W, epoch) in ((0, 3), (1, 1)):
+    save("ahead")
+    while not all(os.path.exists(f"{HERE}/ahead-{other}-0") for other in (0, 1)):
+        time.sleep(0.01)
+    os.kill(os.getpid(), signal.SIGKILL)"""
+    whole, killed = (sites(2, "mode.name=partial_exchange", before="import time", inside=inside) for _ in range(2))
+    (killed.folder / "kill").touch()
+    assert whole.train() == [0, 0] and killed.train() == [-signal.SIGKILL] * 2
+
+    (killed.folder / "kill").unlink()
+    assert killed.train("--resume", "latest") == [0, 0]
+    for worker in (0, 1):
+        assert_equal(killed.saved("final", worker), whole.saved("final", worker))
 
 
 def test_another_worker_leads_after_the_leaders_death_and_all_stop_together(sites):

@@ -1,0 +1,61 @@
+"""Writes a safetensors file tensor by tensor, without a copy of the whole state.
+
+The library needs all tensors on the CPU at once, contiguous and untied, which takes such a copy. The
+format is a header's length (8 bytes, little-endian), the header as JSON, and the tensors' bytes.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import json
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+import safetensors.torch
+import torch
+
+ALIGNMENT = 8
+
+
+def write_tensors(path: Path, tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str] | None = None) -> str:
+    """Write tensors of any device and memory format; returns the file's SHA-256. Raises OSError."""
+    digest = hashlib.sha256()
+    with path.open("wb") as file:
+        for block in _blocks(tensors, metadata):
+            file.write(block)
+            digest.update(block)
+    return digest.hexdigest()
+
+
+def _blocks(tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str] | None) -> Iterator[bytes | memoryview]:
+    # The widest elements come first, so that every tensor is aligned.
+    names = sorted(tensors, key=lambda name: (-tensors[name].element_size(), name))
+    header: dict[str, object] = {"__metadata__": dict(metadata)} if metadata else {}
+    start = 0
+    for name in names:
+        tensor = tensors[name]
+        stop = start + tensor.numel() * tensor.element_size()
+        header[name] = {"dtype": _dtype_name(tensor.dtype), "shape": list(tensor.shape), "data_offsets": [start, stop]}
+        start = stop
+
+    text = json.dumps(header, separators=(",", ":")).encode()
+    text += b" " * (-len(text) % ALIGNMENT)
+    yield len(text).to_bytes(8, "little") + text
+    for name in names:
+        yield from tensor_bytes(tensors[name])
+
+
+def tensor_bytes(tensor: torch.Tensor, block_bytes: int = 2**22) -> Iterator[memoryview]:
+    """Yield a tensor's bytes in row-major order, block by block."""
+    values = tensor.detach().resolve_conj().resolve_neg().reshape(-1)
+    for block in values.split(block_bytes // tensor.element_size()) if values.numel() else ():
+        # A copy: `numpy` would forbid resizing the tensor's storage for good.
+        yield block.cpu().clone(memory_format=torch.contiguous_format).view(torch.uint8).numpy().data
+
+
+@functools.cache
+def _dtype_name(dtype: torch.dtype) -> str:
+    """The library's name for a dtype, which also refuses one that it cannot read."""
+    data = safetensors.torch.save({"one": torch.empty(1, dtype=dtype, device="cpu")})
+    return str(json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])["one"]["dtype"])
