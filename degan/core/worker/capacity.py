@@ -1,12 +1,14 @@
 """Checks that this host has enough memory for its workers, in the doctor and at the start of every run.
 
 A worker's memory is counted in vectors: float32 copies of all its trained parameters. The data is not counted.
+`degan.core.worker.footprint` has their number for each mode.
 """
 
 from __future__ import annotations
 
 import logging
 
+from degan.core.worker.footprint import footprint_of
 from degan.errors import UsageError
 from degan.settings import Experiment
 from degan.training.device import is_cpu
@@ -17,10 +19,13 @@ log = logging.getLogger(__name__)
 
 # On a CPU every worker holds weights, a gradient, and Adam's two moments.
 MIN_VECTORS = 4
-# Including the EMA, the staleness window, messages in flight, and the copies for a checkpoint and the final model.
-MAX_VECTORS = 16
 # At or above this size, the memory of a run is logged even if there is enough.
 NOTABLE_BYTES = 2**32
+
+
+def _peak_bytes(settings: Experiment, workers: int, values: int, redis_bytes: int = 0) -> int:
+    vectors = footprint_of(settings)
+    return round(workers * (vectors.worker * 4 * values + (redis_bytes or vectors.redis * 4 * values)))
 
 
 def finding(settings: Experiment, workers: int, values: int, redis_bytes: int = 0, held_bytes: int = 0) -> Finding:
@@ -28,7 +33,7 @@ def finding(settings: Experiment, workers: int, values: int, redis_bytes: int = 
 
     Args:
         values: the number of one worker's trained parameters.
-        redis_bytes: the memory that one worker needs on its Redis; 0 if not known yet.
+        redis_bytes: the memory that one worker needs on its Redis; 0 for the usual amount of its mode.
         held_bytes: the memory that this process has already allocated; it counts as free.
     """
     free = memory.free_bytes()
@@ -37,11 +42,12 @@ def finding(settings: Experiment, workers: int, values: int, redis_bytes: int = 
 
     free += held_bytes
     min_bytes = workers * MIN_VECTORS * 4 * values
-    max_bytes = workers * (MAX_VECTORS * 4 * values + redis_bytes)
-    what = f"the vectors of {workers} worker{'' if workers == 1 else 's'}"
-    fix = "use smaller networks" if workers == 1 else "use smaller networks, or fewer workers on this host"
-    if redis_bytes:
-        what += " and their Redis"
+    max_bytes = _peak_bytes(settings, workers, values, redis_bytes)
+    what = (
+        "the vectors of 1 worker and its Redis" if workers == 1 else f"the vectors of {workers} workers and their Redis"
+    )
+    fitting = values * free // max(1, max_bytes)
+    fix = f"use networks of at most {fitting:,} values" + (", or fewer workers on this host" if workers > 1 else "")
     if min_bytes > free and is_cpu(settings.device):
         return Finding(
             "memory",
@@ -72,5 +78,5 @@ def check(settings: Experiment, workers: int, values: int, held_bytes: int = 0) 
         raise UsageError(f"{line}; {result.fix}")
     if result.state == WARN:
         log.warning("%s, so the system may end a worker; %s", line, result.fix)
-    elif workers * MAX_VECTORS * 4 * values >= NOTABLE_BYTES:
+    elif _peak_bytes(settings, workers, values) >= NOTABLE_BYTES:
         log.info("%s", line)

@@ -8,6 +8,7 @@ import pytest
 
 import config
 from degan.core.worker import capacity
+from degan.core.worker.footprint import footprint_of
 from degan.utils import memory
 from degan.worker import __main__ as worker
 from degan.worker import prepare
@@ -17,21 +18,38 @@ from tests.support.devices import pretend
 MIB = 2**20
 # The values of a vector of one MiB.
 VALUES = MIB // 4
-SETTINGS = config.load("smoke", ["device=cpu"])
+# A GAN with an EMA takes 5.7 vectors, and this exchange with two peers 1 + 3 / 8 + 2 * (6 / 8 + 1 / 4) + 3 / 4.
+EXCHANGE = "mode={name: partial_exchange, parts: 4, slack: 2, codec: float16}"
+SETTINGS = config.load("smoke", ["device=cpu", EXCHANGE])
 
 
 @pytest.fixture
 def free(monkeypatch):
-    return lambda free_bytes: monkeypatch.setattr(memory, "free_bytes", lambda: free_bytes)
+    return lambda free_bytes: monkeypatch.setattr(memory, "free_bytes", lambda: free_bytes and int(free_bytes))
 
 
 @pytest.mark.parametrize(
     ("free_bytes", "state"),
-    [(54 * MIB, OK), (54 * MIB - 1, WARN), (12 * MIB, WARN), (12 * MIB - 1, FAIL), (None, WARN)],
+    [(35.5 * MIB, OK), (35.4 * MIB, WARN), (12 * MIB, WARN), (12 * MIB - 1, FAIL), (None, WARN)],
 )
-def test_three_workers_take_four_to_sixteen_vectors_each_and_their_redis(free, free_bytes, state):
+def test_three_workers_take_four_vectors_each_up_to_their_peak_and_their_redis(free, free_bytes, state):
     free(free_bytes)
     assert capacity.finding(SETTINGS, 3, VALUES, redis_bytes=2 * MIB).state == state
+
+
+def test_the_named_size_fits(free):
+    free(100 * MIB)
+    named = int(capacity.finding(SETTINGS, 3, 10**9).fix.split()[5].replace(",", ""))
+    assert [capacity.finding(SETTINGS, 3, values).state for values in (named, named + 10)] == [OK, WARN]
+
+
+def test_the_peak_follows_the_mode_and_the_number_of_peers():
+    def peak(mode, workers=2):
+        return footprint_of(config.load("smoke", [f"mode={{name: {mode}}}", f"peers={workers}"])).worker
+
+    assert peak("local") < peak("partial_exchange") < peak("partial_exchange, parts: 1")
+    assert peak("federated") < peak("diloco") < peak("diloco", 8)
+    assert peak("diloco, route: all_reduce, fraction: 1", 8) < peak("diloco")
 
 
 def test_a_gpu_holds_the_vectors_that_a_cpu_must_have(free, monkeypatch):
@@ -49,8 +67,12 @@ def test_memory_that_a_worker_has_already_is_not_missing(free):
     ("values", "free_gib", "line"),
     [
         (VALUES, 100, None),
-        (200_000_000, 100, "100.0 GiB free; the vectors of 2 workers take up to 23.8 GiB"),
-        (200_000_000, 9, "so the system may end a worker; use smaller networks, or fewer workers on this host"),
+        (200_000_000, 100, "100.0 GiB free; the vectors of 2 workers and their Redis take up to 16.9 GiB"),
+        (
+            200_000_000,
+            9,
+            "so the system may end a worker; use networks of at most 106,663,095 values, or fewer workers on this host",
+        ),
     ],
 )
 def test_a_start_speaks_only_of_much_memory(free, caplog, values, free_gib, line):
@@ -65,10 +87,10 @@ def test_the_launchers_preparation_refuses_workers_that_cannot_fit(free, capsys)
     assert prepare.main(["--config", "smoke"]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith("degan: memory: the networks have ") and "1.0 MiB free; the vectors of 3 workers" in line
-    assert line.endswith("; use smaller networks, or fewer workers on this host")
+    assert "; use networks of at most " in line
 
 
 def test_a_worker_that_is_started_by_hand_looks_at_the_memory_itself(free, capsys):
     free(MIB)
     assert worker.main(["0", "--config", "smoke", "--dry-run", "--quiet"]) == 0
-    assert "the vectors of 1 worker take up to" in capsys.readouterr().err
+    assert "the vectors of 1 worker and its Redis take up to" in capsys.readouterr().err
