@@ -1,0 +1,1 @@
+"""What a large model costs: memory, and the time of its transfers."""
