@@ -33,6 +33,7 @@ from degan.utils.command_names import rewrite_commands
 from degan.utils.logs import Log
 from degan.utils.paths import expand
 from launch import processes
+from launch.new_route import route_settings
 from launch.options import DefaultValue, split_hosts
 
 ALGORITHM = "algorithm.py"
@@ -95,6 +96,7 @@ COMMENTS = {
     "leaders": "workers that may lead: the first n, or a list; null is the first three",
     "leader_trains": "whether the leader also trains on its shard",
     "standby": "when standby leaders read the model: every k rounds, or on_demand",
+    "route": "all_reduce keeps a worker's traffic from growing with the workers; see docs/all_reduce.md",
     "fraction": "fraction of the live workers selected for a round",
     "local_steps": "local steps per round",
     "weighting": "the weight of each worker's update",
@@ -174,8 +176,11 @@ def run(
         return _write_experiment(
             _dp_experiment_text(name, data_overrides, mode, peers, classify, epsilon, log), name, hosts, log
         )
-    text = experiment_text(name, data, root, mode, peers, {"data": data_overrides}, classify)
+    blocks: dict[str, Any] = {"data": data_overrides}
+    text = experiment_text(name, data, root, mode, peers, blocks, classify)
     settings = degan.settings.build(degan.settings.parse(text))
+    lines: list[str] = []
+    values = 0
 
     path = Path(SETTINGS)
     root_exists = root is not None and expand(root, "--root").exists()
@@ -184,7 +189,7 @@ def run(
             raise UsageError(f"--root {root}: there is no such folder; name the folder with the images")
         may_mix = isinstance(mode, DefaultValue) and (len(peers) if isinstance(peers, list) else peers) > 1
         site_data = {"root": root, **({"split": {"kind": "own"}} if hosts else {}), **data_overrides}
-        mode, blocks, lines, guessed = _choose_recipe(
+        mode, blocks, lines, guessed, values = _choose_recipe(
             site_data, 1 if hosts else workers, mode, [may_mix, minutes, classify], log
         )
         if guessed and hosts:
@@ -193,17 +198,18 @@ def run(
             log.warn(f"warning: the guesses are written to {path} as settings; check data.{', data.'.join(guessed)}")
             data_overrides |= guessed
         blocks["data"] |= data_overrides
-        text = "".join(f"# {line}\n" for line in lines) + experiment_text(
-            name, data, root, mode, peers, blocks, classify
-        )
     elif (data in BUILT_IN or root_exists and not settings.data.download) and not path.exists():
-        length = _estimate_run_length(text, 1 if hosts else workers, minutes, log)
-        text = experiment_text(name, data, root, mode, peers, {"data": data_overrides, "run": length}, classify)
+        blocks["run"], values = _estimate_run_length(text, 1 if hosts else workers, minutes, log)
     elif not path.exists():
         if root is not None and not root_exists and not hosts:
             log.warn(f"warning: there is no {root} yet; put the data there before the run, or set data.download")
         _report_no_estimate("its data is not here", minutes, log)
-    return _write_experiment(text, name, hosts, log)
+
+    text = experiment_text(name, data, root, mode, peers, blocks, classify)
+    if route := route_settings(degan.settings.parse(text), values):
+        blocks["mode"] = blocks.get("mode", {}) | route
+        text = experiment_text(name, data, root, mode, peers, blocks, classify)
+    return _write_experiment("".join(f"# {line}\n" for line in lines) + text, name, hosts, log)
 
 
 def _write_experiment(text: str, name: str, hosts: str, log: Log) -> int:
@@ -236,7 +242,7 @@ def _dp_experiment_text(
 
     if is_folder and expand(data["root"], "--root").exists():
         site_data = {key: value for key, value in data.items() if key != "name"}
-        _, blocks, _, guessed = _choose_recipe(
+        _, blocks, _, guessed, _ = _choose_recipe(
             site_data, len(peers) if isinstance(peers, list) else peers, mode, [False, None, classify, epsilon], log
         )
         if guessed and on_hosts:
@@ -293,16 +299,19 @@ def _parse_data_overrides(overrides: Sequence[str]) -> dict[str, Any]:
     return values
 
 
-def _estimate_run_length(text: str, workers: int, minutes: float | None, log: Log) -> dict[str, Any]:
-    """Return the `run` settings for a run of at most `minutes` on this machine, and print the expected duration."""
+def _estimate_run_length(text: str, workers: int, minutes: float | None, log: Log) -> tuple[dict[str, Any], int]:
+    """Time a run of at most `minutes` on this machine, and print the expected duration.
+
+    Returns the `run` settings, and the size of the model; 0 if it is unknown.
+    """
     command = [sys.executable, "-m", "degan.cli.new_duration", text, str(workers), json.dumps(minutes)]
     result = processes.run(command, environment=processes.environment_for_degan())
     if result.code:
         _report_no_estimate(str(processes.failure("the timing", result.code, result.errors.splitlines())), minutes, log)
-        return {}
+        return {}, 0
     plan = json.loads(result.output)
     log.show(plan["line"])
-    return dict(plan["run"])
+    return dict(plan["run"]), plan["values"]
 
 
 def _report_no_estimate(why: str, minutes: float | None, log: Log) -> None:
@@ -314,10 +323,11 @@ def _report_no_estimate(why: str, minutes: float | None, log: Log) -> None:
 
 def _choose_recipe(
     data: dict[str, Any], workers: int, mode: str, recipe_args: Sequence[Any], log: Log
-) -> tuple[str, dict[str, Any], list[str], dict[str, Any]]:
+) -> tuple[str, dict[str, Any], list[str], dict[str, Any], int]:
     """Choose a recipe for the images and this machine.
 
-    Returns the mode, the settings blocks, lines about what to expect, and the guessed data settings.
+    Returns the mode, the settings blocks, lines about what to expect, the guessed data settings, and the size of the
+    model; 0 if it is unknown.
 
     Args:
         recipe_args: the further arguments of `degan.cli.new_recipe.recipe`.
@@ -337,7 +347,7 @@ def _choose_recipe(
     log.show("\n".join(lines))
     for warning in recipe["warnings"]:
         log.warn(f"warning: {warning}")
-    return recipe["mode"], recipe["blocks"], lines, recipe["proposed"]
+    return recipe["mode"], recipe["blocks"], lines, recipe["proposed"], recipe.get("values", 0)
 
 
 def write_algorithm(log: Log) -> int:

@@ -89,20 +89,26 @@ class Machine(NamedTuple):
 
 
 class Costs(NamedTuple):
-    """Wall-clock seconds while all workers run: per batch, per evaluation, and for all one-off work."""
+    """Wall-clock seconds while all workers run: per batch, per evaluation, and for all one-off work.
+
+    Attributes:
+        values: the size of the model that was timed.
+    """
 
     batch_s: float
     evaluation_s: float
     once_s: float
+    values: int = 0
 
 
 class DurationPlan(NamedTuple):
-    """The `run` settings for a duration, each worker's batches, and a line that states the estimate."""
+    """The `run` settings for a duration, each worker's batches, a line that states the estimate, and `Costs.values`."""
 
     run: dict[str, Any]
     batches: int
     seconds: float
     line: str
+    values: int = 0
 
 
 def image_s(settings: Pretrained, machine: Machine) -> float:
@@ -166,7 +172,7 @@ def costs_of(settings: Experiment, source: Source, machine: Machine) -> Costs:
             * feature_classifier.samples_to_train(source)
         )
     slowdown = machine.slowdown
-    return Costs(batch_s * slowdown, evaluation_s * slowdown, once_s * slowdown + shared_s)
+    return Costs(batch_s * slowdown, evaluation_s * slowdown, once_s * slowdown + shared_s, learner.size)
 
 
 def plan_run(
@@ -197,9 +203,8 @@ def plan_run(
         f"steps){students}; --minutes N writes another length"
     )
     every = SNAPSHOTS_PER_EVALUATION * period if evaluations else 0
-    return DurationPlan(
-        {"steps": steps, "snapshot_every": period, "evaluate_every": every}, steps * batches, seconds, line
-    )
+    length = {"steps": steps, "snapshot_every": period, "evaluate_every": every}
+    return DurationPlan(length, steps * batches, seconds, line, costs.values)
 
 
 def plan_experiment(settings: Experiment, workers: int, minutes: float | None) -> DurationPlan:

@@ -173,7 +173,7 @@ def recipe(
     """Choose the `mode` and settings (`blocks`) for a run of about `minutes`, with `lines` and `warnings` to show.
 
     Without the pretrained weights that a GAN needs, the blocks declare only the data. `proposed` has the settings
-    of the data that replace the guesses about this folder.
+    of the data that replace the guesses about this folder. A GAN's recipe has its size as `values`.
 
     Args:
         given: the settings of the data, with its root.
@@ -346,7 +346,7 @@ def _gan_recipe(
     for batches in (batches for batches in stages if batches > reached):
         minutes = (plan.seconds + (batches - plan.batches) * costs.batch_s) / 60
         lines.append(f"  after {batches:,} batches (about --minutes {math.ceil(minutes)}): {stages[batches]}")
-    return {"mode": mode, "blocks": blocks, "lines": lines}
+    return {"mode": mode, "blocks": blocks, "lines": lines, "values": costs.values}
 
 
 def _print_recipe() -> int:

@@ -32,7 +32,7 @@ def here(tmp_path, monkeypatch):
 def untimed(request, monkeypatch):
     """The timing starts a process; only the slow tests let it."""
     if not request.node.get_closest_marker("slow"):
-        monkeypatch.setattr("launch.new._estimate_run_length", lambda *words: {})
+        monkeypatch.setattr("launch.new._estimate_run_length", lambda *words: ({}, 0))
 
 
 def variants(text: str) -> list[tuple[str, str]]:
