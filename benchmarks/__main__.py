@@ -9,6 +9,7 @@ import argparse
 import json
 import subprocess
 import sys
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from benchmarks.table import show
@@ -32,11 +33,11 @@ NAMES = (
 )
 
 
-def bars_of(name: str) -> list[dict[str, object]]:
-    """Run a benchmark, show its output, and return its bars as rows."""
+def bars_of(name: str, words: Sequence[str]) -> list[dict[str, object]]:
+    """Run Python with these words, show its output, and return its bars as rows."""
     print(f"\n== benchmark {name}", flush=True)
     last = ""
-    with subprocess.Popen([sys.executable, str(HERE / f"{name}.py")], stdout=subprocess.PIPE, text=True) as child:
+    with subprocess.Popen([sys.executable, *words], stdout=subprocess.PIPE, text=True) as child:
         assert child.stdout is not None
         for line in child.stdout:
             last = line
@@ -49,15 +50,20 @@ def bars_of(name: str) -> list[dict[str, object]]:
     return [{"benchmark": name, **bar, "ok": "ok" if bar["ok"] else "MISSED"} for bar in bars]
 
 
+def run_all(commands: Mapping[str, Sequence[str]]) -> int:
+    """Run benchmarks, given as Python's arguments by name, and show all their bars. Returns the exit status."""
+    rows = [row for name, words in commands.items() for row in bars_of(name, words)]
+    show("all bars", rows)
+    return int(any("MISSED" in row.values() for row in rows))
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__.splitlines()[0])
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"of {', '.join(NAMES)}; without one all of them")
     chosen = parser.parse_args().names or NAMES
     if strangers := set(chosen) - set(NAMES):
         parser.error(f"no benchmark {min(strangers)}; there are {', '.join(NAMES)}")
-    rows = [row for name in chosen for row in bars_of(name)]
-    show("all bars", rows)
-    return int(any("MISSED" in row.values() for row in rows))
+    return run_all({name: [str(HERE / f"{name}.py")] for name in chosen})
 
 
 if __name__ == "__main__":

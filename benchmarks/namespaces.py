@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import json
 import os
 import shutil
 import socket
@@ -70,6 +71,12 @@ class Namespaces:
                 if rate_mbit is not None:
                     limits = ["rate", f"{rate_mbit:g}mbit", "burst", str(BURST_BYTES), "latency", LATENCY]
                     _run(*words, "add", "dev", device, "root", "tbf", *limits)
+
+    def delivered_bytes(self) -> int:
+        """What the switch has sent to all namespaces so far, with the headers of the packets."""
+        words = ["ip", "-n", self._switch, "-json", "-statistics", "link", "show", "master", "bridge"]
+        ports = json.loads(subprocess.run(words, check=True, capture_output=True).stdout)
+        return sum(port["stats64"]["tx"]["bytes"] for port in ports if port)
 
     def socket(self, k: int) -> socket.socket:
         """A TCP socket of namespace `k`, for this process."""

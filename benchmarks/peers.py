@@ -30,10 +30,10 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-import numpy as np
 
 import config
 from benchmarks import processes, rounds
+from benchmarks.large_model.team import team
 from benchmarks.table import finish, show
 from tests.support.servers import free_port
 
@@ -66,8 +66,6 @@ def parser() -> argparse.ArgumentParser:
     found.add_argument("--turns", type=int, default=3)
     found.add_argument("--rounds", type=int, default=40, help="of a run; a quarter of them with the large vector")
     found.add_argument("--steps", type=int, default=1000, help="of the GAN")
-    found.add_argument("--average", nargs=4, help=argparse.SUPPRESS)
-    found.add_argument("--urls", nargs="+", help=argparse.SUPPRESS)
     return found
 
 
@@ -121,52 +119,19 @@ def flower_s(python: Path, workers: int, values: int, count: int) -> float:
     return median_s(in_folder(run))
 
 
-def hivemind_s(python: Path, workers: int, values: int, count: int) -> float:
-    """The median time of a round of hivemind, in seconds."""
-
-    def run(folder: Path) -> object:
-        words = [workers, WARM + count, values, folder]
-        commands = [[python, HERE / "with_hivemind.py", number, *words] for number in range(workers)]
-        return run_all(commands, folder / "out", folder / "log")
-
-    return median_s(in_folder(run))
-
-
 def federated_s(workers: int, values: int, count: int) -> float:
     """The median time of a federated round of degan, in seconds."""
     words = ["--workers", str(workers), "--values", str(values), "--rounds", str(count)]
     return rounds.round_s(rounds.parser().parse_args(words))
 
 
-def average_s(workers: int, values: int, count: int) -> float:
-    """The median time of a round of `peers.averaging`, in seconds."""
-
-    def run(folder: Path) -> object:
-        with contextlib.ExitStack() as stack:
-            servers = [processes.redis_server(folder / f"redis{k}", near=True) for k in range(workers)]
-            urls = [stack.enter_context(server).url for server in servers]
-            words = ["--urls", *urls, "--average"]
-            out = folder / "out"
-            commands = [
-                [sys.executable, __file__, *words, number, WARM + count, values, out] for number in range(workers)
-            ]
-            return run_all(commands, out, folder / "log")
-
-    return median_s(in_folder(run))
-
-
-def average(number: int, count: int, values: int, out: Path, urls: Sequence[str]) -> None:
-    """One worker of `average_s`."""
-    from peers.averaging import Averaging
-
-    took_s = []
-    with Averaging("bench", number, urls, np.full(values, number, np.float32)) as mean:
-        for _ in range(count):
-            began = time.monotonic()
-            mean.average()
-            took_s.append(time.monotonic() - began)
-    if number == 0:
-        out.write_text(json.dumps(took_s))
+def average_s(workers: int, values: int, count: int, system: str = "direct", python: Path | None = None) -> float:
+    """The median time of a mean by `peers.averaging`, or by another system in its Python, in seconds."""
+    with processes.new_folder() as folder, contextlib.ExitStack() as stack:
+        servers = [] if python else [processes.redis_server(folder / f"redis{k}", near=True) for k in range(workers)]
+        urls = [stack.enter_context(server).url for server in servers]
+        group = stack.enter_context(team(system, workers, values, folder, urls, python=python or sys.executable))
+        return median_s([group.round_s() for _ in range(WARM + count)])
 
 
 def trained(way: str, mode: Sequence[str], data: str, steps: int) -> dict[str, float]:
@@ -234,10 +199,6 @@ def pairs(data: str, turns: int, steps: int) -> list[dict[str, object]]:
 
 def main() -> int:
     words = parser().parse_args()
-    if words.average:
-        number, count, values, out = words.average
-        average(int(number), int(count), int(values), Path(out), words.urls)
-        return 0
     processes.end_tidily()
     chosen, turns, bars = words.only or ("rounds", "averages", "pair"), words.turns, []
     few = max(WARM + 1, words.rounds // 4)
@@ -247,7 +208,7 @@ def main() -> int:
         rows += against("Flower", turns, cases, federated_s, lambda *case: flower_s(words.flower, *case))
     if "averages" in chosen and words.hivemind:
         cases = ((2, LARGE, few), (4, LARGE, few))
-        rows += against("hivemind", turns, cases, average_s, lambda *case: hivemind_s(words.hivemind, *case))
+        rows += against("hivemind", turns, cases, average_s, lambda *case: average_s(*case, "hivemind", words.hivemind))
     if rows:
         show("Time of a round without training", rows)
         for row in rows:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
-import json
 import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -40,12 +38,3 @@ def test_a_classifier_knows_a_class_that_only_the_other_worker_has(installed, re
 def test_a_trainer_averages_a_language_model(installed, redis_url, tmp_path):
     first, second = (said.splitlines()[-1] for said in ran(installed, "average_transformers.py", redis_url, tmp_path))
     assert first == second and first.startswith("4 averages")
-
-
-@pytest.mark.slow
-def test_the_benchmark_compares_an_average_with_another_of_the_same_run():
-    words = [sys.executable, ROOT / "benchmarks" / "averaging.py", "--width", "8", "--rounds", "2"]
-    done = subprocess.run(words, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    found = json.loads(done.stdout.splitlines()[-1])
-    assert found["values"] == 720 and found["ratio"] > 0
