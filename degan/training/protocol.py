@@ -25,7 +25,6 @@ from degan.training.total import Summed
 
 if TYPE_CHECKING:
     from degan.training.custom_optimiser import CustomOptimiser
-    from peers.exchange.remote import Remote
 
 # float32, one-dimensional, by name.
 Vectors = dict[str, np.ndarray]
@@ -138,8 +137,8 @@ class Learner:
         """The weights and the gradient themselves, float32 (size,) each, if on an accelerator; else None."""
         return None
 
-    def remote_weights(self) -> Remote | None:
-        """The weights, to be read and changed part by part, if they are not one array or tensor; else None."""
+    def remote_weights(self) -> Any:
+        """The weights as a `peers.exchange.remote.Remote`, if they are not one array or tensor; else None."""
         return None
 
     def statistics(self) -> np.ndarray:
