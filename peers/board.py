@@ -19,15 +19,16 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from peers.bus.interface import Bus
 from peers.errors import BusError, MessageError
+from peers.session.lease import live_leases
 from peers.session.states import Vectors, fetch_state, post_state
-from peers.types import Lease, RoundQuery
+from peers.types import RoundQuery
 from peers.wire.layout import WholeVectors
 
 MIN_POLL_S, MAX_POLL_S = 0.005, 0.5
@@ -89,16 +90,6 @@ class Board:
             if incarnation := self._bus.last(peer):
                 return self.fetch(peer, incarnation)
         return None
-
-
-def live_leases(bus: Bus, peers: Collection[int] | None = None) -> dict[int, Lease]:
-    """The leases that these peers hold, by default all that the bus follows. A node that does not answer has none."""
-    leases: dict[int, Lease] = {}
-    for server, group in enumerate(bus.servers):
-        if watched := [peer for peer in group if peers is None or peer in peers]:
-            with contextlib.suppress(BusError):
-                leases |= {peer: lease for peer, lease in bus.leases(server, watched).items() if lease is not None}
-    return leases
 
 
 def transfers(bus: Bus) -> dict[str, int]:

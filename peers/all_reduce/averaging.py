@@ -13,7 +13,7 @@ import numpy as np
 
 from peers.all_reduce.exchange import ReducedExchange, sends_differences
 from peers.all_reduce.group import Group
-from peers.all_reduce.layout import Plan, ReduceLayout, Segment, exact_plan
+from peers.all_reduce.layout import Plan, ReduceLayout, Segment
 from peers.all_reduce.mean import FeedbackEncoder, add_reference, reduce_now
 from peers.all_reduce.transfer import WeightedReduce
 from peers.bus.interface import Bus
@@ -54,7 +54,7 @@ class SynchronousAverage:
         return None if self._reference is None else self._reference[chunk.place]
 
     def average(self, round: int, values: np.ndarray) -> tuple[np.ndarray, tuple[int, ...]]:
-        plan = self._plan if self._plan.is_exact or self._reference is not None else exact_plan([self._plan])
+        plan = self._plan if self._plan.is_exact or self._reference is not None else self._plan.exact()
         result = reduce_now(self._group, round, self._encoder.encode(plan, values, self._known, self._weight))
         add_reference(result, self._known)
         mean = values if result.values is None else result.values

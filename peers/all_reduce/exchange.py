@@ -16,7 +16,7 @@ import numpy as np
 
 from peers.all_reduce.checkpoint import group_state, load_group_state
 from peers.all_reduce.group import Group, Load, MakeState
-from peers.all_reduce.layout import Plan, ReduceLayout, exact_plan
+from peers.all_reduce.layout import Plan, ReduceLayout
 from peers.all_reduce.mean import unweighted
 from peers.all_reduce.reducer import Result
 from peers.all_reduce.rules import GradientRule, Rule, WeightRule
@@ -62,6 +62,7 @@ class ReducedExchange:
     ):
         assert options.slack is not None, "an all-reduce needs a staleness bound"
         self._slack, self._plans = options.slack, plans
+        self._exact_plans = [plan.exact() for plan in plans]
         is_gradient = options.exchange == "gradients"
         rule = "sum" if is_gradient and options.reduce == "mean" else options.reduce
         self._group = Group(bus, layout, reduce or unweighted(rule, options.byzantine), options, log)
@@ -141,10 +142,11 @@ class ReducedExchange:
         results: list[Result] = []
 
         def submit(term: Term) -> list[Result]:
-            results.extend(self._submit(term, is_synchronous=True))
-            return list(results)
+            newer = self._submit(term, is_synchronous=True)
+            results.extend(newer)
+            return newer
 
-        self._rule.flush(values, exact_plan(self._plans), submit)
+        self._rule.flush(values, self._exact_plans, submit)
         self._group.admit(results, self._round)
         return bool(results[-1].weights)
 
@@ -175,7 +177,7 @@ class ReducedExchange:
         needs_flush = self._rule.needs_flush or bool(self._group.pending)
         if needs_flush:
             self._round += 1
-            self._rule.flush(values, exact_plan(self._plans), lambda term: self._submit(term, is_synchronous=True))
+            self._rule.flush(values, self._exact_plans, lambda term: self._submit(term, is_synchronous=True))
         self._group.finish(self._round)
         return values if needs_flush else None
 
@@ -194,7 +196,7 @@ class ReducedExchange:
 
     def state(self) -> tuple[Vectors, dict[str, Any]]:
         arrays, values = group_state(self._group)
-        return arrays | {RULE + name: vector.copy() for name, vector in self._rule.state().items()}, values
+        return arrays | {RULE + name: vector for name, vector in self._rule.state().items()}, values
 
     def load_state(self, arrays: Vectors, values: dict[str, Any]) -> None:
         self._rule.load_state(_rule_vectors(arrays))

@@ -82,6 +82,11 @@ class Plan:
     def is_exact(self) -> bool:
         return all(segment.codec.is_exact for segment in self.segments)
 
+    def exact(self) -> Plan:
+        """The plan for the same values, without lossy codecs."""
+        raw = CODECS["raw"]
+        return Plan((one if one.codec.is_exact else one._replace(codec=raw) for one in self.segments), self.seats)
+
     def local(self, chunk: Segment) -> slice:
         """The place of a chunk in an array that holds `span`."""
         return slice(chunk.span.start - self.span.start, chunk.span.stop - self.span.start)
@@ -97,12 +102,6 @@ class Plan:
             self.home(chunk) if self.home(chunk) in members else view[chunk // self.seats % len(view)]
             for chunk in range(len(self.chunks))
         ]
-
-
-def exact_plan(plans: Sequence[Plan]) -> Plan:
-    """One plan for the values of consecutive plans, without lossy codecs."""
-    segments = [segment for plan in plans for segment in plan.segments]
-    return Plan((one if one.codec.is_exact else one._replace(codec=CODECS["raw"]) for one in segments), plans[0].seats)
 
 
 def _split(segment: Segment, seats: int) -> list[Slice]:

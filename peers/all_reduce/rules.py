@@ -50,8 +50,8 @@ class Rule(Protocol):
     def run(self, values: Values, plan: Plan, due: list[Result], submit: Submit, is_synchronous: bool) -> None:
         """Apply the results that are due, and submit a term. Changes `values`, and empties `due`."""
 
-    def flush(self, values: Values, plan: Plan, submit: Submit) -> None:
-        """Run a synchronous round with all that is left. `plan` covers the whole vector with an exact codec."""
+    def flush(self, values: Values, plans: Sequence[Plan], submit: Submit) -> None:
+        """Exchange all that is left, synchronously, part by part. `plans` have exact codecs."""
 
     def set_in_flight(self, terms: Sequence[Term]) -> None:
         """Replace the terms whose results will be applied."""
@@ -108,13 +108,14 @@ class WeightRule:
         for result in submit(term):
             self._apply(values, result, self._reference, is_fresh=result.term is term)
 
-    def flush(self, values: Values, plan: Plan, submit: Submit) -> None:
+    def flush(self, values: Values, plans: Sequence[Plan], submit: Submit) -> None:
         # The mean of the weights includes what the earlier rounds would still correct.
-        result = submit(self._encode(values, plan, None, may_borrow=True))[-1]
         self._in_flight = []
-        if self._reference is not None and result.values is not None:
-            self._reference = result.values
-        self._apply(values, result, None, is_fresh=True)
+        for plan in plans:
+            result = submit(self._encode(values, plan, None, may_borrow=True))[-1]
+            if self._reference is not None and result.values is not None:
+                self._reference[plan.span.start : plan.span.stop] = result.values
+            self._apply(values, result, None, is_fresh=True)
 
     def _encode(self, values: Values, plan: Plan, reference: np.ndarray | None, may_borrow: bool) -> Term:
         earlier = [term for term in self._in_flight if term.plan is plan and term.weight]
@@ -203,10 +204,11 @@ class GradientRule:
         is_whole_and_fresh = not self.needs_flush and plan.is_exact and len(due) == 1 and due[0].term is term
         self._apply(values, due, self._is_delayed or is_whole_and_fresh)
 
-    def flush(self, values: Values, plan: Plan, submit: Submit) -> None:
+    def flush(self, values: Values, plans: Sequence[Plan], submit: Submit) -> None:
         left = self._window.state()
         self._window = GradientWindow(values.size, BufferPool(0))
-        self._apply(values, submit(self._encoder.encode(plan, left)), self._is_delayed)
+        parts = (self._encoder.encode(plan, left[plan.span.start : plan.span.stop]) for plan in plans)
+        self._apply(values, [result for term in parts for result in submit(term)], self._is_delayed)
 
     def _apply(self, values: Values, results: list[Result], includes_own: bool) -> None:
         """Add the results to this worker's gradient, or replace it by them if they include it."""

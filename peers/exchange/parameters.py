@@ -27,8 +27,8 @@ from a dying peer), all workers notice and send that part raw next time, which r
 needs no reference.
 
 Without a bound (slack None) there is no common round in which to apply. Each contribution is applied on arrival,
-against this worker's published weights of the same round: `weights += (theirs - own published) / n`. With a codec that
-sends the weights themselves (raw, float16, bfloat16), this also preserves the mean.
+against this worker's published weights of the same round: `weights += (theirs - own published) / n`. This also preserves
+the mean. Nothing is agreed on then, so a lossy codec encodes the difference from the initial weights (the origin).
 
 Sources: Douillard et al., "Streaming DiLoCo", 2025 (one fragment at a time, with overlap); Wang et al.,
 "SlowMo"/"Overlap Local-SGD", 2020 (the pull-back with delay); Koloskova et al., "CHOCO-SGD", ICML 2019 and
@@ -108,6 +108,8 @@ class ParameterRule:
         needs_agreed = lag is not None and (not layout.codec.is_exact or self.screen.is_gating or measures_norms)
         self._agreed = initial.astype(np.float32, copy=True) if needs_agreed else None
         self._reference = None if layout.codec.is_exact else self._agreed
+        has_origin = lag is None and not layout.codec.is_exact
+        self._origin = initial.astype(np.float32, copy=True) if has_origin else None
         self._outgoing = PublishedRounds(backlog if lag is None else None)
         self._newest = self._applied = 0
         # For each in-flight round: the corrections made to its slice since publishing, to the weights and the
@@ -162,6 +164,8 @@ class ParameterRule:
     def encode(self, leaving: OutgoingPart, extras: dict[str, float]) -> Iterable[tuple[bytes, Buffer]]:
         """Encode a part, and keep a copy of it as the others decode it."""
         leaving.complete()
+        if self._origin is not None and not leaving.is_whole:
+            add_to(leaving.values, self._origin[leaving.part.start : leaving.part.stop], -1.0)
         codec = CODECS["raw"] if leaving.is_whole and not self._layout.codec.is_exact else self._layout.codec
         entries: Iterable[tuple[bytes, Buffer]] = encode_vector(
             self._layout,
@@ -186,11 +190,17 @@ class ParameterRule:
                 decoded = decode_own_entries(encoded, codec, leaving.part.size)
         own_message = PeerMessage("part", self._worker, "", leaving.round, leaving.part, decoded, extras=leaving.extras)
         own_message.is_whole = leaving.is_whole
+        self._add_origin(own_message)
         own_message.norm = norm(decoded)
         if decode_later is not None:
             own_message.values = np.empty(0, np.float32)
         self._outgoing.add(own_message, decode_later)
         return entries
+
+    def _add_origin(self, message: PeerMessage) -> None:
+        """Without a bound, turn a decoded difference into weights."""
+        if self._origin is not None and not message.is_whole:
+            add_to(message.values, self._origin[message.slice.start : message.slice.stop])
 
     def _decode(self, entries: list[tuple[bytes, Buffer]], part: Slice, out: np.ndarray | None = None) -> np.ndarray:
         out = self._buffers.take(part.size) if out is None else out
@@ -227,6 +237,8 @@ class ParameterRule:
         return self._outgoing.newest >= min(through, self._newest)
 
     def collect(self, through: int, values: Vector, items: list[PeerMessage], sharers: int) -> Vector:
+        for item in items:
+            self._add_origin(item)
         if self._lag is None and not self._is_flushing:
             self._apply_on_arrival(values, items, sharers)
             return values
@@ -388,12 +400,17 @@ class ParameterRule:
         arrays, offences = self.screen.state(self._schedule, self._layout.parts)
         if self._agreed is not None:
             arrays["reference"] = self._agreed
+        if self._origin is not None:
+            arrays["origin"] = self._origin
         return arrays, {"broken": [list(part) for part in self._diverged], "offences": offences}
 
     def load_state(self, arrays: State, values: dict[str, Any]) -> None:
         # A checkpoint made without the filter has no reference; all workers then measure from the initial weights.
         if self._agreed is not None and ("reference" in arrays or self._reference is not None):
             self._agreed[:] = arrays["reference"]
+        if self._origin is not None:
+            # An earlier release has sent the weights themselves.
+            self._origin[:] = arrays.get("origin", 0.0)
         self.screen.load_state(self._schedule, arrays, values.get("offences", []))
         self._diverged = {Slice(*part) for part in values.get("broken", ())}
 
@@ -420,7 +437,8 @@ class ParameterRule:
 
     def shared_sizes(self) -> dict[str, int]:
         sizes = self.screen.sizes(self._schedule, self._layout.parts)
-        return sizes if self._agreed is None else sizes | {"reference": self._agreed.size}
+        kept = {"reference": self._agreed, "origin": self._origin}
+        return sizes | {name: vector.size for name, vector in kept.items() if vector is not None}
 
     def applied(self, round: int) -> int:
         return round if self._lag is None else max(self._applied, round - self._lag)

@@ -18,11 +18,10 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from peers.board import live_leases
 from peers.bus.interface import Bus
 from peers.errors import BusError, MessageError, PeersError, StalledError
 from peers.options import Options
-from peers.session.lease import heartbeat_s
+from peers.session.lease import heartbeat_s, live_leases
 from peers.session.processes import is_dead
 from peers.session.roster import Roster
 from peers.session.states import POLL_S, Download, Vectors, post_state

@@ -7,10 +7,11 @@ lease, the others have continued without this worker, and the incarnation ends.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
 import msgspec
@@ -249,3 +250,13 @@ class LeaseKeeper:
 def heartbeat_s(lease_s: float) -> float:
     """Return the renewal interval for a lease of this duration."""
     return min(lease_s / 4, 5.0)
+
+
+def live_leases(bus: Bus, peers: Collection[int] | None = None) -> dict[int, Lease]:
+    """The leases that these peers hold, by default all that the bus follows. A node that does not answer has none."""
+    leases: dict[int, Lease] = {}
+    for server, group in enumerate(bus.servers):
+        if watched := [peer for peer in group if peers is None or peer in peers]:
+            with contextlib.suppress(BusError):
+                leases |= {peer: lease for peer, lease in bus.leases(server, watched).items() if lease is not None}
+    return leases

@@ -5,8 +5,9 @@ import math
 import numpy as np
 import pytest
 
-from peers.board import Board, Wait, live_leases
+from peers.board import Board, Wait
 from peers.errors import BusError, MessageError
+from peers.session.lease import live_leases
 from peers.session.states import fetch_state, post_state, state_layout
 from peers.types import Lease, RoundQuery
 from tests.peers.bus.conftest import open_buses  # noqa: F401 (a fixture)

@@ -14,8 +14,8 @@ from degan.core.runtime import final_model
 from degan.settings.schema.experiment import Experiment
 from degan.training.protocol import Learner
 from degan.training.total import Total
-from peers.board import live_leases
 from peers.bus.interface import Bus
+from peers.session.lease import live_leases
 
 # A fixed sentence, without the error's text, which may quote the data.
 FAILED = "its script has failed before degan.rounds; see its log"

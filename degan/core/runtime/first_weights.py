@@ -12,10 +12,11 @@ from collections.abc import Callable, Mapping
 from degan.storage.runs.provenance import INITIAL
 from degan.training.codecs import torch_cast
 from degan.training.protocol import Learner
-from peers.board import Board, Wait, live_leases, transfers
+from peers.board import Board, Wait, transfers
 from peers.bus.interface import Bus
 from peers.codecs.compact import Compact
 from peers.errors import BusError, StalledError
+from peers.session.lease import live_leases
 from peers.session.states import POLL_S, state_layout
 
 

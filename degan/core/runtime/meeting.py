@@ -18,11 +18,11 @@ from degan.core.runtime.sums import SumOverSites
 from degan.storage.runs.outgoing_fields import has_unchecked_range
 from degan.storage.runs.provenance import INITIAL
 from degan.training.total import Summed
-from peers.board import Wait, live_leases
+from peers.board import Wait
 from peers.bus.interface import Bus
 from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError, StalledError
 from peers.options import Options
-from peers.session.lease import LeaseKeeper
+from peers.session.lease import LeaseKeeper, live_leases
 from peers.session.rendezvous import POLL_S, Rendezvous, Start
 
 if TYPE_CHECKING:

@@ -25,9 +25,10 @@ from degan.core.runtime.final_model import StopRequestedError
 from degan.errors import UsageError
 from degan.storage.runs.provenance import training_seats
 from degan.training.total import Summed, Total, digest_of
-from peers.board import Board, Wait, live_leases, transfers
+from peers.board import Board, Wait, transfers
 from peers.bus.interface import Bus
 from peers.errors import AbsentError
+from peers.session.lease import live_leases
 from peers.session.rendezvous import Start
 from peers.session.states import state_layout
 

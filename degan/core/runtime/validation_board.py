@@ -20,9 +20,10 @@ from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.choice import BestRoundChoice, ValidationScore
 from degan.storage.runs.provenance import VALIDATION
 from degan.storage.runs.values import Count
-from peers.board import Board, Wait, live_leases
+from peers.board import Board, Wait
 from peers.bus.interface import Bus
 from peers.errors import BusError, MessageError
+from peers.session.lease import live_leases
 from peers.session.states import state_layout
 
 # How long the last post stays readable after a worker has exited.

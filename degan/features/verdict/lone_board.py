@@ -20,10 +20,10 @@ from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.outgoing import Outgoing
 from degan.storage.runs.provenance import LONE_MODEL, LONE_STATE
 from degan.training.protocol import Learner
-from peers.board import Board, Wait, live_leases
+from peers.board import Board, Wait
 from peers.bus.interface import Bus
 from peers.errors import PeersError
-from peers.session.lease import heartbeat_s
+from peers.session.lease import heartbeat_s, live_leases
 from peers.session.states import state_layout
 
 MAX_POLL_S = 1.0

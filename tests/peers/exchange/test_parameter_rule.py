@@ -191,6 +191,22 @@ def test_the_average_is_of_those_that_published_the_round(monkeypatch, codec):
 ORDER = [0, 1, 2, 0, 0, 0, 1, 1, 2, 2, 2, 0, 1, 2, 2, 1, 1, 0, 0, 2, 1, 2, 0, 1, 2, 0, 1]
 
 
+@pytest.mark.parametrize("codec", ["float16", "bfloat16"])
+def test_without_a_bound_a_peers_update_far_below_the_rounding_of_a_weight_arrives(monkeypatch, codec):
+    def moved(codec):
+        layout, initial = make_layout(SIZE, 1, codec, may_be_whole=True), np.ones(SIZE, np.float32)
+        fleet = Lockstep(monkeypatch, 2, layout, SIZE, rules(slack=None, exchange="parameters"), initial)
+        weights = np.tile(initial, (2, 1))
+        for _ in range(10):
+            weights[0] += 2e-5
+            for worker in (0, 1):
+                fleet.exchanges[worker].exchange(weights[worker])
+        return weights - initial
+
+    assert moved("raw").min() > 5e-5
+    np.testing.assert_allclose(moved(codec), moved("raw"), rtol=0.03)
+
+
 @pytest.mark.parametrize("parts", [1, 3])
 def test_without_a_bound_each_difference_is_shared_among_all(monkeypatch, parts):
     """mine += (theirs - mine of the same round) / n, once both are there; a correction never happens twice."""

@@ -29,10 +29,10 @@ def needs(settings: Experiment, learner: Learner) -> Requirements:
     mode, plans = settings.mode_as(PartialExchange), plans_of(settings, learner)
     part_bytes = max(plan.payload_bytes for plan in plans)
     has_reference = mode.exchange == "parameters" and sends_differences(plans, mode.slack or 0)
-    # The last round sends the whole vector exactly.
     vector_bytes = 4 * learner.size
     return Requirements(
-        outbox_bytes=vector_bytes if has_reference or len(plans) > 1 else part_bytes,
+        # The last round sends each part exactly.
+        outbox_bytes=max(part_bytes, *(plan.exact().payload_bytes for plan in plans)),
         state_bytes=float_bytes(learner.sizes) + vector_bytes * has_reference,
         step_bytes=-(-2 * part_bytes // settings.workers),
         vector_bytes=vector_bytes,

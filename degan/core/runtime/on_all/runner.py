@@ -42,6 +42,7 @@ from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.training.device_vector import DeviceVector
 from degan.training.protocol import Learner, Vectors
 from peers.bus.interface import Bus
+from peers.codecs.differences import AGREED
 from peers.exchange.exchange import Exchange
 from peers.exchange.remote import Remote, Vector
 from peers.types import Cursor
@@ -92,6 +93,8 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         settings, learner, log = context.settings, context.learner, context.log
         self._mode = settings.mode_as(PartialExchange)
         agreed = agreed_values(settings, learner, context.facts)
+        if self._mode.slack is None and self._mode.exchange == "parameters" and self._mode.codec != "raw":
+            agreed |= AGREED
         self._layout = layout_of(settings, learner, fingerprint(agreed))
         self._options = options_of(settings, self._layout, learner)
         log(self._describe())

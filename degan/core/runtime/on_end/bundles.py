@@ -43,9 +43,10 @@ from degan.training.names import BUFFERS, split
 from degan.training.protocol import stepped
 from degan.utils.atomic import write_atomically
 from degan.utils.integer_vectors import holds_integers
-from peers.board import Board, live_leases
+from peers.board import Board
 from peers.bus.interface import Bus
 from peers.errors import BusError, MessageError
+from peers.session.lease import live_leases
 from peers.session.session import names
 from peers.session.states import METADATA_KIND
 from peers.vectors.reduce import weighted_sum

@@ -36,10 +36,10 @@ from degan.storage.runs.journal import Journal
 from degan.storage.runs.metrics import as_fields, plain
 from degan.storage.runs.provenance import BEST, RESULT, Model
 from degan.training.protocol import SteppedLearner
-from peers.board import Wait, live_leases
+from peers.board import Wait
 from peers.bus.interface import Bus
 from peers.errors import BusError
-from peers.session.lease import LeaseKeeper
+from peers.session.lease import LeaseKeeper, live_leases
 
 # A key in `Checkpoint.values`: `run.steps` of the run that ended with this model; None for the best model.
 RUN_STEPS_KEY = "final_of_steps"
