@@ -218,3 +218,8 @@ class PeerMessage:
     is_whole: bool = False
     at_s: float = 0.0
     norm: float = math.nan
+
+    def take_values(self) -> np.ndarray:
+        """Return the values, and keep their memory alive no longer."""
+        values, self.values = self.values, _no_values()
+        return values

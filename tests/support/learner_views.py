@@ -6,7 +6,6 @@ import numpy as np
 import torch
 
 from degan.data.base import Batch
-from degan.storage.artifacts.learner_state import model_tensors
 from degan.training import names
 from degan.training.flat import Flat
 from degan.training.protocol import Counters, Learner
@@ -18,7 +17,8 @@ def unlabelled(samples: torch.Tensor) -> Batch:
 
 
 def tensors_of(learner: Learner) -> dict[str, torch.Tensor]:
-    return model_tensors(learner)
+    """Copies, which stay as they are when the training continues."""
+    return learner.model_tensors()
 
 
 def vectors_of(learner: Learner) -> dict[str, np.ndarray]:

@@ -16,11 +16,11 @@ from degan import user_code
 from degan.assemble import build_setup
 from degan.datasets import load
 from degan.errors import UsageError
-from degan.storage.artifacts.learner_state import model_tensors
 from degan.storage.artifacts.rebuilding import load_settings
 from degan.worker import prepare
 from degan.worker.__main__ import main
 from tests.degan.data.test_identity import in_peace
+from tests.support.learner_views import tensors_of
 from tests.support.pictures import everything, folder_of, labels_of, save
 
 GAN = {"model": {"name": "mlp", "latent": 4, "hidden": 8, "image_size": 4}}
@@ -151,7 +151,7 @@ def test_a_new_run_starts_from_earlier_weights(site, networks):
     plain = build_setup(site.settings(networks, seed=2), 0)
     for given in (site.run, file.parent, file):
         setup = build_setup(site.settings(networks, seed=2, init_from=str(given), peers=2), 1)
-        tensors = model_tensors(setup.learner)
+        tensors = tensors_of(setup.learner)
         assert all(torch.equal(tensors[name], tensor) for name, tensor in load_file(file).items())
         assert "model (init_from)" in setup.facts.keys() - plain.facts.keys()
 

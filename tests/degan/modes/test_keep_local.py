@@ -14,12 +14,12 @@ from degan.assemble import build_setup
 from degan.core.worker.setup import read
 from degan.data.base import Batch
 from degan.datasets import dataset
-from degan.storage.artifacts.learner_state import model_tensors
 from degan.training import build
 from degan.training.guard import NonFiniteGuard
 from degan.worker.prepare import check_fit
 from tests.degan.features.arena.test_world import assert_equal_bits, simulated
 from tests.golden.runs import live, silent
+from tests.support.learner_views import tensors_of
 
 CLASSIFIER = {"classifier": {"name": "mlp", "hidden": 8, "image_size": 8}}
 GAN = {"model": {"name": "dcgan", "latent": 4, "width": 8}, "regularisation": {"spectral_norm": True}}
@@ -127,7 +127,7 @@ def test_a_whole_generator_or_only_statistics_may_be_local(mode, pattern):
     states = []
     for worker in played.workers[:2]:
         played.enter(worker)
-        states.append(model_tensors(played.learner))
+        states.append(tensors_of(played.learner))
     for name, is_local in (
         ("generator.body.1.running_mean", True),
         ("generator.body.0.weight", pattern == "generator"),
@@ -162,7 +162,7 @@ def test_local_tensors_are_in_nothing_that_a_runner_can_send():
         for module in (modules["discriminator"], modules["generator"].body[1], modules["ema"].body[1]):
             for tensor in module.state_dict().values():
                 tensor.fill_(marker)
-    before = model_tensors(learner)
+    before = tensors_of(learner)
 
     vectors, counters = learner.state()
     sent = np.concatenate([*vectors.values(), learner.parameters((0, learner.size)), learner.statistics()])
@@ -170,7 +170,7 @@ def test_local_tensors_are_in_nothing_that_a_runner_can_send():
     assert not any(name.startswith("discriminator") for name in vectors)
 
     learner.load({name: np.full_like(vector, 7) for name, vector in vectors.items()}, dict.fromkeys(counters, 7))
-    kept = before.keys() - differing(before, model_tensors(learner))
+    kept = before.keys() - differing(before, tensors_of(learner))
     assert kept == {name for name, tensor in before.items() if (tensor == marker).all()}
 
 
@@ -185,7 +185,7 @@ def test_with_every_parameter_local_a_mode_is_the_local_mode(mode, networks):
         runner.begin([], {}, None)
         for step in range(1, 4):
             runner.step(step, setup.shard.next_batch, False)
-        return model_tensors(setup.learner)
+        return tensors_of(setup.learner)
 
     alone = train(experiment({"name": "local"}, networks))
     assert not differing(alone, train(experiment(mode, networks | {"keep_local": ["*"]})))
@@ -194,12 +194,12 @@ def test_with_every_parameter_local_a_mode_is_the_local_mode(mode, networks):
 def test_a_local_gradient_that_is_not_finite_is_not_applied():
     learner = build.build(experiment(FEDERATED, HEAD), (1, 8, 8), 10, 0, torch.device("cpu"))
     learner.modules["classifier"].head.bias.register_hook(lambda gradient: gradient * np.nan)
-    before, whole = model_tensors(learner), (0, learner.size)
+    before, whole = tensors_of(learner), (0, learner.size)
 
     batch = Batch(torch.ones(4, 1, 8, 8), torch.arange(4))
     gradient, _, is_fine = NonFiniteGuard(learner, silent).gradients(whole, batch)
     learner.apply(whole, gradient)
-    assert not is_fine and not differing(before, model_tensors(learner))
+    assert not is_fine and not differing(before, tensors_of(learner))
 
 
 @pytest.mark.parametrize(

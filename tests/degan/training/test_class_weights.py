@@ -8,10 +8,10 @@ from torch import nn
 import degan.settings
 from degan import user_code
 from degan.errors import UsageError
-from degan.storage.artifacts.learner_state import model_tensors
 from degan.storage.runs.named_classes import as_metadata
 from degan.training.build import build
 from degan.training.class_weights import earlier_labels
+from tests.support.learner_views import tensors_of
 
 SHAPE, CPU = (1, 8, 8), torch.device("cpu")
 BEFORE = ("normal", "ill", "effusion")
@@ -37,7 +37,7 @@ def warm(folder, networks, names, shape=SHAPE, stored=BEFORE):
         for tensor in network.state_dict().values():
             if tensor.is_floating_point():
                 tensor.add_(torch.rand(tensor.shape, generator=random) / 10)
-    save_file(model_tensors(earlier), folder / "earlier.safetensors", as_metadata(stored))
+    save_file(tensors_of(earlier), folder / "earlier.safetensors", as_metadata(stored))
     return earlier, learner_of(networks, names, shape, seed=2, init_from=str(folder / "earlier.safetensors"))
 
 

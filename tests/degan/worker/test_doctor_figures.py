@@ -123,7 +123,8 @@ def test_workers_with_logins_of_their_own_share_a_node(tmp_path, visits, monkeyp
         # The disk holds the newest, the best of the older ones, and one that is being written.
         ({"keep_checkpoints": 2, "checkpoint_every": 100}, 4 * (2 + 1 + 1)),
         ({"keep_checkpoints": 2, "checkpoint_every": 100, "keep_best": False}, 4 * (2 + 1)),
-        ({"keep_checkpoints": 1, "checkpoint_every": 100, "evaluate_every": 0}, 4 * (1 + 1)),
+        # Workers that save without a barrier keep one more, so that they have one in common.
+        ({"keep_checkpoints": 1, "checkpoint_every": 100, "evaluate_every": 0}, 4 * (2 + 1)),
         # The only checkpoint is that of the end.
         ({"keep_checkpoints": 2, "checkpoint_every": 0}, 4),
     ],

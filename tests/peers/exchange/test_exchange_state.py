@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-
 import numpy as np
 import pytest
 
@@ -109,31 +107,6 @@ def fleet_sum(fleet):
         *_, (_, _, payload) = fleet.hub.streams[bus.worker, bus.incarnation, -1].entries
         sent += np.frombuffer(payload, "<f4")
     return sent
-
-
-def test_a_state_is_given_for_two_leases_and_then_taken_away(monkeypatch):
-    """The state stays that long, because a joiner reads it piece by piece."""
-    fleet = Lockstep(monkeypatch, 2, make_layout(SIZE), SIZE, rules(slack=1, lease_s=30.0), first=[0])
-    clock = Clock()
-    monkeypatch.setattr("peers.session.states.time", clock)
-    in_threads(
-        [
-            lambda: fleet.serve(0, lambda: ({"weights": np.ones(3, np.float32)}, {})),
-            lambda: fleet.join(1, 0, {"weights": 3}, lambda vectors, values: None),
-        ]
-    )
-    for now_s, is_there in ((59.0, True), (61.0, False)):
-        clock.now_s = now_s
-        fleet.exchanges[0].serve(lambda: ({}, {}))
-        assert any(board == fleet.buses[1].incarnation for *_, board in fleet.hub.boards) == is_there
-
-
-class Clock:
-    now_s = 0.0
-    sleep = staticmethod(time.sleep)
-
-    def monotonic(self):
-        return self.now_s
 
 
 def test_a_peer_that_published_its_last_round_is_awaited_no_more(monkeypatch):

@@ -326,7 +326,8 @@ def test_the_messages_of_federated_workers():
         "round_end": {("map", "term", "stop_at", "void", "model", "steps")},
         "result": {("float16", "term", "d_loss", "g_loss", "exponent")},
     }
-    assert boards(hub) == {"round_start": {1: ["model"]}, "round_end": {1: ["model", "smooth"]}}
+    expected = {"round_start": {1: ["model"]}, "round_end": {1: ["model", "smooth"]}, "reference/model": {1: ["model"]}}
+    assert boards(hub) == expected
 
 
 def test_the_messages_of_multi_discriminator_workers():

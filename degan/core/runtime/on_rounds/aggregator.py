@@ -173,7 +173,7 @@ class SummingAggregator(PlainAggregator):
 
     def add(self, answer: PeerMessage) -> None:
         super().add(answer)
-        answer.values = NO_VALUES
+        answer.take_values()
         ready = list(itertools.takewhile(self._is_ready, self._order[len(self._summed) :]))
         # A single answer stays as it is, because its weight may still change.
         if self._adds_early and len(self._summed) + len(ready) > 1:
@@ -184,7 +184,7 @@ class SummingAggregator(PlainAggregator):
 
     def _add_to_sum(self, workers: list[int], factors: dict[int, float]) -> None:
         for worker in workers:
-            values, self._answers[worker].values = self._answers[worker].values, NO_VALUES
+            values = self._answers[worker].take_values()
             if self._summed:
                 with np.errstate(over="ignore", invalid="ignore"):
                     robust.add_to(self._sum, values, factors[worker])

@@ -12,9 +12,9 @@ from degan.datasets import load
 from degan.features.arena import world
 from degan.features.arena.conditions import Conditions, Range, TraceChange
 from degan.features.arena.world.workers import World
-from degan.storage.artifacts.learner_state import model_tensors
 from launch.__main__ import main as launch
 from tests.golden.runs import live
+from tests.support.learner_views import tensors_of
 
 CLASSIFIER = {"classifier": {"name": "mlp", "hidden": 8, "image_size": 8}, "optimiser": {"schedule": "cosine"}}
 GAN = {"model": {"name": "dcgan", "latent": 4, "width": 8}}
@@ -47,7 +47,7 @@ def assert_equal_bits(played, run):
     for worker in played.workers:
         played.enter(worker)
         real = load_file(run / f"w{worker.number}/checkpoints/{played.settings.run.steps:06d}/model.safetensors")
-        for name, tensor in model_tensors(played.learner).items():
+        for name, tensor in tensors_of(played.learner).items():
             assert tensor.numpy().tobytes() == real[name].numpy().tobytes(), (worker.number, name)
 
 
