@@ -10,7 +10,7 @@ import sys
 from typing import Any
 
 from degan.utils.import_names import HOME as HOME
-from degan.utils.import_names import avoid_name_clashes
+from degan.utils.import_names import avoid_name_clashes, honour_safe_path
 
 __all__ = [
     "Run",
@@ -61,4 +61,5 @@ def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
 
 
+honour_safe_path()
 avoid_name_clashes()

@@ -1,4 +1,4 @@
-"""The entry point `python -m launch.batch`, which the job files for Slurm call."""
+"""The entry point `python -m launch.batch`, which the job files of earlier releases call."""
 
 import sys
 

@@ -6,6 +6,8 @@
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -13,6 +15,7 @@ import torch
 
 import degan
 from launch.hosts import boot
+from launch.processes import environment_for_degan
 from tests.support import oldest
 from tests.support.wheels import ROOT, run
 
@@ -87,3 +90,12 @@ def test_a_script_learns(installed, tmp_path):
     model, inputs = torch.nn.Linear(8, 2), torch.randn(1000, 8)
     degan.load(tmp_path / "run", model)
     assert (model(inputs).argmax(1) == (inputs.sum(1) > 0)).float().mean() > 0.65
+
+
+@pytest.mark.parametrize("module", ["degan", "degan.batch", "degan.worker"])
+def test_a_file_in_the_working_directory_replaces_no_module_of_a_child(module, tmp_path):
+    for name in ("launch", "secrets", "argparse"):
+        (tmp_path / f"{name}.py").write_text("raise SystemExit(7)")
+    command = [sys.executable, "-m", module, "--help"]
+    ended = subprocess.run(command, cwd=tmp_path, env=environment_for_degan(), capture_output=True, timeout=120)
+    assert ended.returncode in (0, 2) and b"Traceback" not in ended.stderr

@@ -27,8 +27,8 @@ from a dying peer), all workers notice and send that part raw next time, which r
 needs no reference.
 
 Without a bound (slack None) there is no common round in which to apply. Each contribution is applied on arrival,
-against this worker's published weights of the same round: `weights += (theirs - own published) / n`. This also preserves
-the mean. Nothing is agreed on then, so a lossy codec encodes the difference from the initial weights (the origin).
+against this worker's published weights of the same round: `weights += (theirs - own published) / n`. This also
+preserves the mean. A lossy codec then encodes the difference from the initial weights (the origin).
 
 Sources: Douillard et al., "Streaming DiLoCo", 2025 (one fragment at a time, with overlap); Wang et al.,
 "SlowMo"/"Overlap Local-SGD", 2020 (the pull-back with delay); Koloskova et al., "CHOCO-SGD", ICML 2019 and

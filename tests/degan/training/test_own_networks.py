@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import random
 
@@ -167,8 +168,9 @@ def test_a_parameter_of_both_networks_is_refused_by_its_names():
 def test_a_saved_learner_goes_on_to_the_same_weights():
     first, other = train(new_learner()), new_learner()
     saved = learner_state.model_tensors(first), learner_state.optimiser_tensors(first), learner_state.counters(first)
-    learner_state.load(other, *saved)
+    saved = copy.deepcopy(saved)
     expected = tensors_of(train(first, seed=2))
+    learner_state.load(other, *saved)
     found = tensors_of(train(other, seed=2))
     assert [name for name in expected if not torch.equal(found[name], expected[name])] == []
 

@@ -26,6 +26,8 @@ After=network-online.target remote-fs.target
 [Service]
 User={user}
 WorkingDirectory={folder}
+# A Python file in that folder must not replace a module.
+Environment=PYTHONSAFEPATH=1
 # The service has no other variables of your shell than these.
 {environment}# For further ones, and those with a password: lines NAME=VALUE in a file that only root can read.
 EnvironmentFile=-{private_file}

@@ -28,6 +28,7 @@ def printed(capsys):
 
 def variables_of(unit: str) -> dict[str, str]:
     lines = [line.removeprefix("Environment=") for line in unit.splitlines() if line.startswith("Environment=")]
+    lines.remove("PYTHONSAFEPATH=1")
     return dict(word.replace("%%", "%").split("=", 1) for line in lines for word in shlex.split(line))
 
 
