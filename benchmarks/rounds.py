@@ -63,7 +63,7 @@ class Still:
     """A learner whose local steps change nothing and cost nothing; see `degan.training.protocol.Learner`."""
 
     facts: dict[str, str] = {}
-    losses = local_networks = ()
+    losses = local_networks = dtypes = ()
     sample_shape = (1, 28, 28)
     classes, samples, rate, latent = 10, 1, 0.0, 0
     trained_modules: dict = {}
@@ -82,6 +82,12 @@ class Still:
 
     def view(self, name: str) -> np.ndarray:
         return self._values
+
+    def read(self, name: str, out: np.ndarray) -> None:
+        out[:] = self._values
+
+    def all_counters(self) -> dict:
+        return {}
 
     def load(self, vectors, counters) -> None:
         pass

@@ -36,7 +36,7 @@ def parser() -> argparse.ArgumentParser:
     found.add_argument("--workers", type=processes.at_least(2), default=8)
     found.add_argument("--values", type=processes.at_least(1), default=1_000_000)
     found.add_argument("--mbit", type=processes.at_least(0), nargs="+", default=[0, 100, 20], help="0 is not shaped")
-    found.add_argument("--turns", type=processes.at_least(1), default=7)
+    found.add_argument("--turns", type=processes.at_least(1), default=5)
     found.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
     for name in SEPARATE:
         there = ROOT / "build" / name / "bin" / "python"

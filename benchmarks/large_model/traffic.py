@@ -56,8 +56,8 @@ def measure(route: str, workers: int, values: int, rounds: int) -> dict[str, flo
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--workers", type=processes.at_least(2), nargs="+", default=[4, 16, 32])
-    parser.add_argument("--values", type=processes.at_least(1), default=4_000_000)
-    parser.add_argument("--rounds", type=processes.at_least(1), default=5)
+    parser.add_argument("--values", type=processes.at_least(1), default=1_000_000)
+    parser.add_argument("--rounds", type=processes.at_least(1), default=3)
     parser.add_argument("--routes", nargs="+", choices=ROUTES, default=ROUTES)
     options = parser.parse_args()
     processes.end_tidily()
