@@ -30,3 +30,9 @@ def reuse_large_blocks() -> None:
     if mallopt(M_MMAP_THRESHOLD, MAX_THRESHOLD_BYTES) or mallopt(M_MMAP_THRESHOLD, OLD_MAX_THRESHOLD_BYTES):
         mallopt(M_TRIM_THRESHOLD, MAX_THRESHOLD_BYTES)
         mallopt(M_TOP_PAD, THREAD_HEAP_BYTES)
+
+
+def release_freed_blocks() -> None:
+    """Return freed memory to the system. glibc keeps about one model of a training step's temporaries."""
+    if (malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        malloc_trim(0)

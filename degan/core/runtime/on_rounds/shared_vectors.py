@@ -43,6 +43,7 @@ from degan.errors import UsageError
 from degan.settings.schema.modes import as_round_settings
 from degan.training import names
 from degan.training.protocol import stepped
+from degan.utils.allocator import release_freed_blocks
 from peers.codecs.differences import Encoded
 from peers.errors import MessageError
 from peers.session.references import KEY
@@ -55,6 +56,8 @@ OWN_NETWORKS_PREFIX = "trained"
 # The field of a round's announcement with the sync point whose state is the question.
 ENDED_IN = "ended_in"
 LARGE_BYTES = 8 * 2**20
+# For larger shared vectors the exchange sets the peak of memory, and takes far longer than the page faults.
+RELEASE_ABOVE_BYTES = 64 * 2**20
 
 
 class HeldVectors:
@@ -199,6 +202,8 @@ class HeldVectors:
         with self._training.with_optimiser_steps(steps):
             answer = driver.answer(asked)
         self.receipts.note_answer(driver)
+        if self.model.nbytes > RELEASE_ABOVE_BYTES:
+            release_freed_blocks()
         return answer
 
     def decode_answer(self, answer: PeerMessage, question: np.ndarray) -> None:
