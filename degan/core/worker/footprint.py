@@ -24,7 +24,7 @@ class Footprint(NamedTuple):
 
 # Beyond the plain loop, by algorithm. A leader may also hold the answer of each further worker.
 WITH_LEADER = {"federated": Footprint(3.6, 4.4), "diloco": Footprint(6.7, 7.6)}
-ALL_REDUCED = {"federated": Footprint(3.4, 1.6), "diloco": Footprint(4.8, 1.6)}
+ALL_REDUCED = {"federated": Footprint(2.5, 1.3), "diloco": Footprint(3.5, 1.3)}
 GOSSIP = Footprint(5.1, 5.1)
 # An estimate for any other algorithm.
 UNMEASURED = Footprint(11.3, 5.0)
@@ -63,8 +63,5 @@ def _partial_exchange(mode: PartialExchange, slack: int, peers: int) -> Footprin
     # A peer may be `slack` + 1 rounds ahead, and one more of its parts is being decoded.
     received = peers * ((2 * slack + 2) * (sent if is_shrunk else part) + part)
     worker = kept + (slack + 1) * sent + received + 3 * part
-    if mode.traits.all_reduces:
-        # Its last round has the whole vector at once.
-        worker = max(worker, 3.8)
     # The initial and the final model take a vector each, at other times than the rounds.
     return Footprint(worker, max(1.5, 1.3 * (2 * slack + 2) * sent))
