@@ -65,8 +65,8 @@ class Route(Protocol):
     def average(self, round: int, values: np.ndarray) -> tuple[np.ndarray, tuple[int, ...]]:
         """Run a round, and serve joiners. Returns the average, and the peers that have contributed."""
 
-    def finish(self, round: int) -> None:
-        """Say goodbye."""
+    def finish(self, round: int, update: Callable[[Callable[[np.ndarray], np.ndarray]], None]) -> None:
+        """Say goodbye. If rounds are in flight, call `update` with a function that applies them to the values."""
 
     def close(self) -> None:
         """Stop the threads."""
@@ -248,6 +248,13 @@ class Averaging:
     def _fail(self, error: BaseException) -> None:
         self._route.roster.fail(error)
 
+    def _read_values(self) -> np.ndarray:
+        """The current values, float32 (size,)."""
+        if self._tensors is not None:
+            # This releases the previous average before the next one arrives.
+            self.values = self._tensors.read()
+        return np.ascontiguousarray(self.values, np.float32).reshape(-1)
+
     def _set_values(self, average: np.ndarray) -> None:
         """Store `average`, float32 (size,), in `values` and in the module."""
         if self._tensors is not None:
@@ -260,11 +267,7 @@ class Averaging:
         Raises:
             PeersError: this worker cannot continue.
         """
-        if self._tensors is None:
-            local_values = np.ascontiguousarray(self.values, np.float32).reshape(-1)
-        else:
-            # Release the previous average before the next one arrives.
-            local_values = self.values = self._tensors.read()
+        local_values = self._read_values()
         self.round += 1
         average, self.peers = self._route.average(self.round, local_values)
         self._set_values(average)
@@ -298,7 +301,7 @@ class Averaging:
         with self._exit_stack:
             if kind is None:
                 self._lease.leaving()
-                self._route.finish(self.round)
+                self._route.finish(self.round, lambda change: self._set_values(change(self._read_values())))
 
 
 def _check_route(route: str, graph: str, weight: float, reduce: str, byzantine: int, slack: int, workers: int) -> None:

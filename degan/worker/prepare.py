@@ -99,7 +99,14 @@ def prepare(
                 run_isolated(functools.partial(_check_task, settings.at_site(worker), data.source))
         if settings.mode.is_own:
             run_isolated(lambda: rehearse(settings, build.on_cpu(settings, sites[0].source), assemble.dry_run))
+        elif _may_need_a_leader(settings):
+            run_isolated(lambda: assemble.dry_run(settings, build.on_cpu(settings, sites[0].source)))
     return settings, [data._replace(generators=inherited.generators(data.generators) if code else ()) for data in sites]
+
+
+def _may_need_a_leader(settings: degan.settings.Experiment) -> bool:
+    """Only a rehearsal shows whether an algorithm in rounds works with an all-reduce."""
+    return settings.mode.traits.has_rounds and settings.mode.traits.all_reduces
 
 
 def dry_run(file: str, code: str | None, run: Path | None) -> None:
@@ -128,6 +135,8 @@ def dry_run(file: str, code: str | None, run: Path | None) -> None:
             _check_task(settings.at_site(worker), site.source)
         if settings.mode.is_own:
             rehearse(settings, build.on_cpu(settings, data.source), assemble.dry_run)
+        elif _may_need_a_leader(settings):
+            assemble.dry_run(settings, build.on_cpu(settings, data.source))
 
         if run is not None:
             checkpoints = Checkpoints(run / "w0" / "checkpoints", keep=1)

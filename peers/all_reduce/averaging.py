@@ -66,7 +66,7 @@ class SynchronousAverage:
         self._group.serve(lambda: ({KIND: mean}, {"is_reference": self._reference is not None}))
         return mean, tuple(worker for worker in result.weights if worker != self._group.worker)
 
-    def finish(self, round: int) -> None:
+    def finish(self, round: int, update: Callable[[Callable[[np.ndarray], np.ndarray]], None]) -> None:
         self._group.finish(round)
 
     def close(self) -> None:
@@ -116,8 +116,13 @@ class StaleAverage:
         self._exchange.serve(lambda: ({KIND: values}, {"needs_reference": self._needs_reference}))
         return values, tuple(worker for worker in self._exchange.contributors if worker != self._worker)
 
-    def finish(self, round: int) -> None:
-        self._exchange.finish_pending()
+    def finish(self, round: int, update: Callable[[Callable[[np.ndarray], np.ndarray]], None]) -> None:
+        def apply_pending(values: np.ndarray) -> np.ndarray:
+            values = values if self._may_overwrite else values.copy()
+            self._exchange.finish_pending(values)
+            return values
+
+        update(apply_pending)
 
     def close(self) -> None:
         self._exchange.close()

@@ -181,9 +181,10 @@ class ReducedExchange:
         self._group.finish(self._round)
         return values if needs_flush else None
 
-    def finish_pending(self) -> None:
-        """Finish without a last round, in which the other workers might not take part."""
-        self._collect(self._round)
+    def finish_pending(self, values: np.ndarray) -> None:
+        """Apply the rounds in flight to weights, and finish without a further one, which the others might not run."""
+        assert isinstance(self._rule, WeightRule), "gradients are flushed"
+        self._rule.apply(values, self._collect(self._round))
         self._group.finish(self._round)
 
     def leave(self, is_resumable: bool = False) -> None:

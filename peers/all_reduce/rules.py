@@ -100,13 +100,17 @@ class WeightRule:
         self._in_flight: list[Term] = []
 
     def run(self, values: Values, plan: Plan, due: list[Result], submit: Submit, is_synchronous: bool) -> None:
-        while due:
-            self._apply(values, due.pop(0), self._reference, is_fresh=False)
+        self.apply(values, due)
         # The weights do not change while a synchronous round waits.
         term = self._encode(values, plan, self._reference, may_borrow=is_synchronous)
         self._in_flight.append(term)
         for result in submit(term):
             self._apply(values, result, self._reference, is_fresh=result.term is term)
+
+    def apply(self, values: Values, due: list[Result]) -> None:
+        """Apply the results of earlier rounds, and empty the list."""
+        while due:
+            self._apply(values, due.pop(0), self._reference, is_fresh=False)
 
     def flush(self, values: Values, plans: Sequence[Plan], submit: Submit) -> None:
         # The mean of the weights includes what the earlier rounds would still correct.

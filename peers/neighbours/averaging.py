@@ -75,7 +75,7 @@ class GraphAverage:
         self._neighbours.serve(lambda: ({KIND: average.copy()}, {}))
         return average, tuple(accepted.vectors)
 
-    def finish(self, round: int) -> None:
+    def finish(self, round: int, update: Callable[[Callable[[np.ndarray], np.ndarray]], None]) -> None:
         self._neighbours.finish(round)
 
     def close(self) -> None:

@@ -71,7 +71,7 @@ class RedisBus:
         admit: called with a node's URL, its client, and whether it is this worker's own, as soon as the node responds.
             It raises SetupError if the node is unsuitable for the run.
         later: workers that this one may follow later; their servers are not needed at startup.
-        needs_all: whether the servers of all `peers` must respond at startup.
+        needs_all: whether the servers of all `peers` must respond at startup, unless a peer is training already.
     """
 
     def __init__(
@@ -122,6 +122,7 @@ class RedisBus:
                 lambda url, client: None if url == own_url.near else admit(url, client, False),
                 name,
                 needs_all,
+                lambda url, client: self._is_training(client, by_url[url]),
             )
             connected_by_url = dict(zip(startup_urls, connected, strict=True))
             clients = [connected_by_url.get(url) or make_client(url, access) for url in by_url]
@@ -183,6 +184,15 @@ class RedisBus:
         # Bytes received through redis-py: states, and the rounds of `fetch`.
         self._fetched_bytes = 0
         self._bytes_lock = threading.Lock()
+
+    def _is_training(self, client: redis.Redis, peers: Sequence[int]) -> bool:
+        """Whether a lease on this server shows a run in progress, which a worker can join without the other servers."""
+        try:
+            values: Any = client.mget([self._keys.lease(peer) for peer in peers])
+        except redis.RedisError:
+            return False
+        leases = (self._authenticator.open_lease(peer, value) for peer, value in zip(peers, values, strict=True))
+        return any(lease is not None and lease.phase == "training" for lease in leases)
 
     @property
     def here(self) -> Collection[int]:

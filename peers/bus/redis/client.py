@@ -61,6 +61,7 @@ def connect_all(
     admit: Callable[[str, redis.Redis], None] = lambda url, client: None,
     name: str = "",
     needs_all: bool = True,
+    is_enough: Callable[[str, redis.Redis], bool] = lambda url, client: False,
 ) -> list[redis.Redis]:
     """Return a client for each URL once it has answered PING. The servers are polled round-robin.
 
@@ -72,6 +73,7 @@ def connect_all(
         name: the name of these clients' connections in CLIENT LIST; empty for none.
         needs_all: whether an unreachable or unsuitable server is an error. If false, it is logged, and the client
             connects later.
+        is_enough: whether a server that has answered makes it needless to wait for the others.
 
     Raises:
         SetupError: a file of `access` cannot be used, or `admit` raised it.
@@ -110,7 +112,8 @@ def connect_all(
                     log(f"{error}; continuing without its workers")
             if not causes:
                 return clients
-            if not needs_all:
+            answered = [(url, client) for url, client in zip(urls, clients, strict=True) if url not in waiting]
+            if not needs_all or any(is_enough(*one) for one in answered):
                 for url, cause in causes.items():
                     log(f"no Redis answers at {RedisUrl.of(url)} yet ({cause.seen}); continuing without its workers")
                 return clients

@@ -1,5 +1,6 @@
 """`Averaging(route="all_reduce")` on a real Redis."""
 
+import contextlib
 import itertools
 import threading
 
@@ -10,6 +11,7 @@ from torch import nn
 
 from peers.averaging import Averaging
 from peers.errors import DisagreementError, SetupError
+from tests.support import servers
 from tests.support.fleets import in_threads
 
 RUNS = itertools.count()
@@ -104,6 +106,44 @@ def test_a_worker_that_starts_again_gets_the_values_and_contributes(open_mean, c
     for worker, (per_round, contributors) in enumerate(for_all(3, work)):
         np.testing.assert_allclose(per_round, 1, rtol=1e-3)
         assert contributors == {0, 1, 2} - {worker}
+
+
+def test_the_rounds_in_flight_are_applied_at_the_end(open_mean):
+    def work(worker):
+        with open_mean(worker, 3, [0.0], slack=2) as mean:
+            for _ in range(5):
+                mean.values = mean.values + worker
+                mean.average()
+        return mean.values
+
+    np.testing.assert_allclose(for_all(3, work), 5.0, rtol=1e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("route", ["direct", "all_reduce"])
+def test_a_worker_returns_while_the_node_of_another_is_down(redis_url, route):
+    is_down, is_back = threading.Event(), threading.Event()
+
+    def train(worker, is_done):
+        arguments = {"route": route, "lease_s": 2, "timeout_s": 20, "log": lambda line: None}
+        with Averaging(f"down-{route}", worker, urls, [0.0], **arguments) as mean:
+            while not is_done(mean):
+                mean.average()
+
+    def restart():
+        train(1, lambda mean: mean.round == 3)
+        assert is_down.wait(30)
+        train(1, lambda mean: mean.peers == (0,))
+        is_back.set()
+
+    def lose_node():
+        train(2, lambda mean: mean.round == 3)
+        stack.close()
+        is_down.set()
+
+    with contextlib.ExitStack() as stack:
+        urls = [redis_url, redis_url, stack.enter_context(servers.redis_server())]
+        in_threads([lambda: train(0, lambda mean: is_back.is_set()), restart, lose_node])
 
 
 def test_a_worker_that_ends_early_holds_nobody_up(open_mean):
