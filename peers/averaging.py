@@ -29,9 +29,8 @@ from peers.all_reduce.layout import Plan, Segment
 from peers.all_reduce.mean import unweighted, weighted_mean
 from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.tls import Access
-from peers.codecs.base import Codec
+from peers.codecs.base import AGREED, Codec
 from peers.codecs.compact import Compact
-from peers.codecs.differences import AGREED
 from peers.codecs.registry import build as codec_of
 from peers.errors import BusError, MessageError, SetupError, StalledError
 from peers.exchange.options import Options as ExchangeOptions

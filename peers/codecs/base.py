@@ -15,6 +15,8 @@ import numpy as np
 from peers.types import Buffer, Slice
 
 CHUNK_BYTES = 256 * 1024
+# Workers that send weights through a lossy codec compare this: an earlier release would take differences for weights.
+AGREED = {"weights (encoding)": "differences"}
 
 
 class Codec(abc.ABC):

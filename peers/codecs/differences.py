@@ -33,8 +33,6 @@ REFERENCE_CODEC = Half("bfloat16")
 # `FLOATS` that is sent without the reference. A scalar is a float64.
 EXPONENT, PLAIN_SPANS = "exponent", "plain"
 BITS_PER_SCALAR = 52
-# Among the values on which workers must agree: a release that sends whole weights would take differences for them.
-AGREED = {"encoding of the weights": "differences"}
 
 
 class Content(enum.Enum):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import copy
 import dataclasses
 import json
 import os
@@ -105,7 +106,8 @@ def test_dropout_on_the_device_resumes_exactly(device):
         return nn.Sequential(nn.Linear(4, 8), nn.Dropout(), nn.Linear(8, 1), nn.Flatten(0))
 
     first = tasks.train(tasks.set_up({"device": str(device)}, model=model), 2)
-    checkpoint = first.checkpoint(2, ({}, {}))
+    # A checkpoint has the learner's own tensors until it is saved.
+    checkpoint = copy.deepcopy(first.checkpoint(2, ({}, {})))
     expected = tasks.weights(tasks.train(first, 2))
     second = tasks.set_up({"device": str(device)}, model=model)
     second.restore(checkpoint)

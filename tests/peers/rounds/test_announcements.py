@@ -87,8 +87,9 @@ def test_a_state_without_its_counters_is_not_taken(monkeypatch):
     follower, post, versions = fleet.modes[1], LeaderRounds.post, []
     spoils = {1: None, 2: {}, 3: {"applied": 1.0}, 4: {"applied": -1.0, "generator": 1.0}}
 
-    def spoiled(rounds, board, round, vectors, kept, extras=None):
-        post(rounds, board, round, vectors, kept, spoils.get(round, extras) if board == "shared" else extras)
+    def spoiled(rounds, board, round, vectors, kept, extras, readers):
+        extras = spoils.get(round, extras) if board == "shared" else extras
+        post(rounds, board, round, vectors, kept, extras, readers)
 
     def next_batch():
         versions.append(follower.state()[1]["version"])

@@ -42,7 +42,7 @@ from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.training.device_vector import DeviceVector
 from degan.training.protocol import Learner, Vectors
 from peers.bus.interface import Bus
-from peers.codecs.differences import AGREED
+from peers.codecs.base import AGREED
 from peers.exchange.exchange import Exchange
 from peers.exchange.remote import Remote, Vector
 from peers.types import Cursor

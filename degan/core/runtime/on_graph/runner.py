@@ -41,7 +41,7 @@ from degan.settings.schema.modes.gossip import Gossip
 from degan.storage.runs.recordings import Recorder, create_recorder
 from degan.training.protocol import Counters, Learner
 from peers.bus.interface import Bus
-from peers.codecs.differences import AGREED
+from peers.codecs.base import AGREED
 from peers.graphs.graph import Graph
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.neighbours import Neighbours

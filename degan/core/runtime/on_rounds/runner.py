@@ -69,7 +69,7 @@ from degan.settings.schema.modes.optional import optional_settings
 from degan.training.protocol import Learner
 from degan.utils.seeds import spawn_seed
 from peers.bus.interface import Bus
-from peers.codecs.differences import AGREED
+from peers.codecs.base import AGREED
 from peers.options import Options
 from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout

@@ -45,7 +45,7 @@ def test_a_renamed_copy_with_other_defaults_earns_no_claim(name, capsys):
     text = (HOME / "degan" / "library" / f"{name}.py").read_text()
     text = re.sub(r"\n    (search_space|local_steps) = .*", "", text).replace("mu: Weight = 0.1", "mu: Weight = 0.003")
     defaults = "" if name == "parallel_sgd" else "    local_steps = 2\n"
-    Path("copy_of.py").write_text(re.sub(r"class \w+(\(\w+\):\n)", rf"class Novel\1{defaults}", text))
+    Path("copy_of.py").write_text(re.sub(r"class \w+(\(.+\):\n)", rf"class Novel\1{defaults}", text))
     pinned = "" if name == "parallel_sgd" else ":local_steps=12"
     arena(f"copy_of.py old={name}{pinned} --steps 12 --seeds 2 --workers 3")
     out = capsys.readouterr().out
