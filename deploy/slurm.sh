@@ -13,7 +13,7 @@ if [ -n "$SLURM_CPUS_PER_TASK" ]; then
     export SRUN_CPUS_PER_TASK="$SLURM_CPUS_PER_TASK"
 fi
 # A worker that dies does not end the others.
-PYTHONSAFEPATH=1 srun --kill-on-bad-exit=0 python3 -m degan.batch /shared/runs/eight
+PYTHONSAFEPATH=1 srun --kill-on-bad-exit=0 python3 -m degan.worker.batch /shared/runs/eight
 code=$?
 if [ "$code" -eq 75 ]; then
     # The workers have saved before their last step: the job goes on later.

@@ -1,6 +1,6 @@
 """One task of a batch job whose nodes share a file system: a Redis on this node, and the worker of this task.
 
-    python -m degan.batch RUN [--code FILE | --script FILE]      once for each worker, by srun, for example
+    python -m degan.worker.batch RUN [--code FILE | --script FILE]      once for each worker, by srun, for example
 
 Each task starts a Redis on a free port, with its files on the node's local disk, and writes the address into RUN/nodes.
 Once all addresses are there, it runs its worker. The exit code is the worker's, or 75 if the worker was stopped before
@@ -44,7 +44,7 @@ STOP_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT)
 
 def main(argv: list[str]) -> int:
     """Run the task; returns the exit code."""
-    return console.run("degan.batch", lambda: _run(Path(argv[0]), argv[1:]))
+    return console.run("degan.worker.batch", lambda: _run(Path(argv[0]), argv[1:]))
 
 
 def _run(run: Path, worker_args: list[str]) -> int:

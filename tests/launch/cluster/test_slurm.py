@@ -135,7 +135,10 @@ def test_own_code_lies_beside_the_job(tmp_path):
     assert write(tmp_path / "a run", code=f"{own}:at_sync=at_sync") == 0
     there = tmp_path / "a run" / "mine.py"
     assert there.read_text() == own.read_text()
-    assert f"degan.batch '{there.parent}' --code '{there}:at_sync=at_sync'\n" in (there.parent / "job.sh").read_text()
+    assert (
+        f"degan.worker.batch '{there.parent}' --code '{there}:at_sync=at_sync'\n"
+        in (there.parent / "job.sh").read_text()
+    )
 
 
 def test_a_job_that_cannot_be_written_or_submitted(tmp_path, monkeypatch):
