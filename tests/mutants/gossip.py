@@ -17,7 +17,7 @@ MUTANTS = (
         "peers/neighbours/sharing.py",
         "mixed += np.float32(1 - own)",
         "mixed += np.float32(0)",
-        f"{TESTS}test_the_mean_of_all_workers_stays_where_it_is",
+        "tests/peers/neighbours/test_sharing.py::test_a_vector_without_a_reference_keeps_what_its_codec_drops",
     ),
     Mutant(
         "chebyshev has one weight for all rounds",

@@ -65,8 +65,8 @@ MUTANTS = (
     Mutant(
         "only the first measures, also where models differ",
         "degan/core/worker/monitor.py",
-        "if self._evaluates():",
-        "if self._mode.is_first():",
+        "if not self._evaluates():",
+        "if not self._mode.is_first():",
         LOOP + "test_a_worker_that_is_not_first_leaves_the_runs_pictures_alone",
     ),
     Mutant(

@@ -189,3 +189,11 @@ def test_a_state_that_is_used_twice_counts_once():
     pair.shared[0].offer(3, pair.values[0])
     assert (pair.shared[0].read(1, state) == first).all()
     assert pair.shared[0].offer(4, pair.values[0]).extras == {}
+
+
+def test_a_vector_without_a_reference_keeps_what_its_codec_drops():
+    """Both values round to 1, so neither worker learns of the other, and their sum stays."""
+    full = sharing.FullSharing(1, CODECS["bfloat16"])
+    for value in (1.001, 0.9995):
+        own = np.float32([value])
+        np.testing.assert_allclose(full.move(own, own, (own + 1) / 2, own=0.5), own, rtol=1e-6)
