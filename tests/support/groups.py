@@ -58,7 +58,10 @@ class Cluster:
             yield rendezvous.meet(list(checkpoints), {}), rendezvous.lease
 
     def run(self, job, buses=None, make=None):
-        """Run `job(worker, pattern)` at all seats after the start. The result of a worker that `die` ends is None."""
+        """Run `job(worker, pattern)` at all seats after the start. The result of a worker that `die` ends is None.
+
+        A job that returns without `finish` dies: its last vote may not be sent, and the others then decide without it.
+        """
         buses = buses or [self.bus(worker) for worker in range(self.seats)]
         has_met = threading.Barrier(self.seats, timeout=HANG_S)
 

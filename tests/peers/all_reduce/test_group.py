@@ -88,7 +88,9 @@ def test_a_robust_rule_works_by_coordinate(rule):
     rows = np.stack([values_of(0), values_of(1), values_of(2), 1e6 * values_of(3)])
 
     def job(worker, group):
-        return reduce_now(group, 1, FeedbackEncoder(SIZE).encode(plan, rows[worker])).values
+        result = reduce_now(group, 1, FeedbackEncoder(SIZE).encode(plan, rows[worker]))
+        group.finish(1)
+        return result.values
 
     for found in cluster.run(job, make=lambda bus: cluster.group(bus, unweighted(rule))):
         np.testing.assert_allclose(found, np.median(rows, axis=0), atol=1e-6)
@@ -100,7 +102,9 @@ def test_a_term_that_is_not_finite_is_left_out_of_all_chunks():
     def job(worker, group):
         values = values_of(worker)
         values[-1] = np.nan if worker == 1 else values[-1]
-        return [reduce_now(group, 1, FeedbackEncoder(SIZE).encode(plan, values))], group.stats()["dropped"]
+        result = reduce_now(group, 1, FeedbackEncoder(SIZE).encode(plan, values))
+        group.finish(1)
+        return [result], group.stats()["dropped"]
 
     found = cluster.run(job)
     assert_equal_means([results for results, _ in found])
@@ -115,6 +119,7 @@ def test_what_a_codec_drops_stays_with_the_sender_or_the_owner(codec):
     def job(worker, group):
         encoder = FeedbackEncoder(SIZE)
         means = [reduce_now(group, k, encoder.encode(plan, values_of(worker, k))).values for k in range(1, count + 1)]
+        group.finish(count)
         kept = encoder.residual / seats
         for span, residual in group.residuals.items():
             kept[span.start : span.stop] += residual
@@ -208,6 +213,7 @@ def test_a_worker_with_invalid_chunks_is_left_out_and_learns_it():
         if worker != 2:
             result = reduce_now(group, 1, term)
             assert has_learnt.wait(30)
+            group.finish(1)
             return [result]
         with pytest.raises(LeaseExpiredError, match="continued without"):
             reduce_now(group, 1, term)

@@ -102,7 +102,9 @@ def test_points_are_an_array_or_a_plot(tmp_path):
     assert not (tmp_path / "x").exists()
 
 
-def test_names_sort_as_numbers(tmp_path):
+def test_names_sort_as_numbers(tmp_path, monkeypatch):
+    roomy = shutil.disk_usage(tmp_path)._replace(free=10**12)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: roomy)
     many = SampleStream(10**7, SHAPE, iter([unlabelled(images(1))]))
     write_folder(tmp_path, many)
     assert [path.name for path in tmp_path.iterdir()] == ["0000000.png"]
