@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NoReturn
 
 from torch import nn
@@ -30,6 +30,8 @@ class Rounds:
         rank: this process's rank.
         site: the worker of this process; None for a script that trains alone, and on ranks other than 0.
         evidence: the results of `degan.score`.
+        after_round: functions to call once, when the open round ends. The argument says whether the model then has
+            the shared weights; it has not if the script leaves first.
     """
 
     site: ScriptSite | None = None
@@ -41,6 +43,7 @@ class Rounds:
         self.is_open = self.is_finished = self._has_left = self._is_ready = self._is_iterated = False
         self._metrics: dict[str, float] = {}
         self.evidence = ScoreTracker(networks)
+        self.after_round: list[Callable[[bool], None]] = []
 
     def __len__(self) -> int:
         """The number of passes of the whole run."""
@@ -74,6 +77,7 @@ class Rounds:
         if self.is_open:
             self.is_open = False
             self._advance(has_trained=True)
+            self._call_after_round(is_shared=True)
 
     def finish(self) -> None:
         """End the open pass, and leave the run if passes remain."""
@@ -87,6 +91,11 @@ class Rounds:
         self.evidence.close(self.is_finished)
         if self.site is not None:
             self.site.leave()
+        self._call_after_round(is_shared=False)
+
+    def _call_after_round(self, is_shared: bool) -> None:
+        while self.after_round:
+            self.after_round.pop(0)(is_shared)
 
     def note(self, **figures: float) -> None:
         """Show training metrics of the open pass, such as its loss, in the log, the live table and the report."""
