@@ -14,6 +14,9 @@ PeersError
 └── StalledError            a live peer that stopped making progress
 """
 
+from collections.abc import Mapping
+from types import MappingProxyType
+
 from peers.wording import fix_for
 
 
@@ -77,9 +80,17 @@ class DuplicateError(SetupError):
 
 
 class DisagreementError(SetupError):
-    """Two workers have different experiments. The message names the key that differs."""
+    """Two workers have different experiments. The message names the key that differs.
+
+    Attributes:
+        peer: the other worker, if agreed values differ.
+        ours, theirs: the values that differ.
+    """
 
     code = "disagreement"
+    peer: int | None = None
+    ours: Mapping[str, object] = MappingProxyType({})
+    theirs: Mapping[str, object] = MappingProxyType({})
 
 
 class GraphError(SetupError):

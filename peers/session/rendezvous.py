@@ -546,13 +546,20 @@ class Rendezvous:
             )
             if not self._is_tolerant or set(different) & set(self._changed or ()):
                 time.sleep(SEEN_S)
-                raise DisagreementError(message)
+                raise self._disagreement(peer, {key: theirs.get(key) for key in different}, message)
             self._log(f"{message}; starting without worker {peer}, unless the majority agrees with it")
             self._mismatched[peer] = MismatchedPeer(
                 lease.incarnation, {key: theirs.get(key) for key in different}, message
             )
             return None
         return checkpoints
+
+    def _disagreement(self, peer: int, theirs: Mapping[str, Any], message: str) -> DisagreementError:
+        error = DisagreementError(message)
+        error.peer = peer
+        error.ours = {key: self._agreed.get(key) for key in theirs}
+        error.theirs = theirs
+        return error
 
     def _check_mismatched(self, leases: Mapping[int, Lease | None], agreeing: set[int], is_timed_out: bool) -> bool:
         """Whether a group with a different experiment has priority: it is larger, or ties with a lower worker number.
@@ -575,13 +582,13 @@ class Rendezvous:
         # `begin_with`. But on a graph, only one peer may be visible.
         min_training = min(2, needed, len(self._all_workers) if self._follows_all else len(self._peers))
         must_yield = False
-        for mismatch, _ in present.values():
+        for peer, (mismatch, _) in present.items():
             group = [lease for other, lease in present.values() if other.values == mismatch.values]
             training = [lease for lease in group if lease.phase == "training" and self._is_beating(lease)]
             is_over = is_timed_out and self._begin_with is None
             if is_over or len(training) >= min_training or 2 * len(group) > len(self._all_workers):
                 time.sleep(SEEN_S)
-                raise DisagreementError(mismatch.said)
+                raise self._disagreement(peer, mismatch.values, mismatch.said)
             must_yield |= len(group) >= needed and (len(group), -group[0].worker) > (len(agreeing), -min(agreeing))
         return must_yield
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 import weakref
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import TypeAlias
 
 import torch
@@ -13,7 +13,7 @@ from torch import nn
 
 from degan.errors import UsageError
 from degan.features.script.score_statistics import Scores
-from degan.features.script.tensors import Tensors, tensors_of
+from degan.features.script.tensors import Networks, Tensors, tensors_of
 
 Digest: TypeAlias = str
 
@@ -25,7 +25,7 @@ NOT_FINAL = (
 TESTED_TWICE = "the script has scored the final model twice; pass all test cases in one call of degan.score"
 SCORED_COPY = (
     "after its loop the script has run a copy of the model with other weights, such as its best one, so that is no "
-    "test of the final model; score the model that you gave to degan.rounds"
+    "test of the final model; score the model or the ema that you gave to degan.rounds"
 )
 
 
@@ -59,12 +59,13 @@ class _LastRun:
         """Whether the last network that ran with the model's architecture has different weights; resets the record."""
         ran = [module for one in reversed(self._ran.values()) if (module := one()) is not None]
         self._ran.clear()
+        digests = {digest_of(tensors_of({"": network})) for network in self._networks.values()} if ran else set()
         for network in self._networks.values():
             ours = tensors_of({"": network})
             shapes = {name: one.shape for name, one in ours.items()}
             candidates = (tensors_of({"": module}) for module in ran if type(module) is type(network))
             last = next((one for one in candidates if {name: t.shape for name, t in one.items()} == shapes), ours)
-            if not self._is_sibling(last) and digest_of(last) != digest_of(ours):
+            if not self._is_sibling(last) and digest_of(last) not in digests:
                 return True
         return False
 
@@ -89,16 +90,15 @@ class ScoreTracker:
         validation: the latest validation scores.
     """
 
-    def __init__(self, networks: Mapping[str, nn.Module]):
+    def __init__(self, networks: Networks):
         self._networks = networks
-        tensors = tensors_of(networks).items()
-        self.names = [name for name, one in tensors if one.requires_grad or not isinstance(one, nn.Parameter)]
+        self.names = [name for name in tensors_of(networks) if name not in networks.frozen]
         self.is_closed = self.is_validating = self.may_repeat = self.has_repeated = False
         self.validation: Scores | None = None
         self._last_run: _LastRun | None = None
         self.test: Scores | None = None
         self.why_no_test = NO_TEST
-        self._final: Digest | None = None
+        self._final: set[Digest] = set()
         self._newest: tuple[Digest, bool] | None = None
 
     def tensors(self) -> Tensors:
@@ -110,8 +110,24 @@ class ScoreTracker:
         """Record that the script has left its loop; `is_final` says whether it has the final weights."""
         if not self.is_closed:
             self.is_closed = True
-            self._final = digest_of(self.tensors()) if is_final else None
+            self._final = set(self._final_digests()) if is_final else set()
             self._last_run = _LastRun(self._networks) if is_final else None
+
+    def _final_digests(self) -> Iterator[Digest]:
+        """Those of the model as it is, and after the script has copied an EMA into it, with or without buffers."""
+        tensors = self.tensors()
+        yield digest_of(tensors)
+        for network in self._networks:
+            averages = {
+                source: tensors[name].to(tensors[source].dtype)
+                for name, sources in self._networks.sources.items()
+                for source in sources[:1]
+                if name.startswith(f"{network}.") and name in tensors and source in tensors
+            }
+            # A tied parameter has several names.
+            copied = {id(tensors[name]): one for name, one in averages.items()}
+            for names in (self._networks.trained, tensors.keys()) if copied else ():
+                yield digest_of(tensors | {name: copied.get(id(tensors[name]), tensors[name]) for name in names})
 
     def next_pass(self) -> None:
         self._newest = None
@@ -135,7 +151,7 @@ class ScoreTracker:
             self.why_no_test = SCORED_COPY
             return digest
         if self._newest == (digest, self.is_closed):
-            if digest == self._final:
+            if digest in self._final:
                 self.test = None
                 self.why_no_test = TESTED_TWICE
             raise UsageError(
@@ -146,7 +162,7 @@ class ScoreTracker:
 
         if not self.is_closed:
             self.validation = scores
-        if self.is_closed and digest == self._final:
+        if self.is_closed and digest in self._final:
             self.test = scores
         elif self.is_closed:
             self.why_no_test = NOT_FINAL if self._final else "the script has left its loop before the final model"

@@ -245,6 +245,9 @@ class ScriptLearner(SharedWeights):
                 tensor.copy_(part)
         for name, count in zip(self.layout.counters, self._counts.values(), strict=True):
             tensors[name].fill_(count)
+        if not self._is_alone:
+            for name, source in self.tensors.mirrors.items():
+                tensors[name].copy_(tensors[source])
 
     def _has_more_precision(self, tensor: torch.Tensor, part: torch.Tensor) -> bool:
         """Whether this is the only worker, and the tensor equals its slice of the vector at a higher precision."""

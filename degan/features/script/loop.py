@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 from collections.abc import Callable, Iterator
 from typing import NoReturn
 
-from torch import nn
-
 from degan.errors import UsageError
 from degan.features.script import environment, ranks, site
 from degan.features.script.evidence import ScoreTracker
-from degan.features.script.place import RoundsCall
+from degan.features.script.iterations import Iterations
+from degan.features.script.place import RoundsCall, is_raising, user_line
+from degan.features.script.schedules import Schedules
 from degan.features.script.score_statistics import Scores
 from degan.features.script.site import ScriptSite, StopScript
+from degan.features.script.tensors import Networks
 
 
 class Rounds:
@@ -24,6 +26,8 @@ class Rounds:
 
     Attributes:
         networks: by name, without wrappers such as DistributedDataParallel; a single one is `classifier`.
+        iterations: the numbers that iterating yields.
+        schedules: what a site that has missed rounds advances.
         index: the index of the current pass, from 0; between passes, that of the next pass.
         is_open: whether a pass is in progress.
         is_finished: whether the model has the final weights.
@@ -36,8 +40,10 @@ class Rounds:
 
     site: ScriptSite | None = None
 
-    def __init__(self, networks: dict[str, nn.Module], total: int):
+    def __init__(self, networks: Networks, total: int):
         self.networks, self._total = networks, total
+        self.iterations = Iterations()
+        self.schedules = Schedules((), self.iterations)
         self.index = 0
         self.rank = ranks.rank()
         self.is_open = self.is_finished = self._has_left = self._is_ready = self._is_iterated = False
@@ -45,9 +51,14 @@ class Rounds:
         self.evidence = ScoreTracker(networks)
         self.after_round: list[Callable[[bool], None]] = []
 
-    def __len__(self) -> int:
+    @property
+    def rounds(self) -> int:
         """The number of passes of the whole run."""
         return self._total
+
+    def __len__(self) -> int:
+        """The number of iterations of the whole run."""
+        return self.iterations.count(self._total)
 
     def __iter__(self) -> Iterator[int]:
         if self._is_iterated:
@@ -56,11 +67,27 @@ class Rounds:
                 raise error
             exit_with_error(RoundsCall({}).refusal(error))
         self._is_iterated = True
+        line = user_line()
         try:
-            while (index := self.begin()) is not None:
-                yield index
+            while self.begin() is not None:
+                yield from map(self.iterations.number, self._iterations_of_pass())
+                if self._rewind_pass():
+                    yield from map(self.iterations.number, self._iterations_of_pass())
+        except GeneratorExit:
+            # Many loops end by their own `break`. An exception that is raised here would only be printed.
+            if self.index == self._total - 1 and not is_raising(line):
+                with contextlib.suppress(StopScript):
+                    self.end()
+            raise
         finally:
             self.leave()
+
+    def _iterations_of_pass(self) -> range:
+        return self.iterations.of_round(self.index, self._total, self.schedules.done)
+
+    def _rewind_pass(self) -> bool:
+        """Undo the open pass if it must run again; returns whether it must."""
+        return False
 
     def begin(self) -> int | None:
         """End the open pass, and begin the next one; returns its index, or None when the loop is over."""

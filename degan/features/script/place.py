@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 import traceback
 from collections.abc import Mapping
-from types import FrameType
+from types import FrameType, TracebackType
 
 from torch import nn
 
@@ -22,6 +23,29 @@ def error_at_line(frames: traceback.StackSummary, text: str, script: str = "") -
     return UsageError(f"{location.file}, line {location.line}: {text}; in: {location.text}")
 
 
+def _user_frame() -> FrameType | None:
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and not is_user_code(frame.f_code.co_filename):
+        frame = frame.f_back
+    return frame
+
+
+def user_line() -> int:
+    """The line that the innermost function of user code is executing."""
+    return frame.f_lineno if (frame := _user_frame()) else 0
+
+
+def is_raising(since_line: int) -> bool:
+    """Whether an exception from this line or a later one is passing through the innermost function of user code.
+
+    Python closes the generator of a `for` statement in the same way after a `break` and during an exception, and
+    `sys.exc_info` is empty then. But the exception's traceback already refers to the frame.
+    """
+    frame = _user_frame()
+    referrers = gc.get_referrers(frame) if frame is not None else []
+    return any(type(one) is TracebackType and (one.tb_lineno or 0) >= since_line for one in referrers)
+
+
 class RoundsCall:
     """The current call of `degan.rounds`, with the caller's variables that hold the networks.
 
@@ -32,10 +56,7 @@ class RoundsCall:
     def __init__(self, model: object):
         self._frames = traceback.extract_stack()
         self._model = model
-        frame: FrameType | None = sys._getframe()
-        while frame is not None and not is_user_code(frame.f_code.co_filename):
-            frame = frame.f_back
-        self._frame = frame
+        self._frame = _user_frame()
 
         self._networks = [_as_network(one) for one in (model.values() if isinstance(model, Mapping) else [model])]
         self._holders = {

@@ -9,30 +9,44 @@
 
 from __future__ import annotations
 
-import contextlib
-import operator
 import os
 import secrets
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 
 from degan.errors import UsageError
 from degan.features.script import environment, ranks, site
-from degan.features.script.accountants import Accountants
+from degan.features.script.accountants import Accountants, is_accountant
+from degan.features.script.averages import declare
+from degan.features.script.iterations import Iterations, check_count
 from degan.features.script.kept_state import Kept, KeptState
+from degan.features.script.labels import describe_difference, label_facts
 from degan.features.script.loop import Rounds, exit_with_error
 from degan.features.script.place import RoundsCall
 from degan.features.script.samplers import reseed_samplers
-from degan.features.script.site import ScriptSite, StopScript
-from degan.features.script.tensors import ScriptTensors, bit_checksums, networks_of
+from degan.features.script.schedules import Schedules
+from degan.features.script.site import LoopState, ScriptSite, StopScript
+from degan.features.script.tensors import Networks, ScriptTensors, Tensors, bit_checksums
 from degan.features.script.turns import Finished, Train, Trained
 
 TRAIN, FINISH, STOP, GATHER = "train", "finish", "stop", "gather"
 # How many initial passes may leave the model unchanged, as with a learning rate that starts at 0.
 MAX_IDLE_PASSES = 2
+
+
+class Arguments(NamedTuple):
+    """The arguments of `degan.rounds`; `labels` are their facts."""
+
+    model: object
+    samples: int
+    iterations: Iterations
+    keep: Any
+    ema: Any
+    trained: Any
+    labels: dict[str, str]
 
 
 class WorkerRounds(Rounds):
@@ -42,7 +56,7 @@ class WorkerRounds(Rounds):
         UsageError: the networks or `keep` cannot be used.
     """
 
-    def __init__(self, networks: dict[str, nn.Module], samples: int, total: int | None, keep: Any, call: RoundsCall):
+    def __init__(self, arguments: Arguments, call: RoundsCall):
         self.site = site.current()
         self._ranks = ranks.Ranks()
         self._call = call
@@ -52,14 +66,22 @@ class WorkerRounds(Rounds):
                 "script, use --set script.ranks=N or torchrun"
             )
 
-        agreed = (self.site.agree_on_steps(total), self.site.settings.keep_local) if self.site else None
+        networks, iterations = self._as_resumed(arguments)
+        agreed = (self.site.agree_on_steps(iterations.rounds), self.site.settings.keep_local) if self.site else None
         total, keep_local = self._ranks.tell(agreed)
         self._is_secure = self._ranks.tell(self.site is not None and self.site.settings.privacy.has_secure_sum)
         super().__init__(networks, total)
+        self.iterations = iterations
         self._tensors = ScriptTensors(networks, keep_local)
-        self._mutable_names = sorted(self._tensors.now().keys() - set(self._tensors.frozen))
-        device = next(one.device for one in self._tensors.now().values() if one.requires_grad)
-        self._kept = KeptState(keep, device)
+        tensors = self._tensors.now()
+        self._mutable_names = sorted(tensors.keys() - set(self._tensors.frozen))
+        device = next(one.device for name, one in tensors.items() if name in networks.trained)
+        self._kept = KeptState([*KeptState(arguments.keep, device).objects, *networks.counts], device)
+        self.schedules = Schedules(self._kept.objects, iterations, self._warn)
+        # What a pass changes. An accountant is never rolled back.
+        self._rewound = KeptState([one for one in self._kept.objects if not is_accountant(one)], device)
+        # The state before a pass that may have to run again.
+        self._before_pass: tuple[Tensors, Kept] | None = None
         self._accountants = Accountants(self._kept.objects, self.site.home if self.site else None)
         self._checksums: list[int] = []
         # How many passes have changed nothing since the start; None once one has.
@@ -69,10 +91,41 @@ class WorkerRounds(Rounds):
         self._waiting_state = self._kept.saved()
         if self.site is not None:
             self.site.gather_kept = self._gather_kept
-            self.site.prepare(self._tensors, samples, call.refusal)
+            self.site.labels = arguments.labels
+            self.site.loop_state = self._loop_state()
+            self.site.prepare(self._tensors, arguments.samples, call.refusal)
+            for name in networks.copies:
+                self.site.console.log(
+                    f"{name} is a frozen copy of a trained network, so it is averaged as an EMA; if it is constant, "
+                    "leave it out of degan.rounds"
+                )
+
+    def _as_resumed(self, arguments: Arguments) -> tuple[Networks, Iterations]:
+        """The networks and iterations, as they were at the run's start. Raises UsageError: they cannot be."""
+        saved = self._ranks.tell(self.site.resumed_loop() if self.site else None)
+        if saved is None:
+            return declare(arguments.model, arguments.ema, arguments.trained), arguments.iterations
+
+        state = LoopState(*saved)
+        if state.labels and (difference := describe_difference(arguments.labels, state.labels, "in the checkpoint")):
+            raise UsageError(difference)
+        networks = declare(arguments.model, arguments.ema, arguments.trained, state.copies)
+        return networks, arguments.iterations.resumed(state.first, state.steps)
+
+    def _loop_state(self) -> LoopState:
+        labels = self.site.labels if self.site else None
+        first, steps = self.iterations.first, self.iterations.steps
+        return LoopState(first, steps, self.networks.copies, labels, self.schedules.done, self.schedules.counts())
+
+    def _warn(self, line: str) -> None:
+        if self.site is not None:
+            self.site.console.warn(line)
 
     def _advance(self, has_trained: bool) -> None:
         try:
+            if has_trained:
+                self._before_pass = None
+                self.schedules.end()
             self._waiting_state = self._kept.saved()
             self._ranks.wait_for_all()
             action = self._exchange_with_worker(self.site, has_trained) if self.site is not None else None
@@ -85,9 +138,14 @@ class WorkerRounds(Rounds):
                 self._has_left = True
                 raise StopScript(0)
 
-            self._ranks.share(self._tensors.now(), self._mutable_names)
             if restored:
                 self._kept.load(self._ranks.select_own(restored))
+                state = LoopState(*self._ranks.tell(self.site.loop_state if self.site else None))
+                self.schedules.resume(state.done, state.counts)
+            # After `keep`, which may hold this site's own EMA.
+            if self.site is not None:
+                self.site.learner.push()
+            self._ranks.share(self._tensors.now(), self._mutable_names)
             if restored or not has_trained:
                 self._accountants.load(self._ranks.tell(self._accountants.read()))
                 if self._is_secure:
@@ -102,6 +160,35 @@ class WorkerRounds(Rounds):
         self._is_ready = kind == TRAIN
         self.is_finished = kind == FINISH
         self._checksums = self._compute_checksums()
+        if self._is_ready:
+            self._begin_schedules()
+
+    def _begin_schedules(self) -> None:
+        iterations = self._iterations_of_pass()
+        if self._is_iterated and self.schedules.is_guess(iterations):
+            tensors = self._tensors.now()
+            weights = {name: tensors[name].detach().to("cpu", copy=True) for name in self._mutable_names}
+            kept = [{name: one.to("cpu", copy=True) for name, one in state.items()} for state in self._rewound.saved()]
+            self._before_pass = weights, kept
+        self.schedules.begin(iterations)
+
+    @torch.no_grad()
+    def _rewind_pass(self) -> bool:
+        if self._before_pass is None or not self.is_open or not self.schedules.is_misplaced():
+            return False
+        if self.site is not None:
+            self.site.console.log(
+                f"this site has missed rounds, and has counted the steps of its schedules in pass {self.site.step}; "
+                "it discards the result, and repeats the pass with the schedules at the run's position"
+            )
+        weights, kept = self._before_pass
+        self._before_pass = None
+        self.schedules.rewind(lambda: self._rewound.load(kept))
+        tensors = self._tensors.now()
+        for name, values in weights.items():
+            tensors[name].copy_(values)
+        self.evidence.next_pass()
+        return True
 
     def _gather_kept(self) -> list[Kept]:
         """The state of all ranks, for a checkpoint. Runs on the worker's thread, while they wait in `_advance`."""
@@ -111,7 +198,7 @@ class WorkerRounds(Rounds):
         return self._ranks.gather(self._waiting_state)
 
     def _exchange_with_worker(self, site: ScriptSite, has_trained: bool) -> tuple[str, int, Any]:
-        """Give the worker the result of a pass, if any, and load the next weights.
+        """Give the worker the result of a pass, if any, and wait for the next weights.
 
         Returns:
             What to broadcast to all ranks: the next action, the pass index, and any restored state.
@@ -124,13 +211,13 @@ class WorkerRounds(Rounds):
             site.learner.pull()
             self._check_trained(site)
             self._accountants.save()
+            site.loop_state = self._loop_state()
             metrics = self._metrics
             self._metrics = {}
             message = site.answer(Trained(metrics))
         if not isinstance(message, Train | Finished):
             return STOP, 0, None
 
-        site.learner.push()
         restored, site.restored = site.restored, None
         return (TRAIN, message.step - 1, restored) if isinstance(message, Train) else (FINISH, message.step, restored)
 
@@ -172,18 +259,34 @@ def forget() -> None:
 
 
 def rounds(
-    model: nn.Module | Mapping[str, nn.Module], samples: int, rounds: int | None = None, keep: Any = ()
+    model: nn.Module | Mapping[str, nn.Module],
+    samples: int,
+    rounds: int | None = None,
+    keep: Any = (),
+    *,
+    over: range | None = None,
+    steps: int | None = None,
+    ema: Any = None,
+    trained: Any = None,
+    labels: Any = None,
 ) -> Rounds:
     """The loop over the epochs of your script: `for epoch in degan.rounds(model, samples=len(data), rounds=10):`.
 
     At the top of each pass the model has the shared weights, and after the loop the final ones. It yields the number
-    of the pass from 0, as `range` does; after a resume or a late join it begins with a later one.
+    of the pass from 0, as `range` does; after a resume or a late join it begins with a later one. For a loop over
+    steps, write `for step in degan.rounds(model, samples=len(data), over=range(5000), steps=100):`.
 
     Args:
         model: a network, or several by name. It may be compiled or wrapped in DistributedDataParallel.
         samples: the number of this site's training samples, which is its weight in the mean.
         rounds: the number of passes, unless `run.steps` is set.
         keep: what a resume needs besides the model: the optimiser, the scheduler, anything with a `state_dict`.
+        over: the numbers to yield, instead of `rounds`, such as `range(1, epochs + 1)`.
+        steps: how many iterations make a pass; the last pass may be shorter.
+        ema: an EMA of a network, or several by name: a copy, an object that holds one, or a list of tensors.
+        trained: the networks, parameters or optimisers that are trained although `requires_grad` is off now.
+        labels: what the indices in the data mean, which must be the same at all sites: a list of class names or
+            tokens, a dict of name to index, or a dict of several such.
 
     Raises:
         UsageError: an argument cannot be used. In a worker the script ends instead, and the worker shows its source
@@ -192,15 +295,16 @@ def rounds(
     call = RoundsCall(model)
     is_in_worker = environment.WORKER_PID in os.environ
     try:
-        networks = networks_of(model)
-        samples = _check_count("samples", samples, least=1)
-        total = None if rounds is None else _check_count("rounds", rounds, least=0)
+        samples = check_count("samples", samples, least=1)
+        arguments = Arguments(
+            model, samples, Iterations.of(rounds, over, steps), keep, ema, trained, label_facts(labels)
+        )
         if not is_in_worker:
-            _Process.loop = _standalone_loop(networks, samples, total, keep)
+            _Process.loop = _standalone_loop(arguments)
         elif _Process.loop is not None:
             raise UsageError("degan.rounds is called a second time, and a worker has one loop; put all phases into it")
         else:
-            _Process.loop = WorkerRounds(networks, samples, total, keep, call)
+            _Process.loop = WorkerRounds(arguments, call)
     except UsageError as error:
         if not is_in_worker:
             raise
@@ -208,20 +312,17 @@ def rounds(
     return _Process.loop
 
 
-def _standalone_loop(networks: dict[str, nn.Module], samples: int, total: int | None, keep: Any) -> Rounds:
+def _standalone_loop(arguments: Arguments) -> Rounds:
+    networks = declare(arguments.model, arguments.ema, arguments.trained)
+    loop: Rounds
     if environment.WITHOUT_PEERS in os.environ:
         from degan.features.script.without_peers import RoundsWithoutPeers
 
-        return RoundsWithoutPeers(networks, samples)
-    if total is None:
-        raise UsageError("the number of passes is missing; add rounds=N to degan.rounds")
-    KeptState(keep, torch.device("cpu"))
-    return Rounds(networks, total)
-
-
-def _check_count(name: str, value: Any, least: int) -> int:
-    with contextlib.suppress(TypeError):
-        if not isinstance(value, bool) and least <= operator.index(value) < 2**48:
-            return operator.index(value)
-    shown = repr(value) if isinstance(value, int | float | str) else f"a {type(value).__name__}"
-    raise UsageError(f"{name}: expected an integer of at least {least}, found {shown}")
+        loop = RoundsWithoutPeers(networks, arguments.samples)
+    elif (total := arguments.iterations.rounds) is None:
+        raise UsageError("the number of passes is missing; add rounds=N or over=range(...) to degan.rounds")
+    else:
+        KeptState(arguments.keep, torch.device("cpu"))
+        loop = Rounds(networks, total)
+    loop.iterations = arguments.iterations
+    return loop

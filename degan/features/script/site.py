@@ -8,17 +8,19 @@ The heartbeat and network threads keep running, so a pass may take hours.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from degan import user_code
 from degan.core.worker.incarnation import Incarnation
-from degan.errors import UsageError
+from degan.errors import DamagedError, UsageError
+from degan.features.script import refusals
 from degan.features.script.kept_state import Kept
 from degan.features.script.learner import ScriptLearner
 from degan.features.script.starting import StartupLock
@@ -37,6 +39,7 @@ from degan.features.script.turns import (
 )
 from degan.metrics.metric import Metric
 from degan.settings.script import with_steps
+from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.artifacts.tensor_file import write_tensors
 from degan.training.protocol import LeftError
 from degan.utils.atomic import write_atomically
@@ -47,6 +50,28 @@ INITIAL = "initial.safetensors"
 
 class StopScript(SystemExit):
     """Ends a script whose model is not the final one, so that the code after its loop does not run."""
+
+
+class LoopState(NamedTuple):
+    """What a checkpoint says about the script's loop. The defaults describe a checkpoint of an earlier release.
+
+    Attributes:
+        first, steps: as in `Iterations`.
+        copies: as in `Networks`.
+        labels: the facts of the declared labels.
+        done, counts: as in `Schedules`.
+    """
+
+    first: int = 0
+    steps: int | None = None
+    copies: Sequence[str] = ()
+    labels: dict[str, str] | None = None
+    done: int = 0
+    counts: Sequence[Sequence[int]] = ()
+
+    @classmethod
+    def of_checkpoint(cls, values: dict[str, Any]) -> LoopState:
+        return cls(**values.get("loop", {"done": values.get("passes", 0)}))
 
 
 class ScriptSite:
@@ -67,6 +92,8 @@ class ScriptSite:
         failure: the usage error that has ended the script's loop.
         gather_kept: returns the state of each rank after the latest pass; call it only while the script waits.
         restored: the state of each rank from a checkpoint, until the script has loaded it.
+        loop_state: of the latest pass, or of that checkpoint.
+        labels: the facts of the script's labels; set before the worker starts.
         passes: the number of passes that the script has run, including any before a resume.
         next_step: the step that the worker has begun.
         test: the final model's metrics. They are recorded when the script ends, because a second test voids them.
@@ -84,6 +111,8 @@ class ScriptSite:
         self.step = self.next_step = self.passes = 0
         self.gather_kept: Callable[[], list[Kept]] = list
         self.restored: list[Kept] | None = None
+        self.loop_state = LoopState()
+        self.labels: dict[str, str] = {}
         self.test: list[Metric] = []
         self.failure: UsageError | None = None
         self._first, self._startup_lock, self._is_dry = first, startup_lock, is_dry
@@ -96,16 +125,24 @@ class ScriptSite:
 
     # --- from the script's thread -------------------------------------------------------------
 
+    def resumed_loop(self) -> LoopState | None:
+        """The state of the loop in the newest checkpoint; None if the worker resumes none."""
+        checkpoints = Checkpoints(self.home / "checkpoints", keep=1)
+        for step in reversed(checkpoints.steps() if self._first.resume is not None else []):
+            with contextlib.suppress(DamagedError):
+                return LoopState.of_checkpoint(checkpoints.values(step))
+        return None
+
     def agree_on_steps(self, rounds: int | None) -> int:
         """The number of passes: `run.steps`, else the script's `rounds`. Raises UsageError: there is neither."""
         if not self.settings.script.sets_steps:
             if rounds is not None and rounds != self.settings.run.steps:
                 self.console.warn(
-                    f"the script has rounds={rounds}, but run.steps decides: {self.settings.run.steps} passes; a "
+                    f"the script has {rounds} rounds, but run.steps decides: {self.settings.run.steps} passes; a "
                     "schedule of the script should have that length"
                 )
         elif not rounds:
-            raise UsageError("the number of passes is missing; add rounds=N, or --set run.steps=N")
+            raise UsageError("the number of passes is missing; add rounds=N or over=range(...), or --set run.steps=N")
         else:
             self.settings = with_steps(self.settings, rounds)
         return self.settings.run.steps
@@ -171,7 +208,7 @@ class ScriptSite:
             self.answer(Exited(error))
         result = self._newest.result if self._newest is not None else 0
         if isinstance(result, UsageError) and result is not error and not self.step:
-            raise self._locate_error(result)
+            raise self._locate_error(refusals.explain(result, self.learner.tensors, self.settings))
         if isinstance(result, BaseException):
             raise result
         if error is not None:

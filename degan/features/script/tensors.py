@@ -2,7 +2,8 @@
 
 | tensor | |
 | --- | --- |
-| a parameter that needs a gradient at the start | shared |
+| a parameter that needs a gradient at the start, or that `trained` names | shared |
+| a tensor of an EMA | shared like a buffer, so only averaged; frozen or local if its source is |
 | a saved buffer of floats, such as a running mean | shared |
 | BatchNorm's count of batches | shared as a counter |
 | a parameter that is frozen at the start | never sent; the same at all sites, and must not change |
@@ -18,7 +19,7 @@ import hashlib
 import math
 import sys
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -28,7 +29,7 @@ from torch.nn.parameter import is_lazy
 
 from degan.errors import SettingsError, UsageError
 from degan.training.frozen import digest_of
-from degan.training.keep_local import local_tensors
+from degan.training.keep_local import LAST_LAYER, local_tensors
 from degan.training.names import CLASSIFIER
 
 Tensors = dict[str, torch.Tensor]
@@ -99,7 +100,84 @@ class Layout(NamedTuple):
         return layout
 
 
-def networks_of(model: object) -> dict[str, nn.Module]:
+class Shadow(nn.Module):
+    """A network's tensors, of which an EMA replaces some. It cannot be called.
+
+    Args:
+        owner: the EMA: a list or dict of tensors, or an object with `shadow_params`.
+        source: the network; also an attribute.
+        replaced: the tensors of the network for which the EMA has one, in the EMA's order.
+    """
+
+    source: nn.Module
+
+    def __init__(self, owner: Any, source: nn.Module, replaced: Sequence[torch.Tensor]):
+        super().__init__()
+        # Not as a submodule, whose parameters would count as this one's.
+        vars(self)["source"] = source
+        self._owner = owner
+        index_of = {id(one): index for index, one in enumerate(replaced)}
+        self._indices = {name: index_of.get(id(one)) for name, _, one in _walk(source, "")}
+
+    @staticmethod
+    def tensors_in(owner: Any) -> list[Any]:
+        """The EMA's current tensors; it may replace them at any time."""
+        values = getattr(owner, "shadow_params", owner)
+        return list(values.values() if isinstance(values, Mapping) else values if isinstance(values, Sequence) else ())
+
+    def walk(self, prefix: str) -> Iterator[tuple[str, str, torch.Tensor]]:
+        """As `_walk`."""
+        shadows = self.tensors_in(self._owner)
+        for name, path, tensor in _walk(self.source, ""):
+            yield prefix + name, path, tensor if (index := self._indices.get(name)) is None else shadows[index]
+
+
+class Networks(dict[str, nn.Module]):
+    """A script's networks by name, with the role that each tensor has when the loop begins.
+
+    Args:
+        toggled: the ids of the parameters that are trained, whatever their `requires_grad` is.
+        sources: for each tensor of an EMA, the names of the tensors that it may be the average of; also an attribute.
+        copies: the networks that count as EMAs without a declaration; also an attribute.
+        counts: the EMAs' update counts; also an attribute.
+
+    Attributes:
+        trained, frozen: the names of these parameters.
+        mirrors: the EMA tensors that are among the frozen ones because their source is, each with its source.
+    """
+
+    def __init__(
+        self,
+        networks: Mapping[str, nn.Module],
+        toggled: Collection[int] = (),
+        sources: Mapping[str, list[str]] | None = None,
+        copies: Sequence[str] = (),
+        counts: Sequence[Any] = (),
+    ):
+        super().__init__(networks)
+        self.sources = dict(sources or {})
+        self.copies = list(copies)
+        self.counts = list(counts)
+        tensors = tensors_of(networks)
+        ids = {id(one) for module in networks.values() for one in module.parameters()}
+        parameters = {name: one for name, one in tensors.items() if id(one) in ids and name not in self.sources}
+        self.trained = {name for name, one in parameters.items() if one.requires_grad or id(one) in toggled}
+        frozen = parameters.keys() - self.trained
+        self.mirrors = {
+            name: names[0]
+            for name, names in self.sources.items()
+            if names and frozen.issuperset(names) and self.are_equal(tensors[name], tensors[names[0]])
+        }
+        self.frozen = frozen | self.mirrors.keys()
+
+    @staticmethod
+    def are_equal(one: torch.Tensor, other: torch.Tensor) -> bool:
+        """Whether two tensors have values, and the same ones in the same type."""
+        has_values = not any(is_lazy(tensor) or tensor.is_meta for tensor in (one, other))
+        return has_values and one.dtype == other.dtype and torch.equal(one, other.to(one.device))
+
+
+def networks_of(model: object) -> Networks:
     """The networks of `degan.rounds` by name, without their wrappers. Raises UsageError."""
     networks: Mapping[Any, Any] = model if isinstance(model, Mapping) else {CLASSIFIER: model}
     if not networks:
@@ -109,7 +187,7 @@ def networks_of(model: object) -> dict[str, nn.Module]:
             raise UsageError(f"model: expected a torch.nn.Module or a dict of them, found {type(network).__name__}")
         if not isinstance(name, str) or not name.isidentifier():
             raise UsageError(f"model: the name {name!r} of a network must be an identifier, such as 'generator'")
-    return {name: unwrap(network) for name, network in networks.items()}
+    return Networks({name: unwrap(network) for name, network in networks.items()})
 
 
 def unwrap(module: nn.Module) -> nn.Module:
@@ -131,6 +209,9 @@ def _walk(module: nn.Module, name: str, path: str = "") -> Iterator[tuple[str, s
     """Yield each saved tensor with its name, which leaves out the wrappers, and with its path in the network."""
     if (inner := _inner_name(module)) is not None:
         yield from _walk(getattr(module, inner), name, f"{path}{inner}.")
+        return
+    if isinstance(module, Shadow):
+        yield from module.walk(name)
         return
     unsaved = getattr(module, "_non_persistent_buffers_set", ())
     for key, tensor in (*module._parameters.items(), *module._buffers.items()):
@@ -158,6 +239,26 @@ def local_names(networks: Mapping[str, nn.Module], patterns: Sequence[str], is_s
     return names
 
 
+def _local_names_with_averages(networks: Networks, patterns: Sequence[str]) -> set[str]:
+    """As `local_names`. The EMA of a local tensor is local too, because it would reveal that tensor."""
+    local = local_names(networks, [one for one in patterns if one != LAST_LAYER])
+    if LAST_LAYER in patterns:
+        tensors = tensors_of(networks)
+        if any(tensors[name].requires_grad != (name in networks.trained) for name in tensors):
+            layer = [name for name in tensors if name in networks.trained][-1].rpartition(".")[0]
+            local |= {name for name in networks.trained if name.rpartition(".")[0] == layer}
+        else:
+            local |= local_names(networks, [LAST_LAYER])
+
+    unpaired = [name for name, sources in networks.sources.items() if not sources]
+    if local and unpaired and local.isdisjoint(unpaired):
+        raise UsageError(
+            f"{unpaired[0]} is part of an EMA that fits no network, so it may reveal a tensor of keep_local; name the "
+            "EMA's local tensors there too"
+        )
+    return local | {name for name, sources in networks.sources.items() if not local.isdisjoint(sources)}
+
+
 def _check_usable(name: str, tensor: torch.Tensor) -> None:
     if is_lazy(tensor) or tensor.is_meta:
         raise UsageError(f"{name} has no values yet; call the model once, or load its weights, before degan.rounds")
@@ -171,35 +272,44 @@ class ScriptTensors:
     """The tensors of a script's networks, as they are when its loop begins.
 
     Args:
-        networks: as from `networks_of`; also an attribute.
+        networks: also an attribute.
         keep_local: the patterns of the setting.
 
     Attributes:
         layout: the layout of the shared tensors.
         frozen: the names of the frozen parameters that are not local.
+        mirrors: as in `Networks`, without the local ones.
 
     Raises:
         UsageError: a tensor cannot be shared, nothing is trained, or a pattern matches nothing.
     """
 
-    def __init__(self, networks: dict[str, nn.Module], keep_local: Sequence[str] = ()):
+    def __init__(self, networks: Networks, keep_local: Sequence[str] = ()):
         self.networks = networks
         tensors = tensors_of(networks)
         for name, tensor in tensors.items():
             _check_usable(name, tensor)
-        local = local_names(networks, keep_local)
+        if not networks.trained:
+            raise UsageError(
+                f"all parameters of the model are frozen, such as {min(networks.frozen, default='none')}; if the "
+                "script turns requires_grad on in its steps, name those networks in degan.rounds, as trained=[G, D]"
+            )
+        local = _local_names_with_averages(networks, keep_local)
 
-        parameters = {id(one) for module in networks.values() for one in module.parameters()}
-        if not any(one.requires_grad for one in tensors.values() if id(one) in parameters):
-            raise UsageError("all parameters of the model are frozen; call requires_grad_(True) before degan.rounds")
         shared = {name: one for name, one in tensors.items() if name not in local}
-        weights = {name: one for name, one in shared.items() if id(one) in parameters}
-        buffers = {name: one for name, one in shared.items() if name not in weights}
+        weights = {name: one for name, one in shared.items() if name in networks.trained}
+        buffers = {name: one for name, one in shared.items() if name not in weights and name not in networks.frozen}
+        statistics = {
+            name: one
+            for name, one in buffers.items()
+            if _is_statistic(one) or one.is_complex() and name in networks.sources
+        }
 
-        self.frozen = [name for name, one in weights.items() if not one.requires_grad]
+        self.frozen = [name for name in shared if name in networks.frozen]
+        self.mirrors = {name: source for name, source in networks.mirrors.items() if name in shared}
         self.layout = Layout(
-            trained=_shared_tensors({name: one for name, one in weights.items() if one.requires_grad}),
-            statistics=_shared_tensors({name: one for name, one in buffers.items() if _is_statistic(one)}),
+            trained=_shared_tensors(weights),
+            statistics=_shared_tensors(statistics),
             counters=tuple(name for name in buffers if name.endswith(f".{BATCH_COUNT}"))[:MAX_COUNTERS],
             frozen=digest_of({name: tensors[name] for name in self.frozen}),
         )
@@ -223,11 +333,13 @@ class ScriptTensors:
         sums = zip(
             self.frozen, bit_checksums([tensors[name] for name in self.frozen]), self._frozen_checksums, strict=True
         )
-        changed = [name for name, now, before in sums if now != before]
+        # An EMA of a constant changes by rounding.
+        changed = [name for name, now, before in sums if now != before and name not in self.mirrors]
         if changed:
             raise UsageError(
-                f"{changed[0]} was frozen when the loop began, so it is not shared, and it has changed since; unfreeze "
-                "or cast it before the loop, or name it in keep_local"
+                f"{changed[0]} was frozen when the loop began, so it is not shared, and it has changed since; in "
+                "degan.rounds, name its network in trained= if the script trains it, or in ema= if it is an average; "
+                "else cast it before the loop, or name it in keep_local"
             )
 
 

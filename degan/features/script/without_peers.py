@@ -22,7 +22,6 @@ from typing import Any, Literal
 import msgspec
 import safetensors.torch
 import torch
-from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from degan.errors import UsageError
@@ -33,7 +32,7 @@ from degan.features.script.loop import Rounds
 from degan.features.script.ranks import Ranks
 from degan.features.script.score_statistics import Scores
 from degan.features.script.site import StopScript
-from degan.features.script.tensors import Tensors
+from degan.features.script.tensors import Networks, Tensors
 from degan.features.verdict import personal
 from degan.features.verdict.records import ALONE
 from degan.utils.atomic import write_atomically
@@ -125,7 +124,7 @@ class _BestWeights:
 class RoundsWithoutPeers(Rounds):
     """Raises UsageError: the script has different data than in its first run."""
 
-    def __init__(self, networks: dict[str, nn.Module], samples: int):
+    def __init__(self, networks: Networks, samples: int):
         self._folder = Path(os.environ[environment.WITHOUT_PEERS])
         self._plan = msgspec.json.decode((self._folder / PLAN).read_bytes(), type=RerunPlan)
         super().__init__(networks, self._plan.passes)

@@ -54,7 +54,7 @@ class ScriptWorkload(Workload):
         self.script = script
         self.learner = script.learner
         self.counts = [[self.samples] if number == worker else [] for number in range(settings.workers)]
-        self.facts = user_code.code_metadata()
+        self.facts = user_code.code_metadata() | script.labels
         root = settings.data.folder or ""
         self.found = ScriptData(
             data=settings.data.name,
@@ -101,6 +101,7 @@ class ScriptWorkload(Workload):
 
         all_values = {
             "passes": self.script.passes,
+            "loop": self.script.loop_state._asdict(),
             "code": user_code.code_metadata(),
             "kept": [len(ranks), len(ranks[0])],
             "data_digest": DATA_DIGEST,
@@ -111,7 +112,8 @@ class ScriptWorkload(Workload):
             **values,
         }
         tensors = learner.tensors.now()
-        frozen = {name: tensors[name].detach() for name in learner.tensors.frozen}
+        mirrors = learner.tensors.mirrors
+        frozen = {name: tensors[mirrors.get(name, name)].detach() for name in learner.tensors.frozen}
         return Checkpoint(
             step, learner.live_tensors(), optimiser, all_values, degan.settings.agreed(self.settings), frozen
         )
@@ -137,6 +139,7 @@ class ScriptWorkload(Workload):
         ranks, count = values["kept"]
         self.script.restored = [[parts[rank, index] for index in range(count)] for rank in range(ranks)]
         self.script.passes = values["passes"]
+        self.script.loop_state = site.LoopState.of_checkpoint(values)
         arrays = {name: one.numpy() for name, one in strip_prefix(MODE_PREFIX, checkpoint.optimiser).items()}
         return arrays, values["mode"]
 

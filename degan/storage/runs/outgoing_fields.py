@@ -138,7 +138,7 @@ METADATA_KINDS = {
     r"mode \(vectors\)|mode\.\w+ \(edges\)": "hello",
     r"model \((number of values|sample shape|init_from|sum of the first weights|values of .+)\)": "hello",
     r"model \((sha256 of the features|digest of the (frozen parameters|layers))\)": "hello",
-    r"data \((classes|channels)\)": "hello",
+    r"data \((classes|classes of .+|channels)\)": "hello",
     r"data \((samples|digest)\)": "digest",
 }
 RANGE_PREFIX = "data (range of "

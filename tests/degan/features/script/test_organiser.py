@@ -13,7 +13,7 @@ from degan.cli import export
 from degan.core.runtime import final_model
 from degan.errors import UsageError
 from degan.features.script.learner import ScriptLearner
-from degan.features.script.tensors import ScriptTensors
+from degan.features.script.tensors import ScriptTensors, networks_of
 from degan.features.study.organiser import fetch_result
 from degan.settings import code_option
 from degan.storage.runs.provenance import RESULT
@@ -37,7 +37,7 @@ def led(tmp_path, monkeypatch):
     (tmp_path / "train.py").touch()
     given = ["run.steps=3", "keep_local=[discriminator]", "security.study=study-1", "peers=[redis://a, redis://a]"]
     settings = degan.settings.load(None, given, code=code_option.as_script(str(tmp_path / "train.py")))
-    learner = ScriptLearner(ScriptTensors(networks(1), settings.keep_local), 5, dict)
+    learner = ScriptLearner(ScriptTensors(networks_of(networks(1)), settings.keep_local), 5, dict)
     site, organiser = (open_gate(bus, settings) for bus in memory_buses(2))
     final_model.give(site, settings, learner, {}, {}, outgoing=outgoing_of(settings))
     final_model.mark(site, settings, {}, final_model.models_of(settings, learner, {}, 3), ttl_s=600)

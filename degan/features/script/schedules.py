@@ -1,0 +1,272 @@
+"""Moves a script's schedules to the run's position, at a site that has missed rounds.
+
+A schedule is a learning rate scheduler in `keep`, or the update count of an EMA. Its right position is the one that it
+would have if this site had trained in every round: the missed iterations times its steps per iteration. That pace
+differs between sites, and only the script knows it, so it is counted in each pass. Nothing is sent.
+
+A site without any pass has no count. It assumes one step per iteration, and `is_misplaced` says after its first pass
+whether that was wrong. The loop then repeats that pass, from the right position.
+"""
+
+from __future__ import annotations
+
+import copy
+import sys
+import warnings
+from collections.abc import Callable, Iterable, Sequence
+from fractions import Fraction
+from typing import Any
+
+import torch
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from degan.features.script.averages import UpdateCount
+from degan.features.script.iterations import Iterations
+
+
+class _Schedule:
+    """An object whose steps can be counted and repeated.
+
+    Attributes:
+        steps, iterations: how many steps it has taken in how many iterations of this site.
+        is_uneven: whether its pace has changed.
+        declared: its steps per iteration, if the caller knows them.
+    """
+
+    def __init__(self, obj: Any):
+        self.obj = obj
+        self.steps = self.iterations = 0
+        self.is_uneven = False
+        self.declared: Fraction | None = None
+
+    @property
+    def pace(self) -> Fraction | None:
+        """Its steps per iteration; None before the first pass."""
+        if self.declared is not None:
+            return self.declared
+        return Fraction(self.steps, self.iterations) if self.iterations else None
+
+    def count(self, steps: int, iterations: int) -> None:
+        if (pace := self.pace) is not None and self.declared is None:
+            self.is_uneven |= abs(steps - pace * iterations) >= 1 or not pace and steps > 0
+        self.steps += steps
+        self.iterations += iterations
+
+    @property
+    def position(self) -> int:
+        return int(self.obj.value)
+
+    def advance(self, steps: int) -> None:
+        self.obj.load_state_dict({"updates": self.position + steps})
+
+
+class _Scheduler(_Schedule):
+    """A scheduler of PyTorch, which includes those of Hugging Face."""
+
+    @property
+    def position(self) -> int:
+        scheduler = self.obj
+        # ChainedScheduler has no count of its own.
+        while not hasattr(scheduler, "last_epoch"):
+            scheduler = scheduler._schedulers[0]
+        return int(scheduler.last_epoch)
+
+    def advance(self, steps: int) -> None:
+        # Step by step, because most schedulers derive each rate from the one before.
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            for _ in range(steps):
+                self.obj.step()
+
+
+class _Snapshot:
+    """The state of schedules, and the hyperparameters that they have set."""
+
+    def __init__(self, schedules: Sequence[_Schedule]):
+        self._schedules = schedules
+        self.positions = [one.position for one in schedules]
+        self._states = [copy.deepcopy(one.obj.state_dict()) for one in schedules]
+        self._groups = [
+            [copy.deepcopy({key: value for key, value in group.items() if key != "params"}) for group in _groups(one)]
+            for one in schedules
+        ]
+
+    def restore(self) -> None:
+        for schedule, state, groups in zip(self._schedules, self._states, self._groups, strict=True):
+            schedule.obj.load_state_dict(copy.deepcopy(state))
+            for group, saved in zip(_groups(schedule), groups, strict=False):
+                group.update(copy.deepcopy(saved))
+
+
+def _groups(schedule: _Schedule) -> list[dict[str, Any]]:
+    return schedule.obj.optimizer.param_groups if isinstance(schedule, _Scheduler) else []
+
+
+def _inner(obj: Any) -> Any:
+    """The scheduler inside Accelerate's wrapper."""
+    return obj.scheduler if _is_instance(obj, "accelerate.scheduler", "AcceleratedScheduler") else obj
+
+
+def _is_instance(obj: Any, module: str, name: str) -> bool:
+    return isinstance(obj, getattr(sys.modules.get(module), name, ()))
+
+
+def _follows_metric(obj: Any) -> bool:
+    return isinstance(obj, ReduceLROnPlateau) or isinstance(getattr(obj, "lr_scheduler", None), ReduceLROnPlateau)
+
+
+class Schedules:
+    """The schedules of one process of a script.
+
+    Args:
+        kept: the objects of `keep`, and the update counts of the EMAs.
+        warn: shows a warning; each is shown once.
+
+    Attributes:
+        done: the number of iterations that the schedules have behind them.
+    """
+
+    def __init__(self, kept: Iterable[Any], iterations: Iterations, warn: Callable[[str], None] = lambda line: None):
+        objects = list({id(obj): obj for obj in map(_inner, kept)}.values())
+        nested = [one for obj in objects if isinstance(obj, LRScheduler) for one in getattr(obj, "_schedulers", ())]
+        self._iterations = iterations
+        self._show_warning = warn
+        self._warnings: set[str] = set()
+        self._optimisers = [obj for obj in objects if isinstance(obj, torch.optim.Optimizer)]
+        self._counted: list[_Schedule] = []
+        # The script passes the position to these, so they need no count.
+        self._stateless: list[Any] = []
+        self._unknown: list[Any] = []
+        for obj in objects:
+            if isinstance(obj, UpdateCount):
+                self._counted.append(_Schedule(obj))
+            elif isinstance(obj, torch.optim.Optimizer) or any(obj is one for one in nested):
+                continue
+            elif _follows_metric(obj):
+                self._unknown.append(obj)
+            elif isinstance(obj, LRScheduler):
+                self._counted.append(_Scheduler(obj))
+            elif hasattr(obj, "step_update") and hasattr(obj, "t_in_epochs"):
+                self._stateless.append(obj)
+            elif hasattr(obj, "optimizer") and hasattr(obj, "step"):
+                self._unknown.append(obj)
+
+        self.done = 0
+        self._pass = self._missed = range(0)
+        # The state at the top of the pass, and before a move at an assumed pace.
+        self._top: _Snapshot | None = None
+        self._before_guess: _Snapshot | None = None
+
+    def expect(self, scheduler: Any, steps: int | Fraction) -> None:
+        """Declare how often a scheduler of `keep` steps in an iteration. Call it before the first pass."""
+        for schedule in self._counted:
+            if schedule.obj is _inner(scheduler):
+                schedule.declared = Fraction(steps)
+
+    def counts(self) -> list[list[int]]:
+        """The counted paces, for a checkpoint."""
+        return [[one.steps, one.iterations, one.is_uneven] for one in self._counted]
+
+    def resume(self, done: int, counts: Sequence[Sequence[int]]) -> None:
+        """Call it after the objects have been loaded from a checkpoint."""
+        self.done = done
+        self._top = None
+        for schedule, (steps, iterations, is_uneven) in zip(self._counted, counts, strict=False):
+            schedule.steps, schedule.iterations, schedule.is_uneven = steps, iterations, bool(is_uneven)
+
+    def is_guess(self, iterations: range) -> bool:
+        """Whether the position for a pass of these iterations rests on an assumed pace."""
+        return iterations.start > self.done and any(one.pace is None for one in self._counted)
+
+    def begin(self, iterations: range) -> None:
+        """Move the schedules to the top of a pass of these iterations."""
+        if iterations == self._pass and self._top is not None:
+            # The round is repeated after its leader's death.
+            self._top.restore()
+        elif iterations.start > self.done:
+            self._before_guess = _Snapshot(self._counted) if self.is_guess(iterations) else None
+            self._missed = range(self.done, iterations.start)
+            self._catch_up()
+        self._pass = iterations
+        self.done = iterations.start
+        self._top = _Snapshot(self._counted)
+
+    def is_misplaced(self) -> bool:
+        """After the training of a pass: whether a scheduler has begun it at a wrong position."""
+        return self._before_guess is not None and any(
+            one.pace is None and steps != len(self._pass) and (steps > 0 or isinstance(one, _Scheduler))
+            for one, steps in self._steps_taken()
+        )
+
+    def rewind(self, undo: Callable[[], None] = lambda: None) -> None:
+        """After `is_misplaced`: move the schedules to the right position at the top of that pass.
+
+        Args:
+            undo: restores other state of the script, such as its optimisers, as it was before `begin`.
+        """
+        assert self._before_guess is not None, "the pace was assumed"
+        for schedule, steps in self._steps_taken():
+            schedule.count(steps, len(self._pass))
+        undo()
+        self._before_guess.restore()
+        self._before_guess = None
+        self._catch_up()
+        self._top = _Snapshot(self._counted)
+
+    def end(self) -> None:
+        """Count the steps of the pass that has ended."""
+        taken = self._steps_taken()
+        if self.is_misplaced():
+            self._warn("the schedulers in keep were at a wrong position during this site's first pass")
+            self.rewind()
+            for schedule, steps in taken:
+                schedule.advance(steps)
+        else:
+            for schedule, steps in taken:
+                schedule.count(steps, len(self._pass))
+        self._before_guess = None
+        self.done = self._pass.stop
+
+    def _steps_taken(self) -> list[tuple[_Schedule, int]]:
+        assert self._top is not None, "a pass has begun"
+        return [(one, max(0, one.position - top)) for one, top in zip(self._counted, self._top.positions, strict=True)]
+
+    def _catch_up(self) -> None:
+        missed = self._missed
+        paces = {one: Fraction(1) if one.pace is None else one.pace for one in self._counted}
+        # Schedulers of one optimiser build on each other's rates, so they take turns as in the script.
+        stride = 1 if len({id(_groups(one)) for one in paces if _groups(one)}) < len(paces) else len(missed)
+        for done in missed[::stride]:
+            for schedule, pace in list(paces.items()):
+                try:
+                    schedule.advance(int(pace * (done + stride)) - int(pace * done))
+                except ValueError:
+                    # OneCycleLR refuses to go beyond its end.
+                    del paces[schedule]
+
+        number = self._iterations.number(missed.stop)
+        for scheduler in self._stateless:
+            if scheduler.t_in_epochs and self._iterations.steps is None:
+                scheduler.step(number)
+            elif not scheduler.t_in_epochs and self._iterations.steps is not None:
+                scheduler.step_update(number)
+            else:
+                self._warn(f"your {type(scheduler).__name__} has an old rate until the script steps that scheduler")
+        self._warn_of_unknown_positions()
+
+    def _warn_of_unknown_positions(self) -> None:
+        for obj in self._unknown:
+            self._warn(f"degan cannot advance the scheduler {type(obj).__name__}, so it continues where it was")
+        for one in self._counted:
+            if isinstance(one, _Scheduler) and one.declared is None and (one.is_uneven or one.pace == 0):
+                self._warn(
+                    f"the scheduler {type(one.obj).__name__} does not step evenly, so its position is an estimate"
+                )
+        has_scheduler = self._unknown or self._stateless or any(isinstance(one, _Scheduler) for one in self._counted)
+        if not has_scheduler and any("initial_lr" in group for one in self._optimisers for group in one.param_groups):
+            self._warn("its optimiser has a scheduler that is not in keep; add it there, so that degan advances it")
+
+    def _warn(self, text: str) -> None:
+        if text not in self._warnings:
+            self._warnings.add(text)
+            self._show_warning(f"warning: this site has missed rounds, and {text}")
