@@ -190,11 +190,11 @@ def with_local_timeout(settings: Experiment) -> Experiment:
 
 
 def verdict_notice(settings: Experiment) -> list[str]:
-    """The start-up notice that the script runs again for the verdict; empty if it does not."""
+    """What a verdict may cost, for a site that reviews a study; only the running script shows whether it tests."""
     if not settings.is_script or not settings.run.has_verdict or settings.workers == 1:
         return []
-    more = ", and once more for a few passes for the personal model" * settings.run.personal
-    return [f"For the verdict the script then runs again without peers, which doubles the training time{more}."]
+    more = ", and the personal model a few passes more" * settings.run.personal
+    return [f"If the script tests its final model with degan.score, the verdict takes as long as the training{more}."]
 
 
 def with_steps(settings: Experiment, steps: int) -> Experiment:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from degan.settings import Experiment
-from degan.settings.script import verdict_notice
 from launch.worker_needs import WorkerNeeds
 
 # A script would mistake the job's other tasks for its ranks. Lightning ignores Slurm in a job with this name.
@@ -24,5 +23,4 @@ def needs(settings: Experiment) -> WorkerNeeds:
         may_end_early=True,
         slurm_environment=SINGLE_TASK_ENV,
         data_notices=(same_data,) if settings.places > 1 and not settings.data.site_roots else (),
-        start_notices=tuple(verdict_notice(settings)),
     )

@@ -157,6 +157,8 @@ class _Reruns:
         site.console.log(
             f"for the {purpose}, {Path(site.command[0]).name} runs again without peers: {about}{passes:,} more "
             f"{'pass' if passes == 1 else 'passes'}, with its files in {work}"
+            + "; this doubles the training time"
+            * (name == ALONE)
         )
 
         try:
