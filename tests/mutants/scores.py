@@ -8,7 +8,7 @@ MUTANTS = (
     Mutant(
         "other weights than the final ones pass for the test",
         "degan/features/script/evidence.py",
-        "if self.is_closed and digest == self._final:",
+        "if self.is_closed and digest in self._final:",
         "if self.is_closed:",
         f"{ALONE}test_only_the_final_model_is_tested_and_only_once",
     ),
