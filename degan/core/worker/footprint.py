@@ -23,9 +23,9 @@ class Footprint(NamedTuple):
 
 
 # Beyond the plain loop, by algorithm. A leader may also hold the answer of each further worker.
-WITH_LEADER = {"federated": Footprint(3.6, 4.4), "diloco": Footprint(6.7, 7.6)}
+WITH_LEADER = {"federated": Footprint(3.4, 2.6), "diloco": Footprint(4.7, 7.6)}
 ALL_REDUCED = {"federated": Footprint(2.5, 1.3), "diloco": Footprint(3.5, 1.3)}
-GOSSIP = Footprint(5.1, 5.1)
+GOSSIP = Footprint(4.5, 5.1)
 # An estimate for any other algorithm.
 UNMEASURED = Footprint(11.3, 5.0)
 
