@@ -16,7 +16,7 @@ class WorkerNeeds(NamedTuple):
         survives_errors: whether the others continue after a worker's error.
         may_end_early: whether a worker may end before the last step without being asked to.
         slurm_environment: overrides the variables of a Slurm task.
-        data_notices, start_notices: lines for the user, before a local run starts and when any run has started.
+        data_notices: lines for the user, before a local run starts.
     """
 
     runs_alone: bool = False
@@ -26,4 +26,3 @@ class WorkerNeeds(NamedTuple):
     may_end_early: bool = False
     slurm_environment: Mapping[str, str] = {}
     data_notices: tuple[str, ...] = ()
-    start_notices: tuple[str, ...] = ()

@@ -147,8 +147,6 @@ def log_start(log: Log, settings: Experiment, resume: bool, folder: Path) -> Non
         f"{workers} worker{'s' * (workers > 1)} {'resume' if resume else 'start'}{'s' * (workers == 1)} in {folder}"
     )
     log.record("started")
-    for line in needs_of(settings).start_notices:
-        log.log(line)
 
 
 def _prepare_data(plan: LocalPlan, fleet: Fleet, log: Log, interrupts: Interrupts) -> None:
