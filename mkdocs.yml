@@ -44,6 +44,7 @@ nav:
       - Classifiers: classifiers.md
       - Custom models: own-code.md
       - Your own training loop: own-loop.md
+      - A script's files: script-files.md
       - Lightning and Hugging Face: trainers.md
       - Examples: examples.md
   - Train across machines:

@@ -24,6 +24,7 @@ __all__ = [
     "lightning_callback",
     "load",
     "rounds",
+    "save_joint",
     "score",
     "train",
 ]
@@ -32,6 +33,7 @@ _MODULE_OF_NAME = {
     "Standardise": "degan.models.standardise",
     "rounds": "degan.features.script.rounds",
     "data_root": "degan.features.script.environment",
+    "save_joint": "degan.features.script.files.joint",
     "score": "degan.features.script.score",
     "lightning_callback": "degan.features.script.callbacks",
     "huggingface_callback": "degan.features.script.callbacks",

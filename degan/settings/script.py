@@ -197,6 +197,11 @@ def verdict_notice(settings: Experiment) -> list[str]:
     return [f"If the script tests its final model with degan.score, the verdict takes as long as the training{more}."]
 
 
+def has_own_files(settings: Experiment) -> bool:
+    """Whether the workers' files are kept apart. A single worker and a site of a study run as the plain script."""
+    return settings.is_script and settings.script.own_files and settings.workers > 1 and not settings.security.study
+
+
 def with_steps(settings: Experiment, steps: int) -> Experiment:
     """Return a copy with `run.steps` replaced."""
     return msgspec.structs.replace(settings, run=msgspec.structs.replace(settings.run, steps=steps))

@@ -98,7 +98,8 @@ def _run(
     number, source = worker_number(arguments.number, settings.places, os.environ, platform.node())
     console.set_worker(number, settings.seats)
     out = run_folder(arguments.out, settings.name)
-    console.adopt(out / f"w{number}")
+    # A script may get another working folder.
+    console.adopt((out.absolute() if is_script else out) / f"w{number}")
     if arguments.number is None:
         console.log(f"this is worker {number}, from {source}")
     if arguments.config is None and file is not None:

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import functools
 import shlex
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import IO, Any
 
 import degan.settings
 from degan.errors import UsageError
+from degan.features.script.files import summary
+from degan.features.script.files.publishing import WorkingFolders
 from degan.settings import Experiment, relative_paths
+from degan.settings.script import with_steps
 from degan.storage.runs import environment, events, lock, next_command
 from degan.storage.runs.absence import sites_in_a_round
 from degan.storage.runs.folder import DATA, ENVIRONMENT
@@ -65,13 +69,17 @@ def run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
 def _run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
     folder, servers = RunFolder(plan.out), Servers(plan.program)
     fleet = Fleet(plan, folder)
+    working_folders = WorkingFolders(plan.out, plan.experiment)
     starts_before = _last_starts(plan.out)
     with Interrupts() as interrupts:
         try:
             try:
                 _start(plan, folder, servers, fleet, log, interrupts, command_line)
+                working_folders.open()
+                fleet.start()
             except BaseException:
                 fleet.kill()
+                working_folders.close()
                 servers.stop()
                 log.close_log()
                 folder.discard()
@@ -94,12 +102,13 @@ def _run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
         finally:
             fleet.kill()
             servers.stop()
+            # A worker that was restarted by hand still needs its folder; a resume publishes its files.
+            files = working_folders.close(is_in_use=bool(fleet.adopted))
         if plan.resume and outcome.exit_code == USAGE_ERROR and _last_starts(plan.out) == starts_before:
             # The workers have refused the resume, so the earlier settings still describe the checkpoints.
             folder.restore(folder.settings.name, relative_paths.FILE)
-        conclude(
-            plan.resume_command, folder.path, board, log, outcome, lambda: pages.report(folder.path, log), plan.code
-        )
+        report = functools.partial(pages.report, folder.path, log)
+        conclude(plan.resume_command, folder.path, board, log, outcome, report, plan.code, summary.of_files(files))
     return outcome.exit_code
 
 
@@ -137,7 +146,6 @@ def _start(
     for line in needs.data_notices:
         log.log(line)
     log_start(log, plan.experiment, plan.resume, folder.path)
-    fleet.start()
 
 
 def log_start(log: Log, settings: Experiment, resume: bool, folder: Path) -> None:
@@ -201,6 +209,7 @@ def conclude(
     outcome: RunOutcome,
     report: Callable[[], None],
     code: str | None = None,
+    file_lines: Sequence[str] = (),
 ) -> None:
     """Log the summary, the report and the next command, followed by the isolated workers and the error.
 
@@ -208,6 +217,7 @@ def conclude(
         resume_command: the command that resumes the run.
         report: writes and logs the report.
         code: the run's `--code`.
+        file_lines: where the files of a script are.
     """
     board.update()
     log.log(table.format_table(board.rows))
@@ -219,6 +229,10 @@ def conclude(
         log.log(f"device: {devices}")
     report()
     _log_warnings(folder, [row.worker for row in board.rows], log)
+    settings = board.rows[0].settings
+    if settings is not None and settings.is_script:
+        for text in (*file_lines, *summary.of_models(folder, with_steps(settings, board.rows[0].total))):
+            log.log(text)
     # After `degan stop` all workers end with exit code 0, before the last step.
     is_stopped = outcome.exit_code == 0 and any(
         (end := events.worker_end_event(folder / f"w{row.worker}")) and end.name == "stopped" for row in board.rows
@@ -229,10 +243,8 @@ def conclude(
             log.log(f"to resume: {resume_command}")
         else:
             log.log(f"no worker had saved a checkpoint; to start over in the same folder: {resume_command}")
-    elif outcome.exit_code == 0:
-        settings = board.rows[0].settings
-        if settings is not None and (line := next_command.after_finish(folder, settings, code)):
-            log.log(line)
+    elif outcome.exit_code == 0 and settings and (line := next_command.after_finish(folder, settings, code)):
+        log.log(line)
     for worker in outcome.alone:
         end = events.worker_end_event(worker.log.parent)
         reason = end.why if end and end.why else strip_timestamp("".join(worker.last_lines()[-1:]))

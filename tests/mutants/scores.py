@@ -21,7 +21,7 @@ MUTANTS = (
     ),
     Mutant(
         "the second run finds the checkpoints of the first",
-        "degan/features/script/own_files.py",
+        "degan/features/script/files/mirroring.py",
         "                return is_old\n",
         "                return True\n",
         "tests/degan/features/script/test_own_files.py::test_the_new_folder_has_the_inputs_and_none_of_the_results",

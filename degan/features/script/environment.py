@@ -11,10 +11,12 @@ from pathlib import Path
 
 from degan.errors import UsageError
 from degan.settings import Experiment
+from degan.settings.script import has_own_files
 from degan.utils import die_with_parent
 
 DATA_ROOT, WITHOUT_PEERS = "DEGAN_DATA_ROOT", "DEGAN_WITHOUT_PEERS"
 WORKER, WORKER_PID, SEED = "DEGAN_WORKER", "DEGAN_WORKER_PID", "DEGAN_SEED"
+WORKERS, OWN_FILES = "DEGAN_WORKERS", "DEGAN_OWN_FILES"
 # Set by `degan hosts`.
 LAUNCHED = "DEGAN_LAUNCHED"
 RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "MASTER_ADDR", "MASTER_PORT")
@@ -39,6 +41,8 @@ def data_root(default: str | os.PathLike[str] | None = None) -> Path:
 def site_variables(settings: Experiment, worker: int) -> dict[str, str]:
     """The variables that a worker sets for its script. Raises UsageError: the data's folder is missing."""
     variables = {WORKER: str(worker), WORKER_PID: str(os.getpid()), SEED: str(settings.seed)}
+    variables[WORKERS] = str(settings.workers)
+    variables[OWN_FILES] = "1" if has_own_files(settings) else ""
     if (root := settings.data.folder) is not None:
         path = Path(root).expanduser().absolute()
         if not path.exists():
@@ -52,8 +56,12 @@ def alone(folder: Path) -> dict[str, str]:
     excluded = (WORKER_PID, *RANK_VARIABLES)
     variables = {name: one for name, one in os.environ.items() if name not in excluded and "TORCHELASTIC" not in name}
     # The script gets another working folder.
-    paths = [os.path.abspath(one) for one in variables.get("PYTHONPATH", "").split(os.pathsep) if one]
-    return variables | {WITHOUT_PEERS: str(folder), "PYTHONPATH": os.pathsep.join(paths)}
+    return variables | {WITHOUT_PEERS: str(folder), "PYTHONPATH": absolute_python_path()}
+
+
+def absolute_python_path() -> str:
+    """`$PYTHONPATH` for a process with another working folder."""
+    return os.pathsep.join(os.path.abspath(one) for one in os.environ.get("PYTHONPATH", "").split(os.pathsep) if one)
 
 
 def is_under_torchrun() -> bool:

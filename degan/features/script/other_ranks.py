@@ -17,6 +17,7 @@ from pathlib import Path
 from degan.errors import UsageError
 from degan.features.script import early_failure, environment, rounds
 from degan.features.script.execute import error_of, execute
+from degan.features.script.files import guard
 from degan.features.script.site import ScriptSite, StopScript
 from degan.utils.atomic import write_atomically
 from degan.utils.console import USAGE_ERROR
@@ -35,6 +36,7 @@ def run_rank(home: Path, command: Sequence[str]) -> int:
     """
     rank = os.environ["RANK"]
     path = home.absolute() / ERRORS.replace("*", rank)
+    guard.install(home)
     ending = execute(command)
     if (error := error_of(ending, command[0])) is None:
         return int(ending.code or 0) if isinstance(ending, StopScript) else 0

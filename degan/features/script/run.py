@@ -13,6 +13,7 @@ from degan.core.worker.incarnation import Incarnation
 from degan.errors import UsageError
 from degan.features.script import early_failure, environment, rounds, site
 from degan.features.script.execute import error_of, execute
+from degan.features.script.files import guard, summary
 from degan.features.script.other_ranks import OtherRanks, run_rank
 from degan.features.script.site import ScriptSite
 from degan.features.script.starting import StartupLock
@@ -36,7 +37,11 @@ def run(first: Incarnation, command: Sequence[str], startup_lock: StartupLock, i
     first = dataclasses.replace(first, out=first.out.absolute())
     script_site = ScriptSite(first, [os.path.abspath(command[0]), *command[1:]], startup_lock, is_dry)
     with contextlib.nullcontext() if is_dry else _announcing_failure(script_site):
-        return _run(script_site, first, command, startup_lock)
+        code = _run(script_site, first, command, startup_lock)
+    if not is_dry and not first.console.is_launched:
+        for line in summary.of_worker(first.out, first.worker, script_site.settings):
+            first.console.log(line)
+    return code
 
 
 def _run(script_site: ScriptSite, first: Incarnation, command: Sequence[str], startup_lock: StartupLock) -> int:
@@ -45,6 +50,8 @@ def _run(script_site: ScriptSite, first: Incarnation, command: Sequence[str], st
     os.environ.update(environment.site_variables(settings, first.worker))
     # A process that the script starts must find the modules beside it, as without a launcher.
     os.environ.pop("PYTHONSAFEPATH", None)
+    if guard.enter_working_folder(script_site.home):
+        command = script_site.command
     first.console.records_warnings = True
     rounds.forget()
     site.install(script_site)
@@ -55,6 +62,7 @@ def _run(script_site: ScriptSite, first: Incarnation, command: Sequence[str], st
     first.console.write("stage", f"starting: running {Path(script).name}")
     other_ranks = OtherRanks(script_site)
     with other_ranks.running():
+        guard.install(script_site.home)
         exception = execute(command)
         cause = other_ranks.first_error()
         startup_lock.end()

@@ -16,5 +16,7 @@ class Script(Settings, frozen=True):
     """The script's arguments, the same at all sites. The words after `--` set them."""
     ranks: Private[Annotated[int, msgspec.Meta(ge=1, le=1024)]] = 1
     """Processes of the script at this site, started as `torchrun` would; together they are one worker."""
+    own_files: Private[bool] = True
+    """Whether workers are kept from overwriting each other's files. If not, all work in the same folder."""
     sets_steps: Private[bool] = False
     """Whether the script's `rounds=` replaces `run.steps`. It is on unless you set `run.steps`."""

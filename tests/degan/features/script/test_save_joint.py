@@ -1,0 +1,149 @@
+"""`degan.save_joint`, and the files of a whole `degan local`."""
+
+from __future__ import annotations
+
+import copy
+import io
+import pickle
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+import degan
+import degan.settings
+from degan.errors import UsageError
+from degan.features.script import environment, rounds
+from degan.features.script.files import summary
+from degan.settings import code_option
+from launch.commands import main
+from tests.degan.features.script.scripts import Sites, assert_equal
+
+SAVES = """\
+import pickle
+degan.save_joint(torch.save, {"model": model.state_dict(), "epoch": epoch}, f"{HERE}/joint{epoch}-{W}.pt")
+with open(f"{HERE}/whole-{W}.pkl", "wb") as file:
+    degan.save_joint(pickle.dump, model, file)
+"""
+SCRIPT = """\
+import os, sys, torch, degan
+worker, model = int(os.environ["DEGAN_WORKER"]), torch.nn.Linear(1, 1)
+model.bias.data.zero_()
+for epoch in degan.rounds(model, samples=1, rounds=2):
+    model.bias.data += 1 + 2 * worker
+    torch.save(model.state_dict(), "net.pth")
+    degan.save_joint(torch.save, model.state_dict(), "joint.pth")
+    print(worker, file=open("log.txt", "a"), flush=True)
+torch.save(torch.load("net.pth")["bias"], f"result{worker}.pt")
+sys.exit(worker)
+"""
+
+
+@pytest.fixture(autouse=True)
+def no_loop():
+    yield
+    rounds.forget()
+
+
+def test_each_round_is_saved_and_the_training_is_unchanged(tmp_path, redis_url):
+    plain, run = Sites(tmp_path / "plain", redis_url, 2), Sites(tmp_path / "saves", redis_url, 2, inside=SAVES)
+    try:
+        assert plain.train() == run.train() == [0, 0]
+    finally:
+        plain.close()
+        run.close()
+
+    assert_equal(run.saved("final"), plain.saved("final"))
+    for worker in (0, 1):
+        for epoch, name in enumerate(("top1", "top2", "top3", "final")):
+            saved = torch.load(run.folder / f"joint{epoch}-{worker}.pt")
+            assert saved["epoch"] == epoch
+            assert_equal(saved["model"], run.saved(name))
+        assert_equal(pickle.loads((run.folder / f"whole-{worker}.pkl").read_bytes()).state_dict(), run.saved("final"))
+        (line,) = (line for line in run.started[worker].text.splitlines() if "save_joint has written" in line)
+        assert "round 4" in line and f"joint3-{worker}.pt" in line and "joint2" not in line
+
+
+@pytest.mark.slow
+def test_a_local_run_that_fails_leaves_the_files_in_place_and_names_the_joint_model(tmp_path, monkeypatch, processes):
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(SCRIPT)
+    assert main(["local", "--script", "train.py", "--out", "run"]) == 2
+
+    assert [torch.load(f"result{worker}.pt").item() for worker in (0, 1)] == [3, 5]
+    names = ("net.pth", "run/w0/files/net.pth", "run/w1/files/net.pth", "joint.pth")
+    assert [torch.load(name)["bias"].item() for name in names] == [3, 3, 5, 4]
+    assert sorted(Path("log.txt").read_text().split()) == ["0", "0", "1", "1"]
+    assert not [path for path in tmp_path.rglob("*") if path.is_symlink()]
+
+    log, final = Path("run/log.txt").read_text(), "run/w0/checkpoints/000002/model.safetensors"
+    assert load_file(final)["classifier.bias"].item() == 4
+    assert f"the joint model after round 2 is in {final}" in log and "round 2 to joint.pth" in log
+    assert "w1's is run/w1/files/net.pth" in log
+
+
+@pytest.fixture
+def loop(monkeypatch):
+    """An open pass, as on a rank of a worker with peers."""
+    made = degan.rounds(torch.nn.Linear(1, 1), samples=1, rounds=2)
+    made.begin()
+    monkeypatch.setenv(environment.WORKER_PID, "1")
+    monkeypatch.setenv(environment.WORKERS, "2")
+    return made
+
+
+@pytest.mark.parametrize("variable", [environment.WORKER_PID, environment.WORKERS])
+def test_without_peers_it_is_a_plain_save(loop, monkeypatch, variable):
+    monkeypatch.setenv(variable, "1") if variable == environment.WORKERS else monkeypatch.delenv(variable)
+    saved = []
+    degan.save_joint(saved.append, 1)
+    assert saved == [1]
+
+
+@pytest.mark.parametrize("how", ["end", "leave"])
+def test_the_saves_wait_for_the_end_of_the_round_and_none_is_dropped(loop, how):
+    saved = []
+    for number in range(2):
+        degan.save_joint(saved.append, number)
+    assert saved == []
+    getattr(loop, how)()
+    assert saved == [0, 1]
+
+
+def test_what_cannot_become_the_joint_model_is_refused(loop):
+    (model,) = loop.networks.values()
+    for arguments in (
+        (model, "a"),
+        (torch.save, {"net": copy.deepcopy(model)}, "a"),
+        (torch.save, model, io.BytesIO()),
+    ):
+        with pytest.raises(UsageError, match="save_joint"):
+            degan.save_joint(*arguments)
+
+
+@pytest.mark.parametrize(
+    ("mode", "step", "name"),
+    [
+        ("federated", 2, "the joint model"),
+        ("gossip", 3, "w1's estimate"),
+        ("partial_exchange", 2, "w1's copy"),
+        ("partial_exchange", 3, "the joint model"),
+    ],
+)
+def test_the_last_lines_say_what_the_newest_model_is(tmp_path, mode, step, name):
+    (tmp_path / "train.py").touch()
+    code = code_option.as_script(f"{tmp_path}/train.py")
+    settings = degan.settings.load(None, [f"mode.name={mode}", "run.steps=3"], code=code)
+    for folder in ("w0/checkpoints/000001", f"w1/checkpoints/{step:06d}"):
+        (tmp_path / folder).mkdir(parents=True)
+        (tmp_path / folder / "model.safetensors").touch()
+
+    saved = tmp_path / "saved"
+    saved.write_text("joint")
+    summary.record_joint(tmp_path / "w1", step, {saved: saved})
+    first, second = summary.of_models(tmp_path, settings)
+    assert first.startswith(name) and f"w1/checkpoints/{step:06d}" in first and name in second
+
+    saved.write_text("the site's own")
+    assert summary.of_models(tmp_path, settings) == [first]
