@@ -90,7 +90,7 @@ def redirect_files(redirect: Redirect) -> None:
 
     redirect_argument(torch, "save", 1, "f", redirect, Access.REPLACE)
     redirect_argument(torch, "load", 0, "f", redirect, Access.READ)
-    redirect_argument(torch.jit.RecursiveScriptModule, "save", 1, "f", redirect, Access.REPLACE)
+    redirect_argument(torch.jit._script.RecursiveScriptModule, "save", 1, "f", redirect, Access.REPLACE)
     redirect_argument(safetensors.torch, "save_file", 1, "filename", redirect, Access.REPLACE)
     redirect_argument(safetensors.torch, "load_file", 0, "filename", redirect, Access.READ)
     redirect_argument(safetensors, "safe_open", 0, "filename", redirect, Access.READ)

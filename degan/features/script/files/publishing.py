@@ -190,7 +190,7 @@ class WorkingFolders:
         """Put the lowest worker's version at its place; returns whether the versions differ, and so are kept."""
         owner = self._claims.owner(place)
         is_in_place = place.is_file() and not place.is_symlink()
-        if owner in range(len(self._workers)) and owner not in versions and is_in_place:
+        if owner is not None and owner in range(len(self._workers)) and owner not in versions and is_in_place:
             versions[owner] = place
         lowest = min(versions)
         first = versions[lowest]

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from degan.features.script.files.layout import WorkerFiles
+from degan.features.script.files.layout import ELSEWHERE, FILES, MIRROR, WorkerFiles
 from degan.features.script.files.publishing import Published
 from degan.settings import Experiment
 
@@ -51,7 +51,7 @@ def of_models(run: Path, settings: Experiment, worker: int | None = None) -> lis
     homes = [run / f"w{number}" for number in range(settings.workers) if worker in (None, number)]
     models = [path for home in homes for path in home.glob("checkpoints/*/model.safetensors") if _round_of(path)]
     if not models:
-        return ["no round has ended with a checkpoint, so no file holds a joint model"]
+        return [f"{_shown(run)} has no checkpoint of a joint model"]
 
     newest = max(models, key=_round_of)
     lines = [f"{_name_of_model(settings, _round_of(newest), newest.parents[2].name)} is in {_shown(newest)}"]
@@ -110,8 +110,7 @@ def of_files(published: Published) -> list[str]:
 
     count = f"{len(different):,} name{'s' * (len(different) > 1)}"
     lines.append(f"the workers have written different contents under {count}; {OWN_MODEL}")
-    # The largest are the models, and of those the newest matter most.
-    places = sorted(different, key=_size_and_time, reverse=True)
+    places = sorted(different, key=lambda place: place.lstat().st_mtime_ns, reverse=True)
     for place in places[:MAX_NAMES]:
         versions = sorted(different[place].items())
         each = ", ".join(f"w{worker}'s is {_shown(path)}" for worker, path in versions[:MAX_NAMES])
@@ -119,13 +118,16 @@ def of_files(published: Published) -> list[str]:
             f"  {_shown(place)} is a copy of w{versions[0][0]}'s; {each}{', ...' * (len(versions) > MAX_NAMES)}"
         )
     if len(places) > MAX_NAMES:
-        lines.append(f"  and {len(places) - MAX_NAMES:,} more, kept in the same way")
+        stores = sorted({_store_of(path) for place in places[MAX_NAMES:] for path in different[place].values()})
+        lines.append(f"  and {len(places) - MAX_NAMES:,} older ones; each worker's own are in {_listed(stores)}")
     return lines
 
 
-def _size_and_time(path: Path) -> tuple[int, int]:
-    status = path.lstat()
-    return status.st_size.bit_length(), status.st_mtime_ns
+def _store_of(path: Path) -> Path:
+    """The folder of a worker in which it keeps this file."""
+    return next(
+        one for one in path.parents if one.name in (FILES, ELSEWHERE, MIRROR) and one.parent.name[1:].isdecimal()
+    )
 
 
 def _listed(paths: Iterable[Path]) -> str:
