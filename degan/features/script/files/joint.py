@@ -10,6 +10,7 @@ import contextlib
 import functools
 import io
 import os
+import weakref
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,8 @@ from degan.features.script.loop import Rounds
 from degan.features.script.tensors import tensors_of
 
 EXAMPLE = "degan.save_joint(torch.save, model.state_dict(), path)"
+# The closed files to which a call has written.
+_WRITTEN: weakref.WeakSet[io.IOBase] = weakref.WeakSet()
 
 
 def save_joint(save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
@@ -58,8 +61,10 @@ def save_joint(save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
 
 def _check_arguments(loop: Rounds, arguments: list[Any]) -> None:
     for one in arguments:
-        if isinstance(one, io.IOBase) and not isinstance(getattr(one, "name", None), str | os.PathLike):
-            raise UsageError("degan.save_joint: the file has no path to open again; give a function that opens it")
+        if isinstance(one, io.IOBase) and not _is_plain_file(one):
+            raise UsageError(
+                "degan.save_joint: this kind of file cannot be opened again; give a function that opens it"
+            )
 
     given = {_memory_of(one) for one in _tensors_in(arguments)}
     if given and given.isdisjoint(map(_memory_of, tensors_of(loop.networks).values())):
@@ -91,14 +96,7 @@ def _save(
     current = guard.current()
     unguarded = contextlib.nullcontext({path.absolute(): path.absolute() for path in named})
     with current.recording() if current else unguarded as written, contextlib.ExitStack() as files:
-
-        def reopened(one: Any) -> Any:
-            if not isinstance(one, io.IOBase) or not one.closed:
-                return one
-            # The script's own `open` has emptied it, and an earlier call may have added to it.
-            mode = "a" if isinstance(one, io.TextIOBase) else "ab"
-            return files.enter_context(open(one.name, mode))  # type: ignore[attr-defined]
-
+        reopened = functools.partial(_reopened, files)
         save(*map(reopened, args), **{name: reopened(one) for name, one in kwargs.items()})
 
     if loop.site is None:
@@ -107,3 +105,24 @@ def _save(
         user_code.warn("degan.save_joint has saved this site's own weights, because their round has not ended")
         return
     summary.record_joint(loop.site.home, loop.index, written)
+
+
+def _is_plain_file(file: io.IOBase) -> bool:
+    """Whether `open` has made this file from a path; it has not made a compressed one."""
+    raw = getattr(file, "buffer", file)
+    return isinstance(getattr(raw, "raw", raw), io.FileIO) and isinstance(
+        getattr(file, "name", None), str | os.PathLike
+    )
+
+
+def _reopened(files: contextlib.ExitStack, file: Any) -> Any:
+    """Open a file again that the script has closed since its call; any other argument is returned as it is."""
+    if not (isinstance(file, io.IOBase) and file.closed and _is_plain_file(file)):
+        return file
+    closed: Any = file
+    # Several calls may write to one file, one after the other.
+    mode = "a" if "a" in closed.mode or file in _WRITTEN else "w"
+    _WRITTEN.add(file)
+    if isinstance(file, io.TextIOBase):
+        return files.enter_context(open(closed.name, mode, encoding=file.encoding))
+    return files.enter_context(open(closed.name, f"{mode}b"))

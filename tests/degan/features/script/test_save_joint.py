@@ -111,6 +111,15 @@ def test_the_saves_wait_for_the_end_of_the_round_and_none_is_dropped(loop, how):
     assert saved == [0, 1]
 
 
+def test_a_closed_file_gets_what_the_plain_script_would_have_written(loop, tmp_path):
+    for texts in ("ab", "cd"):
+        with open(tmp_path / "file", "w") as file:
+            for text in texts:
+                degan.save_joint(print, text, file=file)
+    loop.end()
+    assert (tmp_path / "file").read_text() == "c\nd\n"
+
+
 def test_what_cannot_become_the_joint_model_is_refused(loop):
     (model,) = loop.networks.values()
     for arguments in (
