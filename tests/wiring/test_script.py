@@ -62,8 +62,9 @@ def script(clinic):
     parts = {"model": model, "train_dataloader": DataLoader(data, batch_size=5), "optimizer": optimiser}
     parts["lr_scheduler"] = torch.optim.lr_scheduler.ConstantLR(optimiser, 1.0)
     arguments = SimpleNamespace(fsdp=None, deepspeed=None, load_best_model_at_end=False, max_steps=-1)
+    arguments.gradient_accumulation_steps = len(parts["train_dataloader"])
     state = SimpleNamespace(global_step=0, num_train_epochs=EPOCHS, max_steps=EPOCHS)
-    control = SimpleNamespace(should_training_stop=False)
+    control = SimpleNamespace(should_training_stop=False, should_evaluate=False)
     callback = degan.huggingface_callback(samples=None if is_first else SAMPLES)
 
     def fire(*events):
@@ -207,42 +208,26 @@ def test_the_verdict_compares_the_saved_models_over_the_named_patients(run, numb
     )
 
 
-@pytest.mark.parametrize("library", ["lightning", "huggingface"])
-def test_a_round_of_steps_counts_optimiser_steps_across_epochs_and_ends_with_its_weights(library, monkeypatch):
+def test_a_round_of_steps_counts_optimiser_steps_across_epochs_and_ends_with_its_weights(monkeypatch):
     """Rounds of three steps; a step has two batches, and an epoch seven. The Trainer takes one step too many."""
     monkeypatch.setitem(sys.modules, "transformers", SimpleNamespace(TrainerCallback=object))
-    monkeypatch.setitem(sys.modules, "lightning.pytorch", SimpleNamespace(Callback=object))
     model, loader = nn.Linear(1, 1), DataLoader(range(13), batch_size=2)
-    optimiser, callback = torch.optim.SGD(model.parameters()), getattr(degan, f"{library}_callback")(steps=3)
-    trainer = mock.Mock(global_step=0, max_epochs=-1, max_steps=9, estimated_stepping_batches=9, should_stop=False)
-    trainer.configure_mock(optimizers=[optimiser], lr_scheduler_configs=[], train_dataloader=loader)
-    trainer.configure_mock(num_train_epochs=3, should_training_stop=False)
-    if library == "lightning":
-        trainer.precision_plugin = trainer.fit_loop.epoch_loop.automatic_optimization.optim_progress = optimiser
-        trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress = optimiser
-        start, end = (
-            functools.partial(one, trainer, model) for one in (callback.on_train_start, callback.on_train_end)
-        )
-        before = lambda batch: callback.on_train_batch_start(trainer, model, None, batch)  # noqa: E731
-        after = lambda batch: callback.on_train_batch_end(trainer, model, None, None, batch)  # noqa: E731
-    else:
-        given = SimpleNamespace(fsdp=None, deepspeed=None, load_best_model_at_end=False, max_steps=9), trainer, trainer
-        parts = {"model": model, "train_dataloader": loader, "optimizer": optimiser, "lr_scheduler": optimiser}
-        start, end = (
-            functools.partial(one, *given, **parts) for one in (callback.on_train_begin, callback.on_train_end)
-        )
-        before, after = (lambda batch, one=one: one(*given) for one in (callback.on_step_begin, callback.on_step_end))
+    optimiser, callback = torch.optim.SGD(model.parameters()), degan.huggingface_callback(steps=3)
+    trainer = mock.Mock(global_step=0, max_steps=9, num_train_epochs=3, should_training_stop=False)
+    arguments = mock.Mock(fsdp=None, deepspeed=None, load_best_model_at_end=False, gradient_accumulation_steps=2)
+    given = arguments, trainer, trainer
+    parts = {"model": model, "train_dataloader": loader, "optimizer": optimiser, "lr_scheduler": optimiser}
 
-    start()
+    callback.on_train_begin(*given, **parts)
     nn.init.zeros_(model.bias)
     passes = []
     for batch in [*range(7), *range(7), *range(4)]:
-        before(batch)
+        callback.on_step_begin(*given)
         if batch % 2 or batch == 6:
             passes.append(rounds.current().index)
             model.bias.data += 1
             trainer.global_step += 1
-        after(batch)
-    end()
+        callback.on_step_end(*given)
+    callback.on_train_end(*given, **parts)
     rounds.forget()
     assert passes == [0, 0, 0, 1, 1, 1, 2, 2, 2, 3] and model.bias.item() == 9

@@ -1,0 +1,162 @@
+"""The loop of `degan.rounds`, driven by the events of a Trainer of any library."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from fractions import Fraction
+from typing import Any, NamedTuple
+
+import torch
+
+from degan import user_code
+from degan.errors import UsageError
+from degan.features.script import rounds
+from degan.features.script.loop import Rounds
+from degan.features.script.tensors import Tensors
+
+
+class Declared(NamedTuple):
+    """The arguments that a callback passes on to `degan.rounds`."""
+
+    ema: Any = None
+    trained: Any = None
+    labels: Any = None
+
+
+class Passes:
+    """Opens and ends the passes of a Trainer.
+
+    Args:
+        name: the callback's name, for errors.
+        samples, steps, keep, declared: the callback's arguments; `steps` and `declared` are also attributes.
+    """
+
+    def __init__(self, name: str, samples: int | None, steps: int | None, keep: Sequence[Any], declared: Declared):
+        if steps is not None and (type(steps) is not int or steps < 1):
+            raise UsageError(f"{name}: steps={steps!r}; expected a number of optimiser steps, 1 or more")
+        self._name = name
+        self._samples = samples
+        self.steps = steps
+        self._keep = list(keep)
+        self.declared = declared
+        self._loop: Rounds | None = None
+        self._final: Tensors | None = None
+        self._ended_at_step = -1
+        self._last_step = math.inf
+
+    def refuse(self, why: str) -> UsageError:
+        return UsageError(f"{self._name}: {why}")
+
+    def join(self, model: Any, loader: Any, kept: Sequence[Any], epochs: float | None, steps: float | None) -> None:
+        """Make the loop. `epochs` and `steps` are the Trainer's limits, or None."""
+        planned = epochs if self.steps is None else None if steps is None else steps / self.steps
+        planned = None if planned is None else math.ceil(planned)
+        self._last_step = steps or math.inf
+        self._final = None
+        samples = self._count_samples(loader)
+        self._loop = rounds.rounds(model, samples, planned, [*kept, *self._keep], **self.declared._asdict())
+
+        if planned is not None and planned < self._loop.rounds:
+            unit = "epochs" if self.steps is None else f"times {self.steps} steps"
+            raise self.refuse(
+                f"the run has {self._loop.rounds} rounds, but the Trainer stops after {planned} {unit}; let it train "
+                "longer, or lower run.steps"
+            )
+
+    def start(self, paces: Iterable[tuple[Any, Fraction]]) -> None:
+        """Meet the peers, and open the first pass. `paces` has schedulers with their steps in a pass."""
+        for scheduler, pace in paces:
+            self.loop.schedules.expect(scheduler, pace)
+        self.begin()
+
+    def _count_samples(self, loader: Any) -> int:
+        try:
+            return len(loader.dataset) if self._samples is None else self._samples
+        except (AttributeError, TypeError):
+            raise self.refuse("the training data has no length; add samples=, its number of samples") from None
+
+    @property
+    def loop(self) -> Rounds:
+        assert self._loop is not None, "the Trainer has started"
+        return self._loop
+
+    @property
+    def is_over(self) -> bool:
+        return self.loop.is_finished
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the script was started by plain `python`."""
+        return type(self.loop) is Rounds
+
+    @property
+    def has_peers(self) -> bool:
+        """Whether the index of a pass is the run's, so that a gap means rounds that this site has missed."""
+        return isinstance(self.loop, rounds.WorkerRounds)
+
+    @property
+    def is_order_secret(self) -> bool:
+        """Whether a resume must not reproduce the batch order, as with a secure sum."""
+        return isinstance(self.loop, rounds.WorkerRounds) and self.loop._is_secure
+
+    def begin(self) -> None:
+        """Before the Trainer trains: open a pass, unless one is open."""
+        if not self.loop.is_open and not self.is_over:
+            self.loop.begin()
+        if self.is_over and self._final is None:
+            # A Trainer may take a step before it honours the request to stop.
+            self.hold_final()
+
+    def is_due(self, step: int) -> bool:
+        """Whether a pass of `steps` ends here. `step` stays the same while gradients accumulate."""
+        if self.steps is None or not self.loop.is_open or step <= self._ended_at_step:
+            return False
+        return step // self.steps > self._ended_at_step // self.steps or step >= self._last_step
+
+    def end(self, step: int) -> None:
+        self._ended_at_step = step
+        self.loop.end()
+
+    def resume_at(self, step: int) -> None:
+        """Set the number of steps that the Trainer has taken, or skipped, before the open pass."""
+        self._ended_at_step = step
+
+    def hold_final(self) -> None:
+        self._final = copy_of(self.loop.evidence.tensors())
+
+    def release_final(self) -> None:
+        self._final = None
+
+    @torch.no_grad()
+    def restore_final(self) -> bool:
+        """Undo all changes since `hold_final`; returns whether there were any."""
+        final = self._final or {}
+        changed = {
+            name: one
+            for name, one in self.loop.evidence.tensors().items()
+            if name in final and one.shape == final[name].shape and not torch.equal(one.cpu(), final[name])
+        }
+        for name, one in changed.items():
+            one.copy_(final[name])
+        return bool(changed)
+
+    def finish(self, is_stopped_early: bool) -> None:
+        """Called when the Trainer ends. After an early stop the site leaves; otherwise it gets the final weights."""
+        self.restore_final()
+        self.release_final()
+        self.loop.end()
+        while not is_stopped_early and not self.is_over and self.loop.begin() is not None:
+            user_code.warn(
+                "the Trainer has ended before the run, as after a repeated round; this site sends unchanged weights"
+            )
+            self.loop.end()
+        self.loop.finish()
+
+    def leave(self) -> None:
+        if self._loop is not None:
+            self._loop.leave()
+
+
+def copy_of(tensors: Tensors) -> Tensors:
+    return {name: one.detach().to("cpu", copy=True) for name, one in tensors.items()}

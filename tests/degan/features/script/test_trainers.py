@@ -1,0 +1,453 @@
+"""The real Trainers of Lightning and Hugging Face, and accelerate's wrappers, in worker processes."""
+
+import json
+import signal
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from degan.features.verdict import records
+from tests.degan.features.script.scripts import Sites, assert_equal
+from tests.support import forks
+from tests.support.workers import wait_for
+
+pytestmark = pytest.mark.slow
+
+# `step` is called in each training batch. With the file `plain` the script trains without degan.
+COMMON = """\
+import json, os, signal, time
+import torch
+from safetensors.torch import save_file
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+import degan
+from degan.features.script import rounds
+
+HERE, W = os.environ["HERE"], int(os.environ.get("DEGAN_WORKER", 0))
+IS_PLAIN, SAMPLES = "DEGAN_WORKER" not in os.environ, [20, 28][W]
+torch.manual_seed(W)
+x = torch.randn(SAMPLES, 4)
+y = x.sum(1, keepdim=True)
+torch.manual_seed(5)
+
+def save(name, model):
+    save_file({key: one.clone() for key, one in model.state_dict().items()}, f"{HERE}/{name}-{W}-0")
+
+def step(optimiser, cases):
+    index = None if IS_PLAIN else rounds.current().index
+    if os.path.exists(f"{HERE}/kill-{index}"):
+        os.remove(f"{HERE}/kill-{index}")
+        os.kill(os.getpid(), signal.SIGKILL)
+    with open(f"{HERE}/steps-{W}", "a") as file:
+        print(json.dumps([index, optimiser.param_groups[0]["lr"], cases.flatten().tolist()]), file=file)
+    while W == 0 and os.path.exists(f"{HERE}/hold-{index}"):
+        time.sleep(0.01)
+"""
+
+# An epoch of worker 0 has five batches.
+LIGHTNING = """
+import lightning
+from lightning.pytorch.callbacks import EMAWeightAveraging, StochasticWeightAveraging
+from torch.optim.lr_scheduler import ExponentialLR, ReduceLROnPlateau
+
+class Regression(lightning.LightningModule):
+    def __init__(self, norm=nn.Identity, interval="epoch", frequency=1):
+        super().__init__()
+        self.layers = nn.Sequential(nn.Linear(4, 6), norm(6), nn.Dropout(0.2), nn.Linear(6, 1))
+        self.schedule = dict(interval=interval, frequency=frequency)
+    def training_step(self, batch):
+        step(self.trainer.optimizers[0], batch[1])
+        return (self.layers(batch[0]) - batch[1]).square().mean()
+    def configure_optimizers(self):
+        optimiser = torch.optim.SGD(self.parameters(), lr=0.05, momentum=0.5)
+        return [optimiser], [dict(scheduler=ExponentialLR(optimiser, 0.9), **self.schedule)]
+
+class Plateau(Regression):
+    def validation_step(self, batch):
+        self.log("loss", float(self.global_step))
+    def val_dataloader(self):
+        return DataLoader(x, batch_size=20)
+    def configure_optimizers(self):
+        optimiser = torch.optim.SGD(self.parameters(), lr=0.05)
+        return [optimiser], [dict(scheduler=ReduceLROnPlateau(optimiser, patience=0), monitor="loss")]
+
+class Gan(lightning.LightningModule):
+    def __init__(self, accumulate=1):
+        super().__init__()
+        self.automatic_optimization, self.accumulate = False, accumulate
+        self.generator, self.discriminator = nn.Linear(2, 4), nn.Linear(4, 1)
+    def training_step(self, batch, index):
+        step(self.trainer.optimizers[0], batch[1])
+        for optimiser, sign in zip(self.optimizers(), (-1, 1)):
+            self.toggle_optimizer(optimiser)
+            fake = self.discriminator(self.generator(torch.randn(4, 2)))
+            self.manual_backward(nn.functional.softplus(sign * (fake - self.discriminator(batch[0]))).mean())
+            if (index + 1) % self.accumulate == 0:
+                optimiser.step()
+                optimiser.zero_grad()
+            self.untoggle_optimizer(optimiser)
+    def on_train_epoch_end(self):
+        self.lr_schedulers().step()
+    def configure_optimizers(self):
+        optimisers = [torch.optim.Adam(one.parameters(), lr=0.05) for one in (self.generator, self.discriminator)]
+        return optimisers, [ExponentialLR(optimisers[0], 0.9)]
+
+class GanWithBatchSchedule(Gan):
+    def on_train_batch_end(self, *batch):
+        self.lr_schedulers().step()
+    def on_train_epoch_end(self):
+        pass
+
+class OwnAverage(lightning.Callback):
+    def on_train_end(self, trainer, module):
+        module.layers[0].weight.data += W + 1
+
+class Witness(EMAWeightAveraging):
+    def on_train_batch_end(self, trainer, module, *batch):
+        super().on_train_batch_end(trainer, module, *batch)
+        save("average", self._average_model.module)
+
+model, callbacks, options, loading, ours, first = Regression(), [], dict(max_epochs=4), dict(), dict(), False
+{lines}
+if not IS_PLAIN:
+    callbacks.insert(0 if first else len(callbacks), degan.lightning_callback(**ours))
+quiet = dict(logger=False, enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False)
+trainer = lightning.Trainer(accelerator="cpu", callbacks=callbacks, **quiet, **options)
+trainer.fit(model, DataLoader(TensorDataset(x, y), batch_size=4, shuffle=True, **loading))
+save("final", model)
+degan.score(dict(loss=y.flatten()))
+"""
+
+HUGGINGFACE = """
+import peft, tokenizers, transformers
+
+def tokenizer_of(*words):
+    vocabulary = tokenizers.models.WordLevel({{word: number for number, word in enumerate(words)}}, words[0])
+    return transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizers.Tokenizer(vocabulary), pad_token=words[0])
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(cases)
+
+class Trainer(transformers.Trainer):
+    def training_step(self, model, inputs, *more):
+        step(self.optimizer, inputs["input_ids"])
+        return super().training_step(model, inputs, *more)
+
+data = cases = [dict(input_ids=[number + 1, 1 + number % 3], labels=number % 2) for number in range(SAMPLES)]
+sizes = dict(vocab_size=32, hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=1)
+model = transformers.BertForSequenceClassification(transformers.BertConfig(**sizes))
+options, ours, given = dict(num_train_epochs=4), dict(), dict()
+{lines}
+quiet = dict(report_to="none", save_strategy="no", disable_tqdm=True, use_cpu=True)
+arguments = transformers.TrainingArguments(HERE, per_device_train_batch_size=4, learning_rate=0.01, **quiet, **options)
+callbacks = [] if IS_PLAIN else [degan.huggingface_callback(**ours)]
+Trainer(model, arguments, train_dataset=data, eval_dataset=cases, callbacks=callbacks, **given).train()
+save("final", model)
+"""
+
+ACCELERATE = """
+import accelerate
+accelerator = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=2)
+model = nn.Sequential(nn.Linear(4, 6), nn.Dropout(0.2), nn.Linear(6, 1))
+optimiser = torch.optim.Adam(model.parameters(), lr=0.05)
+schedule = torch.optim.lr_scheduler.LambdaLR(optimiser, lambda step: 0.9**step)
+loader = DataLoader(TensorDataset(x, y), batch_size=4, shuffle=True)
+{lines}
+model, optimiser, loader, schedule = accelerator.prepare(model, optimiser, loader, schedule)
+for epoch in range(4) if IS_PLAIN else degan.rounds(model, samples=SAMPLES, rounds=4, keep=[optimiser, schedule]):
+    for inputs, targets in loader:
+        step(optimiser, targets)
+        with accelerator.accumulate(model):
+            accelerator.backward((model(inputs) - targets).square().mean())
+            optimiser.step()
+            schedule.step()
+            optimiser.zero_grad()
+save("final", model)
+"""
+
+LATE = "bus.begin_with=1", "connect_timeout_s=0.5"
+EMA = "callbacks = [EMAWeightAveraging(decay=0.8)]"
+SWA = "callbacks = [StochasticWeightAveraging(0.01, swa_epoch_start=2, annealing_epochs=3)]"
+LORA = "model = peft.get_peft_model(model, peft.LoraConfig(task_type='SEQ_CLS', r=2, lora_dropout=0.1))"
+# By name: the script, its lines, and the number of rounds.
+CASES = {
+    "ema": (LIGHTNING, EMA, 4),
+    "ema-after-degan-by-steps": (LIGHTNING, f"{EMA}; first = True; ours = dict(steps=6)", 4),
+    "swa": (LIGHTNING, SWA, 4),
+    "swa-after-degan-with-batchnorm": (LIGHTNING, f"{SWA}; first = True; model = Regression(nn.BatchNorm1d)", 5),
+    "gan": (LIGHTNING, "model = Gan()", 4),
+    "gan-by-steps": (LIGHTNING, "model = Gan(); ours = dict(steps=5)", 4),
+    "gan-accumulating": (LIGHTNING, "model = Gan(2); ours = dict(steps=3)", 7),
+    "gan-with-max-steps": (LIGHTNING, "model = Gan(); ours = dict(steps=8); options = dict(max_steps=32)", 4),
+    "lightning-accumulating": (LIGHTNING, "ours = dict(steps=2); options['accumulate_grad_batches'] = 2", 6),
+    "own-generator": (LIGHTNING, "loading = dict(generator=torch.Generator().manual_seed(1))", 4),
+    "plateau": (LIGHTNING, "model = Plateau()", 4),
+    "plateau-by-steps": (LIGHTNING, "model = Plateau(); ours = dict(steps=5)", 4),
+    "huggingface-by-steps": (HUGGINGFACE, "ours = dict(steps=3)", 7),
+    "huggingface-evaluating": (HUGGINGFACE, "options['eval_strategy'] = 'epoch'", 4),
+    "huggingface-stream": (
+        HUGGINGFACE,
+        "data = Stream(); options = dict(max_steps=12); ours = dict(steps=3, samples=20)",
+        4,
+    ),
+    "lora-accumulating": (HUGGINGFACE, f"{LORA}; options['gradient_accumulation_steps'] = 2; ours = dict(steps=2)", 6),
+    "accelerate": (ACCELERATE, "", 4),
+}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def fork_server_with_the_libraries():
+    """Workers fork from a server of this module, which saves each of them the seconds of the imports."""
+    serve = "import sys, lightning, peft, transformers.trainer; from tests.support import forks; "
+    serve += "forks.serve(sys.argv[1], int(sys.argv[2]))"
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as owner, pytest.MonkeyPatch.context() as patch:
+        path = Path(tempfile.mkdtemp(prefix="degan-forks-")) / "socket"
+        command = [sys.executable, "-c", serve, str(path), str(owner.pid)]
+        subprocess.run(command, cwd=Path(forks.__file__).parents[2], check=True, start_new_session=True, timeout=300)
+        patch.setenv(forks.SOCKET, str(path))
+        try:
+            yield
+        finally:
+            owner.kill()
+
+
+@pytest.fixture
+def sites(tmp_path, redis_url):
+    made = []
+
+    def make(workers, script, lines, *overrides):
+        made.append(Sites(tmp_path / str(len(made)), redis_url, workers, *overrides))
+        made[-1].script.write_text(COMMON + script.format(lines=lines))
+        return made[-1]
+
+    yield make
+    for one in made:
+        one.close()
+
+
+def train(run: Sites, *words: str, code: int = 0) -> str:
+    """Run all workers; returns their output."""
+    codes = run.train(*words)
+    text = "".join(one.text for one in run.started[-run.workers :])
+    assert codes == [code] * run.workers, text
+    return text
+
+
+def steps_of(run: Sites, worker: int = 0) -> list[list]:
+    """The pass, the learning rate and the cases of each training batch."""
+    path = run.folder / f"steps-{worker}"
+    return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
+
+
+def join_late(run: Sites) -> str:
+    """Start the second worker during the third pass; returns its output."""
+    (hold := run.folder / "hold-2").touch()
+    first = run.start(0)
+    wait_for(lambda: "[2, " in "".join(path.read_text() for path in run.folder.glob("steps-0")), "the third pass")
+    late = run.start(1)
+    late.until("waiting")
+    hold.unlink()
+    assert (first.end(), late.end()) == (0, 0), late.text
+    return late.text
+
+
+def assert_stored(run: Sites, worker: int = 0) -> None:
+    final = run.saved("final", worker)
+    stored = load_file(max(run.run.glob(f"w{worker}/checkpoints/0*")) / "model.safetensors")
+    assert_equal({name: final[name.removeprefix("classifier.")] for name in stored}, stored)
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_one_worker_that_is_killed_in_each_pass_ends_as_the_trainer_without_degan(sites, case):
+    script, lines, rounds = CASES[case]
+    plain, run = sites(1, script, lines), sites(1, script, lines)
+    plain.train_plainly()
+    for index in range(1, rounds):
+        (run.folder / f"kill-{index}").touch()
+        train(run, "--resume", "latest", code=-signal.SIGKILL)
+    text = train(run, "--resume", "latest")
+
+    assert [one[1:] for one in steps_of(run)] == [one[1:] for one in steps_of(plain)]
+    assert steps_of(run)[-1][0] == rounds - 1 and "unchanged" not in text
+    assert_equal(run.saved("final"), plain.saved("final"))
+    assert_stored(run)
+
+
+@pytest.mark.parametrize("first", [False, True])
+def test_two_sites_end_with_the_weighted_mean_of_their_emas_and_their_tests_count(sites, first):
+    frozen = "model.layers[3].requires_grad_(False)"
+    run = sites(2, LIGHTNING, f"callbacks = [Witness(decay=0.7)]; first = {first}; {frozen}")
+    assert "not recorded" not in train(run)
+
+    averages = run.saved("average", 0), run.saved("average", 1)
+    torch.testing.assert_close(
+        run.saved("final"), {name: (20 * one + 28 * averages[1][name]) / 48 for name, one in averages[0].items()}
+    )
+    assert_equal(run.saved("final", 0), run.saved("final", 1))
+    assert_stored(run)
+
+
+@pytest.mark.parametrize(
+    ("lines", "mode", "warning"),
+    [
+        (f"{SWA}; model = Regression(nn.BatchNorm1d)", "federated", ""),
+        (f"{EMA}; first = True", "partial_exchange", ""),
+        (EMA, "diloco", "EMAWeightAveraging"),
+        ("callbacks = [OwnAverage()]", "federated", "on_train_end"),
+        ("callbacks = [OwnAverage()]; first = True", "federated", "on_train_end"),
+    ],
+    ids=["swa", "partial-exchange", "diloco", "own", "own-after-degan"],
+)
+def test_all_sites_end_with_the_stored_model_whatever_a_callback_averages(sites, lines, mode, warning):
+    run = sites(2, LIGHTNING, lines, f"mode.name={mode}")
+    text = train(run)
+
+    assert warning in text and "not recorded" not in text
+    assert_equal(run.saved("final", 0), run.saved("final", 1))
+    assert_stored(run, 1)
+
+
+def test_a_finished_run_with_an_ema_keeps_its_model_and_continues_from_the_trained_weights(sites):
+    plain, run = sites(1, LIGHTNING, EMA), sites(1, LIGHTNING, EMA)
+    plain.train_plainly()
+    for steps in 2, 2, 4:
+        train(run, "--resume", "latest", "--set", f"run.steps={steps}")
+        assert_stored(run)
+    assert_equal(run.saved("final"), plain.saved("final"))
+
+
+@pytest.mark.parametrize(
+    ("script", "lines"),
+    [
+        (LIGHTNING, "options = dict(max_epochs=8); model = Regression(frequency=2)"),
+        (LIGHTNING, "options = dict(max_steps=24); ours = dict(steps=3); model = Regression(interval='step')"),
+        (LIGHTNING, "options = dict(max_epochs=8); model = Gan()"),
+        (LIGHTNING, f"options = dict(max_epochs=8); {SWA}"),
+        (HUGGINGFACE, "options = dict(num_train_epochs=8)"),
+        (HUGGINGFACE, "options = dict(max_steps=24, warmup_steps=4); ours = dict(steps=3)"),
+    ],
+    ids=["lightning", "lightning-by-steps", "gan", "swa", "huggingface", "huggingface-by-steps"],
+)
+def test_a_late_site_trains_at_the_rates_that_it_would_have_had_from_the_start(sites, script, lines):
+    punctual = sites(2, script, lines)
+    train(punctual)
+    run = sites(2, script, lines, *LATE)
+    assert "missed rounds" not in join_late(run)
+
+    rates = [one[:2] for one in steps_of(run, 1)]
+    expected = [one[:2] for one in steps_of(punctual, 1) if one[0] >= rates[0][0]]
+    assert rates[0][0] >= 3 and [index for index, _ in rates] == [index for index, _ in expected]
+    assert [rate for _, rate in rates] == pytest.approx([rate for _, rate in expected])
+    assert_equal(run.saved("final", 0), run.saved("final", 1))
+
+
+def test_two_sites_share_the_adapters_of_a_peft_model(sites):
+    run = sites(2, HUGGINGFACE, LORA)
+    train(run)
+    assert_equal(run.saved("final", 0), run.saved("final", 1))
+    assert_stored(run)
+
+
+def test_a_late_site_corrects_a_scheduler_that_its_module_steps_with_each_batch(sites):
+    run = sites(2, LIGHTNING, "options = dict(max_epochs=8); model = GanWithBatchSchedule()", *LATE)
+    assert "behind during its first pass" in join_late(run)
+    assert steps_of(run, 1)[-1][1] == pytest.approx(0.05 * 0.9 ** (8 * 7 - 1))
+
+
+CLASSES = "model.config.id2label = dict(enumerate([['cat', 'dog'], ['dog', 'cat']][W]))"
+WORDS = "tokenizer = tokenizer_of('pad', *['ab', 'ba'][W])"
+
+
+@pytest.mark.parametrize(
+    ("script", "lines", "name"),
+    [
+        (HUGGINGFACE, CLASSES, "id2label"),
+        (HUGGINGFACE, f"{CLASSES}; {LORA}", "id2label"),
+        (HUGGINGFACE, f"{WORDS}; given = dict(processing_class=tokenizer)", "vocabulary"),
+        (HUGGINGFACE, f"{WORDS}; given = dict(data_collator=transformers.DataCollatorWithPadding(tokenizer))", "vocab"),
+        (LIGHTNING, "ours = dict(labels=dict(grades=['low', 'high'][:: 1 - 2 * W]))", "grades"),
+    ],
+    ids=["classes", "peft", "tokenizer", "collator", "lightning"],
+)
+def test_sites_whose_indices_mean_different_things_are_refused(sites, script, lines, name):
+    run = sites(2, script, lines, "connect_timeout_s=20")
+    workers = [run.start(0), run.start(1)]
+    wait_for(lambda: not all(one.is_alive for one in workers), "a refusal")
+
+    text = "".join(one.text for one in workers)
+    assert f"labels['{name}" in text and "another order" in text and not steps_of(run, 1)
+
+
+@pytest.mark.parametrize(
+    ("lines", "settings"),
+    [
+        (f"{CLASSES}; ours = dict(labels=['same', 'meaning'])", []),
+        (
+            f"{CLASSES}; {WORDS}; given = dict(processing_class=tokenizer)",
+            ["keep_local=[model.classifier, '*word_emb*']"],
+        ),
+    ],
+    ids=["declared", "local"],
+)
+def test_names_may_differ_if_the_script_declares_others_or_their_layer_is_local(sites, lines, settings):
+    train(sites(2, HUGGINGFACE, lines, *settings))
+
+
+def test_a_declared_ema_is_shared_and_a_hook_may_copy_it_into_the_model(sites):
+    lines = """
+import copy
+average = copy.deepcopy(model.layers).requires_grad_(False)
+class Ema(lightning.Callback):
+    def on_train_batch_end(self, *batch):
+        for mean, one in zip(average.parameters(), model.layers.parameters()):
+            mean.lerp_(one.detach(), 0.2)
+    def on_train_end(self, *_):
+        model.layers.load_state_dict(average.state_dict())
+callbacks, ours = [Ema()], dict(ema=average)
+"""
+    run = sites(2, LIGHTNING, lines)
+    assert "not recorded" not in train(run)
+
+    stored = load_file(run.run / "w0" / "checkpoints" / "000004" / "model.safetensors")
+    assert_equal(run.saved("final", 0), run.saved("final", 1))
+    assert torch.equal(run.saved("final")["layers.0.weight"], stored["ema.0.weight"])
+
+
+@pytest.mark.parametrize(
+    ("script", "state"),
+    [
+        (LIGHTNING, "lightning_hooks._Progress.state_dict = lambda self: self._counter.state_dict()"),
+        (HUGGINGFACE, "huggingface_hooks._GlobalStep.state_dict = lambda self: dict(global_step=3)"),
+    ],
+    ids=["lightning", "huggingface"],
+)
+def test_a_checkpoint_without_a_position_continues_at_its_step(sites, script, state):
+    lines = "from degan.features.script import huggingface_hooks, lightning_hooks\nours = dict(steps=3)\n"
+    plain, run = sites(1, script, lines), sites(1, script, f"{lines}if os.path.exists(HERE + '/kill-1'): {state}")
+    plain.train_plainly()
+    (run.folder / "kill-1").touch()
+    train(run, code=-signal.SIGKILL)
+    train(run, "--resume", "latest")
+    assert [one[1] for one in steps_of(run)] == [one[1] for one in steps_of(plain)]
+
+
+def test_a_trainer_with_an_ema_gets_a_verdict(sites):
+    run = sites(2, LIGHTNING, EMA, "run.baseline=true")
+    train(run)
+    assert records.read(run.run / "w0").overall is not None
+
+
+def test_two_ranks_resume_within_an_epoch_and_end_with_one_ema(sites):
+    lines = f"""{EMA}; ours = dict(steps=2); options |= dict(devices=2, strategy="ddp")
+if os.environ["RANK"] == "1": step = save = lambda *given: None"""
+    whole, stopped = (sites(1, LIGHTNING, lines, "script.ranks=2") for _ in range(2))
+    train(whole)
+    train(stopped, "--set", "run.steps=2")
+    train(stopped, "--resume", "latest")
+    assert_equal(stopped.saved("final"), whole.saved("final"))
