@@ -75,7 +75,7 @@ def _run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
         try:
             try:
                 _start(plan, folder, servers, fleet, log, interrupts, command_line)
-                working_folders.open()
+                working_folders.open(log.warn)
                 fleet.start()
             except BaseException:
                 fleet.kill()

@@ -9,6 +9,8 @@ import os
 from collections.abc import Callable, Collection
 from pathlib import Path
 
+from degan.storage.runs.folder import SETTINGS
+
 # A folder with more entries is linked as a whole.
 MAX_FOLDER_LINKS = 1000
 CACHE = "__pycache__"
@@ -75,7 +77,7 @@ def mirror(
             if path in hidden or os.path.lexists(own) and not (is_folder and is_real_folder(own)):
                 continue
             # All or nothing, because `os.walk` enters a link only if it starts there.
-            is_whole = is_folder and path not in above_hidden and (is_small or take_links(entry))
+            is_whole = is_folder and path not in above_hidden and not _is_run(path) and (is_small or take_links(entry))
             if is_whole or is_folder and (own.exists() or not is_input(entry)):
                 own.mkdir(exist_ok=True)
                 link(path, own, is_whole)
@@ -88,6 +90,11 @@ def mirror(
         for entry in entries(parent):
             with contextlib.suppress(FileExistsError):
                 (copy / entry.name).symlink_to(entry.path)
+
+
+def _is_run(folder: Path) -> bool:
+    """Whether this is another run's folder, which may change at any time."""
+    return os.path.isfile(folder / SETTINGS) and os.path.isdir(folder / "w0")
 
 
 def is_real_folder(path: Path) -> bool:

@@ -14,11 +14,10 @@ import shutil
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from degan.errors import UsageError
 from degan.features.script.files.layout import Claims, WorkerFiles, is_published, place_of, under
 from degan.features.script.files.mirroring import CACHE, is_real_folder, mirror, unlink_inputs
 from degan.settings import Experiment
@@ -58,8 +57,8 @@ class WorkingFolders:
         self._is_over = threading.Event()
         self._thread = threading.Thread(target=self._keep_showing, name="degan-files", daemon=True)
 
-    def open(self) -> None:
-        """Make the folders, before any worker writes. Raises UsageError."""
+    def open(self, warn: Callable[[str], None]) -> None:
+        """Make the folders, before any worker writes."""
         if not self._workers:
             return
         try:
@@ -69,10 +68,13 @@ class WorkingFolders:
             for worker in self._workers:
                 self._make(worker, Path.cwd())
         except OSError as error:
-            raise UsageError(
-                f"cannot make the workers' working folders: {error}; choose another --out, or let them share the "
-                "current folder by --set script.own_files=false"
-            ) from None
+            for worker in self._workers:
+                self._tidy(worker, worker.start_folder())
+            warn(
+                f"warning: cannot make the workers' working folders ({error}), so they work in the current one; only "
+                "the files that Python, torch or safetensors write are kept apart"
+            )
+            return
         self._thread.start()
 
     def close(self, is_in_use: bool = False) -> Published:
@@ -89,13 +91,13 @@ class WorkingFolders:
         work.parent.mkdir(parents=True, exist_ok=True)
         if worker.files.is_dir():
             worker.files.rename(work)
+        work.mkdir(exist_ok=True)
+        worker.files.symlink_to(work.relative_to(worker.home))
         hidden = [self._run, *(one.home for one in self._workers)]
         # The folders beside the start folder in which the worker has kept files.
         kept = [one for parent in work.parents[: len(start.parents)] for one in parent.iterdir() if is_real_folder(one)]
         for folder in (one for one in kept if not work.is_relative_to(one)):
             mirror(place_of(folder, worker.mirror), folder, math.inf, (), *hidden, levels=0)
-        work.mkdir(exist_ok=True)
-        worker.files.symlink_to(work.relative_to(worker.home))
         mirror(start, work, math.inf, (), *hidden, levels=len(start.parents), max_links=MAX_LINKS)
 
     def _outputs(self, worker: WorkerFiles, root: Path) -> Iterator[tuple[Path, Path]]:

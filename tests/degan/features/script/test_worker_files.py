@@ -34,13 +34,14 @@ class Project:
 
     def __init__(self, folder: Path):
         self.folder, self.run = folder, folder / "runs" / "a"
+        self.warnings: list[str] = []
         self.run.mkdir(parents=True)
         (folder / "train.py").touch()
         self.settings = degan.settings.load(None, [], code=code_option.as_script(f"{folder}/train.py"))
 
     def open(self) -> None:
         self.folders = WorkingFolders(self.run, self.settings)
-        self.folders.open()
+        self.folders.open(self.warnings.append)
 
     def work(self, worker: int, source: str, out: str = ".") -> None:
         assert Fork(_run_worker, self.folder, self.run / f"w{worker}", worker, source, out).join(90) == 0
@@ -242,6 +243,25 @@ def test_without_a_launcher_the_first_worker_writes_in_place(project):
     own = project.run / "w0" / "elsewhere" / (project.folder / "model").relative_to("/")
     assert own.read_text() == "0"
     assert str(own.relative_to(project.folder)) in summary.of_worker(project.run, 0, project.settings)[0]
+
+
+def test_a_run_folder_without_links_gets_a_warning_and_the_guard(project, monkeypatch):
+    def refuse(path: Path, target: Path) -> None:
+        raise PermissionError("no links")
+
+    monkeypatch.setattr(Path, "symlink_to", refuse)
+    published = project.train("Path('model').write_text(str(W))")
+    assert texts(published, project.folder / "model") == ["0", "0", "1"] and len(project.warnings) == 1
+
+
+def test_what_another_run_has_removed_stays_removed(project):
+    other = project.folder / "runs" / "b"
+    write(other / "experiment.yaml", "")
+    (other / "w0" / "checkpoints" / "000001").mkdir(parents=True)
+    project.open()
+    (other / "w0" / "checkpoints" / "000001").rmdir()
+    project.folders.close()
+    assert os.listdir(other / "w0" / "checkpoints") == []
 
 
 def test_a_file_that_cannot_be_put_in_its_place_is_kept(project):
