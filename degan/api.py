@@ -285,6 +285,7 @@ def load(run: str | Path, worker: Any = None, best: bool = False, name: str | No
         run: the run folder, or a file from `degan export`.
         worker: the worker whose model to load; None for the first worker that has a checkpoint. For a run trained by a
             script, pass your network (or a dict of networks) here or as `model=`; it is loaded in place and returned.
+            `ema=` takes its EMA in the same way.
         best: load the best checkpoint instead of the newest.
         name: joint, best, personal, alone, mixture or student, as `--model`; None for the newest checkpoint.
             `model="personal"` means the same.
@@ -303,10 +304,11 @@ def load(run: str | Path, worker: Any = None, best: bool = False, name: str | No
     if not isinstance(worker, Integral | None):
         worker, parts = None, {"model": worker, **parts}
     if script_model.is_from_script(folder):
-        if parts.keys() != {"model"}:
+        if not parts or not parts.keys() <= {"model", "ema"}:
             raise UsageError(f"{run} was trained by a script; give its network: degan.load(RUN, model)")
-        script_model.ScriptModel.load(folder, worker, model_names.from_arguments(name, best)).into(parts["model"])
-        return parts["model"]
+        saved = script_model.ScriptModel.load(folder, worker, model_names.from_arguments(name, best))
+        saved.into(parts.get("model"), parts.get("ema"))
+        return parts.get("model", parts.get("ema"))
     if parts:
         user_code.give(parts)
     networks = parts or _networks_of(folder)

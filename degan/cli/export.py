@@ -41,6 +41,7 @@ def _parser() -> console.Parser:
         "--worker", type=int, metavar="N", help="export this worker's network (default: the first that has one)"
     )
     model_names.add_option(parser)
+    parser.add_argument("--network", metavar="NAME", help="of a script's networks, export only this one, such as ema")
     parser.add_argument("--no-card", action="store_true", help="write no FILE.md, and so read no test data for it")
     return parser
 
@@ -57,6 +58,8 @@ def _export(arguments: argparse.Namespace) -> int:
 
     if is_from_script(arguments.run):
         model = ScriptModel.load(arguments.run, arguments.worker, arguments.model)
+        if arguments.network is not None:
+            model = model.only(arguments.network)
         model.export(arguments.out)
         lacks = f"; it lacks {model.lacks}, so load it by degan.load(FILE, model)" if model.lacks else ""
         print(f"worker {model.origin.worker} after step {model.origin.step} in {arguments.out}{lacks}")
@@ -65,6 +68,8 @@ def _export(arguments: argparse.Namespace) -> int:
         )
         return 0
 
+    if arguments.network is not None:
+        raise UsageError("--network chooses among the networks of a script's run; leave it out")
     saved = Saved.load(arguments.run, arguments.worker, arguments.model)
     description, difference = export(dataset, saved, arguments.out)
     message = f"{saved.label} in {arguments.out}"

@@ -70,7 +70,7 @@ def declare(model: object, ema: Any = None, trained: Any = None, copies: Collect
     toggled = _toggled_parameters(given, trained)
     modules: list[nn.Module] = []
     counts: list[UpdateCount] = []
-    for name, obj in _by_name(ema).items():
+    for name, obj in by_name(ema).items():
         module = as_network(obj, given)
         modules.append(module)
         if module is not unwrap(obj):
@@ -114,7 +114,8 @@ def as_network(obj: Any, networks: Mapping[str, nn.Module]) -> nn.Module:
     )
 
 
-def _by_name(ema: Any) -> dict[str, Any]:
+def by_name(ema: Any) -> dict[str, Any]:
+    """The EMAs of the argument `ema`, by the names of their networks."""
     if _are_tensors(Shadow.tensors_in(ema)):
         return {EMA: ema}
     if isinstance(ema, Mapping):

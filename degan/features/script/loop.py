@@ -12,7 +12,7 @@ from degan.errors import UsageError
 from degan.features.script import environment, ranks, site
 from degan.features.script.evidence import ScoreTracker
 from degan.features.script.iterations import Iterations
-from degan.features.script.place import RoundsCall, is_raising, user_line
+from degan.features.script.place import RoundsCall, is_raising, loop_line
 from degan.features.script.schedules import Schedules
 from degan.features.script.score_statistics import Scores
 from degan.features.script.site import ScriptSite, StopScript
@@ -67,7 +67,7 @@ class Rounds:
                 raise error
             exit_with_error(RoundsCall({}).refusal(error))
         self._is_iterated = True
-        line = user_line()
+        line = loop_line()
         try:
             while self.begin() is not None:
                 yield from map(self.iterations.number, self._iterations_of_pass())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import inspect
 import sys
 import traceback
 from collections.abc import Mapping
@@ -30,18 +31,28 @@ def _user_frame() -> FrameType | None:
     return frame
 
 
-def user_line() -> int:
-    """The line that the innermost function of user code is executing."""
-    return frame.f_lineno if (frame := _user_frame()) else 0
+def _loop_frame() -> FrameType | None:
+    """The frame of the user's `for` statement. Generators, such as progress bars, only pass the numbers on."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and (
+        frame.f_code.co_flags & inspect.CO_GENERATOR or not is_user_code(frame.f_code.co_filename)
+    ):
+        frame = frame.f_back
+    return frame
+
+
+def loop_line() -> int:
+    """The line of the user's `for` statement, while it asks for a number."""
+    return frame.f_lineno if (frame := _loop_frame()) else 0
 
 
 def is_raising(since_line: int) -> bool:
-    """Whether an exception from this line or a later one is passing through the innermost function of user code.
+    """Whether an exception from this line or a later one is passing through the function with the user's loop.
 
     Python closes the generator of a `for` statement in the same way after a `break` and during an exception, and
     `sys.exc_info` is empty then. But the exception's traceback already refers to the frame.
     """
-    frame = _user_frame()
+    frame = _loop_frame()
     referrers = gc.get_referrers(frame) if frame is not None else []
     return any(type(one) is TracebackType and (one.tb_lineno or 0) >= since_line for one in referrers)
 

@@ -11,6 +11,7 @@ whether that was wrong. The loop then repeats that pass, from the right position
 from __future__ import annotations
 
 import copy
+import math
 import sys
 import warnings
 from collections.abc import Callable, Iterable, Sequence
@@ -85,14 +86,14 @@ class _Snapshot:
     def __init__(self, schedules: Sequence[_Schedule]):
         self._schedules = schedules
         self.positions = [one.position for one in schedules]
-        self._states = [copy.deepcopy(one.obj.state_dict()) for one in schedules]
+        self.states = [copy.deepcopy(one.obj.state_dict()) for one in schedules]
         self._groups = [
             [copy.deepcopy({key: value for key, value in group.items() if key != "params"}) for group in _groups(one)]
             for one in schedules
         ]
 
     def restore(self) -> None:
-        for schedule, state, groups in zip(self._schedules, self._states, self._groups, strict=True):
+        for schedule, state, groups in zip(self._schedules, self.states, self._groups, strict=True):
             schedule.obj.load_state_dict(copy.deepcopy(state))
             for group, saved in zip(_groups(schedule), groups, strict=False):
                 group.update(copy.deepcopy(saved))
@@ -229,20 +230,31 @@ class Schedules:
 
     def _steps_taken(self) -> list[tuple[_Schedule, int]]:
         assert self._top is not None, "a pass has begun"
-        return [(one, max(0, one.position - top)) for one, top in zip(self._counted, self._top.positions, strict=True)]
+        taken = []
+        for schedule, position, state in zip(self._counted, self._top.positions, self._top.states, strict=True):
+            steps = schedule.position - position
+            # A script that calls `step(epoch)` changes the state, and may leave the count where it was.
+            is_set = steps <= 0 and repr(schedule.obj.state_dict()) != repr(state)
+            taken.append((schedule, len(self._pass) if is_set else max(0, steps)))
+        return taken
 
     def _catch_up(self) -> None:
         missed = self._missed
         paces = {one: Fraction(1) if one.pace is None else one.pace for one in self._counted}
+        for schedule in [one for one in paces if not isinstance(one, _Scheduler)]:
+            pace = paces.pop(schedule)
+            schedule.advance(int(pace * missed.stop) - int(pace * missed.start))
+
         # Schedulers of one optimiser build on each other's rates, so they take turns as in the script.
-        stride = 1 if len({id(_groups(one)) for one in paces if _groups(one)}) < len(paces) else len(missed)
-        for done in missed[::stride]:
-            for schedule, pace in list(paces.items()):
+        ticks = math.ceil(max(paces.values(), default=0))
+        turns = {one: (pace / ticks).as_integer_ratio() for one, pace in paces.items() if pace}
+        for tick in range(missed.start * ticks, missed.stop * ticks):
+            for schedule, (steps, per_ticks) in list(turns.items()):
                 try:
-                    schedule.advance(int(pace * (done + stride)) - int(pace * done))
+                    schedule.advance(steps * (tick + 1) // per_ticks - steps * tick // per_ticks)
                 except ValueError:
                     # OneCycleLR refuses to go beyond its end.
-                    del paces[schedule]
+                    del turns[schedule]
 
         number = self._iterations.number(missed.stop)
         for scheduler in self._stateless:

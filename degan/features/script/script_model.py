@@ -6,7 +6,7 @@ import contextlib
 import logging
 from collections.abc import Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 from safetensors import SafetensorError, safe_open
@@ -14,8 +14,9 @@ from safetensors.torch import load_file, save
 from torch import nn
 
 from degan.errors import DamagedError, UsageError
+from degan.features.script.averages import EMA, as_network, by_name
 from degan.features.script.learner import copy_into
-from degan.features.script.tensors import Tensors, local_names, networks_of, tensors_of
+from degan.features.script.tensors import Shadow, Tensors, local_names, networks_of, tensors_of
 from degan.features.verdict import own_models
 from degan.settings.loading import FILE
 from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, FROZEN_FILE, Checkpoint, Checkpoints
@@ -145,6 +146,22 @@ class ScriptModel(NamedTuple):
     def _lacks_local(self) -> bool:
         return self.origin.is_shared_only and bool(self.origin.keep_local)
 
+    @property
+    def network_names(self) -> list[str]:
+        return list(dict.fromkeys(name.partition(".")[0] for name in self.tensors))
+
+    def only(self, network: str) -> ScriptModel:
+        """One of the networks, as a single one. Raises UsageError: it is not there, or not complete."""
+        if network not in self.network_names:
+            raise UsageError(f"--network {network}: the run has the networks {', '.join(self.network_names)}")
+        if self.lacks:
+            raise UsageError(f"--network {network}: this copy of the run lacks {self.lacks}; export all its networks")
+        parts = (name.partition(".") for name in self.tensors)
+        tensors = {
+            f"{CLASSIFIER}.{rest}": self.tensors[f"{first}.{rest}"] for first, _, rest in parts if first == network
+        }
+        return ScriptModel(tensors, msgspec.structs.replace(self.origin, is_single=True))
+
     def export(self, out: Path) -> None:
         """Write the tensors by the names of the model's `state_dict`, or of a `ModuleDict` of the networks.
 
@@ -159,15 +176,23 @@ class ScriptModel(NamedTuple):
         out.parent.mkdir(parents=True, exist_ok=True)
         write_atomically(out, save(tensors, {"format": "pt", KEY: msgspec.json.encode(self.origin).decode()}))
 
-    def into(self, model: nn.Module | Mapping[str, nn.Module]) -> None:
+    def into(self, model: nn.Module | Mapping[str, nn.Module] | None, ema: Any = None) -> None:
         """Load these values into the user's networks, in place; a dict may hold a subset of the networks.
+
+        Args:
+            ema: as for `degan.rounds`, or a plain network that receives the EMA; `model` may then be None.
 
         Raises:
             UsageError: the networks' layers or frozen parameters differ; the networks are left unchanged.
         """
-        networks = networks_of(model)
+        given = {} if model is None and ema is not None else dict(networks_of(model))
+        averages = {name: as_network(one, given) for name, one in by_name(ema).items()}
+        inside = {id(module) for network in given.values() for module in network.modules()}
+        networks = given | {name: one for name, one in averages.items() if id(one) not in inside}
         origin = self.origin
-        network_names = list(dict.fromkeys(name.partition(".")[0] for name in self.tensors))
+        network_names = self.network_names
+        if unknown := networks.keys() - given.keys() - set(network_names):
+            raise UsageError(f"ema: the run has no network {min(unknown)!r}; it has {', '.join(network_names)}")
         if not origin.is_single and CLASSIFIER in networks and CLASSIFIER not in network_names:
             raise UsageError(
                 f"the run has the networks {', '.join(network_names)}; give a dict, "
@@ -176,20 +201,36 @@ class ScriptModel(NamedTuple):
 
         tensors = tensors_of(networks)
         saved = {name: one for name, one in self.tensors.items() if name.partition(".")[0] in networks}
-        local = local_names(networks, origin.keep_local, is_strict=False) if self._lacks_local else set()
+        local = self._local_names(networks) if self._lacks_local else set()
+        shadows = {
+            name for network, one in networks.items() if isinstance(one, Shadow) for name in one.replaced(network)
+        }
         absent = {name: one for name, one in tensors.items() if name not in saved and name not in local}
-        frozen = {name: one for name, one in absent.items() if isinstance(one, nn.Parameter) and origin.frozen}
+        is_parameter = {name: isinstance(one, nn.Parameter) or name in shadows for name, one in absent.items()}
+        frozen = {name: one for name, one in absent.items() if is_parameter[name] and origin.frozen}
         if origin.frozen and digest_of(frozen) != origin.frozen:
             raise UsageError(
                 "the run was trained on other frozen parameters than your model has, or on other layers; build the "
                 "model as the script does, with the same pretrained weights"
+                + f", and give all its networks ({', '.join(network_names)})"
+                * (len(networks) < len(network_names))
             )
 
         # The organiser lacks the buffers that sites never send, such as integer buffers.
-        buffers = [name for name, one in absent.items() if not isinstance(one, nn.Parameter) and origin.is_shared_only]
+        buffers = [name for name in absent if not is_parameter[name] and origin.is_shared_only]
         copy_into(tensors, saved, optional=[*frozen, *local, *buffers])
         if local:
             log.warning("%s stayed at the sites (keep_local), and is not loaded", ", ".join(origin.keep_local))
+
+    def _local_names(self, networks: Mapping[str, nn.Module]) -> set[str]:
+        """The tensors that `keep_local` names, and the tensors of the same names that an EMA lacks."""
+        local = local_names(networks, self.origin.keep_local, is_strict=False)
+        paths = {name.partition(".")[2] for name in local}
+        if EMA in networks and CLASSIFIER not in networks:
+            as_model = local_names({CLASSIFIER: networks[EMA]}, self.origin.keep_local, is_strict=False)
+            paths |= {name.partition(".")[2] for name in as_model}
+        absent = tensors_of(networks).keys() - self.tensors.keys()
+        return local | {name for name in absent if name.partition(".")[2] in paths}
 
 
 def _load_newest(checkpoints: Checkpoints) -> Checkpoint:

@@ -125,6 +125,10 @@ class Shadow(nn.Module):
         values = getattr(owner, "shadow_params", owner)
         return list(values.values() if isinstance(values, Mapping) else values if isinstance(values, Sequence) else ())
 
+    def replaced(self, prefix: str) -> list[str]:
+        """The names of the EMA's own tensors, in a network of this name."""
+        return [prefix + name for name, index in self._indices.items() if index is not None]
+
     def walk(self, prefix: str) -> Iterator[tuple[str, str, torch.Tensor]]:
         """As `_walk`."""
         shadows = self.tensors_in(self._owner)

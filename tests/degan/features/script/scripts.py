@@ -50,7 +50,7 @@ def save(name):
 
 HERE, optimiser = os.environ["HERE"], Momentum()
 {before}
-for epoch in degan.rounds(model, samples=samples, rounds=4, keep=[optimiser]):
+for epoch in degan.rounds(model, samples=samples, {arguments}):
     save(f"top{{epoch}}")
     for _ in range(3):
         batch = torch.randperm(samples)[: 8 + np.random.randint(4) + random.randrange(4)]
@@ -68,14 +68,15 @@ class Sites:
 
     Args:
         folder: a new one, for the script, the run and what the script saves.
-        lines: by their place in the script: before, inside, after.
+        lines: by their place in the script: before, arguments, inside, after.
     """
 
     def __init__(self, folder: Path, url: str, workers: int, *overrides: str, **lines: str):
         folder.mkdir(exist_ok=True)
         self.folder, self.run, self.script, self.workers = folder, folder / "run", folder / "train.py", workers
         inside = textwrap.indent(lines.pop("inside", ""), "    ")
-        self.script.write_text(SCRIPT.format(**{"before": "", "after": "", "inside": inside} | lines))
+        places = {"before": "", "arguments": "rounds=4, keep=[optimiser]", "inside": inside, "after": ""}
+        self.script.write_text(SCRIPT.format(**places | lines))
         given = [f"name=s{uuid.uuid4().hex[:8]}", f"peers={json.dumps([url] * workers)}", "bus.lease_s=20", *overrides]
         self._words = ["--script", self.script, "--out", self.run, *(word for one in given for word in ("--set", one))]
         self.started: list[Worker] = []

@@ -1,0 +1,117 @@
+"""The idioms of public training scripts, in worker processes over Redis."""
+
+import signal
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from degan.cli import export
+from degan.features.verdict import records
+from tests.degan.features.script.scripts import assert_equal
+from tests.degan.features.script.test_workers import sites  # noqa: F401
+from tests.support.workers import wait_for
+
+# ruff: noqa: F811
+
+# Frozen between its updates, with an EMA, over 7 steps that it ends by itself.
+GAN_STYLE = {
+    "before": "import copy; ema = copy.deepcopy(model.requires_grad_(False)).eval()\n"
+    "def save_ema(name): save_file(ema.state_dict(), f'{HERE}/ema-{name}-{W}-0')\n"
+    "model.register_forward_pre_hook(lambda *_: model.requires_grad_(True) and None)",
+    "arguments": "over=range(1, 8), steps=3, keep=[optimiser], trained=model, ema=ema",
+    "inside": """\
+model.requires_grad_(False)
+for slow, fast in zip(ema.parameters(), model.parameters()): slow.lerp_(fast, 0.3)
+save_ema(f"end{epoch}")
+if epoch == 5 and os.path.exists(f"{HERE}/kill"): os.kill(os.getpid(), signal.SIGKILL)
+if epoch == 7: break""",
+    "after": "save_ema('final')",
+}
+
+
+def test_one_worker_ends_a_loop_over_steps_bitwise_as_the_plain_script(sites):
+    plain, worker = sites(1, **GAN_STYLE), sites(1, **GAN_STYLE)
+    plain.train_plainly()
+    assert worker.train() == [0]
+    for name in ("final", "ema-final"):
+        assert_equal(worker.saved(name), plain.saved(name))
+
+
+@pytest.mark.parametrize("mode", ["diloco", "partial_exchange"])
+def test_all_sites_end_with_the_mean_of_their_emas_also_after_a_kill(sites, tmp_path, mode):
+    whole, killed = (sites(2, f"mode.name={mode}", **GAN_STYLE) for _ in range(2))
+    (killed.folder / "kill").touch()
+    assert whole.train() == [0, 0] and killed.train() == [-signal.SIGKILL] * 2
+
+    large, small = (whole.saved("ema-end7", worker)["0.weight"] for worker in (0, 1))
+    assert not torch.allclose(large, small, atol=1e-4)
+    torch.testing.assert_close(whole.saved("ema-final")["0.weight"], (large + small) / 2)
+    assert_equal(whole.saved("ema-final", 1), whole.saved("ema-final", 0))
+    assert export.main([str(whole.run), "--network", "ema", "--out", str(tmp_path / "ema.safetensors")]) == 0
+    assert_equal(load_file(tmp_path / "ema.safetensors"), whole.saved("ema-final"))
+
+    (killed.folder / "kill").unlink()
+    (killed.folder / "top3-1-0").unlink()
+    assert killed.train("--resume", "latest") == [0, 0] and not killed.has_saved("top3", 1)
+    for name in ("final", "ema-final"):
+        assert_equal(killed.saved(name, 1), whole.saved(name, 1))
+
+
+def test_the_verdict_compares_the_emas(sites):
+    error = "(ema(x[{}]) - y[{}]).abs()[:, 0]"
+    lines = GAN_STYLE | {
+        "inside": f"degan.score(dict(mae={error.format(':50', ':50')}))\n" + GAN_STYLE["inside"],
+        "after": f"print('tested', degan.score(dict(mae={error.format('50:', '50:')}))['mae'])",
+    }
+    run = sites(2, "run.baseline=true", **lines)
+    assert run.train() == [0, 0]
+    overall = records.read(run.run / "w1").overall
+    assert f"tested {overall.together}" in run.started[1].text and overall.alone != overall.together
+
+
+def test_a_late_site_with_fewer_batches_sends_only_a_pass_at_the_runs_rates(sites):
+    before = """\
+import time
+batches, extra = [5, 2][W], torch.optim.SGD([model[0].bias], lr=1.0)
+scheduler = torch.optim.lr_scheduler.LambdaLR(extra, lambda step: 1 - step / (6 * batches))"""
+    inside = """\
+print("rate", epoch, round(6 * extra.param_groups[0]["lr"], 6))
+os.path.exists(f"{HERE}/first-{W}-0") or os.rename(f"{HERE}/top{epoch}-{W}-0", f"{HERE}/first-{W}-0")
+for _ in range(batches): extra.step(); scheduler.step()
+while epoch == 2 and W == 0 and not os.path.exists(f"{HERE}/go"): time.sleep(0.01)"""
+    lines = {"before": before, "arguments": "over=range(1, 7), keep=[optimiser, extra, scheduler]", "inside": inside}
+    run = sites(2, "bus.begin_with=1", "connect_timeout_s=0.5", "bus.lease_s=3", **lines)
+    first = run.start(0)
+    wait_for(lambda: run.has_saved("top2", 0), "the second pass")
+    late = run.start(1)
+    late.until("waiting")
+    (run.folder / "go").touch()
+    assert (first.end(), late.end()) == (0, 0)
+
+    trial, *counted = [line.split()[1:] for line in late.text.splitlines() if line.startswith("rate ")]
+    joined = int(trial[0])
+    assert counted == [[str(epoch), f"{7.0 - epoch}"] for epoch in range(joined, 7)]
+    assert_equal(run.saved(f"top{joined}", 1), run.saved("first", 1))
+
+
+@pytest.mark.parametrize(
+    ("lines", "said"),
+    [
+        (
+            {"arguments": "rounds=1, labels=dict(tags=['Smith', 'Jones'][:: 1 - 2 * W])"},
+            "labels['tags']: the same 2 names at worker 0, but in another order",
+        ),
+        (
+            {"before": "model[3].requires_grad_(False)"},
+            "(classifier.3.weight, ...) are not sent, and differ at worker 0",
+        ),
+    ],
+)
+def test_a_site_that_means_something_else_is_told_what_differs(sites, lines, said):
+    run = sites(2, **lines)
+    assert run.train() == [2, 2]
+    assert said in run.started[1].text.splitlines()[-1]
+    assert not any(
+        "address" in one.text or "Smith" in one.text.replace(lines.get("arguments", "?"), "") for one in run.started
+    )
