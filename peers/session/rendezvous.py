@@ -444,6 +444,8 @@ class Rendezvous:
 
     def _address_hints(self, leases: dict[int, Lease | None], missing: list[int]) -> list[str]:
         """Return log lines with evidence that the hosts' lists of nodes differ."""
+        if not missing and self._mismatched:
+            return [f"worker {_names(sorted(self._mismatched))} has a different experiment"]
         unaware = self._unaware_peers(leases)
         if unaware:
             who = (

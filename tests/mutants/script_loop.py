@@ -2,6 +2,7 @@
 
 from tests.mutants.mutant import Mutant
 
+SCRIPT = "tests/degan/features/script/"
 WORKERS = "tests/degan/features/script/test_workers.py::"
 
 MUTANTS = (
@@ -25,5 +26,48 @@ MUTANTS = (
         "        self.tensors.check_frozen(tensors)\n",
         "",
         "tests/degan/features/script/test_learner.py::test_a_frozen_parameter_that_changes_is_refused",
+    ),
+    Mutant(
+        "a break in the last round loses the final model",
+        "degan/features/script/loop.py",
+        "self.index == self._total - 1 and not is_raising(line)",
+        "False",
+        SCRIPT + "test_iterations.py::test_a_break_finishes_only_the_last_round",
+    ),
+    Mutant(
+        "an exception in the last round finishes it",
+        "degan/features/script/loop.py",
+        " and not is_raising(line)",
+        "",
+        SCRIPT + "test_iterations.py::test_an_exception_in_the_last_round_does_not_finish_it",
+    ),
+    Mutant(
+        "the EMA of a local tensor is sent",
+        "degan/features/script/tensors.py",
+        "if not local.isdisjoint(sources)",
+        "if False",
+        SCRIPT
+        + "test_averages.py::test_the_ema_of_a_frozen_or_local_layer_is_not_sent_and_the_organiser_loads_the_rest",
+    ),
+    Mutant(
+        "a late site keeps the weights of its discarded pass",
+        "degan/features/script/rounds.py",
+        "tensors[name].copy_(values)",
+        "pass",
+        SCRIPT + "test_idioms.py::test_a_late_site_with_fewer_batches_sends_only_a_pass_at_the_runs_rates",
+    ),
+    Mutant(
+        "a late site assumes one scheduler step per pass for good",
+        "degan/features/script/schedules.py",
+        "Fraction(1) if one.pace is None else one.pace",
+        "Fraction(1)",
+        SCRIPT + "test_schedules.py::test_the_rates_are_those_of_a_site_that_was_always_there",
+    ),
+    Mutant(
+        "sites do not compare their labels",
+        "degan/features/script/workload.py",
+        " | script.labels",
+        "",
+        SCRIPT + "test_idioms.py::test_a_site_that_means_something_else_is_told_what_differs",
     ),
 )

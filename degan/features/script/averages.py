@@ -90,7 +90,7 @@ def declare(model: object, ema: Any = None, trained: Any = None, copies: Collect
 def as_network(obj: Any, networks: Mapping[str, nn.Module]) -> nn.Module:
     """The network with the tensors of an EMA of one of `networks`. Raises UsageError: the object is not an EMA."""
     obj = unwrap(obj)
-    if type(obj) not in {type(one) for one in networks.values()}:
+    if type(obj) not in {type(one) for one in networks.values() if one is not obj}:
         for attribute in COPY_ATTRIBUTES:
             if isinstance(inner := getattr(obj, attribute, None), nn.Module):
                 return unwrap(inner)

@@ -27,5 +27,7 @@ class ScriptPolicy(OutgoingPolicy):
     )
 
     def adjust(self, settings: Experiment, terms: Terms) -> Terms:
-        networks = describe_networks(settings, ["the script's networks, without their frozen parameters"])
+        networks = describe_networks(
+            settings, ["the script's networks and their EMAs, without other frozen parameters"]
+        )
         return terms._replace(networks=networks, update=describe_update(settings, networks))

@@ -20,7 +20,7 @@ from torch import nn
 from degan.errors import UsageError
 from degan.features.script import environment, ranks, site
 from degan.features.script.accountants import Accountants, is_accountant
-from degan.features.script.averages import declare
+from degan.features.script.averages import by_name, declare
 from degan.features.script.iterations import Iterations, check_count
 from degan.features.script.kept_state import Kept, KeptState
 from degan.features.script.labels import describe_difference, label_facts
@@ -76,7 +76,10 @@ class WorkerRounds(Rounds):
         tensors = self._tensors.now()
         self._mutable_names = sorted(tensors.keys() - set(self._tensors.frozen))
         device = next(one.device for name, one in tensors.items() if name in networks.trained)
-        self._kept = KeptState([*KeptState(arguments.keep, device).objects, *networks.counts], device)
+        # An EMA is saved with the model. In `keep` it would bring back old weights, of its online model too.
+        averages = {id(one) for one in by_name(arguments.ema).values()}
+        kept = [one for one in KeptState(arguments.keep, device).objects if id(one) not in averages]
+        self._kept = KeptState([*kept, *networks.counts], device)
         self.schedules = Schedules(self._kept.objects, iterations, self._warn)
         # What a pass changes. An accountant is never rolled back.
         self._rewound = KeptState([one for one in self._kept.objects if not is_accountant(one)], device)

@@ -30,7 +30,7 @@ class _Schedule:
 
     Attributes:
         steps, iterations: how many steps it has taken in how many iterations of this site.
-        is_uneven: whether its pace has changed.
+        is_uneven: whether its pace has changed, or its count has not followed its steps.
         declared: its steps per iteration, if the caller knows them.
     """
 
@@ -66,11 +66,7 @@ class _Scheduler(_Schedule):
 
     @property
     def position(self) -> int:
-        scheduler = self.obj
-        # ChainedScheduler has no count of its own.
-        while not hasattr(scheduler, "last_epoch"):
-            scheduler = scheduler._schedulers[0]
-        return int(scheduler.last_epoch)
+        return int(_last_epoch(self.obj) or 0)
 
     def advance(self, steps: int) -> None:
         # Step by step, because most schedulers derive each rate from the one before.
@@ -97,6 +93,15 @@ class _Snapshot:
             schedule.obj.load_state_dict(copy.deepcopy(state))
             for group, saved in zip(_groups(schedule), groups, strict=False):
                 group.update(copy.deepcopy(saved))
+
+
+def _last_epoch(scheduler: Any) -> float | None:
+    """None for a subclass without this count."""
+    # ChainedScheduler has no count of its own.
+    if not hasattr(scheduler, "last_epoch") and getattr(scheduler, "_schedulers", None):
+        return _last_epoch(scheduler._schedulers[0])
+    count = getattr(scheduler, "last_epoch", None)
+    return count if isinstance(count, int | float) and hasattr(scheduler, "optimizer") else None
 
 
 def _groups(schedule: _Schedule) -> list[dict[str, Any]]:
@@ -143,7 +148,7 @@ class Schedules:
                 self._counted.append(_Schedule(obj))
             elif isinstance(obj, torch.optim.Optimizer) or any(obj is one for one in nested):
                 continue
-            elif _follows_metric(obj):
+            elif _follows_metric(obj) or isinstance(obj, LRScheduler) and _last_epoch(obj) is None:
                 self._unknown.append(obj)
             elif isinstance(obj, LRScheduler):
                 self._counted.append(_Scheduler(obj))
@@ -248,13 +253,18 @@ class Schedules:
         # Schedulers of one optimiser build on each other's rates, so they take turns as in the script.
         ticks = math.ceil(max(paces.values(), default=0))
         turns = {one: (pace / ticks).as_integer_ratio() for one, pace in paces.items() if pace}
+        expected = {
+            one: one.position + int(pace * missed.stop) - int(pace * missed.start) for one, pace in paces.items()
+        }
         for tick in range(missed.start * ticks, missed.stop * ticks):
             for schedule, (steps, per_ticks) in list(turns.items()):
                 try:
                     schedule.advance(steps * (tick + 1) // per_ticks - steps * tick // per_ticks)
-                except ValueError:
-                    # OneCycleLR refuses to go beyond its end.
+                except (ValueError, TypeError):
+                    # OneCycleLR refuses to go beyond its end, and a subclass may need an argument.
                     del turns[schedule]
+        for schedule, position in expected.items():
+            schedule.is_uneven |= schedule.position != position
 
         number = self._iterations.number(missed.stop)
         for scheduler in self._stateless:

@@ -291,7 +291,7 @@ KINDS = (
         ("statistics", "state"),
         "buffers: the running statistics of BatchNorm, the vectors of the spectral norm, and with `class_statistics` "
         "or a conditional mixture the share of each class in its batches; with `reconstruction` too, one mean image of "
-        "each class of ten patients or more",
+        "each class of ten patients or more; a script's EMA",
         "networks that have them; in some modes as a part of the weights",
         lambda settings: has_peers(settings) and bool(describe_buffers(settings)),
         WithNoise.EXACT,

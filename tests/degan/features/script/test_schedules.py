@@ -102,9 +102,21 @@ def test_a_script_that_sets_the_position_itself_is_left_alone():
     assert site.passes == 1 and not site.warnings
 
 
+class WithoutCount(schedulers.LRScheduler):
+    def __init__(self, optimiser):
+        self.optimizer = optimiser
+
+
+class WithOwnCount(schedulers.LRScheduler):
+    def step(self):
+        self.count = getattr(self, "count", 0) + 1
+
+
 @pytest.mark.parametrize(
     ("make", "said"),
     [
+        (lambda one, total: [WithoutCount(one)], "WithoutCount"),
+        (lambda one, total: [WithOwnCount(one)], "WithOwnCount"),
         (lambda one, total: [schedulers.ReduceLROnPlateau(one)], "ReduceLROnPlateau"),
         (lambda one, total: [cosine(one, total)], "does not step evenly"),
         (lambda one, total: [cosine(one, total)][:0], "not in keep"),
