@@ -15,9 +15,10 @@ from __future__ import annotations
 
 import math
 import os
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 import msgspec
 import safetensors.torch
@@ -121,6 +122,30 @@ class _BestWeights:
         return self._best
 
 
+class _Pin:
+    """Calls `restore` after each optimiser step, and before the next forward pass, because an EMA moves in between."""
+
+    def __init__(self, restore: Callable[[], None], has_ema: bool):
+        self._restore = restore
+        self._has_stepped = False
+        self._hooks = [register_optimizer_step_post_hook(self._after_step)]
+        if has_ema:
+            self._hooks.append(torch.nn.modules.module.register_module_forward_pre_hook(self._before_forward))
+
+    def _after_step(self, *step: object) -> None:
+        self._restore()
+        self._has_stepped = True
+
+    def _before_forward(self, *call: object) -> None:
+        if self._has_stepped:
+            self._has_stepped = False
+            self._restore()
+
+    def remove(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
+
+
 class RoundsWithoutPeers(Rounds):
     """Raises UsageError: the script has different data than in its first run."""
 
@@ -140,7 +165,7 @@ class RoundsWithoutPeers(Rounds):
         self._trained = self._plan.passes if self._plan.name == ALONE else tuning_passes(self._plan.passes)
         self._candidates: dict[str, _Candidate] = {}
         self._tried: set[str] = set()
-        self._hook: Any = None
+        self._hook: _Pin | None = None
         self._selection_scores: Scores | None = None
         if self._plan.name != ALONE:
             self._begin_with_joint()
@@ -188,7 +213,7 @@ class RoundsWithoutPeers(Rounds):
     def _pin_weights(self, weights: Tensors) -> None:
         self._share(weights)
         held = _Candidate.of(self.evidence.tensors()).weights
-        self._hook = register_optimizer_step_post_hook(lambda *step: self._load(held))
+        self._hook = _Pin(lambda: self._load(held), has_ema=bool(self.networks.sources))
 
     def _load(self, weights: Tensors) -> None:
         for name, tensor in self.evidence.tensors().items():

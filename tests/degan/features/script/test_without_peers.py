@@ -80,6 +80,27 @@ def test_the_personal_model_is_the_best_candidate(again, tmp_path, how, joint, c
     assert record.validation == pytest.approx({name: abs(one - 10) for name, one in weights.items()}, abs=0.01)
 
 
+def test_the_candidates_of_the_personal_model_are_validated_with_their_own_ema(tmp_path, monkeypatch):
+    def run(name):
+        (tmp_path / PLAN).write_bytes(msgspec.json.encode(RerunPlan(name, 6, 5, 5)))
+        model, ema = (torch.nn.Linear(1, 1, bias=False) for _ in range(2))
+        model.weight.data.zero_(), ema.weight.data.zero_()
+        optimiser = torch.optim.SGD(model.parameters(), lr=1.0)
+        for _ in degan.rounds(model, samples=5, rounds=6, ema=ema):
+            model.weight.grad = -torch.ones(1, 1)
+            optimiser.step()
+            ema.weight.data.lerp_(model.weight.data, 0.5)
+            degan.score({"mae": (ema(torch.ones(CASES, 1))[:, 0] - 10).abs()})
+
+    monkeypatch.setenv(environment.WITHOUT_PEERS, str(tmp_path))
+    run("alone")
+    joint = {KEY: torch.full((1, 1), 30.0), "ema.weight": torch.full((1, 1), 10.0)}
+    save_file(joint, tmp_path / "joint.safetensors")
+    run("personal")
+    record = msgspec.json.decode((tmp_path / CHOICE).read_bytes(), type=Personal)
+    assert (record.chosen, record.validation["joint"], len(record.validation)) == ("joint", 0, 4)
+
+
 def test_the_rows_by_class_need_the_same_labels_in_both_runs():
     labels = torch.tensor([0, 0, 1])
     alone, together = (
