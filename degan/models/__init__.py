@@ -54,8 +54,10 @@ def build(settings: AnyModel, sample_shape: tuple[int, ...], classes: int = 0) -
     shape = tuple(sample_shape)
     if len(shape) == 1:
         if name != "mlp" or shape != (2,):
+            fix = "use mlp" if shape == (2,) else "write your own generator and discriminator, and give them by --code"
+            makes = "images, or points of 2 values" if name == "mlp" else "images"
             raise SettingsError(
-                f"model.name: {name} cannot make samples of shape {shape}; only mlp makes points, of shape (2,)"
+                f"model.name: {name} makes {makes}, but the samples are vectors of {shape[0]} values; {fix}"
             )
     elif len(shape) != 3 or shape[0] not in (1, 3):
         raise SettingsError(f"model.name: {name} makes images of 1 or 3 channels, not samples of shape {shape}")

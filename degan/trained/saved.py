@@ -19,6 +19,7 @@ from degan.features.cellular.mixture_files import Mixture
 from degan.features.script.script_model import WEIGHTS_ONLY_HINT, is_from_script
 from degan.features.verdict import own_models
 from degan.features.verdict import records as verdict
+from degan.models import spectral
 from degan.models.class_mixture import ClassMixture, trained_classes
 from degan.models.conditional import cyclic_labels_per_batch, run_in_batches
 from degan.settings import Experiment
@@ -272,6 +273,7 @@ class Saved:
         squares = sum(float((state[name].double() - mean[name]).square().sum()) for state in states for name in weights)
         network = copy.deepcopy(workers[0].network)
         network.load_state_dict(mean)
+        spectral.refit_loaded(network)
         return replace(workers[0], network=network), math.sqrt(squares / len(states))
 
     @device_memory.explain_oom("loading the model", "add --device cpu")

@@ -23,6 +23,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import math
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from typing import Any, TypeVar
@@ -33,6 +34,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from degan.errors import UsageError
+from degan.models import spectral
 from degan.models.evaluating import preserve_modes
 from degan.training.transfers import to_device
 
@@ -79,6 +81,7 @@ class Group:
         gradient: float32 (parameters,), that `.grad`.
         shapes: the parameters' shapes, in module order.
         places: the module slots that hold the parameters; a tied parameter has several, which share one slice.
+        spectral_layers: the spectrally normalised weights whose singular vectors are among the statistics.
     """
 
     def __init__(
@@ -101,6 +104,8 @@ class Group:
 
         self.buffers = {path: _owner(module, path) for path in statistics}
         self._statistics_sizes = [_buffer(owner, key).numel() for owner, key in self.buffers.values()]
+        held = set(self.buffers.values())
+        self.spectral_layers = [one for one in spectral.layers_of(module) if (one.owner, one.v_key) in held]
 
     def _make_slots(self, module: nn.Module, parameters: list[nn.Parameter]) -> Iterator[_ParameterSlot]:
         sizes = [one.numel() for one in parameters]
@@ -151,9 +156,12 @@ class Group:
 
     @torch.no_grad()
     def ema_update(self, other: Group, weight: float) -> None:
-        """One step of an EMA, over parameters and running statistics."""
+        """One step of an EMA, over parameters and running statistics; singular vectors follow the new weights."""
+        starts = [layer.v.clone() for layer in self.spectral_layers]
         self.values.data.lerp_(other.values.data, weight)
         self.load_statistics(self.statistics().lerp_(other.statistics(), weight))
+        for layer, start in zip(self.spectral_layers, starts, strict=True):
+            layer.iterate(start, max(1, math.ceil(weight * spectral.ITERATIONS)))
 
 
 class Flat(Group):

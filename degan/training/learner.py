@@ -24,6 +24,7 @@ from torch import nn
 from degan.data.base import Batch
 from degan.data.shard import Shard
 from degan.errors import UsageError
+from degan.models import spectral
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Optimiser
 from degan.training.flat import Flat, Group, count_parameters, to_numpy
@@ -410,6 +411,11 @@ class GradientLearner(SteppedLearner):
     def load_statistics(self, values: np.ndarray | torch.Tensor) -> None:
         """The inverse of `statistics`."""
         _load_statistics(list(self._flats.values()), values)
+        self._refit_singular_vectors()
+
+    def _refit_singular_vectors(self) -> None:
+        """Repair the evaluated network after an average; the others run in training mode, which repairs them."""
+        spectral.refit(self._flats.get(AVERAGE, self._first).spectral_layers)
 
     def snapshot(self) -> np.ndarray | torch.Tensor:
         """All running statistics, including local ones; on a GPU, as a tensor on that device."""
@@ -461,6 +467,8 @@ class GradientLearner(SteppedLearner):
             raise ValueError(f"there is no counter {min(unknown)}")
         for name, values in vectors.items():
             self._write(name, torch.from_numpy(values))
+        if any(name.endswith(f".{BUFFERS}") for name in vectors):
+            self._refit_singular_vectors()
         self._ema_steps = int(counters.get(EMA_STEPS, self._ema_steps))
         for name, buffer in self._counter_buffers():
             if name in counters:

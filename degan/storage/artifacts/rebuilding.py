@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 import degan.settings
 from degan import models
 from degan.errors import UsageError
-from degan.models import classifiers
+from degan.models import classifiers, spectral
 from degan.models.class_mixture import ClassMixture, prepare_for_sampling
 from degan.models.class_statistics import CALIBRATION_BUFFERS
 from degan.models.conditional import call_with_labels
@@ -67,16 +67,21 @@ def rebuild(
     if isinstance(tensors, Checkpoint):
         tensors = strip_prefix(f"{CLASSIFIER}.", tensors.with_frozen(network))
     if settings.model is None:
-        load_tensors(network, tensors)
+        _load_fitted(network, tensors)
         return to_cpu(network).eval()
     latent = models.latent_of(network, settings.model.latent)
     if is_mixture:
         members = [copy.deepcopy(network) for _ in range(tensors["shares"].shape[-1])]
         network = ClassMixture(members, [1.0] * len(members), latent, classes * settings.conditional)
         network.to(device_of(members[0]))
-    load_tensors(network, tensors)
+    _load_fitted(network, tensors)
     with seeded(spawn_seed(settings.seed, "weights")):
         return prepare_for_sampling(network, latent).cpu().eval()
+
+
+def _load_fitted(network: torch.nn.Module, tensors: State) -> None:
+    load_tensors(network, tensors)
+    spectral.refit_loaded(network)
 
 
 @device_memory.explain_oom("generating", "add --device cpu")
@@ -99,7 +104,7 @@ def load_export(file: Path) -> tuple[Description, torch.nn.Module]:
     }
     try:
         network = rebuild(settings, described.sample_shape, described.classes, uncalibrated, is_mixture, stream)
-        load_tensors(network, tensors)
+        _load_fitted(network, tensors)
     except ValueError as error:
         raise UsageError(f"{file} does not fit its network: {str(error)[:300]}; use the --code of its run") from None
     return described, network
