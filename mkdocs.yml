@@ -43,6 +43,7 @@ nav:
       - Sites with unequal data: together.md
       - Classifiers: classifiers.md
       - Custom models: own-code.md
+      - Custom GANs: own-gan.md
       - Your own training loop: own-loop.md
       - A script's files: script-files.md
       - Lightning and Hugging Face: trainers.md

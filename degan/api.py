@@ -31,10 +31,11 @@ import degan.settings
 from degan import user_code
 from degan.errors import RunError, UsageError
 from degan.settings.algorithms import CustomSettings, class_settings, overridden_defaults, plain
-from degan.settings.code_option import TASK, is_task
+from degan.settings.code_option import GAN_LOSSES, TASK, gan_losses_problem, is_paired, is_task
 from degan.settings.loading import FILE
 from degan.settings.schema.data import FILE_SETTINGS
 from degan.settings.schema.models import AnyOwn
+from degan.settings.unused_names import GAN_HINT
 from degan.storage.runs import events, model_names
 from degan.storage.runs.folder import METRICS, read_run
 from degan.storage.runs.lines import read_lines
@@ -134,6 +135,8 @@ def train(
     *,
     generator: Any = None,
     discriminator: Any = None,
+    generator_loss: Callable[[Any], Any] | None = None,
+    discriminator_loss: Callable[[Any], Any] | None = None,
     classifier: Any = None,
     model: Any = None,
     loss: Callable[..., Any] | None = None,
@@ -154,7 +157,9 @@ def train(
         experiment: a file, the name of a built-in experiment, or a dict with the same keys.
         generator, discriminator, classifier: a `torch.nn.Module`, which starts from its current weights, or a class or
             function that returns a module when called without arguments. See `degan.user_code` for the shapes.
-        model: any network, in the same forms, which is trained with `loss` on the dataset's unmodified batches.
+        generator_loss, discriminator_loss: functions from a `degan.training.gan_losses.GanBatch` to a scalar.
+        model: any network, in the same forms, which is trained with `loss` on the dataset's unmodified batches. With a
+            `discriminator` it is the generator of paired training, as in pix2pix.
         loss, metrics: functions of `(model, batch)` or `(outputs, targets)` that return a scalar and a dict of numbers,
             respectively.
         optimiser: a function from the trainable parameters to a `torch.optim` optimiser.
@@ -176,6 +181,7 @@ def train(
     user_code.check_not_running()
     arguments = {"generator": generator, "discriminator": discriminator, "classifier": classifier}
     arguments |= {"model": model, "loss": loss, "metrics": metrics, "optimiser": optimiser, "collate_fn": collate_fn}
+    arguments |= {"generator_loss": generator_loss, "discriminator_loss": discriminator_loss}
     arguments |= {"dataset": data, "at_sync": at_sync, "algorithm": algorithm}
     parts = {name: part for name, part in arguments.items() if part is not None}
     algorithms = {} if algorithm is None else class_settings(algorithm)
@@ -184,7 +190,7 @@ def train(
     settings = degan.settings.build(values, own=algorithms)
     folder = _choose_folder(out, settings.name, resume, worker)
     user_code.give(parts, classes={} if algorithm is None else {algorithm.__name__: algorithm})
-    with _api_style_errors(), _releasing_device_memory(loss, metrics):
+    with _api_style_errors(), _releasing_device_memory(loss, metrics, generator_loss, discriminator_loss):
         if worker is not None:
             in_process.run_one(settings, worker, folder, resume)
         elif processes and (code := _code_option(parts)) is not None:
@@ -368,8 +374,12 @@ def _settings_dict(experiment: str | Path | Mapping[str, Any]) -> dict[str, Any]
 
 def _with_parts(values: dict[str, Any], parts: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings with the user's networks and dataset in place of the built-in ones."""
-    if ("generator" in parts) != ("discriminator" in parts):
+    if ("generator" in parts) != ("discriminator" in parts) and not is_paired(parts):
         raise UsageError("a GAN needs both networks: give generator and discriminator")
+    if problem := gan_losses_problem(parts):
+        raise UsageError(problem)
+    if GAN_LOSSES[0] in parts:
+        values = {**values, "loss": "own"}
     if "generator" in parts:
         if "classifier" in parts:
             raise UsageError("a run trains a GAN or a classifier; leave one of them out")
@@ -387,7 +397,8 @@ def _with_parts(values: dict[str, Any], parts: Mapping[str, Any]) -> dict[str, A
     if "model" in parts:
         if not is_task(parts):
             raise UsageError("a run trains a model, a classifier or a GAN; give one of them")
-        block = _custom_network_block(values.get("classifier"), ("image_size",)) | {"name": "task"}
+        block = _custom_network_block(values.get("classifier"), ("image_size",), "adversarial") | {"name": "task"}
+        block |= {"adversarial": True} if is_paired(parts) else {}
         values = {**values, "classifier": block, "model": None}
     if "dataset" in parts:
         values = {**values, "data": _custom_data_block(values.get("data") or {})}
@@ -402,10 +413,12 @@ def _custom_data_block(data: Mapping[str, Any]) -> dict[str, Any]:
 
 def _check_task_parts(values: Mapping[str, Any], parts: Mapping[str, Any]) -> None:
     """Raise UsageError for an unusable `loss`, `metrics` or the like, which the workers would ignore as a helper."""
+    for name in GAN_LOSSES:
+        if name in parts and not callable(parts[name]):
+            raise UsageError(f"{name}= is a {type(parts[name]).__name__}; give a function {name}(gan)")
     for name in (name for name in TASK if name in parts):
         if values.get("classifier") is None:
-            fix = "a GAN takes its loss, metrics and optimiser from the settings"
-            raise UsageError(f"{name}= is for a model or a classifier; {fix}")
+            raise UsageError(f"{name}= is for a model or a classifier; {GAN_HINT}")
         # With `model`, the functions are test-called later, and errors then point to the user's source line.
         if "model" in parts and not callable(parts[name]):
             raise UsageError(f"{name}= is a {type(parts[name]).__name__}; give a function")
@@ -424,10 +437,10 @@ def _with_algorithm(values: dict[str, Any], algorithms: CustomSettings) -> dict[
     return {**values, "mode": mode} if mode else values
 
 
-def _custom_network_block(block: Any, keys_to_keep: tuple[str, ...]) -> dict[str, Any]:
+def _custom_network_block(block: Any, keys_to_keep: tuple[str, ...], *implied: str) -> dict[str, Any]:
     """Return a custom network's settings block. The settings of a replaced built-in network are dropped silently."""
     block = block or {}
-    dropped = [key for key in block if key not in (*keys_to_keep, "name")]
+    dropped = [key for key in block if key not in (*keys_to_keep, *implied, "name")]
     if dropped and block.get("name", "own") in ("own", "task"):
         log.warning(
             "your network takes only %s from the settings; remove %s", " and ".join(keys_to_keep), ", ".join(dropped)

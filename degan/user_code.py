@@ -1,7 +1,8 @@
 """The user's code in this process: networks, data and a callback, from `--code FILE` or from `degan.train`.
 
     def generator():               latents, float32 (batch, latent), to samples, (batch, *sample_shape) in [-1, 1]
-    def discriminator():           samples to logits, (batch,) or (batch, 1)
+    def discriminator():           samples to logits, (batch, ...), or a list of them; with `model`, also the inputs
+    def generator_loss(gan):       a scalar, and likewise `discriminator_loss`; see `degan.training.gan_losses`
     def classifier():              samples to logits, (batch, classes)
     def model():                   any network, with:
     def loss(model, batch):        a scalar; or `loss(outputs, targets)`; also works with a classifier
@@ -54,6 +55,7 @@ from degan.settings import helper_names, unused_names
 from degan.settings.algorithms import plain
 from degan.settings.code_option import (
     ALGORITHM,
+    GAN_LOSSES,
     HELP,
     HOOKS,
     TASK,
@@ -185,6 +187,8 @@ def use(given: str | None) -> None:
     defined = {name: getattr(module, attribute) for name, attribute in names.items() if hasattr(module, attribute)}
     parts = {name: one for name, one in defined.items() if not isinstance(one, ModuleType)}
     declared = hooks_in(given)
+    helpers = [name for name in GAN_LOSSES if name in parts and name not in declared and not _takes_gan(parts[name])]
+    parts = {name: one for name, one in parts.items() if name not in helpers}
     # These part names are also common names for variables, modules and helpers.
     common_names = [name for name in TASK if names.get(name) == name and (given == file or name in defined)]
     left_out = _unusable_parts(file, common_names, parts, declared)
@@ -209,6 +213,14 @@ def use(given: str | None) -> None:
                 f"{path.name}: {name} trains or evaluates your classifier, although other code uses it too; to confirm "
                 f"that, pass {_code_option(file, parts.keys())}, and leave out {name}={name} if it is a helper"
             )
+
+
+def _takes_gan(function: Any) -> bool:
+    try:
+        parameters = inspect.signature(getattr(function, "forward", function)).parameters
+    except (TypeError, ValueError):
+        return False
+    return list(parameters)[:1] == [helper_names.GAN_PARAMETER]
 
 
 def _unusable_parts(file: str, usual: list[str], parts: Mapping[str, Any], declared: Set[str]) -> dict[str, str]:
@@ -340,7 +352,7 @@ def check_used(settings: Experiment) -> None:
         algorithm(settings.mode)
     used = {
         "generator": isinstance(settings.model, OwnModel),
-        "discriminator": isinstance(settings.model, OwnModel),
+        "discriminator": isinstance(settings.model, OwnModel) or settings.is_paired,
         "classifier": isinstance(settings.classifier, OwnClassifier),
         "dataset": settings.data.name == "own",
     }
@@ -350,8 +362,10 @@ def check_used(settings: Experiment) -> None:
                 f"--code {code.name}: {name} is defined only at run time, so the settings do not use it; "
                 f"define it at the top of the file, or import it by its name: from MODULE import {name}"
             )
+    if settings.loss != "own" and (losses := [name for name in GAN_LOSSES if name in code.parts]):
+        warn(f"the loss is {settings.loss}, not your {' and '.join(losses)}; to train with yours, set loss: own")
     if settings.classifier is None and (unused := [name for name in TASK if name in code.parts]):
-        fix = "a GAN takes its loss, metrics and optimiser from the settings; add a model or a classifier"
+        fix = f"{unused_names.GAN_HINT}; add a model or a classifier"
         warn(f"{Path(code.name).name}: {' and '.join(unused)} {'are' if unused[1:] else 'is'} not used; {fix}")
 
 

@@ -48,6 +48,7 @@ stringData:
     keep_local: []
     init_from: null
     loss: non_saturating
+    discriminator_steps: 1
     regularisation:
       r1_gamma: 0.0
       r1_every: 0

@@ -1,4 +1,4 @@
-"""The four task examples are short, run as `degan examples` writes them, and learn."""
+"""The task examples are short, run as `degan examples` writes them, and learn."""
 
 from __future__ import annotations
 
@@ -70,6 +70,15 @@ def test_the_unet_learns_to_segment():
     in_threads("unet.py")
     first, last = ends("runs/unet", "dice")
     assert first < 0.3 and last > 0.7
+
+
+@pytest.mark.slow
+def test_pix2pix_learns_to_fill_new_outlines():
+    edit("pix2pix.py", '"steps": 40', '"steps": 15')
+    example = in_threads("pix2pix.py")
+    inputs, targets = example["inputs"], example["targets"]
+    error = (example["run"].network()(inputs) - targets).abs().mean()
+    assert error < 0.7 * (targets - targets.median(dim=0).values).abs().mean()
 
 
 @pytest.mark.slow

@@ -2,7 +2,7 @@
 
 Every pair keeps the same contract. Generator: latents (batch, latent) -> samples (batch,
 *sample_shape), images in [-1, 1]; its `latent` is the expected size. Discriminator: samples ->
-logits (batch,), or (batch, patches).
+logits in a form of `degan.models.logits`.
 Layers are named and initialised in a fixed order, so the same seed gives the same weights.
 """
 
@@ -27,10 +27,12 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import AnyModel, OwnModel, PrivateGenerator
 from degan.utils.device_draws import drawn_on_cpu
 
-__all__ = ["build", "latent_of", "pair_of"]
+__all__ = ["add_spectral_norm", "build", "latent_of", "pair_of"]
 
 
-def build(settings: AnyModel, sample_shape: tuple[int, ...], classes: int = 0) -> tuple[nn.Module, nn.Module]:
+def build(
+    settings: AnyModel, sample_shape: tuple[int, ...], classes: int = 0, needs_logits: bool = True
+) -> tuple[nn.Module, nn.Module]:
     """Create a generator and discriminator, float32, in training mode, on the CPU.
 
     Weights come from torch's global generator: seed it with `torch.manual_seed` before the call.
@@ -40,6 +42,7 @@ def build(settings: AnyModel, sample_shape: tuple[int, ...], classes: int = 0) -
         sample_shape: (channels, height, width) with 1 or 3 channels, or (2,) for points, which only `mlp` supports. It
             overrides `settings.image_size`, because a custom dataset has its own size.
         classes: the number of classes in a conditional run, for a custom network that takes the labels itself.
+        needs_logits: False if only the user's losses read a custom discriminator's outputs.
 
     Raises:
         SettingsError: the model cannot make samples of this shape.
@@ -48,7 +51,7 @@ def build(settings: AnyModel, sample_shape: tuple[int, ...], classes: int = 0) -
     if isinstance(settings, OwnModel):
         from degan.models import custom
 
-        return custom.build(settings, tuple(sample_shape), classes)
+        return custom.build(settings, tuple(sample_shape), classes, needs_logits)
     name = str(settings.__struct_config__.tag)
     builder: Callable[..., tuple[nn.Module, nn.Module]] = importlib.import_module(f"{__name__}.{name}").build
     shape = tuple(sample_shape)
@@ -96,7 +99,7 @@ def pair_of(settings: Experiment, sample_shape: tuple[int, ...], classes: int) -
         from degan.models import private_generator
 
         return private_generator.build(sample_shape, classes)
-    generator, discriminator = build(settings.gan, sample_shape, classes * settings.conditional)
+    generator, discriminator = build(settings.gan, sample_shape, classes * settings.conditional, settings.needs_logits)
     if isinstance(generator, projected.Generator) and isinstance(discriminator, projected.Discriminator):
         # Its heads always have spectral normalisation.
         if settings.conditional:
@@ -107,13 +110,7 @@ def pair_of(settings: Experiment, sample_shape: tuple[int, ...], classes: int) -
     # A custom network may be on a device; the layers added here are moved there too.
     devices = device_of(generator), device_of(discriminator)
     if settings.regularisation.spectral_norm:
-        for name, layer in list(discriminator.named_modules()):
-            if isinstance(layer, WEIGHTED):
-                if "weight" not in layer._parameters and not is_parametrized(layer, "weight"):
-                    why = f"layer {name} of your discriminator already has a weight normalisation"
-                    raise SettingsError(f"regularisation.spectral_norm: {why}; leave one of the two out")
-                with drawn_on_cpu():
-                    spectral_norm(layer)
+        add_spectral_norm(discriminator)
     if settings.conditional:
         if not (isinstance(generator, ConditionalGenerator) and generator.encoding):
             generator = ConditionalGenerator(generator, latent_of(generator, settings.gan.latent), classes)
@@ -121,6 +118,17 @@ def pair_of(settings: Experiment, sample_shape: tuple[int, ...], classes: int) -
             discriminator = ConditionalDiscriminator(discriminator, tuple(sample_shape), classes)
         _add_class_parts(settings, generator, sample_shape, classes)
     return generator.to(devices[0]), discriminator.to(devices[1])
+
+
+def add_spectral_norm(discriminator: nn.Module) -> None:
+    """Apply `regularisation.spectral_norm`. Raises SettingsError: a layer has a normalisation already."""
+    for name, layer in list(discriminator.named_modules()):
+        if isinstance(layer, WEIGHTED):
+            if "weight" not in layer._parameters and not is_parametrized(layer, "weight"):
+                why = f"layer {name} of your discriminator already has a weight normalisation"
+                raise SettingsError(f"regularisation.spectral_norm: {why}; leave one of the two out")
+            with drawn_on_cpu():
+                spectral_norm(layer)
 
 
 def _add_class_parts(

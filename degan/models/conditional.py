@@ -2,7 +2,7 @@
 
 * The generator adds a learned vector of the class to the latents. In the first layer that is the same as one more input
   for each class.
-* The discriminator adds the product of its last features with a learned vector of the class to its logit.
+* The discriminator adds the product of its last features with a learned vector of the class to its logits.
 
 A custom network whose `forward` takes the labels itself gets them instead, and nothing is added to it.
 
@@ -25,6 +25,7 @@ import torch.nn.functional as F
 from torch import nn
 
 from degan.models.evaluating import device_of, evaluating
+from degan.models.logits import Logits, shifted
 from degan.models.weights import WEIGHTED
 
 # How a custom network takes labels: int64 (batch,) or (batch, 1); one-hot (batch, classes); or one-hot maps
@@ -136,7 +137,7 @@ class LabelledDiscriminator(nn.Module):
 
 
 class ConditionalDiscriminator(nn.Module):
-    """Samples, and a class for each, int64 (batch,), to logits (batch,)."""
+    """Samples, and a class for each, int64 (batch,), to logits in the form of `network`."""
 
     def __init__(self, network: nn.Module, sample_shape: tuple[int, ...], classes: int) -> None:
         super().__init__()
@@ -155,10 +156,15 @@ class ConditionalDiscriminator(nn.Module):
     def _keep(self, layer: nn.Module, inputs: tuple[torch.Tensor, ...]) -> None:
         self._features = inputs[0]
 
-    def forward(self, samples: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
+    def forward(self, samples: torch.Tensor, labels: torch.Tensor | None = None) -> Logits:
         if labels is None:
             labels = cyclic_labels(len(samples), self.classes, samples.device)
         logits, features, self._features = self.network(samples), self._features, None
         assert features is not None, "the last layer is a part of the pass"
-        with_class: torch.Tensor = logits + (self.directions(labels) * features.flatten(1)).sum(dim=1)
-        return with_class
+        return shifted(logits, (self.directions(labels) * features.flatten(1)).sum(dim=1))
+
+
+def unwrapped(network: nn.Module) -> nn.Module:
+    """The network inside a wrapper of this module; any other network itself."""
+    is_wrapped = isinstance(network, ConditionalGenerator | ConditionalDiscriminator | LabelledDiscriminator)
+    return network.get_submodule("network") if is_wrapped else network

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 import torch
 from torch import nn
@@ -12,7 +13,7 @@ from torch.nn.parameter import is_lazy
 
 from degan import user_code
 from degan.errors import UsageError
-from degan.models import endings, input_forms, layer_modes, lightning
+from degan.models import endings, input_forms, layer_modes, lightning, logits
 from degan.models.conditional import ConditionalGenerator, LabelledDiscriminator
 from degan.models.evaluating import device_of, evaluating
 from degan.models.input_forms import TRIAL_BATCH_SIZE, InputForm
@@ -26,10 +27,15 @@ ENDING = "_degan_ending"
 RANGE_TOLERANCE = 0.25
 
 
-def build(settings: OwnModel, sample_shape: tuple[int, ...], classes: int = 0) -> tuple[nn.Module, nn.Module]:
+def build(
+    settings: OwnModel, sample_shape: tuple[int, ...], classes: int = 0, needs_logits: bool = True
+) -> tuple[nn.Module, nn.Module]:
     """Build the user's generator and discriminator with their own initialisation; conditional unless `classes` is 0.
 
     A network that takes labels is returned in its wrapper from `degan.models.conditional`; `pair_of` wraps the others.
+
+    Args:
+        needs_logits: whether a loss of degan's reads the discriminator's outputs.
 
     Raises:
         UsageError: a network fails, or returns the wrong shape.
@@ -38,7 +44,7 @@ def build(settings: OwnModel, sample_shape: tuple[int, ...], classes: int = 0) -
     lightning.check("generator", generator)
     lightning.check("discriminator", discriminator)
     generator = _adapt_generator(generator, settings.latent, sample_shape, classes)
-    discriminator = _adapt_discriminator(discriminator, sample_shape, classes)
+    discriminator = _adapt_discriminator(discriminator, sample_shape, classes, needs_logits)
     if not hasattr(generator, "latent"):
         vars(generator)["latent"] = input_forms.latent_of(generator, settings.latent)
     return generator, discriminator
@@ -69,15 +75,14 @@ def _adapt_generator(network: nn.Module, latent: int, sample_shape: tuple[int, .
     return _check_last_class("generator", tried(ConditionalGenerator(network, size, classes, encoding), size), (size,))
 
 
-def _adapt_discriminator(network: nn.Module, sample_shape: tuple[int, ...], classes: int) -> nn.Module:
+def _adapt_discriminator(
+    network: nn.Module, sample_shape: tuple[int, ...], classes: int, needs_logits: bool
+) -> nn.Module:
     def tried(discriminator: nn.Module) -> nn.Module:
-        _trial_forward(
-            "discriminator",
-            discriminator,
-            torch.zeros(TRIAL_BATCH_SIZE, *sample_shape),
-            (TRIAL_BATCH_SIZE,),
-            "one logit for each sample",
-        )
+        samples = torch.zeros(TRIAL_BATCH_SIZE, *sample_shape, device=device_of(discriminator))
+        # degan adds its class embedding to logits.
+        adds_classes = bool(classes) and not isinstance(discriminator, LabelledDiscriminator)
+        try_discriminator(discriminator, [samples], needs_logits or adds_classes)
         return discriminator
 
     try:
@@ -95,7 +100,7 @@ def _find_input_form(
     second = input_forms.second_parameter(network)
     needs_labels = second is not None and second.default is second.empty
     if second is not None and needs_labels and not classes:
-        fix = "set conditional: true to give it the labels"
+        fix = "set conditional: true to give it the labels, or for paired images name your generator model"
         raise UsageError(f"the forward of your {name} also takes `{second.name}`; {fix}") from None
     form = input_forms.find(network, shapes, classes)
     if form is None and needs_labels:
@@ -182,8 +187,7 @@ def trial_samples(
 def build_model(name: str) -> nn.Module:
     """Build a custom task's network, unmodified; only its loss knows how to call it. Raises UsageError."""
     network = _build_network(name, "classifier.name")
-    if not any(parameter.requires_grad for parameter in network.parameters()):
-        raise UsageError(f"your {name} has no parameter to train")
+    _check_trainable(name, network)
     if lazy := [path for path, parameter in network.named_parameters() if is_lazy(parameter)]:
         fix = "call the network on one batch before you return it, or give the layer its number of inputs"
         raise UsageError(f"your {name}'s {lazy[0]} has no shape yet; {fix}")
@@ -231,39 +235,66 @@ def _check_devices(name: str, network: nn.Module) -> None:
         )
 
 
-def _trial_forward(name: str, network: nn.Module, samples: torch.Tensor, expected: tuple[int, ...], hint: str) -> None:
-    """Call a network once on its device, in evaluation mode, which also gives a lazy layer its shape and weights."""
-    samples = samples.to(device_of(network))
+def _traced_call(name: str, network: nn.Module, inputs: Sequence[Any]) -> tuple[Any, endings.Ending]:
+    """Call a network once in evaluation mode, which also gives a lazy layer its shape and weights."""
     lazy = drawn_on_cpu() if any(map(is_lazy, network.parameters())) else contextlib.nullcontext()
     with evaluating(network) as evaluated, torch.no_grad(), lazy:
         if evaluated is None:
             raise UsageError(f"your {name} has a method `train` that returns None; end it with `return self`")
         output, ending = user_code.call(
-            f"{name} for {_shape_text(samples)}", endings.trace_activation, network, samples
+            f"{name} for {_shape_text(inputs[-1])}", endings.trace_activation, network, *inputs
         )
-    if not isinstance(output, torch.Tensor):
-        raise UsageError(f"your {name} gives a {type(output).__name__}; expected a tensor {_text(expected)}")
-    if len(expected) == 1 and output.dim() > 1 and output.numel() == len(output) == TRIAL_BATCH_SIZE:
-        network.register_forward_hook(_flattened)
-    elif tuple(output.shape) != expected:
-        raise UsageError(
-            f"your {name} gives {_shape_text(output)} for {_shape_text(samples)}; expected {_text(expected)} ({hint})"
-        )
+    return output, ending
+
+
+def _check_trainable(name: str, network: nn.Module) -> None:
     if not any(parameter.requires_grad for parameter in network.parameters()):
         raise UsageError(f"your {name} has no parameter to train")
-    if name == "generator":
-        vars(network)[ENDING] = ending.name
+
+
+def try_discriminator(network: nn.Module, inputs: Sequence[Any], needs_logits: bool) -> None:
+    """Call a discriminator once, the samples last, and make it return logits if it must. Raises UsageError."""
+    outputs, ending = _traced_call("discriminator", network, inputs)
+    if needs_logits:
+        logits.check(outputs, inputs[-1])
+    _check_trainable("discriminator", network)
+    if not needs_logits:
         return
-    if name == "classifier":
-        lightning.check(name, network, (samples, samples.new_zeros(TRIAL_BATCH_SIZE, dtype=torch.int64)))
-        if user_code.optional_part("loss") is not None or lightning.functions(network)[0] is not None:
-            return  # The user's loss expects the outputs as they are.
-    if warning := endings.ensure_logits(name, network, samples, output, ending):
+    if not isinstance(outputs, torch.Tensor):
+        if activation := ending.name or ending.bounded_by:
+            raise UsageError(
+                f"an output of your discriminator ends with {activation}, and the loss expects logits; remove it"
+            )
+        return
+    if outputs.dim() > 1 and outputs.numel() == len(outputs):
+        network.register_forward_hook(_flattened)
+    if warning := endings.ensure_logits("discriminator", network, inputs, outputs, ending):
         user_code.warn(warning)
 
 
-def _flattened(network: nn.Module, inputs: tuple[torch.Tensor, ...], logits: torch.Tensor) -> torch.Tensor:
-    return logits.flatten()
+def _trial_forward(name: str, network: nn.Module, samples: torch.Tensor, expected: tuple[int, ...], hint: str) -> None:
+    """Call a generator or a classifier once on its device, and check the shape of its output."""
+    samples = samples.to(device_of(network))
+    output, ending = _traced_call(name, network, [samples])
+    if not isinstance(output, torch.Tensor):
+        raise UsageError(f"your {name} gives a {type(output).__name__}; expected a tensor {_text(expected)}")
+    if tuple(output.shape) != expected:
+        raise UsageError(
+            f"your {name} gives {_shape_text(output)} for {_shape_text(samples)}; expected {_text(expected)} ({hint})"
+        )
+    _check_trainable(name, network)
+    if name == "generator":
+        vars(network)[ENDING] = ending.name
+        return
+    lightning.check(name, network, (samples, samples.new_zeros(TRIAL_BATCH_SIZE, dtype=torch.int64)))
+    if user_code.optional_part("loss") is not None or lightning.functions(network)[0] is not None:
+        return  # The user's loss expects the outputs as they are.
+    if warning := endings.ensure_logits(name, network, [samples], output, ending):
+        user_code.warn(warning)
+
+
+def _flattened(network: nn.Module, inputs: tuple[torch.Tensor, ...], outputs: torch.Tensor) -> torch.Tensor:
+    return outputs.flatten()
 
 
 def _shape_text(tensor: torch.Tensor) -> str:

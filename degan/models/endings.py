@@ -27,6 +27,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_leaves
 
 # Functions that preserve an activation's range: they reshape, select, convert or average.
 RANGE_PRESERVING = frozenset(
@@ -107,10 +108,10 @@ class _Trace(TorchFunctionMode):
                 tensor = call.source
 
 
-def trace_activation(network: nn.Module, samples: torch.Tensor) -> tuple[Any, Ending]:
+def trace_activation(network: nn.Module, *inputs: Any) -> tuple[Any, Ending]:
     """Call a network, and return its output and its last activation. Raises whatever the network raises."""
     if isinstance(network, torch.jit.ScriptModule):
-        return network(samples), _ending_of_script(network)
+        return network(*inputs), _ending_of_script(network)
 
     outputs: dict[nn.Module, list[torch.Tensor]] = {
         one: [] for one in network.modules() if isinstance(one, PROBABILITY_LAYERS)
@@ -118,15 +119,23 @@ def trace_activation(network: nn.Module, samples: torch.Tensor) -> tuple[Any, En
     with contextlib.ExitStack() as hooks, _Trace() as trace:
         for one in outputs:
             hooks.enter_context(one.register_forward_hook(lambda layer, _, output: outputs[layer].append(output)))
-        result = network(samples)
+        result = network(*inputs)
 
+    # Of several outputs, the first that has an activation.
+    found = [_ending_of(network, one, trace, outputs) for one in tree_leaves(result)]
+    return result, next((ending for ending in found if ending != Ending()), Ending())
+
+
+def _ending_of(
+    network: nn.Module, result: Any, trace: _Trace, outputs: Mapping[nn.Module, list[torch.Tensor]]
+) -> Ending:
     calls = [call for call in trace.back_from(result) if call.name not in RANGE_PRESERVING]
     name = _activation([call.name for call in calls])
     for path, one in network.named_modules():
         # A layer that is used twice is also a hidden activation.
         if name and len(outputs.get(one, ())) == 1 and outputs[one][0] is calls[0].result:
-            return result, Ending(name, path)
-    return result, Ending(name) if name else Ending(bounded_by=_bounding_activation(calls))
+            return Ending(name, path)
+    return Ending(name) if name else Ending(bounded_by=_bounding_activation(calls))
 
 
 def _bounding_activation(calls: list[_Call]) -> str:
@@ -199,18 +208,18 @@ def _activation(names: list[str]) -> str:
     return ""
 
 
-def ensure_logits(role: str, network: nn.Module, samples: torch.Tensor, outputs: torch.Tensor, ending: Ending) -> str:
+def ensure_logits(role: str, network: nn.Module, inputs: Sequence[Any], outputs: torch.Tensor, ending: Ending) -> str:
     """Make a `discriminator` or a `classifier` return logits if possible, and return a warning, or "".
 
     Args:
-        outputs, ending: the result of `trace_activation` for these samples, in evaluation mode.
+        outputs, ending: the result of `trace_activation` for these inputs, in evaluation mode.
     """
     # TorchScript does not support hooks.
     is_script = isinstance(network, torch.jit.ScriptModule)
     is_normalised = role == "classifier" and _is_normalised(outputs)
     if ending == Ending() or (role == "classifier" and ending.name == "log_softmax" and _is_normalised(outputs.exp())):
         return ""
-    in_training = ending if is_script else _ending_in_training(network, samples)
+    in_training = ending if is_script else _ending_in_training(network, inputs)
     if in_training == Ending():
         return ""  # It returns probabilities only in evaluation mode.
 
@@ -231,13 +240,13 @@ def _is_normalised(outputs: torch.Tensor) -> bool:
     return bool(((outputs.sum(dim=1) - 1).abs() < 1e-3).all())
 
 
-def _ending_in_training(network: nn.Module, samples: torch.Tensor) -> Ending | None:
+def _ending_in_training(network: nn.Module, inputs: Sequence[Any]) -> Ending | None:
     """Find the last activation in training mode, on a copy since the pass changes buffers; None if that fails."""
     try:
         with torch.random.fork_rng(devices=[]), torch.no_grad():
             clone = copy.deepcopy(network)
             clone.train()
-            return trace_activation(clone, samples)[1]
+            return trace_activation(clone, *inputs)[1]
     except Exception:
         return None
 

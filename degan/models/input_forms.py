@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import nn
+from torch.utils._pytree import tree_leaves
 
 from degan.models.conditional import ENCODINGS, encode_labels
 from degan.models.evaluating import device_of, evaluating
@@ -57,7 +58,7 @@ def _runs(network: nn.Module, form: InputForm, classes: int) -> bool:
         )
     try:
         with evaluating(network), torch.no_grad():
-            return len(network(*inputs)) == TRIAL_BATCH_SIZE
+            return len(tree_leaves(network(*inputs))[0]) == TRIAL_BATCH_SIZE
     except Exception:
         return False
 

@@ -33,6 +33,7 @@ from degan.trained.as_called import OUTPUTS, TracedCall, capture_call, named_out
 from degan.trained.saved import Saved, check_no_model_options
 from degan.training import device_memory, task
 from degan.training.device import pick_for_command
+from degan.training.names import DISCRIMINATOR, network_of
 from degan.training.random_generators import CPU
 from degan.training.transfers import to_device
 
@@ -77,9 +78,9 @@ class Predictor:
 
         if described.kind == "generator":
             raise UsageError(f"{path} has a generator, which predicts nothing; use python -m launch generate")
-        if described.training.untrained:
+        if untrained := [one for one in described.training.untrained if network_of(one) != DISCRIMINATOR]:
             raise UsageError(
-                f"{path} lacks {few(described.training.untrained)}, which stayed at the sites (keep_local); predict "
+                f"{path} lacks {few(untrained)}, which stayed at the sites (keep_local); predict "
                 "with the model of a site"
             )
         if described.kind == "classifier" and described.outputs == "values":

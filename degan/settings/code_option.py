@@ -4,7 +4,9 @@
 | --- | --- |
 | `generator` and `discriminator` | `model.name: own` |
 | `classifier` | `classifier.name: own` |
-| `model` with its loss, and none of these | `classifier.name: task` |
+| `model` with its loss, and no generator or classifier | `classifier.name: task` |
+| such a `model`, and `discriminator` | `classifier.adversarial: true` as well |
+| `generator_loss` and `discriminator_loss` | `loss: own` |
 | `dataset` | `data.name: own` |
 | a class of `degan.algorithms` | `mode.name`, the name of the class |
 | `loss`, `metrics`, `optimiser`, `collate_fn`, `at_sync` | unchanged |
@@ -32,14 +34,15 @@ from degan.settings.syntax_trees import SUFFIX
 
 HELP = (
     "a Python file with your own algorithm, networks, data or callback: a class of degan.algorithms, which trains "
-    "unless --set mode.name=NAME names another one; generator, discriminator, classifier, model, loss, metrics, "
-    "optimiser, dataset, collate_fn, at_sync"
+    "unless --set mode.name=NAME names another one; generator, discriminator, generator_loss, discriminator_loss, "
+    "classifier, model, loss, metrics, optimiser, dataset, collate_fn, at_sync"
 )
 GAN = ("generator", "discriminator")
 # Overrides that reset the GAN settings when a classifier replaces the GAN.
 RESET_GAN_OVERRIDES = ("loss=non_saturating", "regularisation={}", "conditional=false")
 TASK = helper_names.TASK
-HOOKS = (*GAN, "classifier", *TASK, "dataset", "at_sync")
+GAN_LOSSES = helper_names.GAN_LOSSES
+HOOKS = (*GAN, "classifier", *TASK, "dataset", "at_sync", *GAN_LOSSES)
 ALGORITHM = "algorithm"
 SCRIPT_SUFFIX = ":script"
 SCRIPT_HELP = "your own training script, whose loop over epochs is degan.rounds(...); words after -- are its arguments"
@@ -105,19 +108,40 @@ def overrides(given: str | None) -> list[str]:
         raise UsageError(
             f"--code {file}: defines none of {', '.join(HOOKS)}, and no class that derives from one of degan.algorithms"
         )
-    if len(missing) == 1:
-        raise UsageError(f"--code {file}: a GAN needs both networks, and the function {missing[0]} is missing")
+    if len(missing) == 1 and not is_paired(hooks):
+        paired = "; for paired images, define model and loss" * (missing == ["generator"])
+        raise UsageError(f"--code {file}: a GAN needs both networks, and the function {missing[0]} is missing{paired}")
+    if problem := gan_losses_problem(hooks):
+        raise UsageError(f"--code {file}: {problem}")
     if not missing and "classifier" in hooks:
         raise UsageError(f"--code {file}: has a GAN and a classifier, and a run trains one of them; use two files")
     changes = ["model.name=own", "classifier=null"] if not missing else []
     changes += ["classifier.name=own", "model=null", *RESET_GAN_OVERRIDES] if "classifier" in hooks else []
-    changes += ["classifier.name=task", "model=null", *RESET_GAN_OVERRIDES] if is_task(hooks) else []
+    if is_task(hooks):
+        changes += ["classifier.name=task", "model=null"]
+        changes += ["classifier.adversarial=true", "conditional=false"] if is_paired(hooks) else RESET_GAN_OVERRIDES
+    changes += ["loss=own"] if GAN_LOSSES[0] in hooks else []
     return changes + (["data.name=own"] if "dataset" in hooks else [])
 
 
 def is_task(names: Collection[str]) -> bool:
-    """Whether `model` is the network to train. If the file has a GAN or a classifier, it is an ordinary variable."""
-    return "model" in names and not any(name in names for name in (*GAN, "classifier"))
+    """Whether `model` is the network to train. Beside a generator or a classifier it is an ordinary variable."""
+    return "model" in names and not any(name in names for name in helper_names.NETWORKS)
+
+
+def is_paired(names: Collection[str]) -> bool:
+    """Whether `model` trains against the discriminator."""
+    return is_task(names) and "discriminator" in names
+
+
+def gan_losses_problem(names: Collection[str]) -> str:
+    """Why the GAN losses among these hooks cannot be used; "" if they can, or if there are none."""
+    missing = [name for name in GAN_LOSSES if name not in names]
+    if len(missing) == 1:
+        return f"a GAN needs both losses, and the function {missing[0]}(gan) is missing"
+    if not missing and ("classifier" in names or is_task(names)) and not is_paired(names):
+        return f"{' and '.join(GAN_LOSSES)} need a discriminator; add one to a model, or leave them out"
+    return ""
 
 
 def algorithms_in(given: str) -> algorithms.CustomSettings:
@@ -231,6 +255,8 @@ def hooks_in(given: str) -> set[str]:
     bound = bound_in(file)
     if file != given:
         return set(names)
+    if not bound.isdisjoint(GAN_LOSSES):
+        bound = bound - set(GAN_LOSSES) | helper_names.gan_losses_in(file)
     if bound.isdisjoint(TASK):
         return bound
     return bound - helper_names.helpers(

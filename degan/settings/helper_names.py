@@ -3,9 +3,11 @@
 A hook is a definition that degan calls. A helper is the user's own definition that happens to have a hook's name: these
 names are common, and version 0.1.0 gave them no meaning. The file is parsed, not run.
 
-If the file defines `model` with a `loss` or a `training_step`, and no generator, discriminator or classifier, it
+If the file defines `model` with a `loss` or a `training_step`, and no generator or classifier, it
 defines a task (a custom model with its loss). Otherwise such a name is a helper if the dataset, a network, the
 callback, an algorithm or a top-level loop uses it.
+
+`generator_loss` and `discriminator_loss` are hooks only if their first parameter is called `gan`.
 """
 
 from __future__ import annotations
@@ -20,7 +22,11 @@ from degan.errors import UsageError
 from degan.settings import syntax_trees
 
 TASK = ("model", "loss", "metrics", "optimiser", "collate_fn")
-NETWORKS = ("generator", "discriminator", "classifier")
+# With one of these, `model` is not the network to train.
+NETWORKS = ("generator", "classifier")
+GAN_LOSSES = ("generator_loss", "discriminator_loss")
+# The name of the parameter that distinguishes these hooks from helpers, which take logits.
+GAN_PARAMETER = "gan"
 # Expressions that cannot evaluate to a function or a module.
 NON_CALLABLE_NODES = (
     ast.Constant,
@@ -58,6 +64,19 @@ def helpers(file: str, bound: Collection[str], algorithms: Collection[str]) -> s
         if "model" not in used_by_hooks and _has_training_step(Path(file).resolve(), set()):
             return {"loss"} & set(bound)
     return {name for name in TASK if name in bound and (name == "model" or name in used)}
+
+
+def gan_losses_in(file: str) -> set[str]:
+    """The names of `GAN_LOSSES` that the file defines as hooks."""
+    parameters: dict[str, ast.arguments] = {}
+    for node in syntax_trees.top_level_statements(syntax_trees.parse_file(file)):
+        match node:
+            case ast.FunctionDef(name=name, args=args):
+                parameters[name] = args
+            case ast.Assign(targets=[ast.Name(id=name)], value=ast.Lambda(args=args)):
+                parameters[name] = args
+    first = {name: [one.arg for one in (*args.posonlyargs, *args.args)][:1] for name, args in parameters.items()}
+    return {name for name in GAN_LOSSES if first.get(name) == [GAN_PARAMETER]}
 
 
 def also_used(file: str, names: Collection[str]) -> list[str]:

@@ -48,7 +48,7 @@ ONLY_WHEN_SET = marked_settings(Added)
 # Settings that only classifiers, or only GANs, read. Workers that train the other kind need not agree on them.
 CLASSIFIER_SETTINGS = ("classifier", "optimiser.lr")
 GAN_SETTINGS = (
-    *("model", "loss", "regularisation", "conditional"),
+    *("model", "loss", "discriminator_steps", "regularisation", "conditional"),
     *("optimiser.generator_lr", "optimiser.discriminator_lr", "optimiser.ema_decay"),
 )
 
@@ -228,7 +228,9 @@ def for_sites(experiment: Experiment) -> Experiment:
 def agreed(experiment: Experiment) -> dict[str, Any]:
     """The settings on which all workers must agree: `{"mode.slack": 2, ...}`."""
     flat = _flatten(_to_dict(experiment))
-    unused_prefixes = CLASSIFIER_SETTINGS if experiment.classifier is None else GAN_SETTINGS
+    unused_prefixes: tuple[str, ...] = CLASSIFIER_SETTINGS if experiment.classifier is None else GAN_SETTINGS
+    if experiment.is_paired:
+        unused_prefixes = ("model", "optimiser.ema_decay")
     shared = {key: value for key, value in flat.items() if key not in PRIVATE and not key.startswith(unused_prefixes)}
     # Modes may have different defaults for one name.
     unset = {key: default for key, default in ONLY_WHEN_SET.items() if not key.startswith("mode.")}

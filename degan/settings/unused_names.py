@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Set
 from pathlib import Path
 
 from degan.settings import syntax_trees
-from degan.settings.code_option import TASK, algorithms_in, parse_option
+from degan.settings.code_option import GAN_LOSSES, TASK, algorithms_in, parse_option
 
 # The names that each hook has in tutorials and other frameworks.
 SYNONYMS = {
@@ -24,6 +24,10 @@ SYNONYMS = {
 }
 SCHEDULERS = "scheduler", "lr_scheduler"
 MIN_SIMILARITY = 0.8
+GAN_HINT = (
+    "a GAN takes its loss, metrics and optimiser from the settings, or its losses from generator_loss(gan) and "
+    "discriminator_loss(gan)"
+)
 
 
 def warnings(given: str, parts: Set[str], left_out: Mapping[str, str]) -> Iterator[str]:
@@ -43,10 +47,12 @@ def warnings(given: str, parts: Set[str], left_out: Mapping[str, str]) -> Iterat
         hook = _intended_hook(name)
         if name in SCHEDULERS:
             fix = "set optimiser.schedule and optimiser.warm_up instead"
+        elif name in GAN_LOSSES and name not in left_out:
+            fix = f"write {name}(gan)" if file == given else f"give it as {name}={name}"
         elif hook is None or left_out.get(name):
             continue
         elif is_gan and hook in TASK:
-            fix = "a GAN takes its loss, metrics and optimiser from the settings"
+            fix = GAN_HINT
         elif hook in parts:
             fix = f"your {hook} is {names[hook]}"
         elif file != given and name not in left_out:

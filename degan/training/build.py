@@ -53,15 +53,7 @@ def build(
         SettingsError: the networks do not fit the samples.
         UsageError: the weights of `init_from` are missing, or do not fit.
     """
-    learner: GradientLearner
-    if settings.classifier is not None:
-        from degan.training.task_learner import TaskLearner
-
-        learner = TaskLearner(settings, sample_shape, classes, device)
-    else:
-        from degan.training.gan_pair import GanPair
-
-        learner = GanPair(settings, sample_shape, worker, device, classes)
+    learner = untrained(settings, sample_shape, classes, worker, device)
     if learner.passes.is_scaled:
         log(
             "mixed precision: float16 with loss scaling; a step that overflows is skipped, as the first few usually are"
@@ -69,3 +61,20 @@ def build(
     if settings.init_from:
         log(initial_weights.load(learner, settings, worker, class_names))
     return learner
+
+
+def untrained(
+    settings: Experiment, sample_shape: tuple[int, ...], classes: int, worker: int, device: torch.device
+) -> GradientLearner:
+    """As `build`, without the weights of `init_from`."""
+    if settings.is_paired:
+        from degan.training.paired import PairedLearner
+
+        return PairedLearner(settings, sample_shape, classes, worker, device)
+    if settings.classifier is not None:
+        from degan.training.task_learner import TaskLearner
+
+        return TaskLearner(settings, sample_shape, classes, device)
+    from degan.training.gan_pair import GanPair
+
+    return GanPair(settings, sample_shape, worker, device, classes)

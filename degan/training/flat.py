@@ -355,6 +355,15 @@ class Flat(Group):
         for slot in self._slots:
             slot.parameter.requires_grad_(not is_frozen)
 
+    @contextlib.contextmanager
+    def frozen(self) -> Iterator[None]:
+        """A context in which the module is frozen."""
+        self.freeze(True)
+        try:
+            yield
+        finally:
+            self.freeze(False)
+
     # --- running statistics and the rest ----------------------------------------------------------
 
     def _is_statistic(self, path: str, buffer: torch.Tensor) -> bool:

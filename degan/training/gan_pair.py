@@ -1,13 +1,8 @@
-"""The GAN pair: a generator and a discriminator, their optimisers, and the generator's EMA.
-
-The vector is the generator's parameters followed by the discriminator's. The mode decides what happens between
-`gradients` and `apply`: nothing, or an exchange with peers.
-"""
+"""The GAN pair: a generator of samples from latents, its EMA, and a discriminator."""
 
 from __future__ import annotations
 
 import copy
-import functools
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -26,14 +21,14 @@ from degan.models.colour import amplify_chroma
 from degan.models.conditional import call_with_labels, cyclic_labels_per_batch, run_in_batches
 from degan.models.evaluating import evaluating
 from degan.settings.schema.experiment import Experiment
-from degan.training import device_memory, keep_local, losses
-from degan.training.accumulation import Batches, StepMetrics, mean_gradient
+from degan.training import device_memory
+from degan.training.adversarial import AdversarialLearner, Samples
 from degan.training.augment import augment
 from degan.training.class_means import ClassMeans
 from degan.training.flat import Flat
-from degan.training.learner import GradientLearner, NetworkSection
+from degan.training.gan_losses import OWN, Side
 from degan.training.names import AVERAGE, DISCRIMINATOR, GENERATOR, MIXTURE
-from degan.training.protocol import ConditionalSampler, Counters, Metrics, Section, State, Step
+from degan.training.protocol import ConditionalSampler, Counters, Metrics, State
 from degan.training.random_generators import seeded
 from degan.training.transfers import to_device
 from degan.utils.seeds import spawn_seed
@@ -41,11 +36,8 @@ from degan.utils.seeds import spawn_seed
 if TYPE_CHECKING:
     from degan.training.encoder import Encoder
 
-# The checkpoint key of the number of batches that this worker has trained on, for `regularisation.warm_start`.
-BATCHES = "batches"
 
-
-class GanPair(GradientLearner):
+class GanPair(AdversarialLearner):
     """A generator and a discriminator in training.
 
     The initial weights are the same on every worker (they depend on the seed alone). Latents differ (they
@@ -69,37 +61,25 @@ class GanPair(GradientLearner):
         device: torch.device,
         classes: int = 1,
     ):
-        self.settings, self.classes = settings, classes
+        self.classes = classes
         if settings.regularisation.augment and len(sample_shape) != 3:
             raise SettingsError("regularisation.augment: needs images, but the data has none; remove it")
         if settings.regularisation.reconstruction and len(sample_shape) != 3:
             raise SettingsError("regularisation.reconstruction: needs images, but the data has none; set it to 0")
         with seeded(spawn_seed(settings.seed, "weights"), device):
             generator, discriminator = models.pair_of(settings, tuple(sample_shape), classes)
-        networks = {"generator": generator, "discriminator": discriminator}
-        keep_local.check(settings, networks)
-        optimiser = settings.optimiser
-        rates = {"generator": optimiser.generator_lr, "discriminator": optimiser.discriminator_lr}
+        networks = {GENERATOR: generator, DISCRIMINATOR: discriminator}
         # The EMA starts as a copy of the generator, made before the generator's tensors become views.
-        super().__init__(
-            networks, rates, copy.deepcopy(generator), optimiser, sample_shape, device, settings.keep_local
-        )
-        self.generator, self.discriminator, self.ema = self._flats.values()
+        super().__init__(settings, networks, copy.deepcopy(generator), sample_shape, worker, device)
+        self.ema = self._flats[AVERAGE]
         self.latent = models.latent_of(generator, settings.gan.latent)
         self._heads = discriminator if isinstance(discriminator, projected.Discriminator) else None
         # Read the pretrained weights now, so that a worker without them fails before the rendezvous.
         self._frozen = {"model (sha256 of the features)": self._heads.projection.digest} if self._heads else {}
-        self.seed_worker(worker)
-        self._fake: torch.Tensor | None = None
-        # The classes of these fakes; None without a conditional pair.
-        self._labels: torch.Tensor | None = None
-        # The weighted distance of these fakes from the reals that they reconstruct.
-        self._reconstruction: torch.Tensor | None = None
+        # The heads have no BatchNorm, so one pass serves reals and fakes, and the spectral norm is computed once.
+        self._is_one_pass = self._heads is not None and self._heads.pixel is not None
         self._encoder: Encoder | None = None
         self._means: ClassMeans | None = None
-        self._batches = 0
-        # Kept between the sections of an accumulated step: its batches, and the latents' RNG state before them.
-        self._pending: tuple[Sequence[Batch], torch.Tensor] | None = None
         self._mixture: ClassMixture | None = None
         # The network that generates samples, and the tensors of the EMA from which it was made.
         self._sampling_cache: tuple[nn.Module, list[torch.Tensor]] | None = None
@@ -115,12 +95,10 @@ class GanPair(GradientLearner):
 
     def local_state(self) -> tuple[State, Counters]:
         moments, counters = super().local_state()
-        moments |= {} if self._means is None else self._means.saved()
-        return moments, counters | ({BATCHES: self._batches} if self.settings.regularisation.warm_start else {})
+        return moments | ({} if self._means is None else self._means.saved()), counters
 
     def load_local_state(self, moments: State, counters: Counters) -> None:
         super().load_local_state(moments, counters)
-        self._batches = int(counters.get(BATCHES, 0))
         if self._means is not None:
             self._means = self._means.after(moments)
 
@@ -128,14 +106,14 @@ class GanPair(GradientLearner):
         restore_networks = super().stash_state()
         encoder = self._encoder
         mixture = self._mixture
-        batches, means = self._batches, self._means
+        means = self._means
 
         def bring_back() -> None:
             restore_networks()
             self._encoder = encoder
             self._mixture = mixture
             self._sampling_cache = None
-            self._batches, self._means = batches, means
+            self._means = means
 
         return bring_back
 
@@ -143,111 +121,37 @@ class GanPair(GradientLearner):
     def facts(self) -> dict[str, Any]:
         return super().facts | self._frozen
 
-    def sections(self, updates: str) -> list[Section]:
-        """The sections that one step updates, in order: `simultaneous` all at once, `alternating` D and then G."""
-        size, boundary = self.size, self.generator.size
-        if updates == "simultaneous":
-            return [(0, size)]
-        return [NetworkSection(DISCRIMINATOR, boundary, size), NetworkSection(GENERATOR, 0, boundary)]
-
     # --- one step -----------------------------------------------------------------------------
 
-    @device_memory.in_training
-    def gradients(self, section: Section, batch: Batch | None) -> Step:
-        """See `SteppedLearner.gradients`; a conditional pair makes fakes of the classes of the batch.
-
-        Simultaneous updates take both networks' gradients at the same parameters and the same fakes. In
-        alternating updates the generator's gradient is against the discriminator that has just been updated,
-        on the same fakes as that discriminator's update.
-        """
-        networks = self._networks_in(section)
-        assert batch is not None or DISCRIMINATOR not in networks, "the discriminator learns from data"
-        if DISCRIMINATOR not in networks and self._pending is not None:
-            metrics = self._replay_for_generator(*self._pending)
-        elif isinstance(batch, Batches):
-            metrics = self._accumulate(networks, batch.pieces)
-        else:
-            metrics = self._pass(networks, batch if DISCRIMINATOR in networks else None)
-
-        for name in networks:
-            self.clip(self._trained[name])
-        self._batches += GENERATOR in networks
-        return self._gradient_and_losses(section, metrics)
-
-    @property
-    def _is_adversarial(self) -> bool:
-        return self._batches >= self.settings.regularisation.warm_start
-
-    def _pass(self, networks: Sequence[str], batch: Batch | None, keeps_graph: bool = True) -> StepMetrics:
-        """Compute these networks' unclipped gradients; without a batch, reuse the previous pass's fakes."""
-        metrics = {}
-        if batch is not None:
-            real = to_device(batch.samples, self.device)
-            self._labels = self.labels_of(batch)
-            with torch.set_grad_enabled(keeps_graph):
-                self._fake = self._generate_like(real)
-                if self._is_adversarial:
-                    real, self._fake = self._project(real, self._fake)
-            if DISCRIMINATOR in networks and self._is_adversarial:
-                metrics["d_loss"] = self._discriminator_backward(
-                    real, self._fake.detach(), None, (self._labels, self._labels)
-                )
-            elif DISCRIMINATOR in networks:
-                self.discriminator.gradient.zero_()
-
-        if GENERATOR in networks:
-            assert self._fake is not None, "the discriminator's section comes first"
-            if self._is_adversarial:
-                metrics["g_loss"] = self._generator_backward(self._fake, None, None, self._labels, self._reconstruction)
-            elif self._reconstruction is not None:
-                self.generator.clear_gradient()
-                self.passes.backward(GENERATOR, self._reconstruction, self.generator.gradients)
-            if self._reconstruction is not None:
-                metrics["r_loss"] = self._reconstruction.detach()
-            self._fake = self._reconstruction = None
-        return metrics
-
-    def _accumulate(self, networks: Sequence[str], pieces: Sequence[Batch]) -> StepMetrics:
-        """Compute the mean gradients over several batches. No autograd graph is kept, to bound the memory use."""
-        flats = [self._trained[name] for name in networks]
-        has_generator = GENERATOR in networks
-        if has_generator:
-            return mean_gradient(pieces, flats, functools.partial(self._pass, networks))
-
-        self._pending = pieces, self._latent_rng.get_state()
-        # The generator's own section makes the same fakes again, and updates its running statistics then.
-        before = [(group, group.statistics()) for group in (self.generator, self.generator.local)]
-        metrics = mean_gradient(pieces, flats, functools.partial(self._pass, networks, keeps_graph=False))
-        for group, statistics in before:
-            group.load_statistics(statistics)
-        return metrics
-
-    def _replay_for_generator(self, pieces: Sequence[Batch], latents: torch.Tensor) -> StepMetrics:
-        self._pending = None
-        self._latent_rng.set_state(latents)
-        return self._accumulate([GENERATOR], pieces)
-
-    def _generate_like(self, real: torch.Tensor) -> torch.Tensor:
+    def _make_samples(self, batch: Batch) -> Samples:
         """Generate fakes with a real batch's classes; with `regularisation.reconstruction`, from its encoded images."""
+        real, labels = to_device(batch.samples, self.device), self.labels_of(batch)
         latents = self.draw(len(real))
-        weight = self.settings.regularisation.reconstruction
-        if not weight:
-            return call_with_labels(self.generator, latents, self._labels)
-        assert self._encoder is not None, "`adapt_to` comes before the first step"
-        fake = call_with_labels(self.generator, self._encoder(real, self._labels, latents), self._labels)
-        if self._means is not None and self._labels is not None:
-            record_means(self.generator.module, *self._means, self._labels)
-        self._reconstruction = weight * amplify_chroma(fake - real).abs().mean()
-        return fake
+        if weight := self.settings.regularisation.reconstruction:
+            assert self._encoder is not None, "`adapt_to` comes before the first step"
+            latents = self._encoder(real, labels, latents)
+        fake = call_with_labels(self.generator, latents, labels)
+
+        reconstruction = None
+        if weight:
+            if self._means is not None and labels is not None:
+                record_means(self.generator.module, *self._means, labels)
+            reconstruction = weight * amplify_chroma(fake - real).abs().mean()
+        if self._is_adversarial:
+            real, fake = self._project(real, fake)
+        return Samples(Side(real, labels), Side(fake, labels), latents, reconstruction)
+
+    def _score(self, discriminator: Flat, samples: torch.Tensor, condition: Any) -> Any:
+        return call_with_labels(discriminator, self._augmented(samples), condition)
 
     def _project(self, real: torch.Tensor, fake: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Map reals and fakes to frozen features, so that one pass serves the updates of both networks.
 
-        The images are returned unchanged if the discriminator has no such features, or if a penalty needs the gradient
-        at the pixels.
+        The images are returned unchanged if the discriminator has no such features, or if a penalty or a custom loss
+        may need the pixels.
         """
         regularisation, heads = self.settings.regularisation, self._heads
-        if heads is None or regularisation.r1_gamma or self.settings.loss == "wasserstein_gp":
+        if heads is None or regularisation.r1_gamma or self.settings.loss in ("wasserstein_gp", OWN):
             return real, fake
         features = self.passes.forward(heads.features)
         if regularisation.augment:
@@ -260,14 +164,6 @@ class GanPair(GradientLearner):
             augment(samples, self.settings.regularisation.augment, self._mixing_rng) if samples.dim() == 4 else samples
         )
 
-    def apply(self, section: Section, gradient: np.ndarray | torch.Tensor) -> None:
-        super().apply(section, gradient)
-        if (limit := self.settings.regularisation.weight_clip) and DISCRIMINATOR in self._networks_in(section):
-            self.discriminator.values.data.clamp_(-limit, limit)
-            self.discriminator.local.values.data.clamp_(-limit, limit)
-
-    # --- the parts of a step, also for modes that combine them differently -------------------
-
     def draw(self, count: int) -> torch.Tensor:
         """The next latents of this worker, float32 (count, latent)."""
         return to_device(torch.randn(count, self.latent, generator=self._latent_rng), self.device)
@@ -275,101 +171,6 @@ class GanPair(GradientLearner):
     def labels_of(self, batch: Batch) -> torch.Tensor | None:
         """The labels on the device, or None if the pair is unconditional."""
         return to_device(batch.labels, self.device) if self.settings.conditional else None
-
-    @device_memory.in_training
-    def backward_discriminator(
-        self,
-        real: torch.Tensor,
-        fake: torch.Tensor,
-        name: str | None = None,
-        labels: tuple[torch.Tensor | None, torch.Tensor | None] = (None, None),
-    ) -> torch.Tensor:
-        """Put D's gradient into `discriminator.gradient`; returns the loss, a scalar.
-
-        Args:
-            name: the name of the loss; None for the configured loss.
-            labels: the classes of the reals and of the fakes; None for round-robin classes, or for an unconditional
-                pair.
-        """
-        loss = self._discriminator_backward(real, fake, name, labels)
-        self.clip(self.discriminator)
-        return loss
-
-    def _discriminator_backward(
-        self, real: torch.Tensor, fake: torch.Tensor, name: str | None, labels: Sequence[torch.Tensor | None]
-    ) -> torch.Tensor:
-        settings, name = self.settings, name or self.settings.loss
-        network, on_fakes = (functools.partial(self.logits, self.discriminator, labels=some) for some in labels)
-        self.discriminator.clear_gradient()
-        if (
-            self._heads is not None
-            and self._heads.pixel is not None
-            and labels[0] is not None
-            and labels[0] is labels[1]
-        ):
-            # The heads have no BatchNorm, so one pass serves both, and the spectral norm is computed once.
-            both = self.logits(self.discriminator, torch.cat([real, fake]), labels[0].repeat(2))
-            loss = losses.discriminator_loss(name, *both.chunk(2))
-        else:
-            loss = losses.discriminator_loss(name, network(real), on_fakes(fake))
-        if name == "wasserstein_gp" and settings.regularisation.gradient_penalty:
-            penalty = losses.gradient_penalty(network, real, fake, self._mixing_rng)
-            loss = loss + settings.regularisation.gradient_penalty * penalty
-        if weight := self._r1_weight():
-            loss = loss + 0.5 * weight * losses.r1_penalty(network, real)
-        self.passes.backward(DISCRIMINATOR, loss, self.discriminator.gradients)
-        return loss.detach()
-
-    def _r1_weight(self) -> float:
-        """The weight of the R1 penalty in this step; a lazy penalty is applied rarely, with a larger weight.
-
-        Source: Karras et al. 2020 (arXiv:1912.04958), section 3.1; departure: the steps are chosen at random, so no
-            counter is needed, and they differ between workers.
-        """
-        gamma, every = self.settings.regularisation.r1_gamma, self.settings.regularisation.r1_every
-        if not gamma or every < 2:
-            return gamma
-        return gamma * every if float(torch.rand((), generator=self._mixing_rng)) * every < 1 else 0.0
-
-    def logits(self, discriminator: Flat, samples: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
-        """A discriminator's logits for samples of these classes, after augmentation."""
-        return call_with_labels(discriminator, self._augmented(samples), labels)
-
-    @device_memory.in_training
-    def backward_generator(
-        self,
-        fake: torch.Tensor,
-        opponent: Flat | None = None,
-        name: str | None = None,
-        labels: torch.Tensor | None = None,
-        plus: torch.Tensor | None = None,
-    ) -> torch.Tensor:
-        """As `backward_discriminator`, for G against an opponent, by default the pair's own discriminator.
-
-        Args:
-            plus: a further term to minimise, which the returned loss leaves out.
-        """
-        loss = self._generator_backward(fake, opponent, name, labels, plus)
-        self.clip(self.generator)
-        return loss
-
-    def _generator_backward(
-        self,
-        fake: torch.Tensor,
-        opponent: Flat | None,
-        name: str | None,
-        labels: torch.Tensor | None,
-        extra_loss: torch.Tensor | None,
-    ) -> torch.Tensor:
-        self.generator.clear_gradient()
-        self.discriminator.freeze(True)
-        try:
-            fake_logits = self.logits(opponent or self.discriminator, fake, labels)
-            loss = losses.generator_loss(name or self.settings.loss, fake_logits)
-            self.passes.backward(GENERATOR, loss if extra_loss is None else loss + extra_loss, self.generator.gradients)
-        finally:
-            self.discriminator.freeze(False)
-        return loss.detach()
 
     # --- the output ---------------------------------------------------------------------------
 
@@ -440,26 +241,3 @@ class GanPair(GradientLearner):
     @property
     def saved_modules(self) -> dict[str, nn.Module]:
         return self.modules | ({} if self._mixture is None else {MIXTURE: self._mixture})
-
-    # --- random generators --------------------------------------------------------------------
-
-    def seed_worker(self, worker: int) -> None:
-        self._latent_rng = torch.Generator().manual_seed(spawn_seed(self.settings.seed, "latents", worker))
-        # On the CPU for every device, so that a checkpoint resumes on any device.
-        self._mixing_rng = torch.Generator().manual_seed(spawn_seed(self.settings.seed, "mixing", worker))
-
-    def random_state(self) -> State:
-        """As in `Learner`, plus the pair's own generators."""
-        own = {"latents": self._latent_rng.get_state(), "mixing": self._mixing_rng.get_state()}
-        return own | super().random_state()
-
-    def load_random_state(self, state: State) -> None:
-        """The inverse of `random_state`."""
-        super().load_random_state(state)
-        self._latent_rng.set_state(state["latents"])
-        mixing = state["mixing"]
-        if mixing.numel() == self._mixing_rng.get_state().numel():
-            self._mixing_rng.set_state(mixing)
-        else:
-            # Earlier versions saved the state of a GPU generator, which is a seed and an offset.
-            self._mixing_rng.manual_seed(spawn_seed(self.settings.seed, "mixing", *mixing.tolist()))

@@ -34,7 +34,8 @@ def local_tensors(patterns: Sequence[str], networks: Mapping[str, nn.Module]) ->
     local: set[torch.Tensor] = set()
     for pattern in patterns:
         if pattern == LAST_LAYER:
-            layers = [list(layer.parameters(recurse=False)) for one in networks.values() for layer in one.modules()]
+            searched = [networks[CLASSIFIER]] if CLASSIFIER in networks else networks.values()
+            layers = [list(layer.parameters(recurse=False)) for one in searched for layer in one.modules()]
             local.update(next((some for some in reversed(layers) if any(one.requires_grad for one in some)), []))
             continue
         first, dot, rest = pattern.partition(".")

@@ -25,6 +25,7 @@ from degan.data.base import Batch
 from degan.data.shard import Shard
 from degan.errors import UsageError
 from degan.models import spectral
+from degan.models.evaluating import evaluating
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Optimiser
 from degan.training.flat import Flat, Group, count_parameters, to_numpy
@@ -32,7 +33,7 @@ from degan.training.keep_local import local_tensors
 from degan.training.names import AVERAGE, BUFFERS, LOCAL, MOMENTS, network_of
 from degan.training.optimisers import Descent, optimiser_of
 from degan.training.passes import Passes
-from degan.training.protocol import Counters, Part, Section, State, Step, SteppedLearner, Vectors
+from degan.training.protocol import Counters, Metrics, Part, Section, State, Step, SteppedLearner, Vectors
 from degan.training.random_generators import generators_of, seeded, swap_states
 from degan.training.transfers import copy_into
 from degan.user_code import Custom
@@ -62,7 +63,7 @@ class NetworkSection(tuple[int, int]):
 
 
 class GradientLearner(SteppedLearner):
-    """A learner whose steps the runtime takes. A subclass builds the networks, and adds `gradients` and `measure`.
+    """A learner whose steps the runtime takes. A subclass builds the networks, and adds `gradients`.
 
     Args:
         networks: the trained networks by name, in the order of the vector.
@@ -327,6 +328,17 @@ class GradientLearner(SteppedLearner):
             The gradient itself, not a copy; the caller may change it until the next call.
         """
         raise NotImplementedError
+
+    @torch.no_grad()
+    def measure(self, evaluate: Callable[[Any], Metrics]) -> Metrics:
+        """Call an evaluator on the first network in evaluation mode."""
+
+        def in_format(network: nn.Module) -> Metrics:
+            with self.passes.channels_last.in_use():
+                return evaluate(network)
+
+        with evaluating(self._first.module):
+            return self._first.run(in_format)
 
     def _gradient_and_losses(self, section: Section, losses: Mapping[str, torch.Tensor]) -> Step:
         """The result of `gradients`: an array and floats on a CPU; tensors on a GPU, without synchronising."""

@@ -1,8 +1,8 @@
 """The GAN losses of discriminator and generator, and the two penalties on the gradient.
 
-All losses take logits (batch,) as the discriminator returns them, reduce by the mean and return a
-scalar that can be differentiated. `real` and `fake` may differ in batch size in the losses. The
-penalties are separate terms, which the caller weighs and adds. R1 works with every loss.
+All losses take logits in any form of `degan.models.logits`, reduce by the mean and return a scalar that can be
+differentiated. `real` and `fake` may differ in batch size in the losses. The penalties are separate terms, which the
+caller weighs and adds; they differentiate each sample's mean logit. R1 works with every loss.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections.abc import Callable
 import torch
 import torch.nn.functional as F
 
+from degan.models.logits import Logits, over_scales, per_sample
 from degan.training.transfers import to_device
 
 NAMES = ("non_saturating", "least_squares", "hinge", "wasserstein_gp", "heuristic")
@@ -19,10 +20,10 @@ NAMES = ("non_saturating", "least_squares", "hinge", "wasserstein_gp", "heuristi
 MUSTANGS = ("non_saturating", "least_squares", "heuristic")
 
 # Maps samples to logits.
-Discriminator = Callable[[torch.Tensor], torch.Tensor]
+Discriminator = Callable[[torch.Tensor], Logits]
 
 
-def discriminator_loss(name: str, real_logits: torch.Tensor, fake_logits: torch.Tensor) -> torch.Tensor:
+def discriminator_loss(name: str, real_logits: Logits, fake_logits: Logits) -> torch.Tensor:
     """The loss of the discriminator, a scalar.
 
     Args:
@@ -31,8 +32,8 @@ def discriminator_loss(name: str, real_logits: torch.Tensor, fake_logits: torch.
             `hinge`: mean max(0, 1 - real) + mean max(0, 1 + fake).
             `wasserstein_gp`: mean fake - mean real, without its penalty (`gradient_penalty`).
             `heuristic`: as `non_saturating`.
-        real_logits: (batch of reals,), the logits of real samples.
-        fake_logits: (batch of fakes,), the logits of generated samples.
+        real_logits: the logits of real samples.
+        fake_logits: the logits of generated samples.
 
     Raises:
         ValueError: an unknown name.
@@ -42,23 +43,23 @@ def discriminator_loss(name: str, real_logits: torch.Tensor, fake_logits: torch.
     (arXiv:1802.05957), equation 16; Gulrajani et al. 2017 (arXiv:1704.00028), equation 3.
     """
     if name in ("non_saturating", "heuristic"):
-        return F.softplus(-real_logits).mean() + F.softplus(fake_logits).mean()
+        return _mean(real_logits, lambda x: F.softplus(-x)) + _mean(fake_logits, F.softplus)
     if name == "least_squares":
-        return 0.5 * (real_logits - 1).square().mean() + 0.5 * fake_logits.square().mean()
+        return 0.5 * _mean(real_logits, lambda x: (x - 1).square()) + 0.5 * _mean(fake_logits, torch.square)
     if name == "hinge":
-        return F.relu(1 - real_logits).mean() + F.relu(1 + fake_logits).mean()
+        return _mean(real_logits, lambda x: F.relu(1 - x)) + _mean(fake_logits, lambda x: F.relu(1 + x))
     if name == "wasserstein_gp":
-        return fake_logits.mean() - real_logits.mean()
+        return _mean(fake_logits) - _mean(real_logits)
     raise _unknown(name)
 
 
-def generator_loss(name: str, fake_logits: torch.Tensor) -> torch.Tensor:
+def generator_loss(name: str, fake_logits: Logits) -> torch.Tensor:
     """The loss of the generator, a scalar.
 
     Args:
         name: `non_saturating`: mean softplus(-fake). `least_squares`: half the mean of (fake - 1)^2.
             `hinge` and `wasserstein_gp`: -mean fake. `heuristic`: half of `non_saturating`.
-        fake_logits: (batch,), the logits of generated samples, with their autograd graph.
+        fake_logits: the logits of generated samples, with their autograd graph.
 
     Raises:
         ValueError: an unknown name.
@@ -67,12 +68,16 @@ def generator_loss(name: str, fake_logits: torch.Tensor) -> torch.Tensor:
     `discriminator_loss` (Miyato et al. 2018: equation 17).
     """
     if name in ("non_saturating", "heuristic"):
-        return F.softplus(-fake_logits).mean() * (0.5 if name == "heuristic" else 1.0)
+        return _mean(fake_logits, lambda x: F.softplus(-x)) * (0.5 if name == "heuristic" else 1.0)
     if name == "least_squares":
-        return 0.5 * (fake_logits - 1).square().mean()
+        return 0.5 * _mean(fake_logits, lambda x: (x - 1).square())
     if name in ("hinge", "wasserstein_gp"):
-        return -fake_logits.mean()
+        return -_mean(fake_logits)
     raise _unknown(name)
+
+
+def _mean(logits: Logits, term: Callable[[torch.Tensor], torch.Tensor] = lambda x: x) -> torch.Tensor:
+    return over_scales(lambda scale: term(scale).mean(), logits)
 
 
 def gradient_penalty(
@@ -121,9 +126,7 @@ def _gradients(discriminator: Discriminator, samples: torch.Tensor) -> torch.Ten
     """d logit / d sample, (batch, values of a sample), itself differentiable in the parameters."""
     samples = samples.detach().requires_grad_(True)
     # A logit depends on its own sample, so the sum's gradient holds every sample's own gradient.
-    logits = discriminator(samples)
-    sample_logits = logits.mean(dim=1) if logits.dim() == 2 else logits
-    (gradients,) = torch.autograd.grad(sample_logits.sum(), samples, create_graph=True)
+    (gradients,) = torch.autograd.grad(per_sample(discriminator(samples)).sum(), samples, create_graph=True)
     return gradients.flatten(1)
 
 

@@ -37,6 +37,9 @@ Section = tuple[int, int]
 # are device tensors, so that nothing synchronises until `degan.training.guard` fetches all values of a step at once.
 Step = tuple[np.ndarray | torch.Tensor, dict[str, Any]]
 
+# For `SteppedLearner.sections`: the further steps of `discriminator_steps`.
+DISCRIMINATOR_ONLY = "discriminator_only"
+
 Metrics = TypeVar("Metrics")
 Part = TypeVar("Part")
 
@@ -239,7 +242,7 @@ class SteppedLearner(Learner):
         raise NotImplementedError
 
     def sections(self, updates: str) -> list[Section]:
-        """The sections that one local step updates, in order, for `simultaneous` or `alternating` updates."""
+        """The sections that one local step updates, in order, for `mode.updates` or `DISCRIMINATOR_ONLY`."""
         return [(0, self.size)]
 
     def gradients(self, section: Section, batch: Batch | None) -> Step:

@@ -126,29 +126,27 @@ def _backward(user_fn: Callable[..., Any], passes: Iterator[int], loss: torch.Te
 def loss_of(settings: Experiment, given: Callable[..., Any]) -> BatchFn:
     """Wrap the user's loss in a function that returns a scalar tensor, or raises UsageError."""
     function = as_batch_fn(settings, "loss", given)
+    return lambda model, batch: as_scalar("loss", given, function(model, batch))
 
-    def loss(model: nn.Module, batch: Any) -> torch.Tensor:
-        result = function(model, batch)
-        if isinstance(result, Mapping) and "loss" in result:
-            if others := [key for key, one in result.items() if key != "loss" and _is_scalar(one)]:
-                user_code.warn(f"degan records your loss alone; compute {', '.join(map(str, others))} as metrics")
-            result = result["loss"]
-        elif getattr(result, "loss", None) is not None:
-            result = result.loss
-        if not isinstance(result, torch.Tensor):
-            what = "nothing" if result is None else f"a {type(result).__name__}"
-            fix = "return the loss as a tensor, without .item()"
-            if isinstance(result, Mapping | tuple | list):
-                fix = 'return the loss alone, or as {"loss": loss}; a Hugging Face model needs its labels for a loss'
-            raise user_code.result_error("loss", given, f"returns {what}, not a scalar tensor; {fix}")
-        if result.numel() != 1:
-            shape = " x ".join(map(str, result.shape))
-            raise user_code.result_error(
-                "loss", given, f"returns {shape} values, not a scalar; reduce them with .mean()"
-            )
-        return result.reshape(()) if result.dim() else result
 
-    return loss
+def as_scalar(name: str, given: Callable[..., Any], result: Any) -> torch.Tensor:
+    """The scalar in the result of a user's loss. Raises UsageError: there is none."""
+    if isinstance(result, Mapping) and "loss" in result:
+        if others := [key for key, one in result.items() if key != "loss" and _is_scalar(one)]:
+            user_code.warn(f"degan records your {name} alone; compute {', '.join(map(str, others))} as metrics")
+        result = result["loss"]
+    elif getattr(result, "loss", None) is not None:
+        result = result.loss
+    if not isinstance(result, torch.Tensor):
+        what = "nothing" if result is None else f"a {type(result).__name__}"
+        fix = "return the loss as a tensor, without .item()"
+        if isinstance(result, Mapping | tuple | list):
+            fix = 'return the loss alone, or as {"loss": loss}; a Hugging Face model needs its labels for a loss'
+        raise user_code.result_error(name, given, f"returns {what}, not a scalar tensor; {fix}")
+    if result.numel() != 1:
+        shape = " x ".join(map(str, result.shape))
+        raise user_code.result_error(name, given, f"returns {shape} values, not a scalar; reduce them with .mean()")
+    return result.reshape(()) if result.dim() else result
 
 
 def _is_scalar(value: Any) -> bool:

@@ -5,12 +5,11 @@ There is one network, so a round is one local step. There is no EMA: the metrics
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 import torch
-from torch import nn
 
 from degan import user_code
 from degan.data.base import Batch
@@ -30,7 +29,7 @@ from degan.training.learner import GradientLearner
 from degan.training.names import CLASSIFIER
 from degan.training.optimisers import Descent
 from degan.training.precision import add_float32_hook
-from degan.training.protocol import Counters, Metrics, Section, Step
+from degan.training.protocol import Counters, Section, Step
 from degan.training.random_generators import seeded
 from degan.training.task import custom_functions, on_device, task_of
 from degan.utils.seeds import spawn_seed
@@ -218,14 +217,3 @@ class TaskLearner(GradientLearner):
         """The outputs in evaluation mode, float32 (n, classes) on the CPU, for samples (n, *sample_shape)."""
         with evaluating(self._first.module):
             return self._first(samples.to(self.device)).cpu()
-
-    @torch.no_grad()
-    def measure(self, evaluate: Callable[[Any], Metrics]) -> Metrics:
-        """Call an evaluator on the network in evaluation mode."""
-
-        def in_format(network: nn.Module) -> Metrics:
-            with self.passes.channels_last.in_use():
-                return evaluate(network)
-
-        with evaluating(self._first.module):
-            return self._first.run(in_format)

@@ -30,7 +30,7 @@ from degan.datasets import dataset
 from degan.errors import DamagedError, DataError
 from degan.metrics import feature_classifier, held_out
 from degan.metrics.evaluators import create_evaluator
-from degan.models import classifiers, pretrained
+from degan.models import classifiers, custom, pretrained
 from degan.settings import code_option
 from degan.settings.schema.models import Pretrained
 from degan.storage.artifacts.checkpoints import Checkpoints, check_same_data
@@ -95,13 +95,17 @@ def prepare(
         for worker, data in enumerate(sites):
             if settings.run.evaluate_every and settings.classifier is None and "fd_dinov2" not in settings.run.metrics:
                 run_isolated(functools.partial(feature_classifier.load_or_train, data.source))
-            if settings.classifier is not None and code:
+            if _has_custom_functions(settings, code):
                 run_isolated(functools.partial(_check_task, settings.at_site(worker), data.source))
         if settings.mode.is_own:
             run_isolated(lambda: rehearse(settings, build.on_cpu(settings, sites[0].source), assemble.dry_run))
         elif _may_need_a_leader(settings):
             run_isolated(lambda: assemble.dry_run(settings, build.on_cpu(settings, sites[0].source)))
     return settings, [data._replace(generators=inherited.generators(data.generators) if code else ()) for data in sites]
+
+
+def _has_custom_functions(settings: degan.settings.Experiment, code: str | None) -> bool:
+    return settings.loss == "own" or settings.classifier is not None and bool(code)
 
 
 def _may_need_a_leader(settings: degan.settings.Experiment) -> bool:
@@ -131,7 +135,7 @@ def dry_run(file: str, code: str | None, run: Path | None) -> None:
         take_device(settings.device)
         if warning := fallback_warning(settings.device):
             log.warn(f"warning: {warning}")
-        for worker, site in enumerate(sites if settings.classifier is not None and code else ()):
+        for worker, site in enumerate(sites if _has_custom_functions(settings, code) else ()):
             _check_task(settings.at_site(worker), site.source)
         if settings.mode.is_own:
             rehearse(settings, build.on_cpu(settings, data.source), assemble.dry_run)
@@ -192,6 +196,8 @@ def check_fit(settings: degan.settings.Experiment, source: Source) -> int:
     check_classes(settings, source, parts)
     if settings.classifier is not None:
         networks = {"classifier": classifiers.build(settings.classifier, shape, classes)}
+        if settings.is_paired:
+            networks[DISCRIMINATOR] = custom.build_model(DISCRIMINATOR)
     else:
         networks = dict(zip((GENERATOR, DISCRIMINATOR), models.pair_of(settings, shape, classes), strict=True))
     keep_local.check(settings, networks)

@@ -38,6 +38,7 @@ class_statistics: false
 keep_local: []
 init_from: null
 loss: non_saturating
+discriminator_steps: 1
 regularisation:
   r1_gamma: 0.0
   r1_every: 0

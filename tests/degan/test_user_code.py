@@ -72,7 +72,10 @@ def test_a_module_starts_with_its_weights_and_a_function_with_new_ones():
     [
         ({"generator": lambda: generator(9)}, "your generator takes 9 latents, and model.latent is 8; set it to 9"),
         ({"generator": lambda: generator(8, (1, 5, 5))}, r"gives 2 x 1 x 5 x 5 for 2 x 8; expected 2 x 1 x 4 x 4"),
-        ({"discriminator": lambda: discriminator(3)}, r"your discriminator gives 2 x 3 for .*; expected 2 \("),
+        (
+            {"discriminator": lambda: discriminator(3).append(nn.Flatten(0))},
+            r"discriminator gives 6 for .*; expected 2 ",
+        ),
         ({"generator": lambda: 5}, "your generator gives a int; expected a torch.nn.Module"),
         ({"discriminator": lambda: nn.Flatten(0)}, "your discriminator gives 32"),
         ({"discriminator": lambda: nn.LSTM(4, 1)}, "your discriminator"),

@@ -2,7 +2,7 @@
 
 from tests.mutants.mutant import Mutant
 
-PAIR, LOSSES, GUARD = "degan/training/gan_pair.py", "degan/training/losses.py", "degan/training/guard.py"
+LOSSES, GUARD = "degan/training/losses.py", "degan/training/guard.py"
 NETWORKS, CLASSIFIER = "degan/training/learner.py", "degan/training/task_learner.py"
 OPTIMISERS = "degan/training/optimisers.py"
 CLASSIFIED = "tests/degan/training/test_classifier.py::test_"
@@ -15,25 +15,63 @@ SEEDS = (
 ORDER = "tests/degan/training/test_pair_order.py::test_"
 LOCAL = "tests/degan/modes/test_local.py::test_"
 FLAT, OWN = "degan/training/flat.py", "tests/degan/training/test_own_networks.py::test_"
-RATES = '{"generator": optimiser.generator_lr, "discriminator": optimiser.discriminator_lr}'
-SWAPPED = '{"generator": optimiser.discriminator_lr, "discriminator": optimiser.generator_lr}'
-FROZEN = """        self.discriminator.freeze(True)
-        try:
-            seen = self.logits(opponent or self.discriminator, fake, labels)
-"""
+RATES = "optimiser.generator_lr, DISCRIMINATOR: optimiser.discriminator_lr}"
+SWAPPED = "optimiser.discriminator_lr, DISCRIMINATOR: optimiser.generator_lr}"
+ADVERSARIAL, GAN_LOSSES = "degan/training/adversarial.py", "degan/training/gan_losses.py"
+CONTRACT, SPECTRAL = "tests/degan/training/test_gan_contract.py::test_", "tests/degan/models/test_spectral.py::test_"
 
 MUTANTS = (
-    Mutant("D's labels are swapped", PAIR, "network(real), on_fakes(fake))", "network(fake), on_fakes(real))", STEP),
     Mutant(
-        "D is not frozen in G's pass",
-        PAIR,
-        "        self.discriminator.freeze(True)\n"
-        "        try:\n"
-        "            fake_logits = self.logits(opponent or self.discriminator, fake, labels)\n",
-        "        try:\n            fake_logits = self.logits(opponent or self.discriminator, fake, labels)\n",
+        "D's labels are swapped",
+        GAN_LOSSES,
+        "gan.score_real(), gan.score_fake())",
+        "gan.score_fake(), gan.score_real())",
         STEP,
     ),
-    Mutant("the rates are swapped", PAIR, RATES, SWAPPED, STEP),
+    Mutant("D is not frozen in G's pass", FLAT, "        self.freeze(True)\n", "", STEP),
+    Mutant(
+        "the critic's steps share a batch",
+        "degan/core/runtime/training.py",
+        "            (batch,) = self._batches(1)\n",
+        "",
+        f"{CONTRACT}wgan_gp_with_five_critic_steps_on_patches_is_the_plain_loop",
+    ),
+    Mutant(
+        "a custom loss's step begins again at a resume",
+        ADVERSARIAL,
+        "warm_start or self.settings.loss == OWN",
+        "warm_start",
+        f"{CONTRACT}a_loss_with_state_and_a_lazy_term_resumes_bitwise",
+    ),
+    Mutant(
+        "a paired model ignores its loss",
+        "degan/training/paired.py",
+        "inputs, loss)",
+        "inputs, loss.detach())",
+        f"{CONTRACT}pix2pix_is_the_plain_loop",
+    ),
+    Mutant(
+        "the scales of a discriminator are summed",
+        "degan/models/logits.py",
+        "in logits]).mean(dim=0)",
+        "in logits]).sum(dim=0)",
+        f"{CONTRACT}each_scale_has_the_same_weight_in_losses_and_penalties",
+    ),
+    Mutant(
+        "the EMA averages singular vectors",
+        FLAT,
+        "layer.iterate(start, max(1, math.ceil(weight * spectral.ITERATIONS)))",
+        "pass",
+        f"{SPECTRAL}the_vectors_of_the_ema_follow_its_weights",
+    ),
+    Mutant(
+        "workers keep averaged singular vectors",
+        NETWORKS,
+        "spectral.refit(self._flats.get(AVERAGE, self._first).spectral_layers)",
+        "pass",
+        f"{SPECTRAL}an_average_of_workers_has_norm_one",
+    ),
+    Mutant("the rates are swapped", ADVERSARIAL, RATES, SWAPPED, STEP),
     Mutant("a loaded count of steps is lost", OPTIMISERS, "self._step.fill_(steps)", "pass", RESUMED),
     Mutant(
         "a schedule leaves the user's optimiser alone",
@@ -63,7 +101,7 @@ MUTANTS = (
         "return True or abs(",
         "tests/degan/metrics/test_whole_part.py::test_a_metric_is_that_of_all_cases_whatever_the_batches_and_the_order",
     ),
-    Mutant("R1 without its half", PAIR, "loss + 0.5 * weight", "loss + weight", STEP),
+    Mutant("R1 without its half", ADVERSARIAL, "loss + 0.5 * weight", "loss + weight", STEP),
     Mutant(
         "the penalty draws a weight a value, and not one a sample",
         LOSSES,
@@ -87,7 +125,7 @@ MUTANTS = (
     ),
     Mutant(
         "all workers draw the same latents",
-        PAIR,
+        ADVERSARIAL,
         'spawn_seed(self.settings.seed, "latents", worker)',
         'spawn_seed(self.settings.seed, "latents")',
         SEEDS,

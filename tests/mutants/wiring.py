@@ -48,7 +48,7 @@ MUTANTS = (
     Mutant(
         "the lone model takes a step for each accumulated batch",
         "degan/features/verdict/alone_training.py",
-        "for done in range(0, batches, accumulate):",
+        "for done in range(0, batches, stride):",
         "for done in range(0, batches):",
         VERDICT,
     ),

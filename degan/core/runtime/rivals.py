@@ -14,10 +14,13 @@ import torch
 
 from degan import models
 from degan.data.base import Batch
+from degan.errors import SettingsError
 from degan.models.conditional import call_with_labels
 from degan.models.evaluating import evaluating
 from degan.training import losses
+from degan.training.adversarial import Samples
 from degan.training.flat import Flat, to_numpy
+from degan.training.gan_losses import OWN, Side
 from degan.training.gan_pair import GanPair
 from degan.training.names import BUFFERS, DISCRIMINATOR, GENERATOR
 from degan.training.protocol import Vectors
@@ -43,20 +46,20 @@ class Rivals:
 
         Args:
             network: `generator` or `discriminator`.
-            real: samples with their classes; a generator step uses only their number.
+            real: samples with their classes; a built-in loss of the generator uses only their number.
             rival: the opponent, by the names of its vectors; None for the other network of this pair.
             loss: one of `degan.training.losses`; None for the configured loss.
         """
         pair = self._pair
         latents = self._pair.draw(len(real.samples))
+        reals = Side(to_device(real.samples, self._device), pair.labels_of(real))
         if network == GENERATOR:
             opponent = self._load_network(DISCRIMINATOR, rival)
-            value = pair.backward_generator(pair.generator(latents), opponent, loss)
+            value = pair.backward_generator(Samples(reals, Side(pair.generator(latents)), latents), opponent, loss)
         else:
             with torch.no_grad():
                 fake = self._load_network(GENERATOR, rival)(latents)
-            samples = to_device(real.samples, self._device)
-            value = pair.backward_discriminator(samples, fake, loss, (pair.labels_of(real), None))
+            value = pair.backward_discriminator(Samples(reals, Side(fake)), loss)
         return to_numpy(self._own[network].gradient), float(value)
 
     @torch.no_grad()
@@ -65,7 +68,7 @@ class Rivals:
     ) -> float:
         """The loss of one network of this pair as it is, without a gradient; other arguments as for `duel`."""
         is_generator = network == GENERATOR
-        loss = loss or self._settings.loss
+        loss = self._compared_loss(loss)
         generator = self._load_network(GENERATOR, None if is_generator else rival)
         discriminator = self._load_network(DISCRIMINATOR, rival if is_generator else None)
         fake_logits = discriminator(generator(latents.to(self._device)))
@@ -92,7 +95,7 @@ class Rivals:
             The generators' losses, float64 (generators, discriminators), and the discriminators', with swapped axes.
         """
         latents = latents.to(self._device)
-        loss = loss or self._settings.loss
+        loss = self._compared_loss(loss)
         fakes = [self._load_network(GENERATOR, vectors)(latents) for vectors in generators]
         generator_losses = np.empty((len(generators), len(discriminators)))
         discriminator_losses = np.empty_like(generator_losses.T)
@@ -105,6 +108,12 @@ class Rivals:
                 if real_logits is not None:
                     discriminator_losses[column, row] = float(losses.discriminator_loss(loss, real_logits, fake_logits))
         return generator_losses, discriminator_losses
+
+    def _compared_loss(self, loss: str | None) -> str:
+        """The name of the loss by which networks are compared. Raises SettingsError: it is the user's."""
+        if (name := loss or self._settings.loss) == OWN:
+            raise SettingsError('loss: own only trains; to compare networks, name a built-in loss, as in loss="hinge"')
+        return name
 
     def _real_logits(self, discriminator: Flat, real: Batch) -> torch.Tensor:
         return call_with_labels(discriminator, real.samples.to(self._device), self._pair.labels_of(real))

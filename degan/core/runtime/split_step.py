@@ -6,15 +6,14 @@ fakes, its feedback, and the generator propagates that back.
 
 from __future__ import annotations
 
-import functools
-
 import numpy as np
 import torch
 
 from degan.data.base import Batch
 from degan.models.conditional import call_with_labels
-from degan.training import losses
+from degan.training.adversarial import Samples
 from degan.training.flat import to_numpy
+from degan.training.gan_losses import Side
 from degan.training.gan_pair import GanPair
 from degan.training.names import GENERATOR
 
@@ -27,6 +26,8 @@ class SplitStep:
 
     def __init__(self, pair: GanPair):
         self._pair = pair
+        # The discriminator's newest batch, which a custom loss of the generator may read.
+        self._real: Side | None = None
 
     def make_fakes(self, batches: int, size: int, labels: np.ndarray | None = None) -> list[torch.Tensor]:
         """Generate `batches` batches (size, *sample_shape) with G in training mode, keeping their autograd graphs.
@@ -48,27 +49,20 @@ class SplitStep:
     ) -> tuple[np.ndarray, float]:
         """D's gradient on these reals and fakes, both (batch, *sample_shape); and the loss."""
         pair = self._pair
-        reals, fakes = real.samples.to(pair.device), torch.from_numpy(fake).to(pair.device)
-        loss = pair.backward_discriminator(reals, fakes, labels=(pair.labels_of(real), self._on_device(labels)))
+        self._real = Side(real.samples.to(pair.device), pair.labels_of(real))
+        loss = pair.backward_discriminator(self._with_real(fake, labels))
         return to_numpy(pair.discriminator.gradient), float(loss)
+
+    def _with_real(self, fake: np.ndarray, labels: np.ndarray | None) -> Samples:
+        return Samples(self._real, Side(torch.from_numpy(fake).to(self._pair.device), self._on_device(labels)))
 
     def feedback(self, fake: np.ndarray, labels: np.ndarray | None = None) -> tuple[np.ndarray, float]:
         """The gradient of G's loss at generated samples, float32 like `fake`, and the loss.
 
         D's parameters stay unchanged; the samples update D's running statistics, as in every step of G.
         """
-        pair = self._pair
-        samples = torch.from_numpy(fake).to(pair.device).requires_grad_(True)
-        pair.discriminator.freeze(True)
-        try:
-            logits = pair.logits(pair.discriminator, samples, self._on_device(labels))
-            loss = losses.generator_loss(pair.settings.loss, logits)
-            # Adding to a negative zero changes no bit.
-            gradient = samples.grad = torch.full_like(samples, -0.0)
-            pair.passes.backward(FEEDBACK, loss, [gradient], functools.partial(torch.Tensor.backward, inputs=[samples]))
-        finally:
-            pair.discriminator.freeze(False)
-        return to_numpy(gradient), float(loss.detach())
+        gradient, loss = self._pair.backward_fakes(self._with_real(fake, labels), FEEDBACK)
+        return to_numpy(gradient), float(loss)
 
     def generator_gradient(self, fakes: list[torch.Tensor], feedbacks: list[np.ndarray]) -> np.ndarray:
         """G's gradient: the feedbacks on the fakes from `make_fakes`, propagated back through G."""

@@ -33,7 +33,8 @@ def check_task(learner: GradientLearner, shard: Shard, evaluator: Evaluator | Ta
     """
     if learner.sample_shape and user_code.optional_part("collate_fn") is not None and learner.settings.model is None:
         raise UsageError("your collate_fn needs your own dataset, network and loss; add these, or leave it out")
-    if not any(learner.custom):
+    has_gan_losses = learner.settings.loss == "own"
+    if not any(learner.custom) and not has_gan_losses:
         return
     _check_mode(learner)
     restore = learner.stash_state()
@@ -41,6 +42,9 @@ def check_task(learner: GradientLearner, shard: Shard, evaluator: Evaluator | Ta
         if learner.custom.loss is not None:
             with learner.passes.trial_mode(), loss_trial.forbid_grad_scaler():
                 _check_loss(learner, shard.rewound())
+        elif has_gan_losses:
+            with learner.passes.trial_mode(), loss_trial.forbid_grad_scaler():
+                learner.gradients((0, learner.size), shard.rewound().next_batch())
         if learner.custom_optimiser is not None:
             learner.custom_optimiser.saved()
         run = learner.settings.run

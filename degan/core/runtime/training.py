@@ -22,6 +22,7 @@ from degan.algorithms import Correct, Layer
 from degan.core.runtime.in_place_writes import NetworkVector, WriteTracker
 from degan.core.runtime.variances import Variances
 from degan.data.base import Batch
+from degan.errors import SettingsError
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import RoundSettings
 from degan.settings.schema.modes.optional import optional_settings
@@ -30,7 +31,7 @@ from degan.training.accumulation import with_accumulation
 from degan.training.device_vector import DeviceVector
 from degan.training.flat import to_numpy
 from degan.training.guard import MAX_MAGNITUDE, NonFiniteGuard
-from degan.training.protocol import Counters, Learner, Section, stepped
+from degan.training.protocol import DISCRIMINATOR_ONLY, Counters, Learner, Section, stepped
 from degan.training.transfers import any_nonzero, vector_to_device
 from peers.exchange.remote import Remote
 
@@ -100,6 +101,7 @@ class Training:
         self._next_batch: Callable[[], Batch] | None = None
         self.losses: dict[str, float] = {}
         self._accumulate = settings.optimiser.accumulate
+        self._discriminator_steps = settings.discriminator_steps
         self.noted: set[str] = set()
         self._notes: dict[str, float] = {}
         self.optimiser_steps: Counter[Section] = Counter()
@@ -195,6 +197,8 @@ class Training:
     def with_optimiser_steps(self, steps: int) -> Iterator[None]:
         """Within this context, loading a `model` with optimiser state sets the optimisers' step counts to `steps`."""
         self.counters = {names.network_of(name): steps for name in self.vectors or () if names.is_moment(name)}
+        if names.DISCRIMINATOR in self.counters:
+            self.counters[names.DISCRIMINATOR] *= self._discriminator_steps
         try:
             yield
         finally:
@@ -281,11 +285,14 @@ class Training:
             self.is_in_pass = False
             return 1
         learner = stepped(self.learner)
+        if correct is not None:
+            self._check_one_gradient_a_step("corrects")
         sections = learner.sections(self._updates)
         sums: dict[str, float] = {}
         steps = skipped = 0
         for batch in self._batches(self.steps) if self.time_s is None else self._data_for(self.time_s):
             steps += 1
+            batch = self._train_discriminator_ahead(batch)
             for section in sections:
                 gradient, losses, is_usable = self.guard.gradients(section, batch)
                 if is_usable and correct is not None and on_device and isinstance(gradient, torch.Tensor):
@@ -307,6 +314,24 @@ class Training:
             sums = {name: total * self.steps / (steps - skipped) for name, total in sums.items()}
         self.losses.update(sums | self._notes)
         return steps
+
+    def _train_discriminator_ahead(self, batch: Batch) -> Batch:
+        """Take all but the last of the discriminator's steps, each on its own batch; returns the last one's batch."""
+        learner = stepped(self.learner)
+        for _ in range(self._discriminator_steps - 1):
+            (section,) = learner.sections(DISCRIMINATOR_ONLY)
+            gradient, _, is_usable = self.guard.gradients(section, batch)
+            if is_usable:
+                learner.apply(section, gradient)
+            (batch,) = self._batches(1)
+        return batch
+
+    def _check_one_gradient_a_step(self, verb: str) -> None:
+        if self._discriminator_steps > 1:
+            raise SettingsError(
+                f"discriminator_steps: this algorithm {verb} one gradient of both networks in each step; "
+                "leave it out, or choose an algorithm that only averages weights"
+            )
 
     def _correct_on_device(self, correct: Callable[..., Any], gradient: torch.Tensor, section: Section) -> torch.Tensor:
         """Apply `correct`. Raises ValueError: the result differs from the gradient in type, shape or device."""
@@ -335,6 +360,7 @@ class Training:
 
     def _gradient(self, same_batch: bool = False) -> np.ndarray | torch.Tensor:
         assert self._next_batch is not None, "this step has data"
+        self._check_one_gradient_a_step("takes")
         self.writes.before_change()
         if not same_batch:
             self._batch = self._next_batch()

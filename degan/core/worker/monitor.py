@@ -198,7 +198,7 @@ class Monitor:
             worker = self._workload.worker
             with self._workload.learner.lent(spawn_seed(self._settings.seed, "at_sync", worker, step)) as networks:
                 if isinstance(self._settings.classifier, OwnTask):
-                    networks = {MODEL: networks[CLASSIFIER]}
+                    networks = {MODEL if name == CLASSIFIER else name: one for name, one in networks.items()}
                 metrics = {plain(name): value for name, value in self._metrics.items()}
                 user_code.call(
                     "at_sync", at_sync, user_code.SyncPoint(step, worker, metrics, networks, self._journal.folder)

@@ -19,14 +19,16 @@ from degan.core.runtime.training import Training
 from degan.data.shard import Shard
 from degan.metrics.metric import Metric, score
 from degan.metrics.task_evaluator import Model, TaskEvaluator
+from degan.models import spectral
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.local import Local
-from degan.training import initial_weights
+from degan.settings.schema.modes.optional import optional_settings
+from degan.training import build, initial_weights
+from degan.training.learner import GradientLearner
 from degan.training.names import CLASSIFIER
 from degan.training.random_generators import WorkerRandomState, seeded
 from degan.training.schedule import share
-from degan.training.task_learner import TaskLearner
 from degan.utils.seeds import libraries_seeded, spawn_seed
 
 # The lone model is validated whenever the run is, and at least this many times.
@@ -36,7 +38,7 @@ FINE_TUNE_BATCH_FRACTION, FINE_TUNE_LR_FACTOR = 0.2, 0.25
 
 Validate = Callable[[Model], Metric | None]
 # How many batches a worker of the run trains on in a step.
-BatchesAStep = Callable[[Experiment, TaskLearner], float]
+BatchesAStep = Callable[[Experiment, GradientLearner], float]
 
 
 class Alone(NamedTuple):
@@ -95,26 +97,32 @@ class Trainer:
         self._fit(learner, shard, rate, {alone.trained_batches}, lambda model: None)
         return learner.modules[CLASSIFIER]
 
-    def fine_tune(self, shard: Shard, learner: TaskLearner, batches: int, validate: Validate) -> int:
+    def fine_tune(self, shard: Shard, learner: GradientLearner, batches: int, validate: Validate) -> int:
         """Train at a lower learning rate, keep the best weights on validation data, and return their batch."""
         validate_at = _validation_points(batches, 1, 0)
         return self._fit(learner, shard, lambda batch: FINE_TUNE_LR_FACTOR, validate_at, validate) or batches
 
-    def learner_with(self, tensors: Mapping[str, torch.Tensor]) -> TaskLearner:
+    def learner_with(self, tensors: Mapping[str, torch.Tensor]) -> GradientLearner:
         """Create a learner from a network's state dict."""
-        learner = TaskLearner(self.settings, self.evaluator.sample_shape, self.evaluator.classes, self.device)
+        learner = self._new_learner()
         learner.modules[CLASSIFIER].load_state_dict(tensors)
+        # The tensors may be a blend of two models.
+        spectral.refit_loaded(learner.modules[CLASSIFIER])
         return learner
 
-    def _initial_learner(self, shard: Shard) -> TaskLearner:
-        learner = TaskLearner(self.settings, self.evaluator.sample_shape, self.evaluator.classes, self.device)
+    def _new_learner(self) -> GradientLearner:
+        evaluator = self.evaluator
+        return build.untrained(self.settings, evaluator.sample_shape, evaluator.classes, self.worker, self.device)
+
+    def _initial_learner(self, shard: Shard) -> GradientLearner:
+        learner = self._new_learner()
         if self.settings.init_from:
             initial_weights.load(learner, self.settings, self.worker, shard.source.class_names)
         return learner
 
     def _fit(
         self,
-        learner: TaskLearner,
+        learner: GradientLearner,
         shard: Shard,
         lr_factor: Callable[[int], float],
         validate_at: set[int],
@@ -136,10 +144,11 @@ class Trainer:
         best = _Best(learner, validate)
         if 0 in validate_at:
             best.offer(0)
-        training = Training(msgspec.structs.replace(self.settings, mode=Local()), learner, lambda line: None)
-        accumulate = self.settings.optimiser.accumulate
-        for done in range(0, batches, accumulate):
-            batch = min(done + accumulate, batches)
+        alone = Local(updates=optional_settings(self.settings.mode).local_updates)
+        training = Training(msgspec.structs.replace(self.settings, mode=alone), learner, lambda line: None)
+        stride = self.settings.batches_a_step
+        for done in range(0, batches, stride):
+            batch = min(done + stride, batches)
             self.progress(done / batches)
             learner.scale_rates(lr_factor(batch))
             training.begin(shard.next_batch)
@@ -185,7 +194,7 @@ def _validation_points(batches: int, steps: int, every: int) -> set[int]:
 class _Best:
     """Keeps the weights with the best validation metric; on a tie, the later ones."""
 
-    def __init__(self, learner: TaskLearner, validate: Validate):
+    def __init__(self, learner: GradientLearner, validate: Validate):
         self._learner = learner
         self._validate = validate
         self._cost = math.inf

@@ -14,6 +14,7 @@ import torch
 from safetensors import safe_open
 
 from degan.storage.artifacts.checkpoints import MODEL, Checkpoint, Checkpoints, read_manifest
+from degan.training.names import network_of
 from degan.training.protocol import State
 
 LocalModelName = Literal["alone", "personal"]
@@ -26,7 +27,8 @@ def save(home: Path, name: LocalModelName, step: int, tensors: State, **values: 
 
     Args:
         home: the worker's folder, with the checkpoint of `step`.
-        tensors: named as in that checkpoint. Frozen parameters that the checkpoint omits are omitted here too.
+        tensors: named as in that checkpoint. Frozen parameters that the checkpoint omits are omitted here too. A
+            whole network may be missing, such as a paired run's discriminator.
 
     Raises:
         UsageError: it cannot be written.
@@ -34,7 +36,9 @@ def save(home: Path, name: LocalModelName, step: int, tensors: State, **values: 
     path = Checkpoints(home / "checkpoints", keep=1).path(step)
     final = read_manifest(path)
     with safe_open(path / MODEL, "pt") as file:
-        names = file.keys()
+        stored = file.keys()
+    networks = set(map(network_of, tensors))
+    names = [name for name in stored if network_of(name) in networks]
     tensors = {name: tensors[name].detach().cpu().clone(memory_format=torch.contiguous_format) for name in names}
     values = {**final["values"], JOINT_DIGEST_KEY: final["files"][MODEL], **values}
     models = Checkpoints(home / name, keep=1, keeps_best=False)

@@ -27,6 +27,7 @@ from degan.settings.schema.models import (
     MlpClassifier,
     Optimiser,
     OwnScript,
+    OwnTask,
     Pretrained,
     Projected,
     Regularisation,
@@ -87,8 +88,11 @@ class Experiment(Settings, frozen=True, kw_only=True):
     init_from: Private[Text | None] = None
     """A run folder, a checkpoint or its `model.safetensors`, whose weights initialise a new run. See [more
     data](data.md#more-data)."""
-    loss: Literal["non_saturating", "least_squares", "hinge", "wasserstein_gp"] = "non_saturating"
-    """The adversarial loss."""
+    loss: Literal["non_saturating", "least_squares", "hinge", "wasserstein_gp", "own"] = "non_saturating"
+    """The adversarial loss. `own` stands for [your two losses](own-gan.md#losses); `--code` sets it."""
+    discriminator_steps: Added[Annotated[int, msgspec.Meta(ge=1, le=1000)]] = 1
+    """Steps of the discriminator for each step of the generator, each on a new batch. See [custom
+    GANs](own-gan.md#several-discriminator-steps)."""
     regularisation: Regularisation = Regularisation()
     optimiser: Optimiser = Optimiser()
     mode: Mode = PartialExchange()
@@ -139,6 +143,25 @@ class Experiment(Settings, frozen=True, kw_only=True):
     def is_script(self) -> bool:
         """Whether the user's own script trains, so that degan has neither the networks nor the data."""
         return isinstance(self.classifier, OwnScript)
+
+    @property
+    def is_paired(self) -> bool:
+        """Whether a custom model trains against a discriminator, on pairs of inputs and targets."""
+        return isinstance(self.classifier, OwnTask) and self.classifier.adversarial
+
+    @property
+    def has_discriminator(self) -> bool:
+        return self.classifier is None or self.is_paired
+
+    @property
+    def batches_a_step(self) -> int:
+        """The batches that one local step draws."""
+        return self.optimiser.accumulate * self.discriminator_steps
+
+    @property
+    def needs_logits(self) -> bool:
+        """Whether a built-in loss or penalty reads the discriminator's outputs."""
+        return self.loss != "own" or bool(self.regularisation.r1_gamma)
 
     @property
     def only_tests(self) -> bool:
@@ -303,12 +326,50 @@ class Experiment(Settings, frozen=True, kw_only=True):
             raise SettingsError(f"data.size: {self.data.size}, but image_size is {image_size}; give one of them")
 
     def _check_loss(self) -> None:
-        """Refuse weight clipping with a loss that does not use it."""
-        if self.regularisation.weight_clip and self.loss != "wasserstein_gp":
+        """Refuse settings that the loss does not use, and a custom loss in a mode that cannot use it."""
+        if self.loss == "own" and self.mode.traits.evolves:
+            raise SettingsError(
+                "loss: cellular compares its GANs by a built-in loss; leave out your losses, or choose another mode"
+            )
+        if self.regularisation.weight_clip and self.loss not in ("wasserstein_gp", "own"):
             raise SettingsError(
                 f"regularisation.weight_clip: applies only to the Wasserstein loss, but loss is {self.loss}; "
                 "set loss: wasserstein_gp, or weight_clip: 0"
             )
+
+    def _check_discriminator_steps(self) -> None:
+        """Refuse several steps of the discriminator where it cannot take them."""
+        traits = self.mode.traits
+        reasons = {
+            "applies only to GANs; leave it out": not self.has_discriminator or self.has_epsilon,
+            "multi_discriminator has its own; set mode.discriminator_steps instead": traits.keeps_discriminators,
+            "cellular takes one step of each network for a batch; leave it out": traits.evolves,
+            "mode.exchange: gradients updates both networks at once; use parameters": traits.exchanges_gradients,
+        }
+        for reason, applies in reasons.items():
+            if applies and self.discriminator_steps > 1:
+                raise SettingsError(f"discriminator_steps: {reason}")
+
+    def _check_paired(self) -> None:
+        """Refuse the settings of GANs and of tasks that paired training does not use."""
+        traits, regularisation = self.mode.traits, self.regularisation
+        if traits.uses_peer_discriminators or traits.distils or self.mode.mixes_generators:
+            raise SettingsError(
+                f"mode.name: {self.mode.__struct_config__.tag} generates from latents, but a paired model needs each "
+                "worker's inputs; use partial_exchange, federated or gossip"
+            )
+        self._check_loss()
+        unused = {
+            "conditional": (self.conditional, "its discriminator gets the inputs"),
+            "class_statistics": (self.class_statistics, "it has no classes"),
+            "regularisation.augment": (regularisation.augment, "augment both images in your dataset"),
+            "regularisation.reconstruction": (regularisation.reconstruction, "your function loss is that term"),
+            "regularisation.warm_start": (regularisation.warm_start, "start from a run without it by init_from"),
+            "optimiser.lr": (self.optimiser.lr != Optimiser().lr, "its rate is optimiser.generator_lr"),
+        }
+        for key, (is_set, why) in unused.items():
+            if is_set:
+                raise SettingsError(f"{key}: does not apply to a model with a discriminator; leave it out: {why}")
 
     def _check_class_imbalance(self) -> None:
         """Refuse the settings for class imbalance between sites if they would have no effect."""
@@ -411,6 +472,9 @@ class Experiment(Settings, frozen=True, kw_only=True):
 
     def _check_learner(self) -> None:
         """Refuse settings that the learner has no use for."""
+        self._check_discriminator_steps()
+        if self.is_paired:
+            self._check_paired()
         if self.classifier is None:
             self._check_loss()
             self._check_class_imbalance()
@@ -433,6 +497,8 @@ class Experiment(Settings, frozen=True, kw_only=True):
                 "run.metrics: these metrics are for a GAN's samples, and a classifier always reports its "
                 "accuracy; remove them"
             )
+        if self.is_paired:
+            return
         defaults = {field.name: field.default for field in msgspec.structs.fields(Experiment)}
         for name in ("loss", "regularisation", "conditional", "class_statistics"):
             if getattr(self, name) != defaults[name]:

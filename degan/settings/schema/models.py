@@ -195,6 +195,9 @@ class OwnTask(Settings, frozen=True, tag_field="name", tag="task"):
     """Your own model with its loss; see [custom models](own-code.md)."""
 
     image_size: CustomImageSize = 32
+    adversarial: Added[bool] = False
+    """The model also trains against your `discriminator`, with a GAN's settings; see [paired
+    images](own-gan.md#paired-images). `--code` sets it."""
 
 
 class OwnScript(Settings, frozen=True, tag_field="name", tag="script"):
@@ -286,7 +289,7 @@ class Regularisation(Settings, frozen=True):
     """Weight of the gradient penalty. Only `wasserstein_gp` uses it."""
     weight_clip: Weight = 0.0
     """After each of its steps every weight of the discriminator is clipped to this size. 0: no clipping. Only for
-    `wasserstein_gp`."""
+    `wasserstein_gp` and `own`."""
     spectral_norm: bool = False
     """Divide each weight matrix of the discriminator by its largest singular value."""
     augment: tuple[Literal["color", "translation", "cutout"], ...] = ()

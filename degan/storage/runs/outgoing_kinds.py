@@ -23,7 +23,8 @@ WITH_BATCH_NORM = (models.Lsgan, models.Dcgan, models.Degan, models.ResnetGan, m
 
 def combine(settings: Experiment, policies: Sequence[OutgoingPolicy]) -> Outgoing:
     """The kinds of plain training and of the policies that a run sends, and that all the policies allow."""
-    names = ("generator", "discriminator") if settings.classifier is None else ("classifier",)
+    names = ["generator" if settings.classifier is None else "classifier"]
+    names += ["discriminator"] if settings.has_discriminator else []
     networks = describe_networks(settings, names)
     terms = Terms(networks, describe_update(settings, networks))
     for policy in policies:

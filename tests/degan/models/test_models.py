@@ -128,7 +128,7 @@ def test_points_are_not_bounded():
     ("settings", "shape", "begins"),
     [
         (Dcgan(), (2,), "model.name"),
-        (Mlp(), (3,), "model.name"),
+        (Mlp(), (13,), "model.name: mlp .* vectors of 13 values; write your own generator"),
         (Dcgan(), (4, 32, 32), "model.name"),
         (Dcgan(), (1, 32, 28), "model.name"),
         (

@@ -14,6 +14,8 @@ from degan.data.base import Batch
 from degan.errors import WeightsError
 from degan.models import pretrained
 from degan.models.projection import MAPS, STAGES, Projection
+from degan.training.adversarial import Samples
+from degan.training.gan_losses import Side
 from degan.training.gan_pair import GanPair
 from tests.golden.runs import live
 from tests.support.pretrained import RANDOM, random_resnet
@@ -64,7 +66,7 @@ def test_the_short_cuts_of_the_recipe_compute_the_plain_step():
     # Labels that are not one object take the plain path.
     gradients = []
     for both in ((labels, labels), (labels, labels.clone())):
-        pair.backward_discriminator(real, fake, labels=both)
+        pair.backward_discriminator(Samples(Side(real, both[0]), Side(fake, both[1])))
         gradients.append(pair.discriminator.gradient.clone())
     assert torch.allclose(*gradients, atol=1e-5) and discriminator.pixel.directions.grad.any()
 

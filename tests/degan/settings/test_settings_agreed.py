@@ -91,6 +91,10 @@ def test_every_setting_that_is_not_private_is_agreed_on():
         key = leaves()[path].key
         one, two = (agreed_values(settings, PAIR, {}) for settings in both(path))
         expected = set() if key in PRIVATE else {key}
+        if path == "classifier[task].adversarial":
+            # With it, the workers also read these settings of a GAN.
+            of_gans = "loss", "conditional", "regularisation.", "optimiser.generator_lr", "optimiser.discriminator_lr"
+            expected |= {name for name in two if name.startswith(of_gans)}
         if (found := differing(one, two)) != expected or (fingerprint(one) == fingerprint(two)) != (not expected):
             wrong[path] = found
     assert wrong == {}

@@ -597,6 +597,8 @@ def test_every_setting_of_a_mode_has_its_row(mode):
     mine -= {"data.num_workers", "data.prefetch_factor"}
     # Of this see tests/degan/features/study/test_life.py.
     mine -= {"security.inputs"}
+    # Of this see tests/degan/training/test_gan_contract.py.
+    mine -= {"discriminator_steps"}
     rows = {row.path for (of, _), some in ROWS.items() if of == mode for row in some}
     assert rows | UNUSED.get(mode, {}).keys() == mine
     assert not rows & UNUSED.get(mode, {}).keys()

@@ -63,6 +63,8 @@ def test_every_setting_of_a_classifier_has_its_row():
     needed = {path for path in needed if "[private]" not in path}
     # This one needs pretrained weights, and has its own tests.
     needed = {path for path in needed if "[pretrained]" not in path}
+    # See tests/degan/training/test_gan_contract.py.
+    needed.remove("classifier[task].adversarial")
     assert needed - {"classifier[own].image_size", "classifier[task].image_size"} == TABLE.keys()
 
 

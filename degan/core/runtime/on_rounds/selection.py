@@ -373,7 +373,7 @@ class CohortPolicy:
         samples = [peer_info["samples"] for peer_info in self._peer_infos.values() if "samples" in peer_info]
         if not every or members < 2 or not samples:
             return False
-        step_samples = self._settings.data.batch_size * self._settings.optimiser.accumulate
+        step_samples = self._settings.data.batch_size * self._settings.batches_a_step
         epoch = sum(samples) / len(samples) / (step_samples * self._mode.local_steps)
         return step % max(1, round(every * epoch)) == 0
 

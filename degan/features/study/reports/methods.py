@@ -94,7 +94,7 @@ def _training(results: Results) -> Iterator[str]:
     yield f"{_describe_model(settings)} was trained with {algorithm} for {duration}, with seed {settings.seed}."
 
     if not (settings.is_script or settings.has_epsilon or settings.is_discriminant):
-        rates = ("lr",) if settings.classifier is not None else ("generator_lr", "discriminator_lr")
+        rates = ("generator_lr", "discriminator_lr") if settings.has_discriminator else ("lr",)
         optimiser = settings.optimiser
         values = _settings_suffix(
             optimiser, (*rates, *["betas"] * (optimiser.algorithm != "sgd")), without=("algorithm",)
@@ -142,7 +142,7 @@ def _describe_model(settings: Experiment) -> str:
     else:
         kind = "generator" if settings.has_epsilon else "conditional GAN" if settings.conditional else "GAN"
     if name == "task":
-        return f"A {kind}"
+        return f"A {kind}" + " with a discriminator" * settings.is_paired
     return f"A {kind} ({', '.join(['custom' if name == 'own' else name, *_non_defaults(network)])})"
 
 

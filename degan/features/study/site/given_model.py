@@ -32,7 +32,7 @@ from degan.storage.runs.lines import read_object
 from degan.training import build, class_digest
 from degan.training.frozen import frozen_parameters
 from degan.training.learner import GradientLearner
-from degan.training.names import CLASSIFIER
+from degan.training.names import CLASSIFIER, DISCRIMINATOR, network_of
 from degan.training.protocol import Learner
 
 # The data settings that change a network's input.
@@ -92,6 +92,8 @@ def load(learner: Learner, settings: Experiment, source: Source, found: DatasetS
 
     network = learner.modules[CLASSIFIER]
     prefix = f"{CLASSIFIER}."
+    if settings.is_paired and any(name.startswith(prefix) for name in tensors):
+        tensors = {name: tensor for name, tensor in tensors.items() if network_of(name) != DISCRIMINATOR}
     if tensors.keys() <= network.state_dict().keys() or not all(name.startswith(prefix) for name in tensors):
         tensors = {prefix + name: tensor for name, tensor in tensors.items()}
     try:

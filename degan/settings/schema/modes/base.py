@@ -88,7 +88,7 @@ def check_updates(updates: Updates, experiment: Experiment) -> None:
     Raises:
         SettingsError: names the key.
     """
-    if updates == "alternating" and experiment.classifier is not None:
+    if updates == "alternating" and not experiment.has_discriminator:
         raise SettingsError("mode.updates: alternating needs a GAN's two networks, but this is a classifier; remove it")
 
 

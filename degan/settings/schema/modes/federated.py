@@ -82,7 +82,7 @@ class Federated(ModeSettings, frozen=True, tag="federated"):
         Raises:
             SettingsError: names the key.
         """
-        if self.order == "discriminator_first" and experiment.classifier is not None:
+        if self.order == "discriminator_first" and not experiment.has_discriminator:
             raise SettingsError(
                 "mode.order: discriminator_first needs a GAN's two networks, but this is a classifier; remove it"
             )
