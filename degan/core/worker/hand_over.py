@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 import msgspec
 import torch
 
-from degan.core.runtime import final_model
+from degan.core.runtime import final_average, final_model
 from degan.core.runtime.deployment import Deployment
 from degan.core.runtime.mode import Arrays, HasRounds, Mode
 from degan.core.worker.best_round import BestRound
@@ -63,6 +63,7 @@ class HandOver:
         """After the last step, publish this worker's part of the result and its finish mark."""
         mode = self._mode
         settings = self._settings
+        self._agree_on_average(step)
         if mode.ends_alike:
             saved = mode.state()[0] if settings.mode.traits.has_noise else {}
             self._publish_final(step, saved, is_needed=mode.is_first() or not mode.is_shared)
@@ -91,6 +92,14 @@ class HandOver:
                 self._publish(bus, learner, {}, BEST)
             if best_models := final_model.models_of(self._settings, learner, {}, best, BEST):
                 self._mark(bus, self._model_digests(step, {}) | best_models, is_taken)
+
+    def _agree_on_average(self, step: int) -> None:
+        bus, learner = self._mode.bus, self._workload.learner
+        if bus is None or not self._workload.outgoing.sends(final_average.BOARD):
+            return
+        if final_average.has_shared_generator(self._settings, learner):
+            with self._logging_bus_errors("this worker's generator may differ from the others'"):
+                final_average.FinalAverage(bus, self._settings, learner, step, self._log).agree()
 
     def _publish_final(self, step: int, saved: Arrays, is_needed: bool, is_taken: bool = False) -> None:
         """Publish the final model. See `publish_best` for the flags, and `final_model.give` for `saved`."""

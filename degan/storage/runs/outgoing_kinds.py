@@ -321,6 +321,16 @@ KINDS = (
         details=_describe_joiner_state,
     ),
     MessageKind(
+        ("ema", "ema_sketch"),
+        "after the last step, the generator's EMA or some of its values, so that all workers end with the same one",
+        "a GAN in partial exchange",
+        lambda settings: (
+            isinstance(settings.mode, PartialExchange)
+            and settings.model is not None
+            and not _is_local(settings, "generator")
+        ),
+    ),
+    MessageKind(
         ("final",),
         "the final model, for workers that are away at the end and for the organiser of a study",
         "partial exchange; a graph; rounds; one shot and cellular in a study; not with `bus.keep_result_h: 0`",
