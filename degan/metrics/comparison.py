@@ -31,11 +31,11 @@ def why_incomparable(rows: Rows, side: str, part: str = "test") -> str:
     return ""
 
 
-def compare(alone: Rows, other: Rows, tick: Callable[[], None] = lambda: None) -> Comparison | str:
+def compare(alone: Rows, other: Rows, tick: Callable[[], None] = lambda: None, workers: int = 1) -> Comparison | str:
     """Compare the model trained alone with another model; return the reason as a string if that is impossible.
 
     Args:
-        tick: as in `degan.metrics.difference_intervals.bootstrap_difference_interval`.
+        tick, workers: as in `degan.metrics.difference_intervals.bootstrap_difference_interval`.
     """
     if reason := why_incomparable(other, "together") or why_incomparable(alone, "alone"):
         return reason
@@ -47,7 +47,7 @@ def compare(alone: Rows, other: Rows, tick: Callable[[], None] = lambda: None) -
         return Comparison(
             counts["cases"], first.value, first.value, 0.0, 0.0, display_name, kind.better, counts["patients"]
         )
-    return _compare_statistics(name, first, primary_statistic(other)[1], alone.cases.patients, tick)
+    return _compare_statistics(name, first, primary_statistic(other)[1], alone.cases.patients, tick, workers)
 
 
 def compare_pooled(sites: Sequence[tuple[Rows, Rows]], tick: Callable[[], None] = lambda: None) -> Comparison | str:
@@ -65,9 +65,9 @@ def compare_pooled(sites: Sequence[tuple[Rows, Rows]], tick: Callable[[], None] 
     return _compare_statistics(primary_statistic(sites[0][0])[0], first, second, patients, tick)
 
 
-def compare_accuracies(alone: np.ndarray, together: np.ndarray, patients: np.ndarray) -> Comparison:
-    """Compare two classifiers by the cases that each gets right, bool `(seeds, n)`."""
-    interval = difference_intervals.mean_difference_interval(alone, together, patients)
+def compare_accuracies(alone: np.ndarray, together: np.ndarray, patients: np.ndarray, workers: int = 1) -> Comparison:
+    """Compare two classifiers by the cases that each gets right, bool `(seeds, n)`; `workers` is as in `compare`."""
+    interval = difference_intervals.mean_difference_interval(alone, together, patients, workers)
     return Comparison(
         samples=len(patients),
         alone=float(alone.mean()),
@@ -80,22 +80,24 @@ def compare_accuracies(alone: np.ndarray, together: np.ndarray, patients: np.nda
 
 
 def _compare_statistics(
-    name: str, first: Statistic, second: Statistic, patients: np.ndarray, tick: Callable[[], None]
+    name: str, first: Statistic, second: Statistic, patients: np.ndarray, tick: Callable[[], None], workers: int = 1
 ) -> Comparison | str:
     kind = metrics.kind_of(name)
     cases = len(patients)
     if isinstance(first, PerCase) and isinstance(second, PerCase):
         if name == ACCURACY:
-            return compare_accuracies(first.values[None], second.values[None], patients)
+            return compare_accuracies(first.values[None], second.values[None], patients, workers)
         # Drop a case that is NaN for either model, so that both means cover the same cases.
         is_kept = ~np.isnan(first.values + second.values)
         if not is_kept.any():
             return f"no test case has a value of {kind.word} with both models; check your function"
         first, second, patients = PerCase(first.values[is_kept]), PerCase(second.values[is_kept]), patients[is_kept]
-        interval = difference_intervals.mean_difference_interval(first.values[None], second.values[None], patients)
+        interval = difference_intervals.mean_difference_interval(
+            first.values[None], second.values[None], patients, workers
+        )
     else:
         interval = difference_intervals.bootstrap_difference_interval(
-            _as_whole_set(first), _as_whole_set(second), patients, tick
+            _as_whole_set(first), _as_whole_set(second), patients, tick, workers
         )
 
     # A difference of proportions lies between -1 and 1.

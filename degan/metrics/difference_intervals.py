@@ -8,6 +8,9 @@ as with rare events (Satterthwaite's approximation).
 Both intervals add two pseudo-observations of the typical size of a difference, one in favour of each model. These keep
 the interval wide if few patients differ, or all differ equally. If both models were trained with several seeds, the
 variance between the seeds is added. `benchmarks/intervals.py` measures how often a difference is claimed.
+
+Where several workers answer one question, one of them would often differ by chance. A difference then counts only if
+its interval also excludes zero at the confidence for all of them together (Bonferroni's correction).
 """
 
 from __future__ import annotations
@@ -41,12 +44,15 @@ class Interval(NamedTuple):
     doubt: str = ""
 
 
-def mean_difference_interval(alone: np.ndarray, together: np.ndarray, patients: np.ndarray | None = None) -> Interval:
+def mean_difference_interval(
+    alone: np.ndarray, together: np.ndarray, patients: np.ndarray | None = None, workers: int = 1
+) -> Interval:
     """Return the interval of the difference of two means over cases.
 
     Args:
         alone, together: finite `(seeds, n)`, n > 0; one row per training run.
         patients: integers `(n,)`; None for independent cases.
+        workers: how many workers make this comparison on shards of one dataset.
     """
     differences = together.astype(np.float64) - alone
     seeds, count = differences.shape
@@ -67,18 +73,21 @@ def mean_difference_interval(alone: np.ndarray, together: np.ndarray, patients: 
         terms.append((differences.mean(axis=1).var(ddof=1) / seeds, seeds - 1))
 
     variance = sum(term for term, _ in terms)
-    margin = _t_margin(variance, variance**2 / sum(term**2 / degrees for term, degrees in terms))
-    return _make_interval(centre - margin, centre + margin, _few_patients_caveat(observations))
+    dof = variance**2 / sum(term**2 / degrees for term, degrees in terms)
+    margin = _t_margin(variance, dof)
+    doubt = _few_patients_caveat(observations) or _chance_caveat(centre, variance, dof, workers)
+    return _make_interval(centre - margin, centre + margin, doubt)
 
 
 def bootstrap_difference_interval(
-    alone: WholeSet, together: WholeSet, patients: np.ndarray, tick: Callable[[], None] = lambda: None
+    alone: WholeSet, together: WholeSet, patients: np.ndarray, tick: Callable[[], None] = lambda: None, workers: int = 1
 ) -> Interval:
     """Return the interval of the difference in any metric. Both values must be finite.
 
     Args:
         patients: integers `(n,)`.
         tick: called before each resample; may raise to cancel.
+        workers: as in `mean_difference_interval`.
     """
     random = np.random.default_rng(_SEED)
     difference = together.value - alone.value
@@ -113,6 +122,7 @@ def bootstrap_difference_interval(
     tails = np.quantile(resampled, [(1 - CONFIDENCE) / 2, (1 + CONFIDENCE) / 2]) if len(resampled) else [0.0, 0.0]
 
     doubt = "; ".join(filter(None, [_few_patients_caveat(count), undefined_caveat(undefined)]))
+    doubt = doubt or _chance_caveat(centre, spread / (count + 2) ** 2, dof, workers)
     return _make_interval(min(centre - margin, tails[0]), max(centre + margin, tails[1]), doubt)
 
 
@@ -145,8 +155,13 @@ def _typical_difference(differences: np.ndarray, values: np.ndarray) -> float:
     return 1.0
 
 
-def _t_margin(variance: float, dof: float) -> float:
-    return float(stdtrit(dof, (1 + CONFIDENCE) / 2) * math.sqrt(variance))
+def _t_margin(variance: float, dof: float, comparisons: int = 1) -> float:
+    return float(stdtrit(dof, 1 - (1 - CONFIDENCE) / (2 * comparisons)) * math.sqrt(variance))
+
+
+def _chance_caveat(centre: float, variance: float, dof: float, workers: int) -> str:
+    is_chance = _t_margin(variance, dof) < abs(centre) <= _t_margin(variance, dof, workers)
+    return f"within chance for one of {workers:,} workers" * bool(is_chance)
 
 
 def _few_patients_caveat(patients: int) -> str:

@@ -78,8 +78,8 @@ MUTANTS = (
     Mutant(
         "the interval of a mean counts images",
         COMPARISON,
-        "mean_difference_interval(first.values[None], second.values[None], patients)",
-        "mean_difference_interval(first.values[None], second.values[None])",
+        "first.values[None], second.values[None], patients, workers\n",
+        "first.values[None], second.values[None], None, workers\n",
         f"{T}the_interval_of_a_mean_is_the_t_interval_of_the_patients",
     ),
     Mutant(
@@ -92,15 +92,15 @@ MUTANTS = (
     Mutant(
         "the interval of an accuracy counts images",
         JUDGE,
-        "compare_accuracies(alone, together, cases.patients)",
-        "compare_accuracies(alone, together, cases.numbers)",
+        "compare_accuracies(alone, together, cases.patients, ",
+        "compare_accuracies(alone, together, cases.numbers, ",
         f"{T}the_interval_of_an_accuracy_is_the_t_interval_of_the_patients",
     ),
     Mutant(
         "an interval has 90%",
         "degan/metrics/difference_intervals.py",
-        "stdtrit(dof, (1 + CONFIDENCE) / 2)",
-        "stdtrit(dof, CONFIDENCE)",
+        "1 - (1 - CONFIDENCE) / (2 * comparisons)",
+        "1 - (1 - CONFIDENCE) / comparisons",
         f"{T}the_interval_of_a_mean_is_the_t_interval_of_the_patients",
     ),
     Mutant(

@@ -300,8 +300,8 @@ MUTANTS = (
     Mutant(
         "the verdict's interval is over images",
         "degan/features/verdict/baseline.py",
-        "overall=compare_accuracies(alone, together, cases.patients)",
-        "overall=compare_accuracies(alone, together, cases.numbers)",
+        "overall=compare_accuracies(alone, together, cases.patients, ",
+        "overall=compare_accuracies(alone, together, cases.numbers, ",
         VERDICT,
     ),
     Mutant(

@@ -66,6 +66,11 @@ class _OnShard:
     shard: Shard
     progress: Callable[[float], None]
 
+    @property
+    def _comparisons(self) -> int:
+        """The shards of one dataset ask one question several times; a site with its own data asks its own."""
+        return self.settings.workers if self.settings.splits_one_dataset else 1
+
     def _test_at_sites(self, measure: Callable[[Experiment], tuple[int, list[float]]]) -> Iterator[AtSite]:
         """Test both models at each site; `measure` returns the number of cases, and both results if there are any."""
         for worker in range(len(self.settings.data.site_roots)):
@@ -97,7 +102,7 @@ class _OnShard:
             unseen = compare_accuracies(alone[:, ~is_own], together[:, ~is_own], cases.patients[~is_own])
         return Verdict(
             step=self.step,
-            overall=compare_accuracies(alone, together, cases.patients),
+            overall=compare_accuracies(alone, together, cases.patients, self._comparisons),
             own=own,
             unseen=unseen,
             classes=[OfClass(*row) for row in zip(names, trained, tested, *accuracies, strict=True)],
@@ -245,7 +250,7 @@ class Task(_OnShard):
         """Compute the verdict from the ranking metric."""
         if comparison.primary_statistic(alone)[0] == comparison.ACCURACY and alone.answers and together.answers:
             return self._compare_accuracy(alone.answers.is_right[None], together.answers.is_right[None], alone.cases)
-        result = comparison.compare(alone, together, self._tick)
+        result = comparison.compare(alone, together, self._tick, self._comparisons)
         if isinstance(result, str):
             return Verdict(step=self.step, why_not=result)
         return Verdict(step=self.step, overall=result)

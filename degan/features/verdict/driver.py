@@ -18,6 +18,7 @@ from degan.core.worker.progress import LINE_S
 from degan.errors import UsageError
 from degan.features.verdict import model_advice, records, verdict_text
 from degan.features.verdict.records import Personal, Verdict
+from degan.settings.schema.data import All, Iid, Sample
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import OwnTask
 
@@ -54,6 +55,8 @@ def compute(settings: Experiment, step: int, subject: AbstractContextManager[Sub
     try:
         with subject as models:
             verdict = models.compare()
+            if isinstance(settings.data.split, Iid | All | Sample) and not settings.is_script:
+                verdict = msgspec.structs.replace(verdict, has_equal_shards=True)
             if settings.run.personal and verdict.personal is None:
                 return msgspec.structs.replace(verdict, personal=models.choose_personal())
             return verdict

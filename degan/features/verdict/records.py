@@ -92,6 +92,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
         personal: only with `run.personal`, like the next two.
         unseen: the comparison on the classes that the worker does not train on; None if there are none.
         elsewhere: the comparison on the other sites' test samples, if all sites are on one machine.
+        has_equal_shards: true if the workers hold random samples of one dataset, of equal size; else unset.
     """
 
     step: Count
@@ -106,6 +107,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     personal: Personal | None = None
     unseen: Comparison | None = None
     elsewhere: Comparison | None = None
+    has_equal_shards: bool | msgspec.UnsetType = msgspec.UNSET
 
     def as_shared(self) -> Verdict:
         """The verdict as sent to a study's organiser: without per-class and per-site rows or validation scores."""

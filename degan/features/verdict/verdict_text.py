@@ -41,12 +41,15 @@ def by_name(verdicts: Mapping[int, Verdict], seats: Sequence[str]) -> Verdicts:
 
 
 def sentence(verdicts: Verdicts) -> str:
-    """The effect of training together, in one sentence."""
+    """The effect of training together, in one sentence; a second says why equal shards leave little to gain."""
     with_verdict = {name: verdict for name, verdict in verdicts.items() if verdict.overall}
     if not with_verdict:
         reasons = {verdict.why_not for verdict in verdicts.values()}
         name, first = next(iter(verdicts.items()))
         return f"No verdict{'' if len(reasons) == 1 else f' for {name}'}: {first.why_not}."
+    comparisons = [verdict.overall for verdict in with_verdict.values() if verdict.overall]
+    if all(map(_is_expected_of_equal_shards, with_verdict.values())):
+        return _equal_shards_sentences(with_verdict, comparisons)
     if len(with_verdict) == 1:
         return _single_worker_sentence(*with_verdict.popitem())
 
@@ -55,6 +58,34 @@ def sentence(verdicts: Verdicts) -> str:
         return f"Training together was {overall}."
     own = tally([verdict.own or verdict.overall for verdict in with_verdict.values() if _held_classes(verdict)])
     return f"On all classes, training together was {overall}; on a worker's own classes it was {own}."
+
+
+def _is_expected_of_equal_shards(verdict: Verdict) -> bool:
+    """Equal shards explain no difference, and a GAN's loss: its samples displace real ones that are as good."""
+    expected = ("unclear", "loss") if verdict.batches is None else ("unclear",)
+    return bool(verdict.has_equal_shards) and verdict.overall is not None and verdict.overall.outcome in expected
+
+
+def _equal_shards_sentences(verdicts: Verdicts, comparisons: Sequence[Comparison]) -> str:
+    """What was measured comes first, because the outcome alone reads as a failure of the training."""
+    name, verdict = next(iter(verdicts.items()))
+    first = comparisons[0]
+    if len(comparisons) == 1:
+        values, outcome = _format_comparison(first), f"{WORDS[first.outcome]} for {name}"
+    else:
+        alone, together = fmean(one.alone for one in comparisons), fmean(one.together for one in comparisons)
+        values = f"{value(first, alone)} alone and {value(first, together)} together, on average"
+        outcome = tally(comparisons)
+
+    measured = f"The model's {word(first)} on held-out data"
+    if verdict.batches is None:
+        measured = "The accuracy of a small classifier, trained on a worker's data without and with generated samples,"
+    has_loss = any(one.outcome == "loss" for one in comparisons)
+    return (
+        f"{measured} is {values}: {outcome}. Each worker holds an equal, random share of one dataset; if that share is "
+        "ample, the others add little that is new, and little is to gain. Expect a gain where workers have few samples "
+        "or different classes." + " A loss means that the samples are poorer than real ones; train longer." * has_loss
+    )
 
 
 def _single_worker_sentence(name: str, verdict: Verdict) -> str:
