@@ -19,6 +19,7 @@ from degan.data.base import ImageSource, Source, sha256_of
 from degan.data.data_set import DIGEST_DIGITS, DataSet
 from degan.data.dataset_summary import LeftOut
 from degan.data.declared import UNUSED_PLANE, UNUSED_WINDOW, ClassMap, class_map
+from degan.data.discarded import EXTRA_CHANNEL, GREYED, Discarded
 from degan.data.extras import BY_CODE
 from degan.data.folder.reading import LATEST
 from degan.data.formats import Format, Formats
@@ -199,7 +200,11 @@ def dataset(data: Data, file: Path) -> DataSet:
         if chosen := [position for position in validated.kept if volume_labels[position] >= 0]:
             valid_source = source_of(volumes, volume_labels, listed.joined(listed.groups), np.array(chosen))
 
-    warnings = [*guesses.warnings, *dict.fromkeys(warnings)]
+    count, _, height, width, stored_channels = images.shape
+    discarded = Discarded()
+    losses = [*[EXTRA_CHANNEL] * (stored_channels == 4), *[GREYED] * (stored_channels > channels == 1)]
+    discarded.add(file.name, (width, height), losses, count)
+    warnings = [*guesses.warnings, *dict.fromkeys(warnings), *discarded.warnings()]
     return DataSet(
         read,
         parts=origin,

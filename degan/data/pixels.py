@@ -178,9 +178,14 @@ def make_upright(image: Image.Image) -> Image.Image:
     return image if transpose is None else image.transpose(transpose)
 
 
+def has_alpha(image: Image.Image) -> bool:
+    """Whether an image has an alpha channel, or a transparent colour."""
+    return "transparency" in image.info or image.mode in ("LA", "La", "PA", "RGBA", "RGBa")
+
+
 def _remove_alpha(image: Image.Image, mode: str) -> Image.Image:
     """Convert an 8-bit image to "L" or "RGB", without transparency."""
-    if "transparency" in image.info or image.mode in ("LA", "La", "PA", "RGBA", "RGBa"):
+    if has_alpha(image):
         if image.mode in ("La", "RGBa"):
             image = image.convert("LA" if image.mode == "La" else "RGBA")
         rgba = image.convert("RGBA")

@@ -7,7 +7,7 @@ something that a file needs, the file is refused.
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ from degan.data.base import resize, to_floats
 from degan.data.custom import sample
 from degan.data.custom.sample import UNSCALED, format_shape
 from degan.data.dataset_summary import LeftOut
+from degan.data.discarded import CROPPED, EXTRA_CHANNEL
 from degan.data.folder import header_rules
 from degan.data.folder.check import read_extremes, read_metadata
 from degan.data.folder.image_format import ImageMetadata
@@ -119,6 +120,7 @@ class Preprocessor:
         scale = self._scaling(Format.of_array(slices), functools.partial(_extremes, slices), name).scale
         slices = slices if scale is None else scale.apply(slices)
         self._note_channels(slices.shape[-1] > 1, name)
+        self._note_losses(slices.shape[1:3], [EXTRA_CHANNEL] * (slices.shape[-1] == 4), name)
         if len(slices) > 1:
             self._remarks.add(f"read as volumes of {len(slices):,} slices, with a prediction for each", name)
         for number, one in enumerate(
@@ -128,7 +130,9 @@ class Preprocessor:
 
     def read_item(self, given: Any, name: str) -> torch.Tensor:
         """Preprocess a sample in the format that a custom dataset returns."""
-        parsed = sample.read(given).crop_and_convert(self._data.size, self._data.channels)
+        whole = sample.read(given)
+        parsed = whole.crop_and_convert(self._data.size, self._data.channels)
+        self._note_losses(whole.shape[1:] if self._data.size else (), whole.losses(self._data.channels), name)
         kind = EIGHT_BITS if parsed.kind in sample.EIGHT_BITS else parsed.kind
         known = self._steps.kinds
         if known is not None and kind not in known and kind not in WIDE_KINDS:
@@ -165,6 +169,7 @@ class Preprocessor:
                 "the run does not record whether it has rotated and scaled such files; predict in a site's run folder"
             )
         self._note_channels(metadata.kind == COLOUR, name)
+        self._note_losses(metadata.size, metadata.losses, name)
         if metadata.is_animation:
             self._remarks.add("with several pages or volumes, of which only the first is used", name)
         if metadata.image_type in header_rules.REASONS:
@@ -194,6 +199,10 @@ class Preprocessor:
             self._remarks.add("in colour, and converted to greyscale for the model", name)
         if not has_colour and self._shape[0] == 3:
             self._remarks.add("grey, and given to a model that takes colour images", name)
+
+    def _note_losses(self, cropped_sides: Sequence[int], losses: Sequence[str], name: str) -> None:
+        for loss in [*[CROPPED] * (len(set(cropped_sides)) > 1), *losses]:
+            self._remarks.add(loss, name)
 
     def _crop_side(self, image_side: int) -> int:
         """Return the side of the reader's square crop. Images of a built-in dataset are resized afterwards."""

@@ -18,6 +18,7 @@ import torch
 from PIL import Image, ImageOps
 
 from degan.data.base import to_floats
+from degan.data.discarded import EXTRA_CHANNEL, GREYED, losses_of
 from degan.data.pixels import COLOUR, FLOATS, GREY, INTEGERS, Scale, kind_of, make_upright, to_pixels
 
 # Two more kinds of values: 8-bit data that is not a PIL image, and floats that are not rescaled.
@@ -57,6 +58,13 @@ class ParsedSample(NamedTuple):
         if isinstance(self.values, Image.Image) and self.kind in EIGHT_BITS:
             return to_pixels(self.values, self.shape[0], {})
         return np.asarray(self.values)
+
+    def losses(self, channels: int | None) -> list[str]:
+        """What a conversion to these channels discards, as in `degan.data.discarded`."""
+        greyed = [GREYED] * (channels == 1 and len(self.shape) == 3 and self.shape[0] == 3)
+        if isinstance(self.values, Image.Image):
+            return [*losses_of(self.values), *greyed]
+        return [*[EXTRA_CHANNEL] * (self.is_last and self.values.shape[2] == 4), *greyed]
 
     def crop_and_convert(self, size: int | None, channels: int | None) -> ParsedSample:
         """Centre-crop and resize an image, and convert it to grey if `channels` is 1.

@@ -30,6 +30,7 @@ from degan.data.custom.sample import BYTES, EIGHT_BITS, UNSCALED, ParsedSample, 
 from degan.data.data_set import DIGEST_DIGITS, PARTS, DataSet
 from degan.data.dataset_summary import LeftOut
 from degan.data.declared import UNUSED_WINDOW, ClassMap, class_map
+from degan.data.discarded import Discarded
 from degan.data.history import Rules, SampleRecord
 from degan.data.names import shown
 from degan.data.pixels import COLOUR, GREY, RULE_OF_8_BITS, WIDE_KINDS, Ranges, Scale, to_pixels
@@ -165,15 +166,18 @@ def build_data_set(datasets: Sequence[Any], data: Data = _DEFAULT_SETTINGS, vali
         UsageError: a sample or a label cannot be used.
     """
     ranges = Ranges()
+    discarded = Discarded()
     patients = patients_of([*datasets, *([] if valid is None else [valid])], data.group_by)
     item_options = data.size, data.channels, data.label_column
     train_items, test_items = (_Items(one, numbers, *item_options) for one, numbers in part_indices(datasets, patients))
     check_column(datasets[0], data.label_column)
     # Random augmentation, and hence the set of duplicates, is then the same at every worker.
     with user_code.fixed_seed():
-        train = _scan(train_items, ranges)
+        train = _scan(train_items, ranges, discarded)
         test = (
-            _scan(test_items, ranges) if len(test_items.numbers) else _ScannedPart(test_items, train.shape, [], [], b"")
+            _scan(test_items, ranges, discarded)
+            if len(test_items.numbers)
+            else _ScannedPart(test_items, train.shape, [], [], b"")
         )
     shape = common(train.shape, test.shape)
     if shape is None:
@@ -193,7 +197,7 @@ def build_data_set(datasets: Sequence[Any], data: Data = _DEFAULT_SETTINGS, vali
     local_classes = classes
     mapped = None
     left_out = LeftOut()
-    warnings = list(_value_warnings(ranges, shape, data))
+    warnings = [*_value_warnings(ranges, shape, data), *discarded.warnings()]
     if data.classes or data.label_map:
         counts = dict(zip(classes, np.bincount(np.concatenate(labels), minlength=len(classes)).tolist(), strict=True))
         mapped = class_map(data, counts, are_indices=not names and isinstance(train.labels[0].value, int))
@@ -263,7 +267,7 @@ def build_data_set(datasets: Sequence[Any], data: Data = _DEFAULT_SETTINGS, vali
 def _scan_valid(items: _Items, classes: Sequence[str]) -> tuple[_ScannedPart, np.ndarray]:
     """Scan a validation set, and map its labels to the other splits' classes. Raises UsageError on a mismatch."""
     with user_code.fixed_seed():
-        scanned = _scan(items, Ranges())
+        scanned = _scan(items, Ranges(), Discarded())
     valid_classes = class_names_of(items.dataset, items.label_column)
     if not set(valid_classes) <= set(classes):
         raise DataError(f"its classes are {', '.join(valid_classes)}; give all parts the same ones")
@@ -327,16 +331,20 @@ class _Items:
     channels: int | None = None
     label_column: str | None = None
 
-    def read(self, number: int) -> tuple[ParsedSample, Any]:
-        """Return a sample and its unparsed label. Raises UsageError if the sample is unusable."""
+    def read(self, number: int, discarded: Discarded | None = None) -> tuple[ParsedSample, Any]:
+        """Return a sample and its unparsed label, and count its losses. Raises UsageError if it is unusable."""
         item = user_code.call(f"dataset for sample {number}", self.dataset.__getitem__, number)
         try:
             raw_sample, label = split_item(item, self.label_column)
-            sample = read(raw_sample).crop_and_convert(self.size, self.channels)
+            given = read(raw_sample)
+            sample = given.crop_and_convert(self.size, self.channels)
         except (TypeError, ValueError, RuntimeError, OSError, UsageError) as error:
             raise _sample_error(number, f"cannot be used: {' '.join(str(error).split())}") from None
         if sample.kind not in EIGHT_BITS and not np.isfinite(np.asarray(sample.values)).all():
             raise _sample_error(number, "has values that are not finite")
+        if discarded is not None:
+            cropped_size = (given.shape[2], given.shape[1]) if self.size else None
+            discarded.add(f"sample {number}", cropped_size, given.losses(self.channels))
         return sample, label
 
 
@@ -421,8 +429,8 @@ class CustomSource(Source):
 # --- the startup scan -----------------------------------------------------------------------------
 
 
-def _scan(items: _Items, ranges: Ranges) -> _ScannedPart:
-    """Scan each item of a split, and widen `ranges` to include its values.
+def _scan(items: _Items, ranges: Ranges, discarded: Discarded) -> _ScannedPart:
+    """Scan each item of a split, widen `ranges` to include its values, and count its losses.
 
     Raises:
         UsageError: a sample is unusable, or differs from the first one in shape or in the type of its label.
@@ -434,7 +442,7 @@ def _scan(items: _Items, ranges: Ranges) -> _ScannedPart:
     contents = []
     digest = hashlib.sha256()
     for number in items.numbers.tolist():
-        sample, raw_label = items.read(number)
+        sample, raw_label = items.read(number, discarded)
         try:
             label = parse_label(raw_label)
         except ValueError as error:

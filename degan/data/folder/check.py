@@ -26,6 +26,7 @@ import PIL
 from PIL import Image
 
 from degan.data.base import sha256_of
+from degan.data.discarded import losses_of
 from degan.data.extras import BY_CODE
 from degan.data.folder.image_format import ImageMetadata, ScanRequest, ValueRange
 from degan.data.folder.reading import Reading
@@ -38,7 +39,7 @@ from degan.utils.cache import cache_folder, locked
 
 log = logging.getLogger(__name__)
 
-VERSION = 8  # The format version of the cached metadata; increment it when that changes.
+VERSION = 9  # The format version of the cached metadata; increment it when that changes.
 
 _EDGE_BYTES = 32 * 1024
 _BLOCK_BYTES = 4 * 1024
@@ -197,12 +198,13 @@ def _scan_file(path: Path, file: ImageFile, reading: Reading, must_decode: bool)
         with Image.open(stream) as image:
             kind = kind_of(image.mode)
             size = image.size
+            losses = losses_of(image)
             is_animation = image.format in _ANIMATED_FORMATS and bool(getattr(image, "is_animated", False))
             end = _END_MARKERS.get(image.format or "")
             may_be_cut = end is None or not content.rstrip(b"\0").endswith(end)
             values = _decode_range(image) if must_decode or may_be_cut or kind in WIDE_KINDS else None
         pixels = _pixel_digest(stream) if file.size <= _FULLY_HASHED_BYTES else ""
-    return ImageMetadata(file.marks, digest, kind, size, is_animation, values, pixels=pixels)
+    return ImageMetadata(file.marks, digest, kind, size, is_animation, values, pixels=pixels, losses=losses)
 
 
 def _pixel_digest(stream: BinaryIO) -> str:

@@ -48,6 +48,7 @@ class ImageMetadata(msgspec.Struct, frozen=True, array_like=True):
         other_unit: the RescaleType of a CT image that gets the Hounsfield range, for lack of a window, although it
             states another unit; else "".
         header_format: how its header scales its values; None if it does not.
+        losses: what decoding discards, as in `degan.data.discarded`.
         pixels: a pixel digest that duplicates share even if their headers differ; "" for a blank or a large ordinary
             image.
     """
@@ -69,6 +70,7 @@ class ImageMetadata(msgspec.Struct, frozen=True, array_like=True):
     pixels: str = ""
     other_unit: str = ""
     header_format: Format | None = None
+    losses: tuple[str, ...] = ()
 
     @property
     def format(self) -> Format:

@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator
 
 from degan.data.dataset_summary import NO_PART, UNLISTED, LeftOut
+from degan.data.discarded import GREYED, Discarded
 from degan.data.folder.image_format import ImageMetadata
 from degan.data.folder.label_lists import MISSING, SINGLE_CLASS, STYLEGAN_FOLDER
 from degan.data.folder.layout import ONLY_OTHER_FILES, FolderLayout
@@ -14,7 +15,7 @@ from degan.data.folder.parts import AssignedSamples
 from degan.data.folder.tree import Folder, ImageFile
 from degan.data.history import Rules
 from degan.data.names import few, shown
-from degan.data.pixels import WIDE_KINDS, Scale, choose_scale
+from degan.data.pixels import COLOUR, WIDE_KINDS, Scale, choose_scale
 from degan.settings.schema.data import Data
 
 # 8-bit images whose values span less than this are probably masks or labels.
@@ -139,6 +140,15 @@ def file_warnings(files: dict[ImageFile, ImageMetadata], scales: dict[str, Scale
                 f"{kind} of mixed ranges: all are scaled by {scale}, but {len(dark):,} of {len(wide):,} images hold "
                 f"values of a smaller range ({shown(file.path)}: {values.low:g} to {values.high:g})"
             )
+
+
+def loss_warnings(files: dict[ImageFile, ImageMetadata], channels: int) -> Iterator[str]:
+    """Warn of what the samples lack of their files."""
+    discarded = Discarded()
+    for file, metadata in files.items():
+        is_greyed = metadata.kind == COLOUR and channels == 1
+        discarded.add(file.path, metadata.size, [*metadata.losses, *[GREYED] * is_greyed])
+    return discarded.warnings()
 
 
 def _subfolder_names(folder: Folder) -> list[str]:

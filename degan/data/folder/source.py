@@ -209,6 +209,7 @@ def _build(
             *valid_warnings,
             *layout_warnings.patient_warnings(folder_layout, parts, data),
             *layout_warnings.file_warnings(files, {} if model else properties.scales),
+            *layout_warnings.loss_warnings(files, properties.channels),
             *([] if model else scale_warnings),
             *([UNUSED_WINDOW] if data.window and not scales else []),
         ],

@@ -14,6 +14,7 @@ import msgspec
 import numpy as np
 
 from degan.data.base import sha256_of
+from degan.data.discarded import EXTRA_CHANNEL
 from degan.data.extras import import_extra
 from degan.data.folder.image_format import ImageFormat, ImageMetadata, ScanRequest, ValueRange
 from degan.data.folder.reading import ACQUIRED, DEFAULT, MASK, SECTION, Reading
@@ -38,6 +39,7 @@ class Volume(NamedTuple):
         view: the plane and pixel aspect ratio of `slices`, which are already reoriented.
         image_type: as in `degan.data.folder.reading`.
         is_revised: whether version 1 of the decoding rules gives different slices.
+        has_alpha: whether the file has a fourth colour channel, which `slices` lacks.
     """
 
     slices: np.ndarray
@@ -46,6 +48,7 @@ class Volume(NamedTuple):
     view: SliceView
     image_type: str
     is_revised: bool
+    has_alpha: bool
 
 
 def read(path: Path, reading: Reading = DEFAULT) -> Volume:
@@ -62,7 +65,7 @@ def read(path: Path, reading: Reading = DEFAULT) -> Volume:
     is_mask = int(image.header["intent_code"]) in _LABEL_INTENTS
     image_type = MASK if is_mask else SECTION if len(slices) > 1 else ACQUIRED
     is_series = any(length > 1 for length in image.shape[3:])
-    return Volume(*_to_finite_real(slices), is_series, view, image_type, is_revised)
+    return Volume(*_to_finite_real(slices), is_series, view, image_type, is_revised, "A" in (stored.dtype.names or ()))
 
 
 def images(
@@ -77,14 +80,17 @@ def images(
 
 
 def scan(request: ScanRequest) -> ImageMetadata:
-    slices, kind, is_series, view, image_type, is_revised = read(request.path, request.reading)
+    slices, kind, is_series, view, image_type, is_revised, has_alpha = read(request.path, request.reading)
     blank = tuple(number for number, one in enumerate(slices) if one.min() == one.max())
     values = ValueRange(float(slices.min()), float(slices.max()), len(blank) == len(slices))
     size = view.size(slices.shape[2], slices.shape[1])
     planes = (view.plane,) if view.plane else ()
     metadata = ImageMetadata(request.marks, request.digest, kind, size, is_series, values, len(slices), blank)
     pixels = "" if values.is_constant else sha256_of([slices])[:16]
-    return msgspec.structs.replace(metadata, image_type=image_type, planes=planes, is_revised=is_revised, pixels=pixels)
+    losses = (EXTRA_CHANNEL,) * has_alpha
+    return msgspec.structs.replace(
+        metadata, image_type=image_type, planes=planes, is_revised=is_revised, pixels=pixels, losses=losses
+    )
 
 
 def _values(path: Path) -> np.ndarray:
