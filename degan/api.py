@@ -116,6 +116,54 @@ class Run:
             log.warning("%s", line)
         return result
 
+    def generate(
+        self,
+        count: int | None = None,
+        *,
+        seed: int = 0,
+        label: int | str | None = None,
+        truncation: float = 1.0,
+        interpolate: int | None = None,
+        as_8_bits: bool = False,
+        worker: int | None = None,
+        model: str | None = None,
+        device: str | None = None,
+        code: str | Path | None = None,
+    ) -> dict[str, Any]:
+        """Draw samples, like `degan generate`. `folder` may also be a file from `degan export`.
+
+        Args:
+            count: the number of samples (64), or with `interpolate` of paths (8).
+            label: only this class, by its index or its name.
+            truncation: the factor of the latents; below 1 the samples are more typical, and vary less.
+            interpolate: the number of samples on each path from one sample to another of its class.
+            as_8_bits: return uint8, also if the training images have more bits.
+            code: as in `predict`.
+
+        Returns:
+            The arrays of `--out FILE.npz`: `images` or `points`, and where they apply `labels`, `class_names` and
+            `window`.
+
+        Raises:
+            UsageError: the run has no generator, or an argument is out of range.
+        """
+        from degan.storage.artifacts.samples import as_arrays
+        from degan.synthetic.drawing import StoredGenerator
+        from degan.synthetic.options import DrawOptions
+        from degan.synthetic.output import draw
+
+        folder = Path(self.folder)
+        options = DrawOptions(count, seed, truncation, interpolate, as_8_bits)
+        options.check("{}={!r}")
+        user_code.use(None if code is None else str(code))
+        with user_code.using({} if code else _networks_of(folder)):
+            sampler = StoredGenerator.load(folder, worker, model_names.from_arguments(model), device)
+        sampler = sampler.with_options(options)
+        if sampler.units_caveat:
+            log.warning("%s", sampler.units_caveat)
+        labels = sampler.drawn if label is None else (sampler.label_of(str(label), log.warning, "label="),)
+        return as_arrays(draw(sampler, options.draws, int(seed), labels, interpolate, balanced=False))
+
     def metrics(self) -> list[dict[str, Any]]:
         """Return one dict per logged metric value, with the keys worker, step, metric and value."""
         return read_lines(self.folder / METRICS)

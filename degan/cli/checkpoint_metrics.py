@@ -29,9 +29,10 @@ from degan.features.cellular import mixture_files
 from degan.features.verdict import baseline, driver, model_advice, verdict_text
 from degan.features.verdict import records as verdict_file
 from degan.features.verdict.records import Verdict
-from degan.metrics import held_out
+from degan.metrics import full_fid, held_out
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.evaluators import create_evaluator
+from degan.metrics.inception import InceptionFeatures
 from degan.metrics.metric import Metric
 from degan.metrics.rows import Cases
 from degan.metrics.task_evaluator import TaskEvaluator
@@ -48,6 +49,7 @@ from degan.storage.runs.folder import DATA, read_run, worker_folders
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.metrics import COPIES, TEST_SAMPLES, as_fields, doubt, is_distance, kind_of, parse, plain
 from degan.storage.runs.model_names import Name
+from degan.synthetic.drawing import StoredGenerator
 from degan.trained.saved import Saved
 from degan.training.device import pick_for_command
 
@@ -63,6 +65,8 @@ def evaluate(arguments: argparse.Namespace) -> int:
         raise UsageError("--mean averages all workers; remove --worker")
     if arguments.baseline and (arguments.part or arguments.model):
         raise UsageError("--baseline compares the final models on the test part; leave --part, --model and --best out")
+    if arguments.full_fid:
+        return _evaluate_full_fid(run, overrides, arguments)
     if model_file.is_model_file(run):
         return _evaluate_export(run, overrides, arguments)
     if arguments.baseline:
@@ -107,18 +111,58 @@ def _evaluate_export(file: Path, overrides: list[str], arguments: argparse.Names
     if arguments.baseline or arguments.mean:
         raise UsageError(f"--baseline and --mean need the workers of a run; name its folder, not {file}")
     saved = Saved.load(file, arguments.worker, arguments.model)
-    with tempfile.TemporaryDirectory() as folder:
-        (stored := Path(folder, FILE)).write_text(degan.settings.dump(saved.settings), encoding="utf-8")
-        settings = degan.settings.load(stored, overrides, is_start=False)
+    settings = _export_settings(file, saved, overrides)
     if arguments.part == "valid" or "utility" in settings.run.metrics:
         raise UsageError(f"--part valid and the utility need the run's data split; name its folder, not {file}")
-    if settings.data.name == "folder" and settings.data.folder is None:
-        raise UsageError(f"{file} names no data; add --set data.root=DIR")
 
     setup = _EvaluationSetup(file, settings, saved, arguments)
     setup.check(saved)
     setup.announce()
     _print_metrics(file.name, saved.worker, saved.step, setup.measure(saved), arguments.json)
+    return 0
+
+
+def _export_settings(file: Path, saved: Saved, overrides: list[str]) -> degan.settings.Experiment:
+    """The settings in an export, with the overrides. Raises UsageError if they locate no data."""
+    with tempfile.TemporaryDirectory() as folder:
+        (stored := Path(folder, FILE)).write_text(degan.settings.dump(saved.settings), encoding="utf-8")
+        settings = degan.settings.load(stored, overrides, is_start=False)
+    if settings.data.name == "folder" and settings.data.folder is None:
+        raise UsageError(f"{file} names no data; add --set data.root=DIR")
+    return settings
+
+
+def _evaluate_full_fid(run: Path, overrides: list[str], arguments: argparse.Namespace) -> int:
+    """Measure one generator against the whole training set; a conditional one draws the labels of that set."""
+    saved = Saved.load(run, arguments.worker, arguments.model)
+    if run.is_dir():
+        settings = degan.settings.load(run / FILE, overrides, is_start=False).at_site(saved.worker)
+    else:
+        settings = _export_settings(run, saved, overrides)
+    device = _select_device(settings, arguments)
+    sampler = StoredGenerator.of(saved, run, str(device))
+    if len(saved.sample_shape) != 3 or saved.sample_shape[0] not in (1, 3):
+        raise UsageError(f"--full-fid needs grey or colour images, not samples of {saved.sample_shape}; leave it out")
+    network = InceptionFeatures(arguments.inception, device)
+
+    settings, _, notes = evaluated_data.choose(run, settings, saved, "test", overrides)
+    train = load(settings.data, settings.image_size, "train")
+    saved.check_data(settings, train.sample_shape, len(train.classes))
+    if len(train) < 2 or len(sampler.classes) not in (0, len(train.classes)):
+        found = f"{many(len(train), 'training image')} in {len(train.classes):,} classes"
+        raise UsageError(f"--full-fid: {found} do not fit the generator; give its data by --set data.root=DIR")
+    if saved.data_digest is not None and saved.data_digest != (data := prepare(settings.data)).digest:
+        notes += (f"worker {saved.worker} was trained on other data than {data.summary()}",)
+    for note in notes:
+        _warn(note)
+
+    labels = np.random.default_rng(arguments.seed).permutation(train.labels).tolist() if sampler.classes else [0]
+    is_count_given = any(one.startswith("run.evaluate_samples=") for one in overrides)
+    count = is_count_given and settings.run.evaluate_samples or full_fid.SAMPLES
+    _warn(f"comparing {count:,} samples {sampler.origin} with {len(train):,} training images")
+    samples = (batch.samples for batch in sampler.batches(count, arguments.seed, labels))
+    metric = full_fid.measure(network, samples, train, settings.run.evaluate_batch_size or full_fid.BATCH_SIZE)
+    _print_metrics(f"w{saved.worker}" if run.is_dir() else run.name, saved.worker, saved.step, [metric], arguments.json)
     return 0
 
 

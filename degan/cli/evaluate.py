@@ -39,6 +39,9 @@ def _parser() -> console.Parser:
     parser.add_argument("--seed", type=int, default=0, metavar="N", help="seed of the latents (default: 0)")
     parser.add_argument("--inception", metavar="FILE", help="Inception-v3 weights, for FID on Inception features")
     parser.add_argument(
+        "--full-fid", action="store_true", help="with --inception: only FID, of 50,000 samples to the training set"
+    )
+    parser.add_argument(
         "--set", action="append", default=[], metavar="a.b=c", help="override a setting (data.root=...)"
     )
     parser.add_argument("--json", action="store_true", help="print one JSON line per metric instead of a table")
@@ -48,6 +51,10 @@ def _parser() -> console.Parser:
 def _evaluate(arguments: argparse.Namespace) -> int:
     if not 0 <= arguments.seed < 2**63:
         raise UsageError(f"--seed {arguments.seed}: expected 0 to {2**63 - 1}")
+    if arguments.full_fid and arguments.inception is None:
+        raise UsageError("--full-fid needs the weights of the 2015 Inception network; add --inception FILE")
+    if arguments.full_fid and (arguments.baseline or arguments.mean or arguments.part):
+        raise UsageError("--full-fid measures one generator on the training set; leave out --baseline, --mean, --part")
     # Torch takes seconds to load; a mistyped option is reported before that.
     from degan.cli.checkpoint_metrics import evaluate
 

@@ -1,7 +1,8 @@
 """`python -m degan.generate RUN --count N --out PATH`: samples from a trained generator.
 
-The suffix of PATH selects the output: FILE.png one grid; FILE.npz one uint8 array `images` of shape
+The suffix of PATH selects the output: FILE.png one grid; FILE.npz one array `images` of shape
 (N, H, W, C) (points: float32 `points` of shape (N, 2)); DIR/ or a name without a suffix one image per sample.
+Images are uint8, or in the units of training images with more than 8 bits.
 For a conditional run, the array and the folder include labels. `--dataset` writes class folders and a dataset card.
 """
 
@@ -16,6 +17,7 @@ from degan import user_code
 from degan.errors import UsageError
 from degan.settings.loading import FILE
 from degan.storage.runs import model_names
+from degan.synthetic.options import COUNT, PATH_COUNT, DrawOptions
 from degan.utils import console, device_option
 
 
@@ -35,8 +37,17 @@ def _parser() -> console.Parser:
     model_names.add_option(parser, has_mixture=True)
     parser.add_argument("--cell", type=int, metavar="N", help="with --mixture: use this cell's mixture")
     parser.add_argument("--class", metavar="CLASS", dest="label", help="only this class, by its index or its name")
-    parser.add_argument("--count", type=int, default=64, metavar="N", help="number of samples (default: 64)")
+    parser.add_argument(
+        "--count", type=int, metavar="N", help=f"number of samples (default: {COUNT}), or of paths ({PATH_COUNT})"
+    )
     parser.add_argument("--seed", type=int, default=0, metavar="N", help="seed of the latents (default: 0)")
+    parser.add_argument(
+        "--truncation", type=float, default=1.0, metavar="PSI", help="scale the latents; below 1, samples vary less"
+    )
+    parser.add_argument("--interpolate", type=int, metavar="N", help="draw paths of N samples each, one per row")
+    parser.add_argument(
+        "--8-bit", action="store_true", dest="as_8_bits", help="write 0 to 255, also if the data has more bits"
+    )
     parser.add_argument(
         "--out", required=True, metavar="PATH", help="FILE.png, FILE.npz, or DIR/ for one file per sample"
     )
@@ -52,6 +63,10 @@ def _parser() -> console.Parser:
 
 def _generate(arguments: argparse.Namespace) -> int:
     kind = _output_kind(arguments.out)
+    options = DrawOptions(
+        arguments.count, arguments.seed, arguments.truncation, arguments.interpolate, arguments.as_8_bits
+    )
+    options.check("--{} {}")
     _check_arguments(arguments, kind)
     # Torch takes seconds to load; a mistyped path is reported before that.
     from degan.synthetic.drawing import StoredGenerator
@@ -60,22 +75,24 @@ def _generate(arguments: argparse.Namespace) -> int:
     run = Path(arguments.run)
     sampler = StoredGenerator.load(
         run, arguments.worker if arguments.cell is None else arguments.cell, arguments.model, arguments.device
-    )
+    ).with_options(options)
     request = SampleRequest(
         run=run,
         path=Path(arguments.out),
         kind="dataset" if arguments.dataset else kind,
-        count=arguments.count,
+        count=options.draws,
         seed=arguments.seed,
         labels=sampler.drawn if arguments.label is None else (sampler.label_of(arguments.label, _note),),
         drop_copies=arguments.drop_copies,
         data=degan.settings.load(run / FILE, arguments.set, is_start=False).data if arguments.set else None,
+        interpolate=options.interpolate,
     )
     try:
         results = write(sampler, request, _note)
     except OSError as error:
         raise UsageError(f"cannot write {arguments.out}: {error.strerror or error}") from None
-    print(f"{arguments.count} samples {sampler.origin} in {arguments.out}", *results, sep="\n")
+    paths = f" paths of {options.interpolate}" if options.interpolate else ""
+    print(f"{options.draws}{paths} samples {sampler.origin} in {arguments.out}", *results, sep="\n")
     return 0
 
 
@@ -84,11 +101,9 @@ def _note(text: str) -> None:
 
 
 def _check_arguments(arguments: argparse.Namespace, kind: str) -> None:
-    """Refuse options that are out of range or do not fit together. Raises UsageError."""
-    if not 1 <= arguments.count < 2**63:
-        raise UsageError(f"--count {arguments.count}: expected 1 to {2**63 - 1}")
-    if not 0 <= arguments.seed < 2**63:
-        raise UsageError(f"--seed {arguments.seed}: expected 0 to {2**63 - 1}")
+    """Refuse options that do not fit together. Raises UsageError."""
+    if arguments.interpolate and (arguments.dataset or arguments.drop_copies):
+        raise UsageError("--dataset and --drop-copies need independent samples; leave them out, or --interpolate")
     if arguments.model == "mixture" and arguments.worker is not None:
         raise UsageError("--mixture draws from a cell, not a worker; use --cell instead of --worker")
     if arguments.cell is not None and arguments.model != "mixture":

@@ -145,6 +145,12 @@ def _usage_section(described: Description) -> Iterator[str]:
         yield f"Output: {_OUTPUTS[described.outputs]}."
     elif described.kind == "generator":
         yield f"Output: samples of {format_shape(described.sample_shape)}."
+    if described.units is not msgspec.UNSET:
+        black, white = described.units.window
+        yield (
+            f"An output x from -1 to 1 stands for {black:.10g} + (x + 1) / 2 * {white - black:.10g}; `degan generate` "
+            f"writes {described.units}."
+        )
     if names := described.class_names:
         more = f" and {len(names) - _MAX_CLASSES:,} more" * (len(names) > _MAX_CLASSES)
         yield f"Classes, in order: {', '.join(map(_escape, names[:_MAX_CLASSES]))}{more}."

@@ -24,6 +24,7 @@ from degan.data.folder.tables import normalise_header
 from degan.data.folder.tree import EXCLUDED
 from degan.data.guesses import Guesses
 from degan.data.names import error_line, few, shown
+from degan.data.units import WINDOW_KEY
 from degan.errors import DataError
 from degan.settings.schema.data import NONE, Data
 
@@ -204,7 +205,7 @@ def _group_arrays(archive: Any, keys: list[str], has_labels: bool) -> tuple[_Par
                 parts[part_role][_ORIGINS] = np.array(origins_of(key, len(np.atleast_1d(array))), object)
         elif key == "class_names":
             names = _to_strings(archive[key].ravel()) if has_labels else []
-        else:
+        elif key != WINDOW_KEY or "images" not in keys or archive[key].shape != (2,):
             others[key] = name, part_role
 
     for key, (name, part_role) in others.items():

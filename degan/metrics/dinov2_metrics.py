@@ -6,6 +6,8 @@
 | fd{n}_dinov2_floor | baseline: the distance between n real images (at most half) and the other real images |
 | copies{n}_dinov2 | the fraction of the samples that are far nearer to a training image than held-out images are |
 | copies{n}_dinov2_floor | baseline: the same fraction for held-out images, since data may have duplicates |
+| held_out_dinov2 | the number of these held-out images |
+| exact_dinov2 | the number of samples that are too near to a training image for a false alarm |
 | variety{n}_dinov2 | the median distance of a sample to its nearest neighbour, relative to that for n real images |
 | searched_dinov2 | the fraction of the training images that these metrics use |
 
@@ -27,6 +29,7 @@ import torch
 from degan.data.base import Source
 from degan.metrics import frechet
 from degan.metrics.dinov2 import MAX_SMALL_SIDE, Dinov2
+from degan.storage.runs.metrics import EXACT_COPIES, HELD_OUT
 from degan.utils.atomic import write_atomically
 from degan.utils.cache import cache_folder, locked
 
@@ -38,6 +41,7 @@ MAX_TRAIN_IMAGES, MAX_HELD_OUT_IMAGES = 3000, 300
 MAX_LARGE_TRAIN_IMAGES = 1000
 # A copy is nearer to a training image than this fraction of the median held-out image's distance.
 COPY_THRESHOLD = 0.6
+EXACT_THRESHOLD = 0.2
 NEAREST_PAIRS = 8
 BATCH_SIZE, SEED, LOCK_TIMEOUT_S = 16, 1019, 3600.0
 
@@ -92,8 +96,10 @@ class Dinov2Metrics:
         self.pairs = torch.cat([torch.stack([sample for _, _, sample in nearest]), originals])
 
         features = torch.cat(pieces)
-        limit = COPY_THRESHOLD * self._held_out_distances.median()
-        copies = (torch.cdist(features, self._training).min(dim=1).values <= limit).double().mean()
+        typical = self._held_out_distances.median()
+        limit = COPY_THRESHOLD * typical
+        distances = torch.cdist(features, self._training).min(dim=1).values
+        copies = (distances <= limit).double().mean()
         count = len(features)
         reals = torch.cat([self._held_out_features, self._training])
         self.valid_distance = None if self._valid is None else _frechet_distance(features, self._valid)
@@ -107,6 +113,8 @@ class Dinov2Metrics:
                 _median_neighbour_distance(features[: len(reals)]) / _median_neighbour_distance(reals[:count])
             ),
             "searched_dinov2": len(self._train_indices) / len(self._train),
+            HELD_OUT: float(len(self._held_out_distances)),
+            EXACT_COPIES: float((distances <= EXACT_THRESHOLD * typical).sum()),
         }
 
 

@@ -15,7 +15,7 @@ Local Nash Equilibrium", 2017, equation 6.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -52,6 +52,21 @@ def fit(features: np.ndarray) -> Gaussian:
     mean = centred.mean(axis=0)
     centred -= mean
     return Gaussian(mean, centred.T @ centred / (len(centred) - 1), len(centred))
+
+
+def fit_batches(batches: Iterable[np.ndarray]) -> Gaussian:
+    """Like `fit`, for features in batches `(batch, d)`, of which one is in memory at a time."""
+    count = 0
+    # The moments are taken around the first batch's mean, so that little cancels.
+    origin = total = products = np.zeros(1)
+    for batch in batches:
+        if not count:
+            origin = batch.mean(axis=0, dtype=np.float64)
+        shifted = batch - origin
+        count, total, products = count + len(batch), total + shifted.sum(axis=0), products + shifted.T @ shifted
+    if count < 2:
+        raise ValueError(f"a Gaussian needs two or more features, got {count}")
+    return Gaussian(origin + total / count, (products - np.outer(total, total) / count) / (count - 1), count)
 
 
 def distance(a: Gaussian, b: Gaussian) -> float:

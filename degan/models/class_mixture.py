@@ -55,6 +55,14 @@ class ClassMixture(nn.Module):
         return torch.cat(parts)[torch.cat(rows).argsort()]
 
 
+def with_member_of(anchor: torch.Tensor, latents: torch.Tensor) -> torch.Tensor:
+    """Move latents (batch, latent) by less than 1 / SELECTOR_SCALE, so that all select the member of one latent."""
+    # Eight binary digits, which float32 holds exactly beside the integer part.
+    selector = ((anchor[0] * SELECTOR_SCALE).remainder(1.0) * 256).floor() / 256
+    first = ((latents[:, :1] * SELECTOR_SCALE).floor() + selector) / SELECTOR_SCALE
+    return torch.cat([first, latents[:, 1:]], dim=1)
+
+
 def prepare_for_sampling(generator: nn.Module, latent: int) -> nn.Module:
     """Return a generator or mixture with its class statistics applied; the same object if it has none."""
     if not isinstance(generator, ClassMixture):

@@ -36,7 +36,7 @@ configs:
 - config_name: default
   data_files:
   - split: train
-    path: "*/*.png"
+    path: "*/*{suffix}"
   drop_labels: false"""
 
 _NO_GUARANTEE = (
@@ -54,6 +54,7 @@ class DatasetCard:
 
     Attributes:
         folders: the name of each class's folder.
+        suffix: the suffix of the image files.
         counts: by label, the number of images.
         is_filtered: whether near-copies were dropped.
         guarantee: the generator's privacy guarantee, possibly inherited from its training data.
@@ -62,6 +63,7 @@ class DatasetCard:
     sampler: StoredGenerator
     seed: int
     folders: Sequence[str]
+    suffix: str = ".png"
     counts: Counter[int] = field(default_factory=Counter)
     reals: RealImages | None = None
     copies: CopyCheck | None = None
@@ -72,7 +74,7 @@ class DatasetCard:
 
     def text(self, dataset: Path) -> str:
         """Render the card as Markdown; `dataset` is the folder with all other files."""
-        header = [_HEADER]
+        header = [_HEADER.format(suffix=self.suffix)]
         sections = {"Classes": self._classes(), "How it was made": self._provenance()}
         source = "a private generator" if self.sampler.settings.has_epsilon else "a GAN"
         if self.guarantee is not None:
@@ -93,6 +95,7 @@ class DatasetCard:
             "\n".join([*header, "---"]),
             "# Synthetic images",
             f"{self.counts.total():,} {kind} images of {width} x {height} pixels, drawn from {source}.",
+            *self._values(),
             statement,
         ]
         for title, paragraphs in sections.items():
@@ -107,6 +110,14 @@ class DatasetCard:
             return lines
         statement = f"guarantee: {self.guarantee.statement}"
         return [statement, _NOT_ON_CARD, *lines] if self.sampler.settings.has_epsilon else [statement, INHERITED]
+
+    def _values(self) -> Iterator[str]:
+        if (units := self.sampler.units) is not None:
+            yield (
+                f"The values are {units}; the training has clipped all others to it. Read them with "
+                "`numpy.asarray(PIL.Image.open(FILE))` or, in colour, with a TIFF library: the default loader of "
+                "`ImageFolder` reduces them to 8 bits."
+            )
 
     def _classes(self) -> Iterator[str]:
         names = self.sampler.classes or self.folders
@@ -123,13 +134,14 @@ class DatasetCard:
         settings = self.sampler.settings
         model = settings.gan.__struct_config__.tag
         workers = f"{settings.workers} worker{'s' * (settings.workers > 1)}"
+        truncation = f", truncation {self.sampler.truncation:g}" * (self.sampler.truncation != 1)
+        version = f"degan {version_of('degan') or ''}".rstrip()
         yield "\n".join(
             [
                 f"* Generator: model `{model}`, {'conditional' if self.sampler.classes else 'without classes'}.",
                 f"* Training: {_code(settings.mode.algorithm)} with {workers}, on the data `{settings.data.name}` "
                 f"with the split `{settings.data.split.__struct_config__.tag}`.",
-                f"* Samples: {self.sampler.origin}, seed {self.seed}, by degan {version_of('degan') or ''}".rstrip()
-                + ".",
+                f"* Samples: {self.sampler.origin}, seed {self.seed}{truncation}, by {version}.",
                 "* Labels: the class that the generator was asked for. Nobody has reviewed them.",
             ]
         )
@@ -228,9 +240,13 @@ class DatasetCard:
 def describe_copies(check: CopyCheck, is_filtered: bool) -> str:
     """Describe the result of the copy check in one sentence."""
     flagged, checked = check.flagged.total(), check.checked.total()
-    found = f"{flagged:,} of {checked:,} samples ({flagged / checked:.1%}) are near-copies of training images"
+    share = f"{flagged:,} of {checked:,} samples ({flagged / checked:.1%})"
+    found = f"{share} are near-copies of training images"
     if not flagged:
         return f"{found}."
+    if not check.is_finding:
+        dropped = ", and dropped" * is_filtered
+        return f"No sign of copying: {share} were flagged{dropped}, no more than the check's false alarms explain."
     return f"{found}, and were dropped." if is_filtered else f"{found}, and **are in this set**."
 
 

@@ -10,6 +10,9 @@ Held-out images are new by definition, so they set the threshold: one in a hundr
 A generator that has memorised a class also makes poor copies, which score just above the threshold. Replacing copies
 would collect exactly these. So in a class whose samples are mostly copies the threshold rises to the lower quartile of
 the held-out images: most new images still pass, and poor copies do not.
+
+About one new sample in a hundred is flagged too. So near-copies are a finding only if they are more than that explains,
+or if one of them is certain.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ import torch
 
 from degan.data.base import Batch
 from degan.errors import UsageError
+from degan.storage.runs import false_alarms
 from degan.synthetic.drawing import StoredGenerator
 from degan.synthetic.nearest import CANDIDATES, NearestIndex
 from degan.synthetic.reals import RealImages
@@ -53,6 +57,7 @@ class CopyCheck:
         memorised: the classes whose samples have been mostly near-copies.
         held_out, held_out_flagged: how many held-out images set the threshold, and how many of them are below it.
         checked, flagged: by label, how many samples have been checked, and how many of them are near-copies.
+        certain: how many of these score below `MIN_THRESHOLD`, as exact copies do.
     """
 
     def __init__(self, reals: RealImages) -> None:
@@ -62,6 +67,7 @@ class CopyCheck:
         self.checked: Counter[int] = Counter()
         self.flagged: Counter[int] = Counter()
         self.memorised: set[int] = set()
+        self.certain = 0
 
         held_out = reals.held_out.samples[:MAX_CALIBRATION_IMAGES]
         distances = self._distances(held_out) if len(held_out) else torch.zeros(0, 1)
@@ -77,6 +83,13 @@ class CopyCheck:
             )
             self.strict_threshold = float(new.quantile(STRICT_FALSE_ALARM_RATE))
         self.held_out, self.held_out_flagged = len(scores), int((scores < self.threshold).sum())
+        self._calibration = int((new < self.threshold).sum()), len(new)
+
+    @property
+    def is_finding(self) -> bool:
+        """Whether the samples so far show that the generator copies."""
+        is_excess = false_alarms.exceeds_chance(self.flagged.total(), self.checked.total(), *self._calibration)
+        return bool(self.certain or self.memorised) or is_excess
 
     def _distances(self, images: torch.Tensor) -> torch.Tensor:
         return self._index.distances(images)[:, : self.rank]
@@ -88,6 +101,7 @@ class CopyCheck:
         """Check and count samples, and return which are near-copies, bool (batch,)."""
         scores, labels = self._scores(self._distances(batch.samples)), batch.labels.tolist()
         self.checked.update(labels)
+        self.certain += int((scores < MIN_THRESHOLD).sum())
         for label, count in Counter(batch.labels[scores < self.threshold].tolist()).items():
             if self.flagged[label] + count >= max(_MIN_COPIES, _MEMORISED_FRACTION * self.checked[label]):
                 self.memorised.add(label)

@@ -4,23 +4,31 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import torch
 
 from degan.data.base import Batch
 from degan.data.names import few, normal, shown
+from degan.data.units import Units, has_wide_files
 from degan.errors import UsageError
+from degan.models.class_mixture import ClassMixture, with_member_of
 from degan.models.private_generator import Generator as PrivateGenerator
 from degan.settings import Experiment
 from degan.storage.artifacts.class_names import safe_folder_names
+from degan.storage.artifacts.description import Description
 from degan.storage.artifacts.rebuilding import run_generator
 from degan.storage.runs import named_classes
 from degan.storage.runs.model_names import Name
+from degan.synthetic.interpolation import slerp
+from degan.synthetic.options import DrawOptions
 from degan.trained.saved import Saved
 from degan.training.device import pick_for_command
 from degan.training.random_generators import CPU
+from degan.utils.seeds import spawn_seed
+
+_PATH_BATCH_SIZE = 256
 
 # Maps latents, and their labels if the generator is conditional, to samples.
 Generate = Callable[[torch.Tensor, torch.Tensor | None], torch.Tensor]
@@ -38,6 +46,10 @@ class StoredGenerator:
         data_digest: the digest of the training data; None if the run does not record it.
         passes: yields the latents for a number of samples in batches, each with its generating function.
         device: the generator's device; its samples are returned on the CPU.
+        units: the units of its training images; None for 8 bits, and if they are unknown.
+        units_caveat: why the samples of wide images lack units, or why these are doubtful; "" if there is no reason.
+        truncation: the factor of all latents; a lower one gives more typical and less varied samples.
+        is_mixture: whether the latents also select one of several generators.
     """
 
     settings: Experiment
@@ -49,13 +61,21 @@ class StoredGenerator:
     data_digest: str | None
     passes: Callable[[int, torch.Generator], Iterator[tuple[Generate, torch.Tensor]]]
     device: torch.device = CPU
+    units: Units | None = None
+    units_caveat: str = ""
+    truncation: float = 1.0
+    is_mixture: bool = False
 
     @classmethod
     def load(
         cls, run: Path, worker: int | None, model: Name | None = None, device: str | None = None
     ) -> StoredGenerator:
         """Load a run's generator; see `Saved.load`, and `pick_for_command` for the device. Raises UsageError."""
-        saved = Saved.load(run, worker, model)
+        return cls.of(Saved.load(run, worker, model), run, device)
+
+    @classmethod
+    def of(cls, saved: Saved, run: Path, device: str | None = None) -> StoredGenerator:
+        """Like `load`, for a model of `run` that has been loaded."""
         if saved.settings.model is None:
             raise UsageError(
                 f"worker {saved.worker} has trained a classifier, which generates nothing; name a generator's run"
@@ -93,7 +113,15 @@ class StoredGenerator:
             data_digest=saved.data_digest,
             passes=passes,
             device=target_device,
+            units=saved.description.units or None,
+            units_caveat=_units_caveat(saved.description),
+            is_mixture=mixture is None and isinstance(saved.network, ClassMixture),
         )
+
+    def with_options(self, options: DrawOptions) -> StoredGenerator:
+        """Return a copy with their truncation and bit depth."""
+        truncated = replace(self, truncation=options.truncation)
+        return replace(truncated, units=None, units_caveat="") if options.as_8_bits else truncated
 
     @torch.no_grad()
     def batches(self, count: int, seed: int, labels: Sequence[int], balanced: bool = True) -> Iterator[Batch]:
@@ -103,23 +131,46 @@ class StoredGenerator:
             balanced: whether the cycle continues from batch to batch. Without `--dataset` it restarts in each, so that
                 a seed gives the same samples as in earlier releases.
         """
+        for generate, latents, batch_labels in self._labelled_passes(count, seed, labels, balanced):
+            yield self._draw(generate, latents * self.truncation, batch_labels)
+
+    @torch.no_grad()
+    def paths(self, count: int, steps: int, seed: int, labels: Sequence[int]) -> Iterator[Batch]:
+        """Yield `count` interpolations of `steps` samples, from each sample of `batches` to a new one of its class."""
+        random = torch.Generator().manual_seed(spawn_seed(seed, "interpolation"))
+        for generate, starts, path_labels in self._labelled_passes(count, seed, labels, balanced=False):
+            for start, label in zip(starts, path_labels, strict=True):
+                end = torch.randn(len(start), generator=random)
+                for first in range(0, steps, _PATH_BATCH_SIZE):
+                    fractions = torch.arange(first, min(first + _PATH_BATCH_SIZE, steps)) / (steps - 1)
+                    latents = slerp(start, end, fractions) * self.truncation
+                    if self.is_mixture:
+                        latents = with_member_of(start * self.truncation, latents)
+                    yield self._draw(generate, latents, label.repeat(len(latents)))
+
+    def _draw(self, generate: Generate, latents: torch.Tensor, labels: torch.Tensor) -> Batch:
+        return Batch(generate(latents, labels if self.classes else None), labels)
+
+    def _labelled_passes(
+        self, count: int, seed: int, labels: Sequence[int], balanced: bool
+    ) -> Iterator[tuple[Generate, torch.Tensor, torch.Tensor]]:
         cycle = torch.tensor(labels)
         done = 0
         for generate, latents in self.passes(count, torch.Generator().manual_seed(seed)):
-            batch_labels = cycle[(torch.arange(len(latents)) + (done if balanced else 0)) % len(cycle)]
-            yield Batch(generate(latents, batch_labels if self.classes else None), batch_labels)
+            yield generate, latents, cycle[(torch.arange(len(latents)) + (done if balanced else 0)) % len(cycle)]
             done += len(latents)
 
-    def label_of(self, text: str, note: Callable[[str], None]) -> int:
+    def label_of(self, text: str, note: Callable[[str], None], option: str = "--class ") -> int:
         """Resolve `--class` to a label, given the class's index, its name, or the name of its folder.
 
         Args:
             note: called with a warning if an index is also the name of another class.
+            option: what precedes the class in a message.
 
         Raises:
             UsageError: there is no such class, or the generator has not been trained on it.
         """
-        where = f"--class {shown(text)}"
+        where = f"{option}{shown(text)}"
         if not self.classes:
             raise UsageError(f"{where}: the generator has no classes, because the run is not conditional; leave it out")
 
@@ -128,12 +179,12 @@ class StoredGenerator:
         label = _parse_int(text)
         if label is not None and label in indices:
             if named not in (None, label):
-                note(f"{where} is the index of the class {self.classes[label]}; the class {text} is --class {named}")
+                note(f"{where} is the index of the class {self.classes[label]}; the class {text} is {option}{named}")
         elif named is None:
             raise UsageError(f"{where}: the generator's classes are 0 to {indices[-1]}, or by name {few(self.classes)}")
         elif label is not None and any(_parse_int(self.classes[one]) in set(indices) - {one} for one in indices):
             # With the names 1, 2, 3 a loop over them would get the classes 2, 3, 3.
-            raise UsageError(f"{where}: a number is an index, from 0 to {indices[-1]}; this class is --class {named}")
+            raise UsageError(f"{where}: a number is an index, from 0 to {indices[-1]}; this class is {option}{named}")
         else:
             label = named
 
@@ -151,6 +202,18 @@ class StoredGenerator:
             label for label, name in enumerate(self.classes) if normal(name.casefold()) == normal(text.casefold())
         ]
         return matches[0] if len(matches) == 1 else None
+
+
+def _units_caveat(described: Description) -> str:
+    steps = described.preprocessing
+    if described.units and steps.by_site:
+        return "the window is that of this worker's site, and other sites may have trained with others; set data.window"
+    if not described.units and has_wide_files(steps):
+        return (
+            "the samples have 8 bits, because the model records no single window for all its training images; for "
+            "their own units, train on one format with data.window, and name the run or a new export"
+        )
+    return ""
 
 
 def _class_names(run: Path, home: Path, saved: Saved) -> tuple[str, ...]:

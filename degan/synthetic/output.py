@@ -38,6 +38,7 @@ class SampleRequest:
         kind: png, npz, folder or dataset.
         labels: the classes to draw, round-robin.
         data: where the training data is; None for the run's own location.
+        interpolate: as in `draw`.
     """
 
     run: Path
@@ -48,6 +49,18 @@ class SampleRequest:
     labels: tuple[int, ...]
     drop_copies: bool = False
     data: Data | None = None
+    interpolate: int | None = None
+
+
+def draw(
+    sampler: StoredGenerator, count: int, seed: int, labels: tuple[int, ...], interpolate: int | None, balanced: bool
+) -> SampleStream:
+    """Return `count` samples or, with `interpolate`, as many paths of that many samples each."""
+    if interpolate is None:
+        batches = sampler.batches(count, seed, labels, balanced)
+    else:
+        count, batches = count * interpolate, sampler.paths(count, interpolate, seed, labels)
+    return SampleStream(count, sampler.sample_shape, batches, sampler.classes, sampler.units, interpolate)
 
 
 def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[str]:
@@ -63,15 +76,15 @@ def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[
     if request.drop_copies and sampler.settings.has_epsilon:
         raise UsageError("--drop-copies chooses samples by the real images, which voids privacy.epsilon; leave it out")
     is_dataset = request.kind == "dataset"
-    batches = sampler.batches(request.count, request.seed, request.labels, balanced=is_dataset)
-    stream = SampleStream(request.count, sampler.sample_shape, batches, sampler.classes)
+    stream = draw(sampler, request.count, request.seed, request.labels, request.interpolate, balanced=is_dataset)
+    batches = stream.batches
     if is_dataset:
         samples.check_images(stream)
         samples.check_empty(request.path)
     if request.drop_copies and not stream.are_images:
         raise UsageError("--drop-copies compares images, and the samples are points; leave it out")
 
-    card = DatasetCard(sampler, request.seed, stream.folders, is_filtered=request.drop_copies)
+    card = DatasetCard(sampler, request.seed, stream.folders, stream.suffix, is_filtered=request.drop_copies)
     given_up: list[int] = []
     card.guarantee = _guarantee(sampler, request, note) if is_dataset else None
     # Synthetic training data needs no protection, and is no measure of utility.
@@ -93,9 +106,10 @@ def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[
 
     for text in _notes(request, stream, card, given_up):
         note(text)
+    values = [f"values: {stream.units}"] if stream.units and request.kind != "png" else []
     if is_dataset:
-        return card.summary()
-    return [] if card.copies is None else [f"copy check: {describe_copies(card.copies, is_filtered=True)}"]
+        return [*values, *card.summary()]
+    return values + ([] if card.copies is None else [f"copy check: {describe_copies(card.copies, is_filtered=True)}"])
 
 
 def _guarantee(sampler: StoredGenerator, request: SampleRequest, note: Note) -> cards.Guarantee | None:
@@ -122,6 +136,10 @@ def _load_real_images(sampler: StoredGenerator, request: SampleRequest, note: No
 def _notes(request: SampleRequest, stream: SampleStream, card: DatasetCard, given_up: list[int]) -> Iterator[str]:
     """Yield warnings about the written samples."""
     names = stream.classes or stream.folders
+    if request.kind == "png" and stream.units:
+        yield f"a grid has 8 bits; FILE.npz and a folder have {stream.units}"
+    elif request.kind != "png" and card.sampler.units_caveat:
+        yield card.sampler.units_caveat
     if request.labels == card.sampler.drawn and len(request.labels) < len(stream.classes):
         absent = [name for label, name in enumerate(names) if label not in request.labels]
         yield f"there are no samples of {few(absent)}, on which no site has trained; add images, or train longer"
@@ -132,7 +150,7 @@ def _notes(request: SampleRequest, stream: SampleStream, card: DatasetCard, give
         card = replace(card, copies=None, reals=None)
     if card.copies is not None and (memorised := [names[label] for label in sorted(card.copies.memorised)]):
         yield f"the generator has memorised {few(memorised)}; samples that pass the check may be poor copies"
-    elif card.copies is not None and card.copies.flagged and not request.drop_copies:
+    elif card.copies is not None and card.copies.is_finding and not request.drop_copies:
         yield "the dataset contains near-copies of training images; --drop-copies replaces them"
     if card.reals is not None and card.reals.other_sites:
         yield "only this site's images were checked; the samples may contain copies of other sites' images"

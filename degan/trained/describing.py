@@ -14,6 +14,7 @@ from degan.data import history, preprocessing
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.formats import EIGHT_BITS
 from degan.data.pixels import WIDE_KINDS
+from degan.data.units import units_of
 from degan.errors import DataError
 from degan.features.privacy import run_units
 from degan.settings import Experiment
@@ -84,6 +85,8 @@ def from_checkpoint(
     elif summary and not (settings.splits_one_dataset or settings.data.window):
         others = [home.parent / f"w{worker}" for worker in trainers if worker != training.worker]
         steps = msgspec.structs.replace(steps, by_site=_scaled_by_site(settings, summary, others))
+    has_images = kind == "generator" and len(sample_shape) == 3
+    units = units_of(steps, summary.scales if summary else ()) if has_images else None
     return Description(
         kind=kind,
         classes=classes,
@@ -93,6 +96,7 @@ def from_checkpoint(
         outputs="logits" if kind == "classifier" else "values",
         preprocessing=steps,
         scaling=summary.values if summary and not settings.has_epsilon else "",
+        units=units or msgspec.UNSET,
         training=training,
         settings=_network_settings(settings),
     )

@@ -8,7 +8,7 @@ from degan.reports.blocks import Block, CaptionedImage, Grid, Heading, SampleSli
 from degan.reports.labels import Labels
 from degan.reports.text import count, join_dotted, many, short, word
 from degan.settings.schema.data import SITE_DATASETS
-from degan.storage.runs import facts, metrics
+from degan.storage.runs import facts, metrics, symptoms
 from degan.storage.runs.folder import NEAREST, REALS, Run
 from degan.storage.runs.images import RunImage
 
@@ -123,8 +123,10 @@ def _copies_caption(run: Run, worker: int) -> str:
     name = next(iter(facts.metric_names(run, metrics.COPIES)), "")
     copies = facts.summarise_metric(run, name, worker).last
     floor = facts.summarise_metric(run, name + metrics.FLOOR, worker).last
+    is_chance = copies and floor is not None and not symptoms.shows_copies(run, name, worker)
+    outcome = "flagged, which false alarms explain" if is_chance else "copies"
     return join_dotted(
-        "" if copies is None else f"{short(100 * copies)}% of the samples are copies",
+        "" if copies is None else f"{short(100 * copies)}% of the samples are {outcome}",
         "" if floor is None else f"floor {short(100 * floor)}%",
         facts.copy_search_note(run, worker),
     )

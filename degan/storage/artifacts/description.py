@@ -23,6 +23,7 @@ from degan.data import history, preprocessing
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.formats import Formats
 from degan.data.preprocessing import Preprocessing
+from degan.data.units import Units
 from degan.errors import DataError, SettingsError, UsageError
 from degan.models.custom import trial_samples
 from degan.models.endings import without_corrections
@@ -100,6 +101,7 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
         sample_shape: as in `degan.data.base.Source`.
         inputs: empty for a custom model whose call has not been traced.
         scaling: a description of how values are scaled; "" if the run does not record it.
+        units: what a generator's outputs stand for; unset for 8-bit images, and if that is unknown.
         settings: the part of the experiment that builds the network.
     """
 
@@ -113,6 +115,7 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     outputs: OutputType = "values"
     preprocessing: Preprocessing
     scaling: str = ""
+    units: Units | msgspec.UnsetType = msgspec.UNSET
     training: TrainingOrigin
     settings: dict[str, Any]
 

@@ -76,7 +76,7 @@ def save_png(path: str | Path, array: np.ndarray) -> None:
 
     Args:
         path: the file; its folder must exist.
-        array: uint8 (height, width, 3), or (height, width) for grey.
+        array: uint8 (height, width, 3), or (height, width) for grey, which may also be uint16.
 
     Raises:
         OSError: the folder is missing, full or read-only. Nothing is left behind.

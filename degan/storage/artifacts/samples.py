@@ -3,6 +3,9 @@
 Samples come in batches, so memory use does not depend on their number. The first batch gives an estimate of the disk
 space. Every output is written under another name first, so after Ctrl-C, an error or a full disk nothing looks
 complete.
+
+Images with units are stored in these, as a 16-bit PNG if that can hold them and else as TIFF. A grid is for display,
+and always has 8 bits.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ import tempfile
 import zipfile
 import zlib
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO
 
@@ -28,9 +31,11 @@ from PIL import Image
 
 from degan.data.base import Batch
 from degan.data.folder.label_lists import SINGLE_CLASS
+from degan.data.units import WINDOW_KEY, Units
 from degan.errors import UsageError
 from degan.storage.artifacts.class_names import safe_folder_names
 from degan.storage.artifacts.image_grids import grid, magnification, save_png, tile_images, to_uint8
+from degan.storage.artifacts.tiff import save_tiff
 from degan.utils.atomic import atomic_folder, write_atomically
 
 LABELS_FILE, CARD_FILE = "metadata.csv", "README.md"
@@ -38,7 +43,7 @@ _COLUMNS = "file_name", "label", "class_index"
 MAX_GRID_PIXELS = Image.MAX_IMAGE_PIXELS or 89_478_485  # Larger images are refused by Pillow and others.
 MAX_PLOT_POINTS = 1_000_000
 _BLOCK_BYTES = 4096  # A file occupies whole blocks.
-_IMAGE_NAME = re.compile(r"[0-9]{6,}\.png")
+_IMAGE_NAME = re.compile(r"[0-9]{6,}\.(png|tif)")
 
 
 @dataclass(frozen=True)
@@ -50,12 +55,16 @@ class SampleStream:
         shape: the shape of one sample, (C, H, W) or (2,).
         batches: a total of `count` samples in [-1, 1], with their labels.
         classes: the names of the classes; empty if the generator is not conditional (all labels are then 0).
+        units: the units in which images are stored; None for 8 bits.
+        columns: the samples in a row of a grid; None for a square grid.
     """
 
     count: int
     shape: tuple[int, ...]
     batches: Iterable[Batch]
     classes: tuple[str, ...] = ()
+    units: Units | None = None
+    columns: int | None = None
 
     @property
     def are_images(self) -> bool:
@@ -69,9 +78,23 @@ class SampleStream:
 
     @property
     def arrays(self) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        """The batches as they are stored: uint8 (batch, H, W, C) or float32 (batch, 2), and int64 (batch,)."""
+        """The batches as they are stored: (batch, H, W, C) or float32 (batch, 2), and int64 (batch,)."""
         for samples, labels in self.batches:
-            yield to_uint8(samples) if self.are_images else samples.numpy(), labels.numpy()
+            if self.units is not None:
+                yield self.units.restore(samples.float().numpy()).transpose(0, 2, 3, 1), labels.numpy()
+            else:
+                yield to_uint8(samples) if self.are_images else samples.numpy(), labels.numpy()
+
+    @property
+    def metadata(self) -> dict[str, np.ndarray]:
+        """The arrays of an .npz file that describe all samples."""
+        names = {"class_names": np.array(self.classes, dtype=np.str_)} if self.classes else {}
+        return names | ({WINDOW_KEY: np.array(self.units.window, np.float64)} if self.units else {})
+
+    @property
+    def suffix(self) -> str:
+        """The suffix of the image files."""
+        return ".png" if self.units is None or (self.units.dtype, self.shape[0]) == ("uint16", 1) else ".tif"
 
     @property
     def folders(self) -> list[str]:
@@ -80,11 +103,11 @@ class SampleStream:
 
     def file_name(self, number: int) -> str:
         """The name of a sample's image file; the names sort as the numbers do."""
-        return f"{number:0{max(6, len(str(self.count - 1)))}d}.png"
+        return f"{number:0{max(6, len(str(self.count - 1)))}d}{self.suffix}"
 
 
 def write_grid(path: Path, samples: SampleStream) -> None:
-    """Write one square grid, or a scatter plot of points, as a PNG.
+    """Write one grid, or a scatter plot of points, as a PNG.
 
     Raises:
         UsageError: the image would be too large.
@@ -94,18 +117,25 @@ def write_grid(path: Path, samples: SampleStream) -> None:
     if samples.are_images:
         _, height, width = samples.shape
         factor = magnification(height, width)
-        max_count = _max_grid_samples(MAX_GRID_PIXELS // ((height * factor + 1) * (width * factor + 1)))
+        tiles = MAX_GRID_PIXELS // ((height * factor + 1) * (width * factor + 1))
+        max_count = tiles if samples.columns else _max_grid_samples(tiles)
     if samples.count > max_count:
-        raise UsageError(
-            f"--count {samples.count}: one grid shows at most {max_count}; use FILE.npz or a folder for more"
-        )
+        asked = f"--interpolate, {samples.count} samples in all" if samples.columns else f"--count {samples.count}"
+        raise UsageError(f"{asked}: one grid shows at most {max_count}; use FILE.npz or a folder for more")
     path.parent.mkdir(parents=True, exist_ok=True)
-    stacked = np.concatenate([array for array, _ in samples.arrays])
-    save_png(path, tile_images(stacked, _grid_columns(samples.count)) if samples.are_images else grid(stacked, 1))
+    stacked = np.concatenate([array for array, _ in replace(samples, units=None).arrays])
+    columns = samples.columns or _grid_columns(samples.count)
+    save_png(path, tile_images(stacked, columns) if samples.are_images else grid(stacked, 1))
+
+
+def as_arrays(samples: SampleStream) -> dict[str, np.ndarray]:
+    """Return the arrays of `write_array` in memory."""
+    values, labels = map(np.concatenate, zip(*samples.arrays, strict=True))
+    return {samples.name: values} | ({"labels": labels} if samples.classes else {}) | samples.metadata
 
 
 def write_array(path: Path, samples: SampleStream) -> None:
-    """Write one array in the format of `numpy.savez_compressed`; with classes also `labels` and `class_names`.
+    """Write one array in the format of `numpy.savez_compressed`, with its `labels` and `SampleStream.metadata`.
 
     Raises:
         UsageError: the disk is too small.
@@ -132,8 +162,9 @@ def write_array(path: Path, samples: SampleStream) -> None:
                 label_buffer.seek(0)
                 with archive.open("labels.npy", "w", force_zip64=True) as member:
                     shutil.copyfileobj(label_buffer, member)
-                with archive.open("class_names.npy", "w") as member:
-                    npy.write_array(member, np.array(samples.classes, dtype=np.str_), allow_pickle=False)
+            for name, array in samples.metadata.items():
+                with archive.open(f"{name}.npy", "w") as member:
+                    npy.write_array(member, array, allow_pickle=False)
 
     write_atomically(path, write)
 
@@ -144,7 +175,7 @@ def _write_header(file: IO[bytes], first: np.ndarray, count: int) -> None:
 
 
 def write_folder(path: Path, samples: SampleStream) -> None:
-    """Write one PNG per sample into a folder that has no samples yet; with classes also `metadata.csv`.
+    """Write one file per sample into a folder that has no samples yet; with classes also `metadata.csv`.
 
     Other files in the folder are left alone, including a user's `metadata.csv`; see `has_user_labels`.
 
@@ -249,12 +280,16 @@ def _write_images(temporary: Path, samples: SampleStream, path: Path, in_folders
             for image, label in zip(array, labels, strict=True):
                 name = f"{folders[label]}/{samples.file_name(written)}" if in_folders else samples.file_name(written)
                 (temporary / name).parent.mkdir(exist_ok=True)
-                save_png(temporary / name, image.squeeze(-1) if image.shape[-1] == 1 else image)
+                if samples.suffix == ".png":
+                    save_png(temporary / name, image.squeeze(-1) if image.shape[-1] == 1 else image)
+                else:
+                    save_tiff(temporary / name, image)
                 table.writerow([name, folders[label], label])
                 written += 1
 
             if written == len(array):
-                blocks = sum(math.ceil(one.stat().st_size / _BLOCK_BYTES) for one in temporary.rglob("*.png"))
+                files = temporary.rglob(f"*{samples.suffix}")
+                blocks = sum(math.ceil(one.stat().st_size / _BLOCK_BYTES) for one in files)
                 _check_disk(path, blocks * _BLOCK_BYTES * samples.count // written)
     return written
 

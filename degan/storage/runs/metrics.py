@@ -23,6 +23,8 @@ from typing import Any, Literal, NamedTuple
 FLOOR, BY_CLASS = "_floor", "_by_class"
 # The number of classes of the data, and the fraction of the training images that were searched for copies.
 CLASSES, SEARCHED = "classes", "searched_dinov2"
+# The number of held-out images behind the floor of the copies, and of samples that are exact copies.
+HELD_OUT, EXACT_COPIES = "held_out_dinov2", "exact_dinov2"
 # Followed by a feature network's name: the number of test samples, logged if there are too few for a distance.
 TEST_SAMPLES = "test_samples_"
 # The prefix with which a metric is shown that a script has measured inside its loop. A user's name may have it too.
@@ -114,6 +116,13 @@ INCEPTION = MetricKind(
     has_floor=True,
     note="FID is the Fréchet distance on Inception's features (lower is better).",
 )
+FULL_FID = MetricKind(
+    "fid_inception_full",
+    "FID to the training set",
+    unit="distance",
+    source="inception_full",
+    note="This FID compares the samples with the whole training set, as papers do (lower is better).",
+)
 CLASSIFIER = MetricKind(
     "fid_classifier",
     "classifier distance",
@@ -154,6 +163,7 @@ KINDS = (
     ON_REAL_DATA,
     DINOV2,
     INCEPTION,
+    FULL_FID,
     CLASSIFIER,
     MetricKind("fid", "Frechet distance", unit="distance", is_principal=True, has_floor=True),
     COPIES,

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from degan.settings.schema.data import POINT_DATASETS
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs import facts, metrics
+from degan.storage.runs import facts, false_alarms, metrics
 from degan.storage.runs.records import Records, WorkerRecord, as_finite
 
 # At chance these losses are 1.39, 2 and 0.25. A Wasserstein loss has no lower bound, so it has no entry.
@@ -22,8 +22,10 @@ WINDOW_BATCHES, DOMINANCE_FRACTION = 500, 0.9
 WARMUP_BATCHES, MIN_COVERAGE = 1000, 0.7
 # With fewer generated or held-out samples per class, classes can be missing by chance.
 MIN_SAMPLES_PER_CLASS = 5
-# Report memorisation if the samples' copy rate exceeds this multiple of the rate for held-out images.
+# Report memorisation if the samples' copy rate exceeds this multiple of the rate for held-out images, and chance.
 MAX_COPY_RATIO = 2
+# The number of held-out images is at most this, and is taken for it in a run that has not recorded it.
+MAX_HELD_OUT = 300
 # A variety score below this indicates mode collapse.
 MIN_VARIETY = 0.5
 
@@ -103,12 +105,26 @@ def _join_with_or(changes: Sequence[str]) -> str:
 # --- the evidence, by worker --------------------------------------------------------------------------
 
 
+def shows_copies(records: Records, name: str, worker: int) -> bool:
+    """Whether a worker's newest copy rate `name` has an exact copy, or is more than false alarms explain."""
+    share, floor, held_out, exact = (
+        facts.summarise_metric(records, one, worker).last
+        for one in (name, name + metrics.FLOOR, metrics.HELD_OUT, metrics.EXACT_COPIES)
+    )
+    if share is None or floor is None or not (0 < share <= 1 and 0 <= floor <= 1):
+        return False
+    samples = metrics.parse(name).samples or 0
+    images = int(held_out) if held_out and 1 <= held_out < MAX_HELD_OUT else MAX_HELD_OUT
+    is_excess = false_alarms.exceeds_chance(round(share * samples), samples, round(floor * images), images)
+    return bool(exact) or share > MAX_COPY_RATIO * floor and is_excess
+
+
 def _memorisation(records: Records) -> dict[int, str]:
     evidence = {}
     for worker, (_, name, share) in _newest_evaluations(records, metrics.COPIES).items():
         # The baseline copy rate differs between sites with different data.
         floor = facts.summarise_metric(records, name + metrics.FLOOR, worker).last
-        if share is not None and floor is not None and share > MAX_COPY_RATIO * floor:
+        if share is not None and floor is not None and shows_copies(records, name, worker):
             evidence[worker] = f"{100 * share:.3g}% of the samples, {100 * floor:.3g}% of held-out images"
     return evidence
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 import warnings
 
@@ -11,17 +12,19 @@ import torch
 import torch_fidelity
 from safetensors.torch import save_file
 
+import degan
 from config import UsageError
+from degan.cli import evaluate, generate
 from degan.data.base import ImageSource
 from degan.datasets import dataset, load
 from degan.errors import WeightsError
-from degan.metrics import frechet
+from degan.metrics import frechet, full_fid
 from degan.metrics.evaluate import Evaluator
 from degan.settings.schema.data import Data
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Mlp
 from degan.settings.schema.run import Run
-from degan.storage.artifacts.image_grids import save_png
+from tests.support.pictures import save
 
 
 @pytest.fixture
@@ -54,26 +57,6 @@ def file(weights, tmp_path_factory):
     path = tmp_path_factory.mktemp("weights") / "fid.safetensors"
     save_file(weights, path)
     return path
-
-
-@pytest.mark.slow
-def test_the_distance_is_that_of_torch_fidelity(inception, weights, file, tmp_path):
-    """Of two sets of pictures, by its own command for folders."""
-    torch.save(weights, tmp_path / "fid.pth")
-    random, ours = torch.Generator().manual_seed(1), inception.InceptionFeatures(file)
-    fits, folders = [], []
-    for name, low in (("one", 0), ("two", 60)):
-        pictures = torch.randint(low, 256, (6, 3, 32, 32), generator=random, dtype=torch.uint8)
-        fits.append(frechet.fit(ours.features(pictures.float() / 127.5 - 1).numpy()))
-        folders.append(tmp_path / name)
-        folders[-1].mkdir()
-        for number, picture in enumerate(pictures):
-            save_png(folders[-1] / f"{number}.png", picture.permute(1, 2, 0).numpy())
-    by = {"cuda": False, "fid": True, "verbose": False, "batch_size": 6, "cache": False, "save_cpu_ram": True}
-    found = torch_fidelity.calculate_metrics(
-        input1=str(folders[0]), input2=str(folders[1]), feature_extractor_weights_path=str(tmp_path / "fid.pth"), **by
-    )
-    assert frechet.distance(*fits) == pytest.approx(found["frechet_inception_distance"], rel=1e-3)
 
 
 def test_grey_images_and_the_callers_random_numbers(inception, file):
@@ -156,3 +139,62 @@ def test_weights_for_points_or_a_wrong_path_are_errors(cache, file):
         Evaluator(dataset, experiment("gaussian-ring"), "nowhere.pth")
     with pytest.raises(WeightsError, match="gaussian-ring has points"):
         Evaluator(dataset, experiment("gaussian-ring"), file).evaluate(lambda count: torch.zeros(count, 2))
+
+
+# --- against the whole training set ---------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def lively(weights, tmp_path_factory):
+    """Random weights whose features depend on the image: the default initialisation fades from layer to layer."""
+    path = tmp_path_factory.mktemp("weights") / "lively.pth"
+    torch.save({name: one * 6**0.5 if one.ndim == 4 else one for name, one in weights.items()}, path)
+    return path
+
+
+@pytest.mark.slow
+def test_the_full_fid_is_torch_fidelitys_of_the_generated_and_the_training_folder(
+    lively, cache, tmp_path, capsys, monkeypatch
+):
+    monkeypatch.setattr(full_fid, "SAMPLES", 5)
+    random = np.random.default_rng(0)
+    for part, count, low in ("train", 7, 0), ("test", 2, 200):
+        for number in range(count):
+            save(tmp_path / "data" / part / f"{number}.png", random.integers(low, 256, (8, 8, 3), np.uint8))
+    settings = {
+        "peers": 2,
+        "data": {"name": "folder", "root": str(tmp_path / "data"), "batch_size": 2},
+        "model": {"name": "mlp", "latent": 4, "hidden": 4, "image_size": 8},
+        "run": {"steps": 1, "evaluate_every": 0, "snapshot_every": 0},
+    }
+    run = str(degan.train(settings, out=tmp_path / "run", processes=False).folder)
+    assert generate.main([run, "--count=5", "--seed=3", f"--out={tmp_path}/samples/"]) == 0
+    capsys.readouterr()
+    words = [run, f"--inception={lively}", "--full-fid", "--seed=3", "--json"]
+    assert evaluate.main([*words, "--set=run.evaluate_batch_size=3"]) == 0
+    line = json.loads(capsys.readouterr().out)
+
+    expected = torch_fidelity.calculate_metrics(
+        input1=str(tmp_path / "samples"),
+        input2=str(tmp_path / "data" / "train"),
+        feature_extractor_weights_path=str(lively),
+        cuda=False,
+        fid=True,
+        verbose=False,
+        cache=False,
+        save_cpu_ram=True,
+    )["frechet_inception_distance"]
+    assert (line["metric"], line["training_images"]) == ("fid5_inception_full", 7)
+    assert line["value"] == pytest.approx(expected, rel=1e-4) and expected > 0.1
+
+
+@pytest.mark.parametrize("words", [[], ["--inception=a", "--mean"], ["--inception=a", "--part=test"]])
+def test_the_full_fid_refuses_options_that_do_not_fit(words, capsys):
+    assert evaluate.main(["run", "--full-fid", *words]) == 2 and "--full-fid" in capsys.readouterr().err
+
+
+def test_moments_in_batches_are_numpys():
+    values = np.random.default_rng(0).normal(1000, 1, (23, 4)).astype(np.float32)
+    fitted = frechet.fit_batches(np.split(values, [1, 8]))
+    assert np.allclose(fitted.covariance, np.cov(values.T), rtol=1e-10) and fitted.count == 23
+    assert np.allclose(fitted.mean, values.mean(axis=0, dtype=np.float64), rtol=1e-12)

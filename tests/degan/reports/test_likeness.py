@@ -117,3 +117,11 @@ def test_the_status_knows_the_runs_loss(folder, capsys):
 def test_evaluate_has_the_word_of_a_distance(capsys):
     checkpoint_metrics._print_metrics("w0", 0, 1, [Metric("fid64_classifier", 1.0, 0.0)], False)
     assert "fid64_classifier (classifier distance)" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("exact", "is_finding"), [(0.0, False), (1.0, True)])
+def test_one_flagged_sample_is_a_finding_only_if_it_is_exact(exact, is_finding, tmp_path):
+    values = {"copies500_dinov2": 0.002, "copies500_dinov2_floor": 0.0, "held_out_dinov2": 300.0, "exact_dinov2": exact}
+    text = Page(run_page(read_run(copying(tmp_path / "run", **values)))).text
+    assert ("do not publish" in text, "samples are copies" in text) == (is_finding, is_finding)
+    assert ("false alarms" in text) != is_finding

@@ -375,3 +375,15 @@ def test_a_class_that_is_drawn_well_does_not_pass_for_membership():
     result = membership.measure(sampler, RealImages(images(200, 30, 0), images(30, 200, 2), 0, True), seed=0)
     assert result.pairs == 60 and result.low < 0.5 < result.high and not result.is_detected
     assert membership.measure(sampler, RealImages(images(200, 0, 0), images(9, 200, 2), 0, True), seed=0) is None
+
+
+@pytest.mark.parametrize(("near", "exact", "is_finding"), [(1, 0, False), (4, 0, False), (60, 0, True), (0, 1, True)])
+def test_near_copies_are_a_finding_beyond_the_false_alarms(near, exact, is_finding, run, call, tmp_path, monkeypatch):
+    """The held-out images score from 0.7 to 1, and the samples 0.9 unless they are flagged."""
+    scores = [torch.linspace(0.7, 1, 45), torch.tensor([0.5] * near + [0.0] * exact + [0.9] * (200 - near - exact))]
+    monkeypatch.setattr(CopyCheck, "_scores", lambda self, distances: scores.pop(0))
+    monkeypatch.setattr(membership, "measure", lambda *arguments: None)
+    out, err = call(run, "--dataset", "--count", 200, "--out", tmp_path / "set")
+    assert ("contains near-copies" in err) == is_finding
+    for text in out, (tmp_path / "set" / "README.md").read_text():
+        assert ("are in this set" in text, "No sign of copying" in text) == (is_finding, not is_finding)

@@ -76,7 +76,8 @@ def test_a_worker_alone_need_not_draw_classes_that_it_lacks():
 
 
 @pytest.mark.parametrize(
-    ("share", "floor", "count"), [(0.002, 0, 1), (0, 0, 0), (0.2, 0.1, 0), (0.21, 0.1, 1), (None, 0, 0), (0.5, None, 0)]
+    ("share", "floor", "count"),
+    [(0.002, 0, 0), (0.02, 0, 1), (0, 0, 0), (0.2, 0.1, 0), (0.21, 0.1, 1), (None, 0, 0), (0.5, None, 0)],
 )
 def test_copies_are_above_twice_the_floor(share, floor, count):
     records = records_of(10, values={"copies500_dinov2": share, "copies500_dinov2_floor": floor})
