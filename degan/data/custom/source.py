@@ -41,6 +41,7 @@ from degan.utils.paths import expand
 
 # Images that span less of their range than this are probably masks or labels, or have a different range.
 _MIN_SPAN = 1 / 16
+PAIRS_HINT = "For pairs of images, name your generator model, and add a function loss(outputs, targets)"
 _DEFAULT_SETTINGS = Data(name="own")
 # Caches of the user's function's results by root, and of the datasets built from them, for the function's lifetime.
 _USER_RESULTS: weakref.WeakKeyDictionary[user_code.DatasetFactory, dict[tuple[str | None, tuple[str, ...]], list[Any]]]
@@ -125,9 +126,11 @@ def _build_from_results(parts: list[Any], data: Data, get_part: Callable[[str], 
         datasets, valid = _unpack_parts(parts, data, get_part, unpack)
         return build_data_set(datasets, data, valid)
     except UsageError as error:
-        if user_code.optional_part("classifier") is None or not raw.has_other_targets(parts, data.label_column):
+        hints = {"classifier": raw.OTHER_TARGETS_HINT, "generator": PAIRS_HINT}
+        hint = next((hint for name, hint in hints.items() if user_code.optional_part(name) is not None), None)
+        if hint is None or not raw.has_other_targets(parts, data.label_column):
             raise
-        raise DataError(f"{error}. {raw.OTHER_TARGETS_HINT}") from None
+        raise DataError(f"{error}. {hint}") from None
 
 
 def _try_class_labels(

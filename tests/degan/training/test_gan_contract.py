@@ -13,7 +13,7 @@ from torch import nn
 
 import config
 import degan
-from degan import user_code
+from degan import datasets, user_code
 from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.core.runtime.split_step import SplitStep
@@ -367,6 +367,14 @@ def test_a_file_selects_its_settings(tmp_path, functions, loss, is_paired):
 def test_one_loss_alone_is_refused():
     with pytest.raises(UsageError, match="discriminator_loss"):
         degan.train("smoke", generator_loss=RESTATED["generator_loss"])
+
+
+def test_pairs_for_a_generator_of_latents_are_pointed_to_paired_training():
+    user_code.give(
+        {"generator": generator, "discriminator": patches, "dataset": lambda: list(zip(*pairs(), strict=True))}
+    )
+    with pytest.raises(UsageError, match="name your generator model"):
+        datasets.dataset(settings_of(data={"name": "own"}).data)
 
 
 def test_paired_workers_agree_on_the_settings_of_a_gan():
