@@ -134,9 +134,10 @@ def _run(
         settings, number, assemble, out, signals, console, origin, arguments.resume, arguments.takeover
     )
     if is_script:
-        from degan.features.script import run
+        from degan.features.script import environment, run
 
-        command = [code_option.parse_option(arguments.code)[0], *settings.script.arguments, *arguments.script_words]
+        script, _ = code_option.parse_option(arguments.code)
+        command = [script, *environment.site_arguments(settings, arguments.script_words)]
         if startup_lock is None:
             return run.follow(incarnation, command)
         code = run.run(incarnation, command, startup_lock, arguments.dry_run)

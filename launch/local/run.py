@@ -108,7 +108,8 @@ def _run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
             # The workers have refused the resume, so the earlier settings still describe the checkpoints.
             folder.restore(folder.settings.name, relative_paths.FILE)
         report = functools.partial(pages.report, folder.path, log)
-        conclude(plan.resume_command, folder.path, board, log, outcome, report, plan.code, summary.of_files(files))
+        file_lines = summary.of_files(folder.path, files)
+        conclude(plan.resume_command, folder.path, board, log, outcome, report, plan.code, file_lines)
     return outcome.exit_code
 
 

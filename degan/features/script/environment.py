@@ -19,11 +19,13 @@ WORKER, WORKER_PID, SEED = "DEGAN_WORKER", "DEGAN_WORKER_PID", "DEGAN_SEED"
 WORKERS, OWN_FILES = "DEGAN_WORKERS", "DEGAN_OWN_FILES"
 # Set by `degan hosts`.
 LAUNCHED = "DEGAN_LAUNCHED"
+# In a script's arguments.
+ROOT_PLACEHOLDER = "{data_root}"
 RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "MASTER_ADDR", "MASTER_PORT")
 
 
 def data_root(default: str | os.PathLike[str] | None = None) -> Path:
-    """The folder with this site's data: `data.root`, or the `--root` of `degan join`.
+    """The folder with this site's data, as a `Path`: `data.root`, or the `--root` of `degan join`.
 
     Args:
         default: the folder to use if none is set, as in a plain `python train.py` without `$DEGAN_DATA_ROOT`.
@@ -43,12 +45,27 @@ def site_variables(settings: Experiment, worker: int) -> dict[str, str]:
     variables = {WORKER: str(worker), WORKER_PID: str(os.getpid()), SEED: str(settings.seed)}
     variables[WORKERS] = str(settings.workers)
     variables[OWN_FILES] = "1" if has_own_files(settings) else ""
-    if (root := settings.data.folder) is not None:
-        path = Path(root).expanduser().absolute()
+    if (path := _site_root(settings)) is not None:
         if not path.exists():
-            raise UsageError(f"data.root: {root} does not exist; give the folder with this site's data")
+            raise UsageError(f"data.root: {settings.data.folder} does not exist; give the folder with this site's data")
         variables[DATA_ROOT] = str(path)
     return variables
+
+
+def _site_root(settings: Experiment) -> Path | None:
+    return None if settings.data.folder is None else Path(settings.data.folder).expanduser().absolute()
+
+
+def site_arguments(settings: Experiment, words: Sequence[str]) -> list[str]:
+    """The script's arguments at this site, which adds `words`. Raises UsageError: they need a missing `data.root`."""
+    arguments = [*settings.script.arguments, *words]
+    root = _site_root(settings)
+    if root is None and any(ROOT_PLACEHOLDER in one for one in arguments):
+        raise UsageError(
+            f"the script's arguments have {ROOT_PLACEHOLDER}, but data.root is not set; add --set data.root=[A,B], or "
+            "give degan join --root DIR"
+        )
+    return [one.replace(ROOT_PLACEHOLDER, str(root)) for one in arguments]
 
 
 def alone(folder: Path) -> dict[str, str]:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import random
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from types import FrameType
 from typing import Any
 
 import numpy as np
@@ -16,6 +17,45 @@ from degan.training.random_generators import Generator, generators_of, swap_stat
 
 # The tensors of each object, by its index in `keep`; the global random generators' tensors come last.
 Kept = list[dict[str, torch.Tensor]]
+
+
+class Variables:
+    """Global variables of the script, such as a best loss or a rate that it anneals by hand."""
+
+    def __init__(self, scope: dict[str, Any], names: Sequence[str]):
+        self._scope = scope
+        self._names = names
+
+    def state_dict(self) -> dict[str, Any]:
+        return {name: self._scope[name] for name in self._names}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if state.keys() != set(self._names):
+            raise ValueError(f"it has {', '.join(state)}")
+        self._scope.update(state)
+
+
+def with_variables(keep: Any, frame: FrameType | None) -> list[Any]:
+    """The objects of `keep`, with one for the variables that it names. Raises UsageError: one is not global."""
+    objects = _as_list(keep)
+    names = [one for one in objects if isinstance(one, str)]
+    if not names or frame is None:
+        return objects
+    for name in names:
+        if frame.f_locals is not frame.f_globals and name in frame.f_locals:
+            raise UsageError(f"keep: {name} is a local variable, which cannot be restored; declare it `global {name}`")
+        if name not in frame.f_globals:
+            raise UsageError(f"keep: the script has no variable {name!r}; give it a value before the loop")
+        try:
+            state_tree.flatten(frame.f_globals[name], copies=False)
+        except TypeError as error:
+            raise UsageError(f"keep: the variable {name} {error}; give an object itself, not its name") from None
+    return [*(one for one in objects if not isinstance(one, str)), Variables(frame.f_globals, names)]
+
+
+def _as_list(keep: Any) -> list[Any]:
+    objects = list(keep.values()) if isinstance(keep, Mapping) else keep
+    return [obj for obj in objects if obj is not None] if isinstance(objects, list | tuple) else [objects]
 
 
 class KeptState:
@@ -30,15 +70,14 @@ class KeptState:
     """
 
     def __init__(self, keep: Any, device: torch.device):
-        if isinstance(keep, Mapping):
-            keep = list(keep.values())
-        self.objects = [obj for obj in keep if obj is not None] if isinstance(keep, list | tuple) else [keep]
+        self.objects = _as_list(keep)
         self._device = device
         for obj in self.objects:
             has_state = hasattr(obj, "state_dict") and hasattr(obj, "load_state_dict")
             if not has_state and not isinstance(obj, torch.Generator | np.random.Generator):
                 raise UsageError(
-                    f"keep: a {type(obj).__name__} has no state_dict and load_state_dict; give it both, or leave it out"
+                    f"keep: a {type(obj).__name__} has no state_dict and load_state_dict; give it both, or for a plain "
+                    'value give the name of its variable, as in keep=[optimiser, "best_loss"]'
                 )
 
     def saved(self) -> Kept:

@@ -12,7 +12,7 @@ SINGLE_TASK_ENV = {"SLURM_JOB_NAME": "interactive", "SLURM_NTASKS": "1", "SLURM_
 def needs(settings: Experiment) -> WorkerNeeds:
     same_data = (
         f"all {settings.places} workers run the same script, and degan does not split its data; give each its own "
-        "degan.data_root() by --set data.root=[A,B], or split by $DEGAN_WORKER"
+        "degan.data_root() or {data_root} by --set data.root=[A,B], or split by $DEGAN_WORKER"
     )
     return WorkerNeeds(
         runs_alone=True,

@@ -241,7 +241,8 @@ class ScriptLearner(SharedWeights):
         tensors = self.tensors.now()
         for entry, part in self._parts():
             tensor = _as_real(tensors[entry.names[0]])
-            if not _is_same_memory(part, tensor) and not self._has_more_precision(tensor, part):
+            is_current = _is_same_memory(part, tensor) or self.tensors.is_constant(entry.names[0], tensor, part)
+            if not is_current and not self._has_more_precision(tensor, part):
                 tensor.copy_(part)
         for name, count in zip(self.layout.counters, self._counts.values(), strict=True):
             tensors[name].fill_(count)

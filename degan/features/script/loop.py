@@ -124,6 +124,10 @@ class Rounds:
         while self.after_round:
             self.after_round.pop(0)(is_shared)
 
+    def has_changed(self) -> bool:
+        """Whether the model may differ from that at the top of the open pass."""
+        return True
+
     def note(self, **figures: float) -> None:
         """Show training metrics of the open pass, such as its loss, in the log, the live table and the report."""
         self._metrics |= {name: float(one.detach() if hasattr(one, "detach") else one) for name, one in figures.items()}

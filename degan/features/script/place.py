@@ -62,12 +62,15 @@ class RoundsCall:
 
     Args:
         model: the argument of the call.
+
+    Attributes:
+        frame: the innermost one of user code.
     """
 
     def __init__(self, model: object):
         self._frames = traceback.extract_stack()
         self._model = model
-        self._frame = _user_frame()
+        self.frame = _user_frame()
 
         self._networks = [_as_network(one) for one in (model.values() if isinstance(model, Mapping) else [model])]
         self._holders = {
@@ -76,7 +79,7 @@ class RoundsCall:
         self._initial_entries = self._entries()
 
     def _variables(self) -> dict[str, nn.Module | None]:
-        variables = {**self._frame.f_globals, **self._frame.f_locals} if self._frame else {}
+        variables = {**self.frame.f_globals, **self.frame.f_locals} if self.frame else {}
         return {name: _as_network(one) for name, one in variables.items()}
 
     def _entries(self) -> dict[str, nn.Module | None]:

@@ -22,7 +22,7 @@ from degan.features.script import environment, ranks, site
 from degan.features.script.accountants import Accountants, is_accountant
 from degan.features.script.averages import by_name, declare
 from degan.features.script.iterations import Iterations, check_count
-from degan.features.script.kept_state import Kept, KeptState
+from degan.features.script.kept_state import Kept, KeptState, with_variables
 from degan.features.script.labels import describe_difference, label_facts
 from degan.features.script.loop import Rounds, exit_with_error
 from degan.features.script.place import RoundsCall
@@ -224,6 +224,9 @@ class WorkerRounds(Rounds):
         restored, site.restored = site.restored, None
         return (TRAIN, message.step - 1, restored) if isinstance(message, Train) else (FINISH, message.step, restored)
 
+    def has_changed(self) -> bool:
+        return self.site is None or self._compute_checksums() != self._checksums
+
     def _compute_checksums(self) -> list[int]:
         """Checksums that show whether a pass has changed the model."""
         tensors = self._tensors.now()
@@ -231,7 +234,7 @@ class WorkerRounds(Rounds):
 
     def _check_trained(self, site: ScriptSite) -> None:
         """Refuse a loop that trains a model other than the shared one. Raises UsageError."""
-        is_idle = self._compute_checksums() == self._checksums
+        is_idle = not self.has_changed()
         self._call.check_not_replaced(is_idle)
         if not is_idle:
             self._idle_passes = None
@@ -283,7 +286,8 @@ def rounds(
         model: a network, or several by name. It may be compiled or wrapped in DistributedDataParallel.
         samples: the number of this site's training samples, which is its weight in the mean.
         rounds: the number of passes, unless `run.steps` is set.
-        keep: what a resume needs besides the model: the optimiser, the scheduler, anything with a `state_dict`.
+        keep: what a resume needs besides the model: the optimiser, the scheduler, anything with a `state_dict`, and
+            the names of global variables.
         over: the numbers to yield, instead of `rounds`, such as `range(1, epochs + 1)`.
         steps: how many iterations make a pass; the last pass may be shorter.
         ema: an EMA of a network, or several by name: a copy, an object that holds one, or a list of tensors.
@@ -299,6 +303,7 @@ def rounds(
     is_in_worker = environment.WORKER_PID in os.environ
     try:
         samples = check_count("samples", samples, least=1)
+        keep = with_variables(keep, call.frame)
         arguments = Arguments(
             model, samples, Iterations.of(rounds, over, steps), keep, ema, trained, label_facts(labels)
         )

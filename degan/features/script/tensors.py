@@ -48,6 +48,8 @@ MAX_COUNTERS = 200
 MAX_STATISTIC = 1e19
 # How many values a checksum adds at a time.
 SUM_BLOCK = 2**21
+# The relative error of a float32 mean of equal values.
+MEAN_ROUNDING = 2e-6
 # Bounds of a layout that comes from another machine.
 MAX_LAYOUT_BYTES, MAX_VALUES = 2**24, 2**36
 
@@ -128,6 +130,12 @@ class Shadow(nn.Module):
     def replaced(self, prefix: str) -> list[str]:
         """The names of the EMA's own tensors, in a network of this name."""
         return [prefix + name for name, index in self._indices.items() if index is not None]
+
+    def pairs(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
+        """Each tensor of the network for which the EMA has one, with the EMA's."""
+        shadows = self.tensors_in(self._owner)
+        indices = ((tensor, self._indices.get(name)) for name, _, tensor in _walk(self.source, ""))
+        return list({index: (tensor, shadows[index]) for tensor, index in indices if index is not None}.values())
 
     def walk(self, prefix: str) -> Iterator[tuple[str, str, torch.Tensor]]:
         """As `_walk`."""
@@ -319,6 +327,8 @@ class ScriptTensors:
         )
         self._shapes = {name: tuple(one.shape) for name, one in tensors.items()}
         self._frozen_checksums = bit_checksums([tensors[name] for name in self.frozen])
+        copies = tensors_of({name: networks[name] for name in networks.copies})
+        self._copy_checksums = dict(zip(copies, bit_checksums(list(copies.values())), strict=True))
 
     def now(self) -> Tensors:
         """As `tensors_of`. Raises UsageError: a tensor was added, removed or reshaped."""
@@ -331,6 +341,11 @@ class ScriptTensors:
                 f"{name} was {before} when the loop began, and now it is {after}; build the whole model before the loop"
             )
         return tensors
+
+    def is_constant(self, name: str, tensor: torch.Tensor, mean: torch.Tensor) -> bool:
+        """Whether no site has changed a tensor of an undeclared copy, whose mean then differs only by rounding."""
+        is_unchanged = name in self._copy_checksums and bit_checksums([tensor]) == [self._copy_checksums[name]]
+        return is_unchanged and torch.allclose(mean.to(tensor), tensor, rtol=MEAN_ROUNDING, atol=0)
 
     def check_frozen(self, tensors: Tensors) -> None:
         """Refuse frozen parameters that have changed: the sites would silently diverge. Raises UsageError."""

@@ -13,7 +13,9 @@ class Script(Settings, frozen=True):
     """How `--script` runs your training script."""
 
     arguments: Added[tuple[str, ...]] = ()
-    """The script's arguments, the same at all sites. The words after `--` set them."""
+    """The script's arguments, the same at all sites. The words after `--` set them.
+
+    `{data_root}` stands for the site's `data.root`."""
     ranks: Private[Annotated[int, msgspec.Meta(ge=1, le=1024)]] = 1
     """Processes of the script at this site, started as `torchrun` would; together they are one worker."""
     own_files: Private[bool] = True

@@ -1,7 +1,10 @@
 """`degan.save_joint`: a save inside the loop that writes the joint model, not the site's own.
 
 The joint model of a round exists only once the round has ended, so the call waits until then. A `state_dict` shares
-its memory with the model, into which the round's result is copied; so nothing is swapped, and no memory is added.
+its memory with the model, into which the round's result is copied; so no memory is added.
+
+An EMA that is a list of tensors cannot be saved as a model, so scripts copy it into the model for the save. The joint
+EMA is then copied there for the deferred call too.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from degan.errors import UsageError
 from degan.features.script import environment, rounds
 from degan.features.script.files import guard, summary
 from degan.features.script.loop import Rounds
-from degan.features.script.tensors import tensors_of
+from degan.features.script.tensors import Shadow, tensors_of
 
 EXAMPLE = "degan.save_joint(torch.save, model.state_dict(), path)"
 # The closed files to which a call has written.
@@ -53,10 +56,29 @@ def save_joint(save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
         save(*args, **kwargs)
     elif loop.is_open:
         _check_arguments(loop, [*args, *kwargs.values()])
+        swapped = [one for one in loop.networks.values() if isinstance(one, Shadow) and _is_swapped_in(one)]
+        save = functools.partial(_with_averages, swapped, save) if swapped and loop.has_changed() else save
         loop.after_round.append(functools.partial(_save, loop, save, args, kwargs))
     else:
         # Before the first round the weights are the script's own.
         _save(loop, save, args, kwargs, is_shared=loop.is_finished or loop.index > 0 and not loop.evidence.is_closed)
+
+
+def _is_swapped_in(average: Shadow) -> bool:
+    return all(torch.equal(tensor, shadow.to(tensor)) for tensor, shadow in average.pairs())
+
+
+def _with_averages(averages: list[Shadow], save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
+    """Call `save` while the networks have the weights of these EMAs."""
+    pairs = [pair for average in averages for pair in average.pairs()]
+    own = [tensor.detach().to("cpu", copy=True) for tensor, _ in pairs]
+    try:
+        for tensor, shadow in pairs:
+            tensor.detach().copy_(shadow.detach())
+        save(*args, **kwargs)
+    finally:
+        for (tensor, _), values in zip(pairs, own, strict=True):
+            tensor.detach().copy_(values)
 
 
 def _check_arguments(loop: Rounds, arguments: list[Any]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -10,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from degan.features.script.files.layout import ELSEWHERE, FILES, MIRROR, WorkerFiles
-from degan.features.script.files.publishing import Published
+from degan.features.script.files.publishing import Published, Versions
 from degan.settings import Experiment
 
 # In a worker's folder: a line for each file that `degan.save_joint` has written.
@@ -29,11 +30,12 @@ class JointFile(msgspec.Struct, frozen=True):
     written_ns: int
 
     def find(self) -> Path | None:
-        for path in map(Path, (self.place, self.path)):
-            with contextlib.suppress(OSError):
-                if ((status := path.stat()).st_size, status.st_mtime_ns) == (self.size, self.written_ns):
-                    return path
-        return None
+        return next(filter(self.is_at, map(Path, (self.place, self.path))), None)
+
+    def is_at(self, path: Path) -> bool:
+        with contextlib.suppress(OSError):
+            return ((status := path.stat()).st_size, status.st_mtime_ns) == (self.size, self.written_ns)
+        return False
 
 
 def record_joint(home: Path, round_number: int, files: Mapping[Path, Path]) -> None:
@@ -97,7 +99,7 @@ def of_worker(run: Path, worker: int, settings: Experiment) -> list[str]:
     return (lines if own else []) + of_models(run, settings, worker)
 
 
-def of_files(published: Published) -> list[str]:
+def of_files(run: Path, published: Published) -> list[str]:
     """Where the files are that a launcher could not simply move to their places."""
     lines = [
         f"warning: cannot write {_shown(place)}: {why}; the file is {_shown(path)}"
@@ -105,11 +107,30 @@ def of_files(published: Published) -> list[str]:
     ]
     if len(published.failed) > MAX_NAMES:
         lines.append(f"warning: {len(published.failed) - MAX_NAMES:,} more files have stayed in the workers' folders")
-    if not (different := published.different):
-        return lines
 
+    records = functools.cache(lambda worker: _joint_files(run / f"w{worker}"))
+    own: dict[Path, Versions] = {}
+    uneven = []
+    for place, versions in published.different.items():
+        rounds = {
+            worker: max(
+                (one.round for one in records(worker) if one.place == str(place) and one.is_at(path)), default=0
+            )
+            for worker, path in sorted(versions.items())
+        }
+        if not all(rounds.values()):
+            own[place] = versions
+        elif len(set(rounds.values())) > 1:
+            each = (f"w{worker}'s of round {number} is {_shown(versions[worker])}" for worker, number in rounds.items())
+            uneven.append(f"  {_shown(place)} is a copy of w{min(rounds)}'s; {', '.join(list(each)[:MAX_NAMES])}")
+    if uneven:
+        lines += ["the workers have saved the joint models of different rounds under one name", *uneven[:MAX_NAMES]]
+    return lines + _of_own_files(own) if own else lines
+
+
+def _of_own_files(different: Mapping[Path, Versions]) -> list[str]:
     count = f"{len(different):,} name{'s' * (len(different) > 1)}"
-    lines.append(f"the workers have written different contents under {count}; {OWN_MODEL}")
+    lines = [f"the workers have written different contents under {count}; {OWN_MODEL}"]
     places = sorted(different, key=lambda place: place.lstat().st_mtime_ns, reverse=True)
     for place in places[:MAX_NAMES]:
         versions = sorted(different[place].items())

@@ -115,3 +115,54 @@ def test_a_site_that_means_something_else_is_told_what_differs(sites, lines, sai
     assert not any(
         "address" in one.text or "Smith" in one.text.replace(lines.get("arguments", "?"), "") for one in run.started
     )
+
+
+def test_a_resume_restores_the_variables_that_keep_names(sites):
+    lines = {
+        "before": "rate, best = 1.0, None",
+        "arguments": "rounds=4, keep=['rate', optimiser, 'best']",
+        "inside": "rate /= 2; best = min(best or float('inf'), rate + 1)\n"
+        "model[0].bias.data += best\n"
+        "if epoch == 2 and os.path.exists(f'{HERE}/kill'): os.kill(os.getpid(), signal.SIGKILL)",
+    }
+    plain, killed = sites(1, **lines), sites(1, **lines)
+    plain.train_plainly()
+    (killed.folder / "kill").touch()
+    assert killed.train() == [-signal.SIGKILL]
+
+    (killed.folder / "kill").unlink()
+    assert killed.train("--resume", "latest") == [0]
+    assert_equal(killed.saved("final"), plain.saved("final"))
+
+
+def test_a_save_with_the_ema_copied_into_the_model_writes_the_joint_ema(sites):
+    before = "shadows = [one.detach().clone() for one in model.parameters()]\n"
+    before += "def put(values): [one.data.copy_(value) for one, value in zip(model.parameters(), values)]"
+    inside = """\
+for slow, fast in zip(shadows, model.parameters()): slow.lerp_(fast.detach(), 0.3)
+stored = [one.detach().clone() for one in model.parameters()]
+put(shadows); degan.save_joint(save, "swapped"); put(stored)
+degan.save_joint(save, "raw")"""
+    after = "put(shadows); save('ema')"
+    run = sites(2, before=before, arguments="rounds=2, ema=shadows", inside=inside, after=after)
+    assert run.train() == [0, 0]
+
+    assert not torch.equal(run.saved("ema")["0.weight"], run.saved("final")["0.weight"])
+    for worker in (0, 1):
+        assert_equal(run.saved("swapped", worker), run.saved("ema"))
+        assert_equal(run.saved("raw", worker), run.saved("final"))
+
+
+def test_a_constant_copy_of_the_trained_network_keeps_its_values(sites):
+    lines = {
+        "before": "import copy; torch.manual_seed(0); [one.data.normal_() for one in model.parameters()]\n"
+        "model = {'policy': model, 'reference': (reference := copy.deepcopy(model).requires_grad_(False))}\n"
+        "class Both(dict):\n"
+        "    def __getattr__(self, name): return getattr(self['policy'], name)\n"
+        "    def __call__(self, x): return self['policy'](x / 100)\n"
+        "model = Both(model); save_file(reference.state_dict(), f'{HERE}/first-{W}-0')",
+        "after": "save_file(reference.state_dict(), f'{HERE}/last-{W}-0')",
+    }
+    run = sites(2, **lines)
+    assert run.train() == [0, 0]
+    assert_equal(run.saved("last"), run.saved("first"))

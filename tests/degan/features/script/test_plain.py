@@ -7,7 +7,10 @@ import pytest
 from torch import nn
 
 import degan
+import degan.settings
+from degan.features.script import environment
 from degan.features.script.place import RoundsCall
+from degan.settings import code_option
 
 
 def test_the_loop_counts_as_range_does_and_runs_once():
@@ -24,12 +27,26 @@ def test_the_loop_counts_as_range_does_and_runs_once():
         ({"samples": 0, "rounds": 1}, "^samples: "),
         ({"samples": [1, 2], "rounds": 1}, "^samples: .* found a list"),
         ({"samples": 5, "rounds": 1.5}, "^rounds: "),
-        ({"samples": 5, "rounds": 1, "keep": [0.1]}, "^keep: "),
+        ({"samples": 5, "rounds": 1, "keep": [0.1]}, "^keep: .*name of its variable"),
+        ({"samples": 5, "rounds": 1, "keep": ["best"]}, "^keep: .*no variable 'best'"),
+        ({"samples": 5, "rounds": 1, "keep": ["said"]}, "^keep: .*global said"),
+        ({"samples": 5, "rounds": 1, "keep": ["pytest"]}, "^keep: the variable pytest has a module"),
     ],
 )
 def test_an_unusable_argument_is_refused_as_in_a_worker(arguments, said):
     with pytest.raises(degan.UsageError, match=said):
         degan.rounds(nn.Linear(1, 1), **arguments)
+
+
+def test_the_arguments_of_a_script_name_each_sites_data(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").touch()
+    code, arguments = code_option.as_script("train.py"), 'script.arguments=["--data={data_root}/train", "{other}"]'
+    settings = degan.settings.load(None, [arguments, "data.root=[a,b]"], code=code)
+    expected = [f"--data={tmp_path}/b/train", "{other}", f"{tmp_path}/b"]
+    assert environment.site_arguments(settings.at_site(1), ["{data_root}"]) == expected
+    with pytest.raises(degan.UsageError, match="data.root"):
+        environment.site_arguments(degan.settings.load(None, [arguments], code=code).at_site(1), [])
 
 
 def test_the_data_root_is_the_sites_or_the_default(monkeypatch):

@@ -16,6 +16,7 @@ import degan.settings
 from degan.errors import UsageError
 from degan.features.script import environment, rounds
 from degan.features.script.files import summary
+from degan.features.script.files.publishing import Published
 from degan.settings import code_option
 from launch.commands import main
 from tests.degan.features.script.scripts import Sites, assert_equal
@@ -156,3 +157,19 @@ def test_the_last_lines_say_what_the_newest_model_is(tmp_path, mode, step, name)
 
     saved.write_text("the site's own")
     assert summary.of_models(tmp_path, settings) == [first]
+
+
+@pytest.mark.parametrize(
+    ("numbers", "said"), [((4, 4), None), ((4, 3), "w1's of round 3"), ((4, None), "that site's own")]
+)
+def test_files_with_the_joint_model_are_not_called_a_sites_own(tmp_path, numbers, said):
+    place, versions = tmp_path / "best.pt", {worker: tmp_path / f"w{worker}" / "best.pt" for worker in (0, 1)}
+    place.touch()
+    for path, number in zip(versions.values(), numbers, strict=True):
+        path.parent.mkdir()
+        path.write_text(str(path))
+        if number:
+            summary.record_joint(path.parent, number, {place: path})
+
+    text = "\n".join(summary.of_files(tmp_path, Published({place: versions}, {})))
+    assert said in text if said else not text

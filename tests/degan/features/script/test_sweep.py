@@ -25,5 +25,5 @@ def test_each_run_gets_its_arguments_and_shows_its_warnings(tmp_path, monkeypatc
 
     files = Path("sweep").glob("*/w0/checkpoints/000002/model.safetensors")
     assert sorted(load_file(file)["classifier.bias"].item() for file in files) == [2, 6]
-    assert ["rounds=5" in log.read_text() for log in Path("sweep").glob("*/log.txt")] == [True, True]
+    assert ["has 5 rounds" in log.read_text() for log in Path("sweep").glob("*/log.txt")] == [True, True]
     assert Path("sweep/compare.html").is_file()

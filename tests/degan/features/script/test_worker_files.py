@@ -134,7 +134,7 @@ def test_each_worker_reloads_its_own_checkpoints_and_none_is_lost(project, out):
     alike = {"result0.txt": "mine", "result1.txt": "mine", "config.txt": "alike", "log.txt": "1\n0\n"}
     assert {name: (folder / name).read_text() for name in alike} == alike
     assert len(published.different) == 7 and not published.failed
-    assert "3 older ones; each worker's own are in runs/a/w0/" in summary.of_files(published)[-1]
+    assert "3 older ones; each worker's own are in runs/a/w0/" in summary.of_files(project.run, published)[-1]
     assert not any(os.path.lexists(folder / name) for name in ("tmp", "epoch0", "tmp-step", "step0"))
     assert not any(path.is_symlink() for path in (*folder.iterdir(), *project.run.rglob("*")))
 
@@ -172,7 +172,7 @@ def test_downloads_and_caches_are_built_by_each_worker_and_kept_once(project):
     assert (project.folder / "data/raw/archive").read_text() == "the same" and not list(project.run.rglob("archive"))
     assert texts(published, project.folder / "cache") == ["0\n", "0\n", "1\n"]
 
-    header, line = summary.of_files(published)
+    header, line = summary.of_files(project.run, published)
     assert "site's own" in header
     assert line == "  cache is a copy of w0's; w0's is runs/a/w0/files/cache, w1's is runs/a/w1/files/cache"
 
@@ -273,7 +273,7 @@ def test_a_file_that_cannot_be_put_in_its_place_is_kept(project):
 
     published = WorkingFolders(project.run, project.settings).close()
     assert published.failed[project.folder / "model"][0].read_text() == "0"
-    assert "runs/a/w0/files/model" in summary.of_files(published)[0]
+    assert "runs/a/w0/files/model" in summary.of_files(project.run, published)[0]
 
 
 @pytest.mark.parametrize("override", ["peers=1", "script.own_files=false"])
