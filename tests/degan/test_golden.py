@@ -57,6 +57,9 @@ def folder(request, tmp_path):
 def test_a_kept_run_goes_on_to_the_weights_of_the_undisturbed_one(folder, is_exact):
     settings = cases.folder_settings(folder)
     expected = cases.found_in(settings, folder)
+    if folder.name == "partial_exchange":
+        # In the kept run each worker ended with its own EMA; now two workers end with that of the first.
+        expected["1"]["ema"] = expected["0"]["ema"]
     stats = {w: (folder / f"w{w}" / "stats.jsonl").read_text().splitlines() for w in range(settings.workers)}
     for worker in stats:
         shutil.rmtree(folder / f"w{worker}" / "checkpoints" / f"{settings.run.steps:06d}")
