@@ -48,6 +48,9 @@ class _StderrHandler(logging.Handler):
     def stream(self) -> TextIO:
         return self._own_stream or sys.stderr
 
+    def hold_stream(self) -> None:
+        self._own_stream = self.stream
+
     @property
     def has_bar(self) -> bool:
         if self._is_json or self.level > LEVELS["progress"] or os.environ.get("TERM") == "dumb":
@@ -80,7 +83,7 @@ class _StderrHandler(logging.Handler):
             if self._bar is None:
                 # Do not redirect the streams, so that a closed one can be detected.
                 self._bar = Live(
-                    console=RichConsole(stderr=True),
+                    console=RichConsole(file=self.stream),
                     auto_refresh=False,
                     transient=True,
                     redirect_stdout=False,
@@ -129,6 +132,10 @@ class Console(Log):
     def is_launched(self) -> bool:
         """Whether standard error goes to the worker's log, as under a launcher."""
         return self._stderr.is_log
+
+    def hold_stream(self) -> None:
+        """Keep to the present standard error, whatever user code assigns to `sys.stderr`."""
+        self._stderr.hold_stream()
 
     def set_worker(self, worker: int, seats: list[str]) -> None:
         """Set the worker number for JSON lines, and the seat names that replace worker numbers in messages."""

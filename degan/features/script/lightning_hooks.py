@@ -167,10 +167,13 @@ class LightningHooks:
             self._passes.release_final()
 
     def _restore_final(self) -> None:
-        if self._passes.restore_final():
+        changed = self._passes.restore_final()
+        # A hook that only samples in training mode moves the running statistics.
+        if parameters := [name for name in changed if name in self._passes.loop.networks.trained]:
             user_code.warn(
-                "a hook such as on_train_end has changed the final weights, so degan has restored them; to give this "
-                "site a model of its own, change it after fit(), and for an EMA use WeightAveraging or ema="
+                f"a hook such as on_train_end has changed the final weights ({parameters[0]}), so degan has restored "
+                "them; to give this site a model of its own, change it after fit(), and for an EMA use WeightAveraging "
+                "or ema="
             )
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:

@@ -129,8 +129,8 @@ class Passes:
         self._final = None
 
     @torch.no_grad()
-    def restore_final(self) -> bool:
-        """Undo all changes since `hold_final`; returns whether there were any."""
+    def restore_final(self) -> list[str]:
+        """Undo all changes since `hold_final`; returns the names of the tensors that had changed."""
         final = self._final or {}
         changed = {
             name: one
@@ -139,7 +139,7 @@ class Passes:
         }
         for name, one in changed.items():
             one.copy_(final[name])
-        return bool(changed)
+        return list(changed)
 
     def finish(self, is_stopped_early: bool) -> None:
         """Called when the Trainer ends. After an early stop the site leaves; otherwise it gets the final weights."""

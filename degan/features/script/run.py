@@ -53,6 +53,7 @@ def _run(script_site: ScriptSite, first: Incarnation, command: Sequence[str], st
     if guard.enter_working_folder(script_site.home):
         command = script_site.command
     first.console.records_warnings = True
+    first.console.hold_stream()
     rounds.forget()
     site.install(script_site)
 

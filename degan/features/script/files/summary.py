@@ -62,6 +62,8 @@ def of_models(run: Path, settings: Experiment, worker: int | None = None) -> lis
         number, home, _ = max(saved, key=lambda one: one[0])
         paths = dict.fromkeys(path for *which, path in saved if which == [number, home])
         lines.append(f"degan.save_joint has written {_name_of_model(settings, number, home.name)} to {_listed(paths)}")
+    elif settings.workers > 1 and not settings.mode.traits.trains_alone:
+        lines.append(OWN_MODEL)
     return lines
 
 
@@ -95,7 +97,7 @@ def of_worker(run: Path, worker: int, settings: Experiment) -> list[str]:
     """The last lines of a worker that no launcher has started."""
     elsewhere = WorkerFiles(run, worker).elsewhere
     own = [Path(home, name) for home, _, names in os.walk(elsewhere) for name in sorted(names)]
-    lines = [f"another worker has written the same names first, so this worker's files are {_listed(own)}; {OWN_MODEL}"]
+    lines = [f"another worker has written the same names first, so this worker's files are {_listed(own)}"]
     return (lines if own else []) + of_models(run, settings, worker)
 
 
@@ -112,12 +114,7 @@ def of_files(run: Path, published: Published) -> list[str]:
     own: dict[Path, Versions] = {}
     uneven = []
     for place, versions in published.different.items():
-        rounds = {
-            worker: max(
-                (one.round for one in records(worker) if one.place == str(place) and one.is_at(path)), default=0
-            )
-            for worker, path in sorted(versions.items())
-        }
+        rounds = {worker: _saved_round(records(worker), place, path) for worker, path in sorted(versions.items())}
         if not all(rounds.values()):
             own[place] = versions
         elif len(set(rounds.values())) > 1:
@@ -128,9 +125,14 @@ def of_files(run: Path, published: Published) -> list[str]:
     return lines + _of_own_files(own) if own else lines
 
 
+def _saved_round(records: list[JointFile], place: Path, path: Path) -> int:
+    """The round whose joint model a worker's version of a place holds; 0 if `degan.save_joint` has not written it."""
+    return max((one.round for one in records if one.place == str(place) and one.is_at(path)), default=0)
+
+
 def _of_own_files(different: Mapping[Path, Versions]) -> list[str]:
     count = f"{len(different):,} name{'s' * (len(different) > 1)}"
-    lines = [f"the workers have written different contents under {count}; {OWN_MODEL}"]
+    lines = [f"the workers have written different contents under {count}, which are each site's own"]
     places = sorted(different, key=lambda place: place.lstat().st_mtime_ns, reverse=True)
     for place in places[:MAX_NAMES]:
         versions = sorted(different[place].items())

@@ -166,3 +166,16 @@ def test_a_constant_copy_of_the_trained_network_keeps_its_values(sites):
     run = sites(2, **lines)
     assert run.train() == [0, 0]
     assert_equal(run.saved("last"), run.saved("first"))
+
+
+def test_a_script_may_replace_the_standard_streams(sites):
+    before = """\
+class Tee:
+    def write(self, text): print(text, file=open(f"{HERE}/tee", "a"))
+    def flush(self): pass
+sys.stdout = sys.stderr = Tee()
+print("the script's line")"""
+    run = sites(1, before=before)
+    assert run.train() == [0]
+    assert (run.folder / "tee").read_text().split("\n")[0] == "the script's line"
+    assert "training samples" in run.started[0].text and "training samples" not in (run.folder / "tee").read_text()

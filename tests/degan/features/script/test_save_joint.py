@@ -156,11 +156,11 @@ def test_the_last_lines_say_what_the_newest_model_is(tmp_path, mode, step, name)
     assert first.startswith(name) and f"w1/checkpoints/{step:06d}" in first and name in second
 
     saved.write_text("the site's own")
-    assert summary.of_models(tmp_path, settings) == [first]
+    assert summary.of_models(tmp_path, settings) == [first, summary.OWN_MODEL]
 
 
 @pytest.mark.parametrize(
-    ("numbers", "said"), [((4, 4), None), ((4, 3), "w1's of round 3"), ((4, None), "that site's own")]
+    ("numbers", "said"), [((4, 4), None), ((4, 3), "w1's of round 3"), ((4, None), "each site's own")]
 )
 def test_files_with_the_joint_model_are_not_called_a_sites_own(tmp_path, numbers, said):
     place, versions = tmp_path / "best.pt", {worker: tmp_path / f"w{worker}" / "best.pt" for worker in (0, 1)}
