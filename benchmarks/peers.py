@@ -44,11 +44,11 @@ MOST, LEAST_IMAGES = 0.9, 1.2
 WARM = 3
 DEADLINE_S = 600.0
 PAIR = ("model.name=dcgan", "model.width=16", "peers=2", "run.evaluate_every=0", "run.snapshot_every=0")
-# The rule that sends least, the one of the MNIST experiments, and the same synchronous training as the rival's.
+# The rule that sends least, the usual one of parameters, and the same synchronous training as the rival's.
 WAYS = {
     "gradients rank8": ("exchange=gradients", "own=delayed", "parts=1", "slack=0", "codec=rank8"),
     "parameters int8": ("exchange=parameters", "parts=5", "slack=2", "codec=int8"),
-    "gradients raw": ("exchange=gradients", "parts=1", "slack=0", "codec=raw"),
+    "gradients raw": ("exchange=gradients", "own=immediate", "parts=1", "slack=0", "codec=raw"),
 }
 # Workers that exchange nothing have the most images a second that the machine allows. Where that is too little for
 # `LEAST_IMAGES`, this share of it is the bar.

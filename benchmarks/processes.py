@@ -178,6 +178,7 @@ def experiment(folder: Path, peers: Sequence[str] | int, overrides: Sequence[str
 
     quiet = ["run.log_every=1", "run.evaluate_every=0", "run.snapshot_every=0", "run.checkpoint_every=0"]
     more = [f"peers={json.dumps(peers)}", "run.steps=1000000", "device=cpu", "connect_timeout_s=120"]
+    more += ["mode.exchange=parameters", "mode.own=immediate"]
     path = folder / "experiment.yaml"
     path.write_text(config.dump(config.load("mnist-degan", [*quiet, *more, *overrides])), encoding="utf-8")
     return path

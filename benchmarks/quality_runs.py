@@ -75,8 +75,8 @@ class Setting:
         With mean and sum a worker's own gradient enters at once; with alike it enters when the others take it.
         """
         words = {
-            "mean": ("mode.exchange=gradients", "mode.reduce=mean"),
-            "sum": ("mode.exchange=gradients", "mode.reduce=sum"),
+            "mean": ("mode.exchange=gradients", "mode.reduce=mean", "mode.own=immediate"),
+            "sum": ("mode.exchange=gradients", "mode.reduce=sum", "mode.own=immediate"),
             "alike": ("mode.exchange=gradients", "mode.reduce=mean", "mode.own=delayed"),
             "parameters": ("mode.exchange=parameters",),
         }[rule]

@@ -5,6 +5,9 @@
     gradient of step t -> push into the window -> publish part t mod p -> wait under the SSP bound
     -> collect the peers' windows -> Adam on (own + collected), as mean or sum -> EMA of G
 
+With `own: delayed` or `lookahead`, Adam gets the mean of all workers' parts of step t - slack instead. `lookahead`
+takes the gradient of step t after a trial step with this worker's unapplied gradients (`peers.exchange.pending`).
+
 `exchange: parameters`
 
     gradient of step t -> Adam on it -> publish part t mod p of the weights -> wait under the SSP bound

@@ -365,6 +365,17 @@ class GradientLearner(SteppedLearner):
             self._optimisers[name].step()
             self._step_local(name)
 
+    @contextlib.contextmanager
+    def looking_ahead(self, gradient: np.ndarray) -> Iterator[None]:
+        weights = self._values.clone()
+        copy_into(self._gradient, torch.from_numpy(gradient))
+        for name in self._trained:
+            self._optimisers[name].trial_step()
+        try:
+            yield
+        finally:
+            self._values.copy_(weights)
+
     def _step_local(self, name: str) -> None:
         """Apply the newest gradient of a network's local parameters, once, and update their EMA."""
         flat = self._trained[name]

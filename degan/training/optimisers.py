@@ -72,6 +72,13 @@ class Descent:
         options = {"lr": self.rate, "weight_decay": self.weight_decay, "momentum": self.momentum, **SGD}
         sgd([self._values], [self._gradient], [self.moments.get(MOMENTUM)], **options)
 
+    def trial_step(self) -> None:
+        """A step that changes the values, but not the optimiser."""
+        moments, steps = self.moments, self.steps
+        self.moments = {name: vector.clone() for name, vector in moments.items()}
+        self.step()
+        self.moments, self.steps = moments, steps
+
 
 class Adam(Descent):
     """Adam (Kingma and Ba, 2015), with the moments as vectors.
@@ -111,6 +118,12 @@ class Adam(Descent):
         (adamw if self.is_decoupled else adam)(
             [self._values], [self._gradient], mean, square, [], [self._step], **options
         )
+
+    def trial_step(self) -> None:
+        """Without momentum, which would spread the gradient's effect over later steps."""
+        betas, self.betas = self.betas, (0.0, self.betas[1])
+        super().trial_step()
+        self.betas = betas
 
 
 def optimiser_of(settings: Optimiser, values: nn.Parameter, rate: float) -> Descent:

@@ -253,6 +253,10 @@ class SteppedLearner(Learner):
         """One step of the optimisers with a gradient of a section."""
         raise NotImplementedError
 
+    def looking_ahead(self, gradient: np.ndarray) -> contextlib.AbstractContextManager[None]:
+        """A context in which the weights have taken a trial step with a gradient, float32 (size,)."""
+        raise NotImplementedError
+
     def skip_step(self) -> None:
         """Called instead of `apply` after a skipped batch, which still counts for a schedule."""
 

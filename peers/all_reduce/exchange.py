@@ -23,6 +23,7 @@ from peers.all_reduce.rules import GradientRule, Rule, WeightRule
 from peers.all_reduce.transfer import Term, WeightedReduce
 from peers.bus.interface import Bus
 from peers.exchange.options import Options
+from peers.exchange.pending import PendingGradients
 from peers.exchange.remote import Vector
 from peers.session.rendezvous import Start
 from peers.session.states import Vectors
@@ -48,6 +49,7 @@ class ReducedExchange:
     Attributes:
         weight: the weight of this worker's terms.
         contributors: the workers in the latest result that was applied.
+        pending: for `own: lookahead`; else None.
     """
 
     def __init__(
@@ -67,6 +69,7 @@ class ReducedExchange:
         rule = "sum" if is_gradient and options.reduce == "mean" else options.reduce
         self._group = Group(bus, layout, reduce or unweighted(rule, options.byzantine), options, log)
         self.roster = self._group.roster
+        self.pending = PendingGradients(plans[-1].span.stop) if is_gradient and options.own == "lookahead" else None
         self._rule = self._gradient_rule(options) if is_gradient else self._weight_rule(initial)
         self.weight = 1.0
         self.contributors: tuple[int, ...] = ()
@@ -76,8 +79,8 @@ class ReducedExchange:
         self._staleness: list[int] = []
 
     def _gradient_rule(self, options: Options) -> Rule:
-        size, is_delayed, is_mean = self._plans[-1].span.stop, options.own == "delayed", options.reduce == "mean"
-        return GradientRule(size, len(self._plans), is_delayed, is_mean, lambda: self._first_members)
+        size, is_delayed, is_mean = self._plans[-1].span.stop, options.is_delayed, options.reduce == "mean"
+        return GradientRule(size, len(self._plans), is_delayed, is_mean, lambda: self._first_members, self.pending)
 
     def _weight_rule(self, initial: np.ndarray) -> Rule:
         is_relative = sends_differences(self._plans, self._slack)

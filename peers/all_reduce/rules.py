@@ -24,6 +24,7 @@ from peers.all_reduce.mean import FeedbackEncoder
 from peers.all_reduce.reducer import Result
 from peers.all_reduce.transfer import Term
 from peers.exchange import remote
+from peers.exchange.pending import PendingGradients
 from peers.exchange.remote import Remote
 from peers.exchange.window import GradientWindow
 from peers.session.states import Vectors
@@ -187,9 +188,19 @@ class GradientRule:
         is_delayed: whether this worker's gradient is applied with the others', instead of at once.
         is_mean: whether to divide a result by the number of its contributors.
         sharers: returns the number of workers among which a gradient that is applied at once is shared.
+        pending: kept up to date for `own: lookahead`; needs `is_delayed`.
     """
 
-    def __init__(self, size: int, parts: int, is_delayed: bool, is_mean: bool, sharers: Callable[[], int]):
+    def __init__(
+        self,
+        size: int,
+        parts: int,
+        is_delayed: bool,
+        is_mean: bool,
+        sharers: Callable[[], int],
+        pending: PendingGradients | None = None,
+    ):
+        self._pending = pending
         self._window = GradientWindow(size, BufferPool(0))
         self._encoder = FeedbackEncoder(size)
         self._is_delayed, self._is_mean, self._sharers = is_delayed, is_mean, sharers
@@ -198,6 +209,8 @@ class GradientRule:
         self._contributors = 0
 
     def run(self, values: Values, plan: Plan, due: list[Result], submit: Submit, is_synchronous: bool) -> None:
+        if self._pending is not None:
+            self._pending.add(values)
         if not isinstance(values, np.ndarray) or self._window.is_remote:
             outgoing = self._window.accumulate_and_take_remote(plan.span, values)()
         else:
@@ -233,6 +246,9 @@ class GradientRule:
 
     def _add(self, values: Values, result: Result, includes_own: bool) -> None:
         term, plan, sums = result.term, result.term.plan, result.values
+        if self._pending is not None and term.weight:
+            for number, chunk in enumerate(plan.chunks):
+                self._pending.remove(chunk.span, term.decode(number))
         if sums is None:
             return
         self._contributors = len(result.weights)
@@ -257,11 +273,14 @@ class GradientRule:
 
     def state(self) -> Vectors:
         window = {"window": self._window.state()} if self.needs_flush else {}
-        return window | {"residual": self._encoder.residual, "contributors": np.array([self._contributors])}
+        pending = {} if self._pending is None else {"pending": self._pending.values}
+        return window | pending | {"residual": self._encoder.residual, "contributors": np.array([self._contributors])}
 
     def load_state(self, vectors: Vectors) -> None:
         if "window" in vectors:
             self._window.load_state(vectors["window"])
+        if "pending" in vectors and self._pending is not None:
+            self._pending.values[:] = vectors["pending"]
         if "residual" in vectors:
             self._encoder.residual = vectors["residual"].copy()
             self._contributors = int(vectors["contributors"][0])

@@ -39,6 +39,7 @@ from peers.exchange.joining import HelperProgress, merge_rule_vectors, split_rul
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
 from peers.exchange.parameters import ParameterRule
+from peers.exchange.pending import PendingGradients
 from peers.exchange.remote import Remote, Vector
 from peers.exchange.rule import ExchangeRule, OutgoingPart, Owner
 from peers.exchange.sent import SentRounds, Span
@@ -75,6 +76,7 @@ class Exchange:
     Attributes:
         roster: the peers; the main thread waits on it.
         bound: the staleness bound.
+        pending: for `own: lookahead`; else None.
         exchange_s: seconds that the main thread spent on the exchange, excluding waits.
     """
 
@@ -92,6 +94,7 @@ class Exchange:
         self._auto = AutoParts(options.slack) if layout.parts else None
         self._buffers = BufferPool(2 * len(peers) + 4)
         self._rule = make_rule(options, bus.worker, layout, initial, self._buffers, log)
+        self.pending = self._rule.pending
         self._inbox = Inbox(
             bus.worker, self.roster, self.bound, self._auto, self._rule.screen.note_invalid, self._rule.shrink
         )
@@ -546,7 +549,7 @@ def make_rule(
     log: Callable[[str], None] = lambda line: None,
 ) -> ExchangeRule:
     """Build one worker's exchange rule. See `Exchange` for the arguments."""
-    filters_identically = options.slack is not None if options.exchange == "parameters" else options.own == "delayed"
+    filters_identically = options.slack is not None if options.exchange == "parameters" else options.is_delayed
     update_filter = UpdateFilter(worker, options.norm_gate, options.offences, filters_identically, log)
     if options.exchange == "parameters":
         return ParameterRule(
@@ -566,10 +569,11 @@ def make_rule(
         initial.size,
         lag=options.slack,
         is_mean=options.reduce == "mean",
-        is_published=options.own == "delayed",
+        is_published=options.is_delayed,
         buffers=buffers,
         reduce=robust.build(options.reduce, options.byzantine) if options.reduce in robust.RULES else None,
         screen=update_filter,
+        pending=PendingGradients(initial.size) if options.own == "lookahead" else None,
     )
 
 

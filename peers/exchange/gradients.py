@@ -6,7 +6,8 @@ With `own: immediate`, a worker applies its local gradient at once and in full, 
 in the sources below. With `own: delayed`, it applies its local gradient as the peers decode it, and together with
 theirs: all workers apply round t - slack in round t. The replicas then stay bitwise equal for any parts, slack and
 codec, and runs are reproducible, but the local gradient becomes as stale as the peers'. Robust aggregation needs
-`own: delayed`, because it must compare gradients of the same round and slice.
+`own: delayed`, because it must compare gradients of the same round and slice. `own: lookahead` is `delayed`, and also
+keeps the sum of the local gradients that are not applied yet (`peers.exchange.pending`).
 
 Contributions that the update filter rejects are excluded from the sum and from the divisor of a mean.
 
@@ -28,6 +29,7 @@ import numpy as np
 
 from peers.codecs.feedback import ErrorFeedback
 from peers.exchange.layout import ExchangeLayout
+from peers.exchange.pending import PendingGradients
 from peers.exchange.remote import Remote, Vector
 from peers.exchange.rule import OutgoingPart, Owner, PublishedRounds, State
 from peers.exchange.window import GradientWindow
@@ -56,6 +58,7 @@ class GradientRule:
         buffers: the buffer pool for outgoing parts.
         reduce: a robust aggregation instead of mean or sum; needs `is_published`.
         screen: the update filter.
+        pending: kept up to date for `own: lookahead`; needs `is_published`.
     """
 
     def __init__(
@@ -69,7 +72,9 @@ class GradientRule:
         buffers: BufferPool | None = None,
         reduce: Reduce | None = None,
         screen: UpdateFilter | None = None,
+        pending: PendingGradients | None = None,
     ):
+        self.pending = pending
         self.screen = screen or UpdateFilter(worker, is_alike=is_published)
         self.counts: Counter[str] = self.screen.counts
         self._reduce = reduce
@@ -96,6 +101,8 @@ class GradientRule:
 
     def offer(self, round: int, part: Slice, values: np.ndarray | Remote) -> OutgoingPart:
         self._newest = round
+        if self.pending is not None:
+            self.pending.add(values)
         owner = Owner.RULE if self._is_delayed and self._layout.codec.is_exact else Owner.POOL
         if not isinstance(values, np.ndarray) or self._window.is_remote:
             fetch = self._window.accumulate_and_take_remote(part, values)
@@ -190,6 +197,9 @@ class GradientRule:
     def _collect_delayed(self, through: int, values: np.ndarray | Remote, items: list[PeerMessage]) -> None:
         """Apply the parts of all workers, including this worker, in round and worker order."""
         mine = self._outgoing.take(through)
+        if self.pending is not None:
+            for own in mine.values():
+                self.pending.remove(own.slice, own.values)
         if isinstance(values, np.ndarray):
             values[:] = 0
             self._add_rounds(values, mine, items)
@@ -242,12 +252,16 @@ class GradientRule:
 
     def state(self) -> tuple[State, dict[str, Any]]:
         arrays = {"window": self._window.state(), "kept": self._error_feedback.state()}
+        if self.pending is not None:
+            arrays["pending"] = self.pending.values
         filter_arrays, offences = self.screen.state(self._schedule, self._layout.parts)
         return arrays | filter_arrays, {"offences": offences}
 
     def load_state(self, arrays: State, values: dict[str, Any]) -> None:
         self._window.load_state(arrays["window"])
         self._error_feedback.load_state(arrays["kept"])
+        if self.pending is not None:
+            self.pending.values[:] = arrays["pending"]
         self.screen.load_state(self._schedule, arrays, values.get("offences", []))
 
     def in_flight(self) -> tuple[State, dict[str, Any]]:

@@ -14,9 +14,10 @@ class Options(options.Options):
     Attributes:
         slack: the staleness bound in steps; None for unbounded.
         exchange: gradients or parameters.
-        own: for gradients, when the local gradient is applied: immediate, or delayed like the peers' gradients.
+        own: for gradients, when the local gradient is applied: immediate, or delayed like the peers' gradients;
+            lookahead is delayed, and keeps `peers.exchange.pending.PendingGradients`.
         reduce: mean (over the members), sum (gradients only), or a robust aggregation from `peers.vectors.reduce`.
-            Robust aggregation needs a bound and, for gradients, `own` delayed.
+            Robust aggregation needs a bound and, for gradients, `is_delayed`.
         byzantine: for the trimmed mean, how many of the workers may be byzantine.
         keep_rounds: how many rounds an outbox keeps for peers that lag or replay.
         least_rounds: how many rounds it keeps when Redis is full; None for `keep_rounds`.
@@ -33,3 +34,8 @@ class Options(options.Options):
     least_rounds: int | None = None
     replay_rounds: int | None = None
     sync_periods: tuple[int, ...] = ()
+
+    @property
+    def is_delayed(self) -> bool:
+        """Whether the local gradient is applied with the peers', so that the replicas stay equal."""
+        return self.own in ("delayed", "lookahead")

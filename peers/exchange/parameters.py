@@ -51,6 +51,7 @@ from peers.codecs.half import Half
 from peers.codecs.registry import CODECS
 from peers.exchange import remote
 from peers.exchange.layout import ExchangeLayout
+from peers.exchange.pending import PendingGradients
 from peers.exchange.remote import Gathered, Remote, Vector
 from peers.exchange.rule import OutgoingPart, Owner, PublishedRounds, State
 from peers.types import Buffer, PeerMessage, Slice
@@ -80,6 +81,8 @@ class ParameterRule:
         measures_norms: whether `reduce` needs differences from the last agreed weights, instead of the weights.
         screen: the update filter.
     """
+
+    pending: PendingGradients | None = None
 
     def __init__(
         self,

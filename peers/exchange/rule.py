@@ -18,6 +18,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from peers.exchange import in_flight
+from peers.exchange.pending import PendingGradients
 from peers.exchange.remote import Remote, Vector
 from peers.types import Buffer, PeerMessage, Slice
 from peers.vectors.partition import Schedule
@@ -128,10 +129,12 @@ class ExchangeRule(Protocol):
     Attributes:
         counts: the contributions that could not be applied normally, by reason.
         screen: the update filter, which shares `counts`.
+        pending: for `own: lookahead`; else None.
     """
 
     screen: UpdateFilter
     counts: Counter[str]
+    pending: PendingGradients | None
 
     def begin(self, round: int) -> None:
         """Start or resume training after this round."""

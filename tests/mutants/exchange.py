@@ -102,6 +102,20 @@ MUTANTS = (
         f"{INCARNATIONS}::test_a_peer_dropped_while_a_checkpoint_awaits_it_shares_nothing",
     ),
     Mutant(
+        "own lookahead: an applied part stays pending",
+        GRADIENTS,
+        "self.pending.remove(own.slice, own.values)",
+        "pass",
+        f"{RULE}::test_the_pending_gradients_are_the_unsent_ones_and_those_in_flight",
+    ),
+    Mutant(
+        "own lookahead: the trial step changes the optimiser",
+        "degan/training/optimisers.py",
+        "self.moments, self.steps = moments, steps",
+        "pass",
+        "tests/degan/modes/test_lookahead.py::test_each_gradient_is_taken_after_a_trial_step_with_the_pending_ones",
+    ),
+    Mutant(
         "own delayed: our own gradient decides whether a step is applied",
         RUNNER,
         'self._training.has_usable_gradient &= self._mode.own == "immediate"',

@@ -99,6 +99,11 @@ def _check_mode(learner: GradientLearner) -> None:
             "mode.exchange: your optimiser reads what this worker's backward pass leaves, so it cannot apply averaged "
             "gradients; use parameters"
         )
+    if optimiser is not None and isinstance(mode, PartialExchange) and mode.looks_ahead:
+        raise SettingsError(
+            "mode.own: lookahead takes trial steps, which degan cannot undo in your optimiser; set mode.own: delayed, "
+            "or mode.exchange: parameters"
+        )
     if not isinstance(mode, RoundSettings):
         return
     if optimiser is not None and mode.optimiser_state == "average" and (mode.codec != "raw" or not optimiser.sizes):

@@ -33,7 +33,9 @@ from degan.training.flat import to_numpy
 from degan.training.guard import MAX_MAGNITUDE, NonFiniteGuard
 from degan.training.protocol import DISCRIMINATOR_ONLY, Counters, Learner, Section, stepped
 from degan.training.transfers import any_nonzero, vector_to_device
+from peers.exchange.pending import PendingGradients
 from peers.exchange.remote import Remote
+from peers.vectors.reduce import is_finite
 
 
 def empty_vector(size: int) -> np.ndarray:
@@ -55,6 +57,7 @@ class Training:
         vectors: in rounds, the names of the learner's vectors that `model` has; else None.
         size, samples, sample_shape: the learner's attributes of these names.
         on_repeat: called when a batch is used again, which the arena (the simulator) counts as work.
+        pending: for `own: lookahead`, the gradients by which `gradient` looks ahead; else None.
         guard: counts the gradients that could not be used.
         losses: the metrics of this step by name; a value from `Algorithm.note` replaces the training metric of the same
             name.
@@ -84,6 +87,7 @@ class Training:
         self.size, self.sample_shape = learner.size, learner.sample_shape
         self.samples = learner.samples
         self.on_repeat: Callable[[], None] = lambda: None
+        self.pending: PendingGradients | None = None
         self._batch: Batch | None = None
         self._full_section = 0, learner.size
         self.vectors: list[str] | None = None
@@ -368,9 +372,16 @@ class Training:
             raise ValueError("this step has had no batch yet; call gradient() before gradient(same_batch=True)")
         else:
             self.on_repeat()
-        gradient, losses, self.has_usable_gradient = self.guard.gradients(self._full_section, self._batch)
+        with self._looking_ahead():
+            gradient, losses, self.has_usable_gradient = self.guard.gradients(self._full_section, self._batch)
         self.losses.update(losses, **self._notes)
         return gradient
+
+    def _looking_ahead(self) -> contextlib.AbstractContextManager[None]:
+        # A step with zeros would still apply momentum and weight decay.
+        if self.pending is None or not any_nonzero(self.pending.values) or not is_finite(self.pending.values):
+            return contextlib.nullcontext()
+        return stepped(self.learner).looking_ahead(self.pending.values)
 
     def step_on_device(self, change: Callable[[DeviceVector], object]) -> bool:
         """Compute, `change` and apply a gradient on the device; returns False without an accelerator or data."""

@@ -60,6 +60,8 @@ def _partial_exchange(mode: PartialExchange, slack: int, peers: int) -> Footprin
     is_shrunk = mode.exchange == "parameters" and mode.codec in ("float16", "bfloat16")
     # The reference, or the gradients' window and error feedback.
     kept = 2 if mode.exchange == "gradients" else int(mode.codec != "raw")
+    # The pending gradients, and a trial step's copies of the weights and of Adam's state.
+    kept += 4 * mode.looks_ahead
     # A peer may be `slack` + 1 rounds ahead, and one more of its parts is being decoded.
     received = peers * ((2 * slack + 2) * (sent if is_shrunk else part) + part)
     worker = kept + (slack + 1) * sent + received + 3 * part

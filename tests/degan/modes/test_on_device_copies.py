@@ -54,6 +54,7 @@ MODES = [
     {"exchange": "gradients", "parts": 1, "slack": 0, "codec": "raw"},
     {"exchange": "gradients", "parts": 3, "slack": 0, "codec": "topk"},
     {"exchange": "gradients", "parts": 2, "slack": 2, "codec": "float16", "own": "delayed"},
+    {"exchange": "gradients", "parts": 2, "slack": 1, "codec": "int8", "own": "lookahead"},
 ]
 
 

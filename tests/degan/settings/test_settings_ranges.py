@@ -198,7 +198,7 @@ TABLE = {
     "mode[partial_exchange].topk_fraction": real(0.01, *SHARE),
     "mode[partial_exchange].rounding": words("nearest", "nearest", "stochastic"),
     "mode[partial_exchange].exchange": words("parameters", "gradients", "parameters"),
-    "mode[partial_exchange].own": words("immediate", "immediate", "delayed"),
+    "mode[partial_exchange].own": words("immediate", "immediate", "delayed", "lookahead"),
     "mode[partial_exchange].reduce": words("mean", *ROBUST, "sum"),
     "mode[partial_exchange].byzantine": whole(1, 0),
     "mode[partial_exchange].updates": words("simultaneous", "simultaneous", "alternating"),

@@ -74,6 +74,11 @@ TOGETHER: list[tuple[Words, str, tuple[Words, ...]]] = [
         ),
     ),
     (
+        {**GRADIENTS, **NO_SLACK, "mode__own": "lookahead"},
+        "mode.own:",
+        ({**GRADIENTS, "mode__slack": 0, "mode__own": "lookahead"},),
+    ),
+    (
         {**PUBLISHED, **NO_SLACK},
         "mode.own:",
         ({**PUBLISHED, "mode__slack": 0}, {**PARAMETERS, **NO_SLACK, "mode__own": "delayed"}),

@@ -60,6 +60,19 @@ def test_it_trains_as_in_a_plain_loop(caplog):
     assert "the algorithm has changed the gradient" in caplog.text
 
 
+def test_no_custom_optimiser_takes_the_trial_steps_of_a_lookahead():
+    def optimiser(model):
+        return torch.optim.SGD(model.parameters(), lr=0.1)
+
+    def loss(model, batch):
+        return model(batch[0]).square().mean()
+
+    mode = {"name": "partial_exchange", "exchange": "gradients", "own": "lookahead"}
+    with pytest.raises(SettingsError, match="^mode.own"):
+        tasks.set_up({"mode": mode}, model=model, loss=loss, optimiser=optimiser)
+    tasks.set_up({"mode": mode | {"own": "delayed"}}, model=model, loss=loss, optimiser=optimiser)
+
+
 def test_it_cannot_apply_averaged_gradients():
     mode = {"name": "partial_exchange", "exchange": "gradients", "parts": 1}
     with pytest.raises(SettingsError, match="^mode.exchange"):

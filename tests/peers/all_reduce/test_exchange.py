@@ -108,6 +108,25 @@ def test_each_gradient_is_applied_once_at_each_worker(parts, slack, own, reduce)
         assert own == "immediate" or np.array_equal(applied, found[0])
 
 
+@pytest.mark.parametrize("codec", ["raw", "int8"])
+def test_the_pending_gradients_are_those_that_are_not_applied_yet(codec):
+    cluster = Cluster(1)
+    make = maker(cluster, exchange="gradients", own="lookahead", parts=3, slack=2, codec=codec)
+
+    def job(worker, exchange):
+        pending = np.zeros(SIZE)
+        for step in range(1, STEPS):
+            pending += update(0, step) - exchange.exchange(update(0, step))
+            np.testing.assert_allclose(exchange.pending.values, pending, atol=1e-5)
+        arrays, values = exchange.state()
+        resumed = make(cluster.bus(0))
+        resumed.load_state(arrays, values)
+        np.testing.assert_array_equal(resumed.pending.values, exchange.pending.values)
+        exchange.finish(np.zeros(SIZE, np.float32))
+
+    cluster.run(job, make=make)
+
+
 @pytest.mark.parametrize("exchanged", ["parameters", "gradients"])
 @pytest.mark.parametrize("codec", ["raw", "int8"])
 def test_a_run_that_is_resumed_with_rounds_in_flight_continues_bitwise(exchanged, codec):

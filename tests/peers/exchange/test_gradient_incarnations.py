@@ -16,7 +16,13 @@ SIZE = 10
 
 @pytest.mark.parametrize(
     ("slack", "own", "is_sync_point"),
-    [(1, "immediate", False), (None, "immediate", False), (2, "delayed", False), (2, "delayed", True)],
+    [
+        (1, "immediate", False),
+        (None, "immediate", False),
+        (2, "delayed", False),
+        (2, "delayed", True),
+        (2, "lookahead", False),
+    ],
 )
 def test_a_joiner_gets_the_rounds_that_its_helper_has_not_had(monkeypatch, slack, own, is_sync_point):
     """Workers 0 and 1 train four rounds, then worker 2 joins by the help of 0. Later means are among three."""
@@ -79,6 +85,10 @@ def test_a_joiner_gets_the_rounds_that_its_helper_has_not_had(monkeypatch, slack
         before = [lump for (_, at), lump in said.items() if at == round - 2 > 4 * is_sync_point]
         for values in found:
             close(values, sum(before, np.zeros(SIZE)) / max(1, len(before)))
+    if own == "lookahead":
+        # Rounds 7 and 8 are in flight, with the gradients since round 6 and 7. The joiner has none of its helper's.
+        for worker, exchange in enumerate(fleet.exchanges):
+            close(exchange.pending.values, first * (30 * worker + 6 + 7 + 8) + second * (20 * worker + 7 + 8))
     assert fleet.dropped() == [{}] * 3
 
 

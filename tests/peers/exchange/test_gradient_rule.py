@@ -234,6 +234,18 @@ def test_a_dropped_error_leaves_with_the_next_lump_of_its_part(monkeypatch, code
         np.testing.assert_allclose(arrays["kept"] + arrays["window"], kept[worker], rtol=0, atol=1e-5)
 
 
+@pytest.mark.parametrize("codec", QUANTISE)
+def test_the_pending_gradients_are_the_unsent_ones_and_those_in_flight(monkeypatch, codec):
+    fleet = Lockstep(monkeypatch, 3, make_layout(SIZE, 3, codec), SIZE, rules(slack=1, own="lookahead"))
+    delayed = Delayed(3, 3, 1, True, QUANTISE[codec])
+    for some in np.random.default_rng(0).standard_normal((7, 3, SIZE)).astype(np.float32):
+        expected = delayed.step(dict(enumerate(some)))
+        for worker, exchange in enumerate(fleet.exchanges):
+            close(exchange.exchange(some[worker].copy()), expected)
+            _, _, in_flight = delayed.hand.said[worker - 3]
+            close(exchange.pending.values, delayed.hand.gathered[worker] + in_flight)
+
+
 @pytest.mark.parametrize("order", [[0, 1, 2] * 6, ONE_AHEAD])
 def test_with_own_delayed_nobody_gets_more_because_the_others_are_ahead(monkeypatch, order):
     """The workers step one at a time: an early lump waits for its round."""

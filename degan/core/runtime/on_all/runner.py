@@ -141,6 +141,7 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         followed = {peer: (cursor.incarnation, cursor.sequence) for peer, cursor in cursors.items()}
         start = self.meeting.meet(checkpoints, followed)
         self.meeting.pattern = self._new_exchange(self._learner.parameters((0, self._learner.size)))
+        self._training.pending = self._exchange.pending
         arrays: Vectors = {}
         if start.kind == "join":
             if checkpoints and self._learner.own_pass is not None:

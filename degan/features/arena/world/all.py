@@ -71,6 +71,7 @@ class Replica(LeaderlessWorker, AllExchange):
         weights = learner.parameters((0, learner.size)).copy()
         self._rule = make_rule(self._options, self._me, self._layout, weights, BufferPool(1))
         self.world.left_out.append(self._rule.screen.counts)
+        self.training.pending = self._rule.pending
         self._rule.begin(0)
         self._round = self._start_round = step
         self._own = None

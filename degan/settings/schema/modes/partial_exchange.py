@@ -44,9 +44,10 @@ class PartialExchange(ModeSettings, frozen=True, tag="partial_exchange"):
     exchange: Literal["gradients", "parameters"] = "parameters"
     """What is sent. `parameters`: slices of the weights, which are averaged. `gradients`: slices of the accumulated
     gradients, which each worker applies."""
-    own: Literal["immediate", "delayed"] = "immediate"
+    own: Literal["immediate", "delayed", "lookahead"] = "immediate"
     """When a worker applies its own gradient. `immediate`: at once, at full precision. `delayed`: when and as its peers
-    do, so the replicas stay bitwise equal. `delayed` needs a slack."""
+    do, so the replicas stay bitwise equal. `lookahead`: as `delayed`, but each gradient is taken where the worker's
+    unapplied gradients would move the weights; use it with several parts. Both need a slack."""
     reduce: Literal["mean", "sum", "clipped_mean", "median", "trimmed_mean", "centered_clip"] = "mean"
     """Aggregation of the workers' updates. `sum` is for gradients only. All others except `mean` are robust; see
     [Byzantine workers](reliability.md#byzantine-workers)."""
@@ -63,6 +64,10 @@ class PartialExchange(ModeSettings, frozen=True, tag="partial_exchange"):
     def traits(self) -> Traits:
         is_gradient = self.exchange == "gradients"
         return Traits(averages=True, exchanges_gradients=is_gradient, all_reduces=self.route == ALL_REDUCE)
+
+    @property
+    def looks_ahead(self) -> bool:
+        return self.exchange == "gradients" and self.own == "lookahead"
 
     def check(self, experiment: Experiment) -> None:
         """Refuse settings that do not fit together.
@@ -127,8 +132,8 @@ class PartialExchange(ModeSettings, frozen=True, tag="partial_exchange"):
                 f"mode.codec: {self.codec} encodes whole layers, which {self.parts} parts would split; "
                 "set mode.parts: 1"
             )
-        if self.slack is None and self.own == "delayed":
-            raise SettingsError("mode.own: delayed needs a staleness bound; give mode.slack a number")
+        if self.slack is None and self.own != "immediate":
+            raise SettingsError(f"mode.own: {self.own} needs a staleness bound; give mode.slack a number")
         if self.updates == "alternating":
             raise SettingsError(
                 "mode.updates: alternating trains the generator against the discriminator that has just been updated, "

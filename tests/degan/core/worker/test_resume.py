@@ -22,6 +22,8 @@ LOSSY = ("mode.exchange=gradients", "mode.slack=0", "mode.codec=int8", "mode.par
 # Every worker applies the published gradients of all.
 PUBLISHED = ("mode.exchange=gradients", "mode.slack=0", "mode.codec=sign", "mode.own=delayed")
 PUBLISHED_LATER = (*PUBLISHED, "mode.slack=2", "mode.codec=int8", "mode.parts=2")
+# A checkpoint has to hold the gradients by which a worker looks ahead.
+LOOKAHEAD = (*PUBLISHED_LATER, "mode.own=lookahead")
 # The delay is the bound, so that runs with parameters repeat under any bound.
 PARAMETERS = ("mode.exchange=parameters", "mode.slack=2", "mode.codec=int8", "mode.parts=3")
 ALTERNATING = ("mode.exchange=parameters", "mode.slack=0", "mode.codec=raw", "mode.parts=3", "mode.updates=alternating")
@@ -129,6 +131,7 @@ any_bound = pytest.mark.parametrize(
         kind("alternating", ALTERNATING),
         kind("lossy", LOSSY),
         kind("published", PUBLISHED_LATER),
+        kind("lookahead", LOOKAHEAD),
         kind("parameters", PARAMETERS, is_slow=False),
         kind("alternating-later", ALTERNATING_LATER),
     ],
@@ -242,6 +245,7 @@ def test_a_worker_joins_at_a_sync_point(make, tmp_path):
         kind("simultaneous", SIMULTANEOUS),
         kind("lossy", LOSSY),
         kind("published", PUBLISHED_LATER),
+        kind("lookahead", LOOKAHEAD),
         kind("parameters", PARAMETERS, is_slow=False),
         kind("alternating-later", ALTERNATING_LATER),
         kind("parameters-auto", (*PARAMETERS, "mode.parts=auto")),

@@ -71,6 +71,7 @@ SAME = [
     ({"name": "partial_exchange"}, GAN),
     ({"name": "partial_exchange", "exchange": "gradients", "slack": 0, "codec": "topk"}, CLASSIFIER),
     ({"name": "partial_exchange", "exchange": "gradients", "own": "delayed"}, CLASSIFIER),
+    ({"name": "partial_exchange", "exchange": "gradients", "own": "lookahead"}, GAN),
 ]
 
 

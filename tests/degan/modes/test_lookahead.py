@@ -1,0 +1,95 @@
+"""`own: lookahead` against one process that follows the rule with torch.optim."""
+
+from __future__ import annotations
+
+import copy
+
+import numpy as np
+import pytest
+import torch
+
+from degan.training.gan_pair import GanPair
+from peers.vectors.partition import Schedule
+from tests.degan.modes.test_oracles import SHAPE, assert_equal, batches, experiment, final, memory_buses, train_fleet
+
+WORKERS, STEPS = 3, 6
+
+
+def gradients_by_hand(settings, parts, slack):
+    """The gradient of each worker in each step, (steps, workers, size)."""
+    pairs = [GanPair(settings, SHAPE, worker, torch.device("cpu")) for worker in range(WORKERS)]
+    data = [batches(worker, STEPS) for worker in range(WORKERS)]
+    whole, schedule = (0, pairs[0].size), Schedule(pairs[0].size, parts)
+    weights = torch.nn.Parameter(torch.from_numpy(pairs[0].parameters(whole).copy()))
+    adam = torch.optim.Adam([weights], settings.optimiser.generator_lr, settings.optimiser.betas)
+
+    def step_with(gradient):
+        weights.grad = torch.from_numpy(gradient.astype(np.float32))
+        adam.step()
+
+    window, sent, found = np.zeros((WORKERS, whole[1]), np.float32), [], []
+    for step in range(STEPS):
+        found.append([])
+        for worker, pair in enumerate(pairs):
+            before, state = weights.detach().clone(), copy.deepcopy(adam.state_dict())
+            if (pending := window[worker] + sum(lumps[worker] for lumps in sent)).any():
+                adam.param_groups[0]["betas"] = 0.0, settings.optimiser.betas[1]
+                step_with(pending)
+            pair.load_parameters(whole, weights.detach().numpy())
+            found[-1].append(pair.gradients(whole, data[worker][step])[0].copy())
+            weights.data.copy_(before)
+            adam.load_state_dict(state)
+
+        window += found[-1]
+        part = slice(*schedule.slice(step + 1))
+        sent.append(np.zeros_like(window))
+        sent[-1][:, part], window[:, part] = window[:, part], 0
+        if len(sent) > slack:
+            step_with(sent.pop(0).mean(axis=0))
+    return np.array(found)
+
+
+def gradients_of_fleet(monkeypatch, settings):
+    seen, gradients = {}, GanPair.gradients
+
+    def spy(pair, section, batch):
+        gradient, losses = gradients(pair, section, batch)
+        seen.setdefault(pair, []).append(gradient.copy())
+        return gradient, losses
+
+    with monkeypatch.context() as patch:
+        patch.setattr(GanPair, "gradients", spy)
+        pairs = train_fleet(settings, memory_buses(WORKERS), STEPS)
+    return np.stack([seen[pair] for pair in pairs], axis=1)
+
+
+@pytest.mark.parametrize(("parts", "slack"), [(4, 2), (3, 0), (1, 1)])
+def test_each_gradient_is_taken_after_a_trial_step_with_the_pending_ones(monkeypatch, parts, slack):
+    ahead, delayed = (
+        experiment(WORKERS, own=own, parts=parts, slack=slack, codec="raw") for own in ("lookahead", "delayed")
+    )
+    expected = gradients_by_hand(ahead, parts, slack)
+    error, without = (np.linalg.norm(gradients_of_fleet(monkeypatch, one) - expected) for one in (ahead, delayed))
+    assert error < 0.01 * without
+
+
+@pytest.mark.parametrize(
+    "block",
+    [
+        {"parts": 4, "slack": 2, "codec": "int8"},
+        {"parts": 2, "slack": 1, "codec": "topk"},
+        {"parts": 1, "slack": 0, "codec": "rank4"},
+    ],
+)
+def test_the_replicas_stay_bitwise_equal(block):
+    first, *others = train_fleet(experiment(WORKERS, own="lookahead", **block), memory_buses(WORKERS), STEPS)
+    for pair in others:
+        assert_equal(final(pair), final(first))
+
+
+def test_with_nothing_pending_it_is_the_full_exchange():
+    ahead, full = (
+        train_fleet(experiment(WORKERS, own=own, parts=1, slack=0, codec="raw"), memory_buses(WORKERS), STEPS)
+        for own in ("lookahead", "delayed")
+    )
+    assert_equal(final(ahead[0]), final(full[0]))
