@@ -1,6 +1,7 @@
 """Where a worker keeps the files of its script. No torch.
 
     RUN/claims/HASH          the worker that has written a shared path first, and so writes it in place
+    RUN/published.json       after the run, whose files are at which places
     RUN/wN/mirror/A/B        during a run, the working folder that stands for the start folder /A/B
     RUN/wN/files             then a link to that folder; after the run, what remains of it
     RUN/wN/elsewhere/C/f     the worker's version of a shared path /C/f that another worker has claimed
@@ -17,6 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 MIRROR, FILES, ELSEWHERE, CLAIMS = "mirror", "files", "elsewhere", "claims"
+PUBLISHED = "published.json"
 
 
 def under(root: Path, place: Path) -> Path:

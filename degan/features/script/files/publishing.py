@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from degan.features.script.files.layout import Claims, WorkerFiles, is_published, place_of, under
 from degan.features.script.files.mirroring import CACHE, is_real_folder, mirror, unlink_inputs
+from degan.features.script.files.ownership import Ownership
 from degan.settings import Experiment
 from degan.settings.script import has_own_files
 
@@ -52,6 +53,7 @@ class WorkingFolders:
             WorkerFiles(self._run, number) for number in range(settings.workers) if has_own_files(settings)
         ]
         self._claims = Claims(self._run)
+        self._ownership = Ownership(self._run)
         self._shown: dict[Path, Path] = {}
         self._made: list[Path] = []
         self._is_over = threading.Event()
@@ -67,9 +69,12 @@ class WorkingFolders:
                 self._publish()
             for worker in self._workers:
                 self._make(worker, Path.cwd())
-        except OSError as error:
+            self._ownership.give_back()
             for worker in self._workers:
-                self._tidy(worker, worker.start_folder())
+                self._link_inputs(worker, Path.cwd())
+        except OSError as error:
+            # Also the files that have been given back.
+            self._publish()
             warn(
                 f"warning: cannot make the workers' working folders ({error}), so they work in the current one; only "
                 "the files that Python, torch or safetensors write are kept apart"
@@ -93,6 +98,9 @@ class WorkingFolders:
             worker.files.rename(work)
         work.mkdir(exist_ok=True)
         worker.files.symlink_to(work.relative_to(worker.home))
+
+    def _link_inputs(self, worker: WorkerFiles, start: Path) -> None:
+        work = under(worker.mirror, start)
         hidden = [self._run, *(one.home for one in self._workers)]
         # The folders beside the start folder in which the worker has kept files.
         kept = [one for parent in work.parents[: len(start.parents)] for one in parent.iterdir() if is_real_folder(one)]
@@ -159,10 +167,12 @@ class WorkingFolders:
         published = Published({}, {})
         for place, versions in self._versions().items():
             try:
-                if self._put(place, versions):
+                if is_different := self._put(place, versions):
                     published.different[place] = versions
+                self._note_owners(place, versions, is_different)
             except OSError as error:
                 published.failed[place] = versions[min(versions)], error.strerror or str(error)
+        self._ownership.save()
 
         for worker in self._workers:
             start = worker.start_folder()
@@ -178,7 +188,8 @@ class WorkingFolders:
             for place, path in self._outputs(worker, worker.mirror):
                 if is_real_folder(path):
                     with contextlib.suppress(OSError):
-                        place.mkdir(exist_ok=True)
+                        place.mkdir()
+                        self._ownership.add_folder(place)
                     continue
                 # The plain script writes through the user's link.
                 is_followed = not path.is_symlink() and not is_published(place)
@@ -215,6 +226,11 @@ class WorkingFolders:
         if first != place:
             self._copy(first, place, may_link=False)
         return True
+
+    def _note_owners(self, place: Path, versions: Versions, is_different: bool) -> None:
+        owner = self._claims.owner(place)
+        alike = [min(versions)] if is_different else list(versions)
+        self._ownership.add_file(place, (versions[one] for one in alike if one != owner), is_shared=owner is not None)
 
     def _are_equal(self, one: Path, other: Path) -> bool:
         if one.is_symlink() or other.is_symlink():

@@ -56,12 +56,16 @@ def of_models(run: Path, settings: Experiment, worker: int | None = None) -> lis
         return [f"{_shown(run)} has no checkpoint of a joint model"]
 
     newest = max(models, key=_round_of)
-    lines = [f"{_name_of_model(settings, _round_of(newest), newest.parents[2].name)} is in {_shown(newest)}"]
+    is_alone = len(homes) > 1 and len({model.parents[2] for model in models}) == 1
+    name_of = functools.partial(_name_of_model, settings, is_alone)
+    has_frozen = any(newest.parents[2].glob("frozen-*.safetensors"))
+    frozen = ", without the frozen parameters, which degan export adds" * has_frozen
+    lines = [f"{name_of(_round_of(newest), newest.parents[2].name)} is in {_shown(newest)}{frozen}"]
     saved = [(one.round, home, path) for home in homes for one in _joint_files(home) if (path := one.find())]
     if saved:
         number, home, _ = max(saved, key=lambda one: one[0])
         paths = dict.fromkeys(path for *which, path in saved if which == [number, home])
-        lines.append(f"degan.save_joint has written {_name_of_model(settings, number, home.name)} to {_listed(paths)}")
+        lines.append(f"degan.save_joint has written {name_of(number, home.name)} to {_listed(paths)}")
     elif settings.workers > 1 and not settings.mode.traits.trains_alone:
         lines.append(OWN_MODEL)
     return lines
@@ -71,8 +75,10 @@ def _round_of(model: Path) -> int:
     return int(model.parent.name) if model.parent.name.isdecimal() else 0
 
 
-def _name_of_model(settings: Experiment, number: int, worker: str) -> str:
+def _name_of_model(settings: Experiment, is_alone: bool, number: int, worker: str) -> str:
     traits = settings.mode.traits
+    if is_alone:
+        return f"{worker}'s model after round {number} (no other worker has saved one, so it may have trained alone)"
     if traits.trains_alone:
         return f"{worker}'s own model after round {number} (this mode shares none)"
     if settings.workers > 1 and traits.gossips:

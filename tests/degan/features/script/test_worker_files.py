@@ -281,3 +281,33 @@ def test_a_single_worker_or_the_setting_leaves_the_folder_shared(project, overri
     project.settings = degan.settings.load(None, [override], code=code_option.as_script(f"{project.folder}/train.py"))
     project.open()
     assert os.listdir(project.run) == [] and not environment.site_variables(project.settings, 0)[environment.OWN_FILES]
+
+
+def test_a_resume_gives_each_worker_its_files_back(project, out):
+    project.train(
+        """
+        for step in (4, 8) if W == 0 else (4,):
+            os.makedirs(f"{OUT}/step{step}", exist_ok=True)
+            Path(OUT, f"step{step}/own").write_text(str(W))
+            Path(OUT, f"step{step}/alike").write_text("alike")
+        Path(OUT, f"edited{W}").write_text("the script's")
+        """,
+        out,
+    )
+    folder = (project.folder / out).resolve()
+    (folder / "edited0").write_text("the user's text")
+    published = project.train(
+        """
+        if W == 0:
+            assert Path(OUT, "step8/own").read_text() == "0"
+            shutil.rmtree(f"{OUT}/step4")
+        else:
+            os.makedirs(f"{OUT}/step8", exist_ok=True)
+            Path(OUT, "step8/own").write_text("1")
+        """,
+        out,
+    )
+    assert texts(published, folder / "step8/own") == ["0", "0", "1"]
+    kept = {"step4/own": "1", "step4/alike": "alike", "step8/alike": "alike"}
+    kept |= {"edited0": "the user's text", "edited1": "the script's"}
+    assert {name: (folder / name).read_text() for name in kept} == kept
