@@ -20,6 +20,7 @@ from msgspec.inspect import Field, LiteralType, Metadata, StructType, Type, Unio
 
 import degan.settings
 from degan.assemble_outgoing import outgoing_of
+from degan.cli import new_workers
 from degan.cli.examples import EXAMPLES_DIR
 from degan.errors import UsageError
 from degan.features.privacy import protection
@@ -39,6 +40,7 @@ from launch.options import DefaultValue, split_hosts
 ALGORITHM = "algorithm.py"
 # A comment begins at this column, or after the setting.
 COMMENT_COLUMN = 44
+FIRST_RUN = {"steps": 2000, "evaluate_samples": 1000}
 BUILT_IN = ("digits", *POINT_DATASETS)
 FOLDER_KEYS = ("classes", "channels", "window", *FILE_SETTINGS, "label_map")
 COMMENTS = {
@@ -88,7 +90,7 @@ COMMENTS = {
     "codec": "the encoding of values on the wire",
     "topk_fraction": "share of the values that topk sends",
     "rounding": "how int8 rounds",
-    "own": "when a worker applies its own gradient: immediate or delayed",
+    "own": "when a worker applies its own gradient",
     "exchange": "what the workers exchange: parameters or gradients",
     "reduce": "the aggregation rule",
     "byzantine": "how many Byzantine workers trimmed_mean tolerates",
@@ -180,6 +182,11 @@ def run(
     text = experiment_text(name, data, root, mode, peers, blocks, classify)
     settings = degan.settings.build(degan.settings.parse(text))
     lines: list[str] = []
+    if data == "mnist" and not classify and settings.mode.__struct_config__.tag == "partial_exchange":
+        blocks, lines = _mnist_recipe(data_overrides, settings.workers)
+        text = experiment_text(name, data, root, mode, peers, blocks, classify)
+        for line in lines:
+            log.show(line)
     values = 0
 
     path = Path(SETTINGS)
@@ -190,7 +197,7 @@ def run(
         may_mix = isinstance(mode, DefaultValue) and (len(peers) if isinstance(peers, list) else peers) > 1
         site_data = {"root": root, **({"split": {"kind": "own"}} if hosts else {}), **data_overrides}
         mode, blocks, lines, guessed, values = _choose_recipe(
-            site_data, 1 if hosts else workers, mode, [may_mix, minutes, classify], log
+            site_data, 1 if hosts else workers, mode, [may_mix, minutes, classify, None, len(split_hosts(hosts))], log
         )
         if guessed and hosts:
             log.warn("warning: the other hosts have other files, so give this host's worker those lines with --set")
@@ -199,7 +206,8 @@ def run(
             data_overrides |= guessed
         blocks["data"] |= data_overrides
     elif (data in BUILT_IN or root_exists and not settings.data.download) and not path.exists():
-        blocks["run"], values = _estimate_run_length(text, 1 if hosts else workers, minutes, log)
+        length, values = _estimate_run_length(text, 1 if hosts else workers, minutes, log)
+        blocks["run"] = blocks.get("run", {}) | length
     elif not path.exists():
         if root is not None and not root_exists and not hosts:
             log.warn(f"warning: there is no {root} yet; put the data there before the run, or set data.download")
@@ -210,6 +218,14 @@ def run(
         blocks["mode"] = blocks.get("mode", {}) | route
         text = experiment_text(name, data, root, mode, peers, blocks, classify)
     return _write_experiment("".join(f"# {line}\n" for line in lines) + text, name, hosts, log)
+
+
+def _mnist_recipe(data: dict[str, Any], workers: int) -> tuple[dict[str, Any], list[str]]:
+    """The recipe for drawings, which was measured on MNIST, and what to expect of the workers."""
+    blocks = new_workers.DRAWING_SETTINGS | {"data": new_workers.DRAWING_SETTINGS["data"] | data, "run": FIRST_RUN}
+    batch = blocks["data"]["batch_size"]
+    blocks = new_workers.fitted(blocks, "drawings", workers, batch, "partial_exchange")
+    return blocks, new_workers.plan_lines("drawings", workers, batch, "partial_exchange")
 
 
 def _write_experiment(text: str, name: str, hosts: str, log: Log) -> int:
@@ -427,7 +443,7 @@ def experiment_text(
     data_values = {"name": data, **({} if root is None else {"root": root}), "batch_size": 32, "split": {"kind": split}}
     # scikit-learn's digits are few and small.
     model_values = {"width": 12} if data == "digits" and block == "model" else {}
-    run_values: dict[str, Any] = {"steps": 2000, "evaluate_samples": 1000}
+    run_values: dict[str, Any] = dict(FIRST_RUN)
     recipe, mode_keys = dict(recipe or {}), None
     if block == "classifier":
         model_values = recipe.get("classifier", {})

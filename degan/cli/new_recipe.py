@@ -1,8 +1,8 @@
-"""`python -m degan.cli.new_recipe DATA WORKERS MODE MAY_MIX MINUTES CLASSIFY EPSILON`: suitable settings, as JSON.
+"""`python -m degan.cli.new_recipe DATA WORKERS MODE MAY_MIX MINUTES CLASSIFY EPSILON HOSTS`: settings, as JSON.
 
 `launch new` calls it, because the launcher loads no torch. Photos with classes get the settings of the experiment
 `blood` (docs/together.md), and other photos the settings of `photos` (docs/gans.md); these pages have the measurements
-behind each choice.
+behind each choice. `degan.cli.new_workers` fits them to the number of workers.
 With `--classify` any images get the pretrained classifier (docs/classifiers.md).
 """
 
@@ -18,8 +18,9 @@ import msgspec
 import numpy as np
 
 import degan.settings
-from degan.cli import new_duration
+from degan.cli import new_duration, new_workers
 from degan.cli.new_duration import Machine
+from degan.cli.new_workers import DRAWING_SETTINGS, Kind
 from degan.data.base import Source
 from degan.data.data_set import DataSet
 from degan.data.dataset_summary import DatasetSummary
@@ -28,6 +29,7 @@ from degan.datasets import dataset, load
 from degan.errors import UsageError, WeightsError
 from degan.features.privacy.gaussian import mu_of
 from degan.models import pretrained
+from degan.settings import algorithms
 from degan.settings.pretrained_defaults import CONNECT_TIMEOUT_S, VALIDATION_FRACTION
 from degan.settings.schema.data import Data, RunData
 from degan.settings.schema.models import RESNET, Pretrained
@@ -64,13 +66,6 @@ MAX_DECLARED_CLASSES = 100
 # class at four sites and epsilon 1 give 60, and there the classifier loses 11 points.
 MIN_SIGNAL = {"classifier": 60, "generator": 120}
 
-# Frozen features separate flat colours from generated ones at once, so a projected discriminator wins and the generator
-# does not learn. With class conditioning this DCGAN collapses to one image per class.
-DRAWING_SETTINGS: dict[str, Any] = {
-    "conditional": False,
-    "regularisation": {"spectral_norm": True},
-    "optimiser": {"generator_lr": 0.001, "discriminator_lr": 0.001, "betas": [0, 0.99], "ema_decay": 0.99},
-}
 DRAWING_QUALITY = {
     0: "colours and blobs",
     1000: "barely recognisable shapes",
@@ -110,7 +105,8 @@ def blocks_for(
         "run": {"evaluate_samples": 300, "metrics": ["fd_dinov2"]},
     }
     if is_drawn:
-        return blocks | DRAWING_SETTINGS | {"model": {"name": "dcgan", "image_size": min(size, 64), "width": 16}}
+        model = DRAWING_SETTINGS["model"] | {"image_size": min(size, 64)}
+        return blocks | DRAWING_SETTINGS | {"data": blocks["data"], "model": model}
     if blocks["conditional"] and not isinstance(mode, Cellular):
         return _with_classes(blocks, images, workers, mode)
     return blocks | ({"regularisation": {"augment": ["translation"]}} if images < FEW_IMAGES else {})
@@ -169,6 +165,7 @@ def recipe(
     minutes: float | None = None,
     classify: bool = False,
     epsilon: float | None = None,
+    hosts: int = 0,
 ) -> dict[str, Any]:
     """Choose the `mode` and settings (`blocks`) for a run of about `minutes`, with `lines` and `warnings` to show.
 
@@ -178,6 +175,7 @@ def recipe(
     Args:
         given: the settings of the data, with its root.
         may_mix: whether the mode `mixture` may replace `mode`.
+        hosts: the number of workers, if each has a host of its own; `workers` are those of this machine.
 
     Raises:
         UsageError: a run would stop, because the images cannot be read, or do not fit the workers or the networks.
@@ -214,7 +212,7 @@ def recipe(
         return result | {"mode": mode, "warnings": warnings, "proposed": proposed}
 
     try:
-        result = _gan_recipe(base, summary, mode, may_mix, minutes)
+        result = _gan_recipe(base, summary, mode, may_mix, minutes, hosts or workers)
     except WeightsError as error:
         warnings.append(f"{error}; the file has a plain DCGAN")
         result = {"mode": mode, "blocks": {"data": {}}, "lines": [summary.summary()]}
@@ -305,7 +303,7 @@ def _private_recipe(
 
 
 def _gan_recipe(
-    base: dict[str, Any], summary: DatasetSummary, mode: str, may_mix: bool, minutes: float
+    base: dict[str, Any], summary: DatasetSummary, mode: str, may_mix: bool, minutes: float, workers: int
 ) -> dict[str, Any]:
     """Choose the GAN settings for the base experiment `base`; like `recipe`, without warnings. Raises WeightsError."""
     folder = degan.settings.build(base, False).data
@@ -318,6 +316,9 @@ def _gan_recipe(
     if min(sum(summary.train), sum(summary.test)) < 2:
         blocks["run"] |= {"evaluate_every": 0}
     data = blocks["data"] | base["data"]
+    kind: Kind = "drawings" if is_drawn else "classes" if "class_statistics" in blocks else "photos"
+    algorithm = algorithms.canonical_name(mode, {})
+    blocks = new_workers.fitted(blocks, kind, workers, data["batch_size"], algorithm)
     settings = degan.settings.build(
         base | blocks | {"data": data, "mode": {"name": mode, **blocks.get("mode", {})}}, False
     )
@@ -340,6 +341,7 @@ def _gan_recipe(
         *(_small_class_warning(summary) if settings.conditional else []),
         *(["the sites are small, so the mode is mixture; --mode partial_exchange trains one generator"] * is_mixed),
         plan.line,
+        *new_workers.plan_lines(kind, workers, data["batch_size"], algorithm),
         "the first image comes after about a minute; expect:",
         f"  at the end ({plan.batches:,} batches): {stages[reached]}",
     ]
