@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from numbers import Integral, Real
 from typing import NamedTuple
 
@@ -11,6 +10,8 @@ from degan.errors import UsageError
 # The default numbers of samples and of interpolations.
 COUNT, PATH_COUNT = 64, 8
 _MAX_INTEGER = 2**63 - 1
+# Far beyond any use, and far below an overflow in the generator.
+MAX_TRUNCATION = 100
 
 
 class DrawOptions(NamedTuple):
@@ -34,7 +35,7 @@ class DrawOptions(NamedTuple):
         integers += [] if self.interpolate is None else [("interpolate", self.interpolate, 2)]
         for name, value, least in integers:
             if not (isinstance(value, Integral) and least <= value <= _MAX_INTEGER):
-                raise UsageError(f"{spelling.format(name, value)}: expected {least} to {_MAX_INTEGER}")
-        if not (isinstance(self.truncation, Real) and 0 <= self.truncation < math.inf):
+                raise UsageError(f"{spelling.format(name, value)}: expected an integer from {least} to 2**63 - 1")
+        if not (isinstance(self.truncation, Real) and 0 <= self.truncation <= MAX_TRUNCATION):
             given = spelling.format("truncation", self.truncation)
-            raise UsageError(f"{given}: expected a factor from 0 on, such as 0.7; 1 changes nothing")
+            raise UsageError(f"{given}: expected a factor from 0 to {MAX_TRUNCATION}, such as 0.7; 1 changes nothing")

@@ -100,7 +100,7 @@ def test_the_mixture_of_a_cell_has_paths():
 
 @pytest.mark.parametrize(
     "words",
-    ["--truncation=-1", "--truncation=nan", "--truncation=inf", "--interpolate=1", "--interpolate=3 --dataset"],
+    ["--truncation=-1", "--truncation=nan", "--truncation=1e39", "--interpolate=1", "--interpolate=3 --dataset"],
 )
 def test_an_odd_option_is_one_line(words, tmp_path, capsys):
     assert generate.main([str(FOLDERS / "local"), *words.split(), f"--out={tmp_path}/out/"]) == 2
