@@ -250,7 +250,9 @@ def _recorded_metrics(settings: Experiment, run: Path, worker: int, step: int, i
         site_verdict = verdicts[who]
         if site_verdict is not None and site_verdict.overall is not None and site_verdict.step == step:
             blocks.append(f"At {who}: {verdict_text.for_card(site_verdict.overall, _escape)}")
-    yield from blocks or ["None: the run has recorded none for this model, and degan cannot measure it here."]
+    is_gan = settings.classifier is None and not settings.is_script
+    remedy = "; `degan evaluate` measures a generator" if is_gan else ", and degan cannot measure it here"
+    yield from blocks or [f"None: the run has recorded none for this model{remedy}."]
     if blocks:
         yield "Recorded figures have an interval only for accuracy and utility; it counts a patient's cases as one."
 

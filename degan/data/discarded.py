@@ -16,7 +16,7 @@ GREYED = "in colour, and converted to greyscale"
 NARROWED = "in 16-bit colour or with 16-bit alpha, and read as 8 bits"
 _ADVICE = {
     CROPPED: "pad them to a square to keep everything",
-    EXTRA_CHANNEL: "transparent pixels become white; to keep it, return channels x height x width from your dataset",
+    EXTRA_CHANNEL: "transparent pixels become white; to keep it, give --code a dataset of channels x height x width",
     GREYED: "data.channels: 3 keeps the colour",
     NARROWED: "to keep their units, save them as greyscale, or as arrays in an .npz file",
 }

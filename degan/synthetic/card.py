@@ -115,8 +115,8 @@ class DatasetCard:
         if (units := self.sampler.units) is not None:
             yield (
                 f"The values are {units}; the training has clipped all others to it. Read them with "
-                "`numpy.asarray(PIL.Image.open(FILE))` or, in colour, with a TIFF library: the default loader of "
-                "`ImageFolder` reduces them to 8 bits."
+                "`numpy.asarray(PIL.Image.open(FILE))` or, in colour, with a TIFF library. The default loader of "
+                "`ImageFolder` clips values above 255, so the images turn white; for it, generate with `--8-bit`."
             )
 
     def _classes(self) -> Iterator[str]:
@@ -186,7 +186,8 @@ class DatasetCard:
         if check.held_out:
             calibration = (
                 f"The threshold is calibrated on {check.held_out:,} held-out real images, of which it flags "
-                f"{check.held_out_flagged / check.held_out:.1%}; expect this share of false alarms."
+                f"{check.held_out_flagged / check.held_out:.1%}. That only estimates the share of false alarms, so the "
+                "two counts are compared by Fisher's exact test."
             )
         yield (
             f"Each sample was compared with {len(self.reals.training.labels):,} training images, in pixels at a size "

@@ -305,4 +305,4 @@ def check_same_settings(before: Experiment, now: Experiment, folder: Path) -> No
 
 
 def _format_value(value: Any) -> str:
-    return "not set" if value is MISSING else str(value)
+    return "no value" if value is MISSING else str(value)
