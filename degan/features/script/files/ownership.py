@@ -48,6 +48,9 @@ class Ownership:
         """Note a folder that a worker has made; parents come first."""
         self._record.folders.append(os.fsencode(place))
 
+    def has_folder(self, place: Path) -> bool:
+        return os.fsencode(place) in self._record.folders
+
     def save(self) -> None:
         if self._record.files:
             with contextlib.suppress(OSError):

@@ -165,9 +165,13 @@ class WorkingFolders:
                 folder.rmdir()
 
         published = Published({}, {})
-        for place, versions in self._versions().items():
+        by_place = self._versions()
+        # A checkpoint that is a folder is useless without the files that all workers have written alike.
+        mixed = {place.parent for place, versions in by_place.items() if not self._are_alike(versions)}
+        kept_whole = set(filter(self._ownership.has_folder, mixed))
+        for place, versions in by_place.items():
             try:
-                if is_different := self._put(place, versions):
+                if is_different := self._put(place, versions, place.parent in kept_whole and len(versions) > 1):
                     published.different[place] = versions
                 self._note_owners(place, versions, is_different)
             except OSError as error:
@@ -199,8 +203,8 @@ class WorkingFolders:
                     versions[place][worker.worker] = path
         return {place: dict(sorted(versions[place].items())) for place in sorted(versions)}
 
-    def _put(self, place: Path, versions: Versions) -> bool:
-        """Put the lowest worker's version at its place; returns whether the versions differ, and so are kept."""
+    def _put(self, place: Path, versions: Versions, is_kept: bool) -> bool:
+        """Put the lowest worker's version at its place; returns whether they differ. Equal ones stay if `is_kept`."""
         owner = self._claims.owner(place)
         is_in_place = place.is_file() and not place.is_symlink()
         if owner is not None and owner in range(len(self._workers)) and owner not in versions and is_in_place:
@@ -209,10 +213,10 @@ class WorkingFolders:
         first = versions[lowest]
         place.parent.mkdir(parents=True, exist_ok=True)
 
-        if all(self._are_equal(first, other) for other in versions.values() if other != first):
+        if self._are_alike(versions):
             if place not in versions.values():
-                self._copy(first, place, may_link=True)
-            for path in set(versions.values()) - {place}:
+                self._copy(first, place, may_link=not is_kept)
+            for path in () if is_kept else set(versions.values()) - {place}:
                 path.unlink()
             if owner is not None and owner not in versions:
                 self._claims.release(place)
@@ -231,6 +235,13 @@ class WorkingFolders:
         owner = self._claims.owner(place)
         alike = [min(versions)] if is_different else list(versions)
         self._ownership.add_file(place, (versions[one] for one in alike if one != owner), is_shared=owner is not None)
+
+    def _are_alike(self, versions: Versions) -> bool:
+        first, *others = versions.values()
+        try:
+            return all(self._are_equal(first, other) for other in others)
+        except OSError:
+            return False
 
     def _are_equal(self, one: Path, other: Path) -> bool:
         if one.is_symlink() or other.is_symlink():

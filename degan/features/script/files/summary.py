@@ -148,7 +148,7 @@ def _of_own_files(different: Mapping[Path, Versions]) -> list[str]:
         )
     if len(places) > MAX_NAMES:
         stores = sorted({_store_of(path) for place in places[MAX_NAMES:] for path in different[place].values()})
-        lines.append(f"  and {len(places) - MAX_NAMES:,} older ones; each worker's own are in {_listed(stores)}")
+        lines.append(f"  and {len(places) - MAX_NAMES:,} more; each worker's own are in {_listed(stores)}")
     return lines
 
 

@@ -134,7 +134,7 @@ def test_each_worker_reloads_its_own_checkpoints_and_none_is_lost(project, out):
     alike = {"result0.txt": "mine", "result1.txt": "mine", "config.txt": "alike", "log.txt": "1\n0\n"}
     assert {name: (folder / name).read_text() for name in alike} == alike
     assert len(published.different) == 7 and not published.failed
-    assert "3 older ones; each worker's own are in runs/a/w0/" in summary.of_files(project.run, published)[-1]
+    assert "3 more; each worker's own are in runs/a/w0/" in summary.of_files(project.run, published)[-1]
     assert not any(os.path.lexists(folder / name) for name in ("tmp", "epoch0", "tmp-step", "step0"))
     assert not any(path.is_symlink() for path in (*folder.iterdir(), *project.run.rglob("*")))
 
@@ -295,6 +295,8 @@ def test_a_resume_gives_each_worker_its_files_back(project, out):
         out,
     )
     folder = (project.folder / out).resolve()
+    if out in (".", "new/out", "earlier"):
+        assert sorted(os.listdir(project.run / "w1/files" / out / "step4")) == ["alike", "own"]
     (folder / "edited0").write_text("the user's text")
     published = project.train(
         """
