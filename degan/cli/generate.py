@@ -21,6 +21,10 @@ from degan.synthetic.options import COUNT, PATH_COUNT, DrawOptions
 from degan.utils import console, device_option
 
 
+class _Default(int):
+    """The value of an option that was not given."""
+
+
 def main(argv: list[str]) -> int:
     """Generate samples; returns 0, or 2 after a usage error."""
     return console.run("degan.generate", lambda: _generate(_parser().parse_args(argv)))
@@ -38,7 +42,11 @@ def _parser() -> console.Parser:
     parser.add_argument("--cell", type=int, metavar="N", help="with --mixture: use this cell's mixture")
     parser.add_argument("--class", metavar="CLASS", dest="label", help="only this class, by its index or its name")
     parser.add_argument(
-        "--count", type=int, metavar="N", help=f"number of samples (default: {COUNT}), or of paths ({PATH_COUNT})"
+        "--count",
+        type=int,
+        default=_Default(COUNT),
+        metavar="N",
+        help=f"number of samples (default: {COUNT}), or of paths ({PATH_COUNT})",
     )
     parser.add_argument("--seed", type=int, default=0, metavar="N", help="seed of the latents (default: 0)")
     parser.add_argument(
@@ -63,9 +71,8 @@ def _parser() -> console.Parser:
 
 def _generate(arguments: argparse.Namespace) -> int:
     kind = _output_kind(arguments.out)
-    options = DrawOptions(
-        arguments.count, arguments.seed, arguments.truncation, arguments.interpolate, arguments.as_8_bits
-    )
+    count = None if isinstance(arguments.count, _Default) else arguments.count
+    options = DrawOptions(count, arguments.seed, arguments.truncation, arguments.interpolate, arguments.as_8_bits)
     options.check("--{} {}")
     _check_arguments(arguments, kind)
     # Torch takes seconds to load; a mistyped path is reported before that.

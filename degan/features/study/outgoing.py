@@ -28,7 +28,9 @@ REPORT_KINDS = {
 }
 DATA_FIELDS = ("method", "classes", "parts", "is_partial", "has_changed")
 PROVENANCE_FIELDS = ("experiment", "terms", "seat", "classes", "models", "is_taken", "unit")
-VERDICT_FIELDS = ("step", "why_not", "overall", "own", "batches", "best_batches", "seeds", "unseen", "personal")
+VERDICT_FIELDS: tuple[str, ...] = ("step", "why_not", "overall", "own", "batches", "best_batches", "seeds", "unseen")
+# The second follows from the study's settings alone.
+VERDICT_FIELDS += ("personal", "has_equal_shards")
 PERSONAL_FIELDS = ("chosen", "why_not", "gain", "joint", "decision")
 COMPARISON_FIELDS = ("samples", "alone", "together", "low", "high", "metric", "better", "patients", "left_out", "doubt")
 TEST_FIELDS = ("model", "owner", "weights", "step", "cases", "patients", "seen", "metrics")

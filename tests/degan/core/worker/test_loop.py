@@ -15,7 +15,7 @@ from PIL import Image
 import config
 from config import UsageError
 from degan import user_code
-from degan.core.runtime import final_model
+from degan.core.runtime import final_average, final_model
 from degan.core.worker import monitor
 from degan.settings.schema.models import Optimiser
 from tests.support.loops import Live
@@ -339,6 +339,7 @@ def test_who_was_away_at_the_end_takes_the_model_of_others_only_where_all_end_al
     live(steps=6).run()
     monkeypatch.setattr(final_model, "take", lambda *given: final_model.ModelOrigin(1, 0))
     monkeypatch.setattr(final_model, "give", lambda *given: None)
+    monkeypatch.setattr(final_average, "has_shared_generator", lambda *given: False)
     one = live(resume_from=(6,))
     one.mode.ends_alike, one.setup.facts = ends_alike, {}
     one.mode.bus = MemoryHub().bus(0, (1, 2))
