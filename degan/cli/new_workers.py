@@ -20,9 +20,10 @@ DRAWING_SETTINGS: dict[str, Any] = {
     "regularisation": {"spectral_norm": True},
     "optimiser": {"generator_lr": 0.001, "discriminator_lr": 0.001, "betas": [0, 0.99], "ema_decay": 0.99},
 }
-# Changes to a recipe's optimiser, from this total batch on. No batch has gained from a shorter EMA.
+# Changes to a recipe's optimiser, from this total batch on. Five times the rate is no faster in the median, and some
+# seeds end worse. No batch has gained from a shorter EMA.
 RATES: dict[Kind, dict[int, dict[str, Any]]] = {
-    "drawings": {16: {"lr_scale": 5}, 32: {"lr_scale": 5, "warm_up": 25}},
+    "drawings": {16: {"lr_scale": 2}, 32: {"lr_scale": 3, "warm_up": 25}},
 }
 # At high rates, late parts cost more steps than further workers save.
 FULL_EXCHANGE = {"exchange": "gradients", "own": "delayed", "parts": 1, "slack": 0}

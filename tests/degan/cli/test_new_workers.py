@@ -19,10 +19,10 @@ def written(tmp_path, monkeypatch, *words):
 @pytest.mark.parametrize(
     ("words", "rate", "warm_up", "exchange"),
     [
-        (["--workers", "1"], 5, 0, "parameters"),
-        (["--workers", "4"], 5, 25, "gradients"),
-        (["--hosts", "a,b"], 5, 25, "gradients"),
-        (["--workers", "1", "--set", "data.batch_size=64"], 5, 25, "parameters"),
+        (["--workers", "1"], 2, 0, "parameters"),
+        (["--workers", "4"], 3, 25, "gradients"),
+        (["--hosts", "a,b"], 3, 25, "gradients"),
+        (["--workers", "1", "--set", "data.batch_size=64"], 3, 25, "parameters"),
         (["--workers", "2", "--set", "data.batch_size=2"], 1, 0, "parameters"),
     ],
 )
