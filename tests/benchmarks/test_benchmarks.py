@@ -11,6 +11,9 @@ from pathlib import Path
 import pytest
 
 from benchmarks import by_seed, cells_quality, few_samples, gossip_quality, heart, one_shot_quality, peers, together
+from benchmarks.speed_up import tables
+from benchmarks.speed_up.runs import TASKS, Store, steps_to
+from degan.cli import new_workers
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -79,6 +82,21 @@ def test_the_tables_of_the_modes_are_those_of_their_runs():
     ]
     for data, page in (("blood", "docs/results.md"), ("cifar10", "benchmarks/README.md")):
         assert together.table(results, data) in (ROOT / page).read_text(encoding="utf-8")
+
+
+def test_the_speed_up_tables_and_the_plan_of_degan_new_are_those_of_the_runs():
+    store = Store(ROOT / "benchmarks" / "results" / "speed-up.jsonl")
+    for name, task in TASKS.items():
+        assert tables.grid(store, name) in (ROOT / "benchmarks" / "README.md").read_text(encoding="utf-8")
+        for workers, share in new_workers.STEPS[task.kind].items():
+            assert round(tables.share(store, name, "equal", workers), 1) == share
+    for table in (tables.final_quality, tables.rule, tables.ablations):
+        assert table(store) in (ROOT / "docs" / "results.md").read_text(encoding="utf-8")
+
+
+def test_the_steps_to_a_target_are_interpolated_at_the_first_crossing():
+    curve = [[10, 30.0], [20, 14.0], [30, 6.0], [40, 12.0], [50, 5.0]]
+    assert [steps_to(curve, target) for target in (40, 12, 6, 4)] == [10, 22.5, 30, float("inf")]
 
 
 def test_the_heart_table_is_that_of_its_runs_and_a_wrong_figure_fails(tmp_path):

@@ -1,0 +1,1 @@
+"""Do more workers train a GAN sooner? See `__main__`."""

@@ -1,0 +1,73 @@
+"""The benchmark's tables in Markdown. Each asks the store for its runs, which simulates the missing ones if it may."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Sequence
+
+from benchmarks.speed_up import cells
+from benchmarks.speed_up.cells import SEEDS, SERIES, WORKERS
+from benchmarks.speed_up.runs import TASKS, Run, Store, steps_to
+
+# The ablations are short, so they have an early target.
+EARLY_TARGET = 20.0
+# The final quality is the mean of this many last evaluations.
+LAST = 4
+
+
+def markdown(lines: Sequence[Sequence[str]]) -> str:
+    head, *rest = lines
+    return "".join(f"| {' | '.join(line)} |\n" for line in (head, ["---"] * len(head), *rest))
+
+
+def spread(values: Sequence[float], digits: int = 0) -> str:
+    """The median and range of three seeds, or else the values; a dash for none."""
+    texts = [f"{value:,.{digits}f}" if value < math.inf else "never" for value in sorted(values)]
+    return f"{texts[1]} ({texts[0]} to {texts[2]})" if len(texts) == 3 else " and ".join(texts) or "–"
+
+
+def share(store: Store, task: str, series: str, workers: int) -> float | None:
+    """A cell's median steps as a share of the best single worker's; None if either is missing."""
+    steps, alone = cells.steps_of(store, task, series, workers), cells.steps_of(store, task, "limit", 1)
+    return statistics.median(steps) / statistics.median(alone) if steps and alone else None
+
+
+def grid(store: Store, task: str, counts: Sequence[int] = WORKERS) -> str:
+    """Steps per worker to the target."""
+    lines = [[f"{TASKS[task].title}: workers", *SERIES.values(), "equal shards / best single worker"]]
+    for workers in counts:
+        steps = [spread(cells.steps_of(store, task, series, workers)) for series in SERIES]
+        ratio = share(store, task, "equal", workers)
+        lines.append([str(workers), *steps, "–" if ratio is None else f"{ratio:.2f}"])
+    return markdown(lines)
+
+
+def final_quality(store: Store) -> str:
+    """The distance at the end of whole runs."""
+    lines = [["final distance", "steps", "the tuned single worker", "`degan new`, 1 worker", "4 workers"]]
+    for name, task in TASKS.items():
+        lines.append([task.title, f"{task.steps:,}"])
+        for series, workers in (("limit", 1), ("equal", 1), ("equal", 4)):
+            rows = filter(None, map(store.get, cells.whole_runs(store, name, series, workers)))
+            lines[-1].append(spread([statistics.fmean(one for _, one in row["curve"][-LAST:]) for row in rows], 1))
+    return markdown(lines)
+
+
+def rule(store: Store) -> str:
+    """`own: lookahead` beside a full exchange, at the same rates."""
+    targets = EARLY_TARGET, TASKS["mnist"].target
+    lines = [["steps to a distance of", *(f"{target:g}" for target in targets)]]
+    for title, changes in cells.RULES.items():
+        rows = [row for seed in SEEDS if (row := store.get(Run("mnist", seed, changes)))]
+        lines.append([title, *(spread([steps_to(row["curve"], target) for row in rows]) for target in targets)])
+    return markdown(lines)
+
+
+def ablations(store: Store) -> str:
+    """Why DEGAN's rule falls behind."""
+    lines = [["exchange of gradients", f"distance after {cells.ABLATION_STEPS} steps"]]
+    for title, changes in cells.ABLATIONS.items():
+        row = store.get(cells.ablation(changes))
+        lines.append([title, "–" if row is None else f"{dict(row['curve']).get(cells.ABLATION_STEPS, math.inf):.0f}"])
+    return markdown(lines)
