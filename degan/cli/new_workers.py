@@ -29,7 +29,7 @@ RATES: dict[Kind, dict[int, dict[str, Any]]] = {
 FULL_EXCHANGE = {"exchange": "gradients", "own": "delayed", "parts": 1, "slack": 0}
 # The median steps to the target quality, as a share of the best single worker's, by the number of workers.
 STEPS: dict[Kind, dict[int, float]] = {
-    "drawings": {2: 0.7, 4: 0.6, 8: 0.5},
+    "drawings": {2: 0.7, 4: 0.6, 8: 0.6},
     "photos": {4: 1.1},
 }
 DATASETS: dict[Kind, str] = {"drawings": "MNIST", "photos": "CIFAR-10"}
