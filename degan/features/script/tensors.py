@@ -345,7 +345,7 @@ class ScriptTensors:
     def is_constant(self, name: str, tensor: torch.Tensor, mean: torch.Tensor) -> bool:
         """Whether no site has changed a tensor of an undeclared copy, whose mean then differs only by rounding."""
         is_unchanged = name in self._copy_checksums and bit_checksums([tensor]) == [self._copy_checksums[name]]
-        return is_unchanged and torch.allclose(mean.to(tensor), tensor, rtol=MEAN_ROUNDING, atol=0)
+        return is_unchanged and torch.allclose(mean.cpu(), tensor.cpu().float(), rtol=MEAN_ROUNDING, atol=0)
 
     def check_frozen(self, tensors: Tensors) -> None:
         """Refuse frozen parameters that have changed: the sites would silently diverge. Raises UsageError."""

@@ -65,7 +65,7 @@ def save_joint(save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
 
 
 def _is_swapped_in(average: Shadow) -> bool:
-    return all(torch.equal(tensor, shadow.to(tensor)) for tensor, shadow in average.pairs())
+    return all(torch.equal(tensor, shadow.to(tensor.device).to(tensor.dtype)) for tensor, shadow in average.pairs())
 
 
 def _with_averages(averages: list[Shadow], save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
