@@ -35,7 +35,7 @@ class DrawOptions(NamedTuple):
         integers += [] if self.interpolate is None else [("interpolate", self.interpolate, 2)]
         for name, value, least in integers:
             if not (isinstance(value, Integral) and least <= value <= _MAX_INTEGER):
-                raise UsageError(f"{spelling.format(name, value)}: expected an integer from {least} to 2**63 - 1")
+                raise UsageError(f"{spelling.format(name, value)}: expected {least} to {_MAX_INTEGER}")
         if not (isinstance(self.truncation, Real) and 0 <= self.truncation <= MAX_TRUNCATION):
             given = spelling.format("truncation", self.truncation)
             raise UsageError(f"{given}: expected a factor from 0 to {MAX_TRUNCATION}, such as 0.7; 1 changes nothing")

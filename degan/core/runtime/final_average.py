@@ -49,10 +49,7 @@ class FinalAverage:
         self._bus, self._settings, self._learner, self._log = bus, settings, learner, log
         self._step = step
         self._vectors, self._counters = learner.state(names.ema_vectors(learner.sizes))
-        # With robust aggregation a peer is not trusted with the values between those of its sketch.
-        is_trusted = settings.mode_as(PartialExchange).reduce in ("mean", "sum")
-        self._stride = 1 + names.size_of(learner.sizes, self._vectors) // SKETCH_SIZE if is_trusted else 1
-        self._own = self._sketch(self._vectors)
+        self._own = sketch_of(settings, self._vectors)
 
         digest = fingerprint(between_workers(settings) | {"step": step})
         self._sketches = Board(bus, SKETCH_BOARD, state_layout(digest, {SKETCH_BOARD: self._own.size}))
@@ -109,13 +106,17 @@ class FinalAverage:
     def _load(self, post: Post, sketch: np.ndarray) -> bool:
         """Load a posted EMA, unless it is malformed or not the one of its sketch."""
         with contextlib.suppress(*final_model.DECODE_ERRORS):
-            if np.array_equal(self._sketch(post.vectors), sketch):
+            if np.array_equal(sketch_of(self._settings, post.vectors), sketch):
                 self._learner.load(post.vectors, {name: int(post.fields["counters"][name]) for name in self._counters})
                 return True
         return False
 
-    def _sketch(self, vectors: Vectors) -> np.ndarray:
-        return np.concatenate([vector[:: self._stride] for _, vector in sorted(vectors.items())])
+
+def sketch_of(settings: Experiment, vectors: Vectors) -> np.ndarray:
+    """Evenly spaced values of an EMA; with robust aggregation all, since a peer is not trusted with the others."""
+    is_trusted = settings.mode_as(PartialExchange).reduce in ("mean", "sum")
+    stride = 1 + sum(vector.size for vector in vectors.values()) // SKETCH_SIZE if is_trusted else 1
+    return np.concatenate([vector[::stride] for _, vector in sorted(vectors.items())])
 
 
 def most_central(sketches: Mapping[int, np.ndarray]) -> int:

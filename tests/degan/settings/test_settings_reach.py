@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from degan.core.runtime import final_average
 from degan.core.runtime.on_rounds.runner import stragglers
 from degan.storage.runs.recordings import recordings
 from tests.degan.settings.test_settings_ranges import TABLE, same
@@ -270,7 +271,7 @@ WIRE = (
     # Our own node may be away for a lease, or for the time of the first connection.
     Row("bus.lease_s", sees("ServerReader.lease_s", "RedisBus.patience_s")),
     Row("bus.begin_with", sees("RedisBus.needs_all"), False),
-    Row("bus.keep_result_h", lambda w: set(w.hub.kept.values()), {7200.0}),
+    Row("bus.keep_result_h", lambda w: set(w.hub.kept.values()) - {final_average.POST_TTL_S}, {7200.0}),
     Row("bus.finish_timeout_s", lambda w: 37.0 in timeouts(w), True),
     Row("bus.stall_timeout_s", sees("RedisBus.full_patience_s")),
     Row("bus.norm_gate", sees("UpdateFilter.factor")),

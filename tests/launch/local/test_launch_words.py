@@ -177,7 +177,7 @@ class Started:
         self.urls = [f"redis://127.0.0.1:700{n}/0" for n in range(3)]
         self.servers = SimpleNamespace(version="7.0.15", addresses=["A", "B", "C"], start=self._start_servers)
         prepare = Fleet(self.plan, self.folder).prepare
-        self.fleet = SimpleNamespace(prepare=prepare, start=lambda: self.order.append("workers start"))
+        self.fleet = SimpleNamespace(prepare=prepare, start=lambda: self.order.append("workers start"), adopted=[])
         self.log = SimpleNamespace(log=self.order.append, note=self._note, log_to=lambda path: None)
         self.log.record = lambda event: None
         self.log.write = lambda kind, text: self.order.append(text)
@@ -192,6 +192,7 @@ class Started:
     def run(self) -> list[str]:
         line = ["python", "-m", "launch", "local", "a b"]
         local._start(self.plan, self.folder, self.servers, self.fleet, self.log, Interrupts(), line)
+        self.fleet.start()
         return self.order
 
 

@@ -11,12 +11,15 @@ import numpy as np
 import torch
 
 from degan.algorithms import AllExchange
+from degan.core.runtime import final_average
 from degan.core.runtime.on_all.exchange_options import layout_of, options_of
 from degan.core.runtime.on_all.runner import check_exchange
 from degan.errors import UsageError
 from degan.features.arena.world.equals import LeaderlessWorker, run
 from degan.features.arena.world.wire import decode_entries
 from degan.features.arena.world.workers import SimulatedWorker, World
+from degan.settings.schema.modes.partial_exchange import PartialExchange
+from degan.training import names
 from peers.exchange.exchange import make_rule
 from peers.types import PeerMessage
 from peers.vectors.buffers import BufferPool
@@ -29,6 +32,27 @@ def play(world: World) -> None:
     for worker in world.workers:
         replicas.append(Replica(world, worker, replicas))
     run(world, replicas)
+    settings = world.settings
+    is_gan = isinstance(settings.mode, PartialExchange) and settings.model is not None
+    if is_gan and not settings.mode.is_own and final_average.has_shared_generator(settings, world.learner):
+        _agree_on_average(world)
+
+
+def _agree_on_average(world: World) -> None:
+    """Give the finishing workers the most central EMA, as after a real run. It is not counted as training traffic."""
+    states = {}
+    for worker in (one for one in world.workers if one.is_here):
+        world.enter(worker)
+        vectors, counters = world.learner.state(names.ema_vectors(world.learner.sizes))
+        states[worker.number] = {name: one.copy() for name, one in vectors.items()}, dict(counters)
+    if len(states) < 2:
+        return
+
+    sketches = {number: final_average.sketch_of(world.settings, vectors) for number, (vectors, _) in states.items()}
+    chosen = final_average.most_central(sketches)
+    for number in states.keys() - {chosen}:
+        world.enter(world.workers[number])
+        world.learner.load(*states[chosen])
 
 
 class ArrivingPart(NamedTuple):
