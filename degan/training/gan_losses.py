@@ -27,7 +27,6 @@ from degan.settings.code_option import GAN_LOSSES
 from degan.settings.schema.experiment import Experiment
 from degan.training import losses
 from degan.training.flat import Flat
-from degan.training.task import as_scalar
 
 OWN = "own"
 
@@ -148,6 +147,8 @@ def losses_of(settings: Experiment, name: str, is_one_pass: bool = False) -> Gan
 
 
 def _call_own(name: str, function: Callable[..., Any], gan: GanBatch) -> torch.Tensor:
+    from degan.training.task import as_scalar
+
     loss = as_scalar(name, function, user_code.call(name, function, gan))
     if not loss.requires_grad:
         fix = "compute it from gan.score_fake(), without detach, numpy or no_grad"

@@ -34,18 +34,21 @@ def play(world: World) -> None:
     run(world, replicas)
     settings = world.settings
     is_gan = isinstance(settings.mode, PartialExchange) and settings.model is not None
-    if is_gan and not settings.mode.is_own and final_average.has_shared_generator(settings, world.learner):
+    if is_gan and final_average.has_shared_generator(settings, world.learner):
         _agree_on_average(world)
 
 
 def _agree_on_average(world: World) -> None:
     """Give the finishing workers the most central EMA, as after a real run. It is not counted as training traffic."""
-    states = {}
+    states, generators = {}, set()
     for worker in (one for one in world.workers if one.is_here):
         world.enter(worker)
         vectors, counters = world.learner.state(names.ema_vectors(world.learner.sizes))
         states[worker.number] = {name: one.copy() for name, one in vectors.items()}, dict(counters)
-    if len(states) < 2:
+        if world.settings.mode.is_own:
+            generators.add(world.learner.state([names.GENERATOR])[0][names.GENERATOR].tobytes())
+    # A custom algorithm may keep a personal generator.
+    if len(states) < 2 or len(generators) > 1:
         return
 
     sketches = {number: final_average.sketch_of(world.settings, vectors) for number, (vectors, _) in states.items()}
