@@ -60,7 +60,7 @@ MUTANTS = (
     Mutant(
         "an EMA need not fit its sketch",
         "degan/core/runtime/final_average.py",
-        "if np.array_equal(self._sketch(post.vectors), sketch):",
+        "if np.array_equal(sketch_of(self._settings, post.vectors), sketch):",
         "if True:",
         AVERAGE + "test_the_others_choose_again_if_the_chosen_worker_does_not_deliver",
     ),
