@@ -23,7 +23,6 @@ from torch import nn
 from degan import user_code
 from degan.errors import UsageError
 from degan.models.conditional import call_with_labels, unwrapped
-from degan.settings.code_option import GAN_LOSSES
 from degan.settings.schema.experiment import Experiment
 from degan.training import losses
 from degan.training.flat import Flat
@@ -130,7 +129,10 @@ def losses_of(settings: Experiment, name: str, is_one_pass: bool = False) -> Gan
         UsageError: the user's code lacks a loss.
     """
     if name == OWN:
-        return GanLosses(*(functools.partial(_call_own, one, user_code.part(one, "loss")) for one in GAN_LOSSES))
+        return GanLosses(
+            generator=_own_loss("generator_loss"),
+            discriminator=_own_loss("discriminator_loss"),
+        )
     penalty = settings.regularisation.gradient_penalty if name == "wasserstein_gp" else 0.0
 
     def discriminator(gan: GanBatch) -> torch.Tensor:
@@ -144,6 +146,10 @@ def losses_of(settings: Experiment, name: str, is_one_pass: bool = False) -> Gan
         return loss
 
     return GanLosses(lambda gan: losses.generator_loss(name, gan.score_fake()), discriminator)
+
+
+def _own_loss(name: str) -> Callable[[GanBatch], torch.Tensor]:
+    return functools.partial(_call_own, name, user_code.part(name, "loss"))
 
 
 def _call_own(name: str, function: Callable[..., Any], gan: GanBatch) -> torch.Tensor:

@@ -19,6 +19,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from degan.errors import UsageError
+from degan.features.script.kept_state import as_list
 from degan.features.script.tensors import Networks, Shadow, networks_of, tensors_of, unwrap
 
 EMA = "ema"
@@ -120,11 +121,7 @@ def by_name(ema: Any) -> dict[str, Any]:
         return {EMA: ema}
     if isinstance(ema, Mapping):
         return {name: one for name, one in ema.items() if one is not None}
-    return {f"{EMA}_{index}" if index else EMA: one for index, one in enumerate(_as_list(ema))}
-
-
-def _as_list(value: Any) -> list[Any]:
-    return [one for one in (value if isinstance(value, list | tuple | Iterator) else [value]) if one is not None]
+    return {f"{EMA}_{index}" if index else EMA: one for index, one in enumerate(as_list(ema))}
 
 
 def _are_tensors(values: Sequence[Any]) -> bool:
@@ -147,7 +144,7 @@ def _toggled_parameters(networks: Mapping[str, nn.Module], trained: Any) -> set[
     """The ids of the parameters that `trained` names."""
     known = {id(one) for network in networks.values() for one in network.parameters()}
     toggled: set[int] = set()
-    for obj in _as_list(list(trained.values()) if isinstance(trained, Mapping) else trained):
+    for obj in as_list(trained):
         if isinstance(obj, nn.Module):
             parameters = list(obj.parameters())
         elif isinstance(obj, torch.optim.Optimizer):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from types import FrameType
 from typing import Any
 
@@ -37,7 +37,7 @@ class Variables:
 
 def with_variables(keep: Any, frame: FrameType | None) -> list[Any]:
     """The objects of `keep`, with one for the variables that it names. Raises UsageError: one is not global."""
-    objects = _as_list(keep)
+    objects = as_list(keep)
     names = [one for one in objects if isinstance(one, str)]
     if not names or frame is None:
         return objects
@@ -53,9 +53,12 @@ def with_variables(keep: Any, frame: FrameType | None) -> list[Any]:
     return [*(one for one in objects if not isinstance(one, str)), Variables(frame.f_globals, names)]
 
 
-def _as_list(keep: Any) -> list[Any]:
-    objects = list(keep.values()) if isinstance(keep, Mapping) else keep
-    return [obj for obj in objects if obj is not None] if isinstance(objects, list | tuple) else [objects]
+def as_list(argument: Any) -> list[Any]:
+    """The objects of an argument that takes one, several, or a dict of them; without None."""
+    if isinstance(argument, Mapping):
+        argument = list(argument.values())
+    objects = argument if isinstance(argument, list | tuple | Iterator) else [argument]
+    return [obj for obj in objects if obj is not None]
 
 
 class KeptState:
@@ -70,7 +73,7 @@ class KeptState:
     """
 
     def __init__(self, keep: Any, device: torch.device):
-        self.objects = _as_list(keep)
+        self.objects = as_list(keep)
         self._device = device
         for obj in self.objects:
             has_state = hasattr(obj, "state_dict") and hasattr(obj, "load_state_dict")

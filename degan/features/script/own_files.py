@@ -21,10 +21,7 @@ from typing import Any
 
 from degan.features.script.files import patches
 from degan.features.script.files.layout import ELSEWHERE, under
-from degan.features.script.files.mirroring import mirror, unlink_inputs
 from degan.features.script.files.patches import Access
-
-__all__ = ["ELSEWHERE", "FileGuard", "mirror", "unlink_inputs"]
 
 
 class FileGuard:

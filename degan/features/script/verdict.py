@@ -21,6 +21,7 @@ import safetensors.torch
 from degan.features.script import environment, own_files, rounds, without_peers
 from degan.features.script import score_statistics as stored
 from degan.features.script.evidence import ScoreTracker
+from degan.features.script.files import mirroring
 from degan.features.script.score_statistics import Scores
 from degan.features.script.site import INITIAL, ScriptSite
 from degan.features.script.without_peers import CHOICE, PLAN, PROGRESS, TEST, WEIGHTS, Name, RerunPlan, RerunProgress
@@ -162,11 +163,11 @@ class _Reruns:
         )
 
         try:
-            own_files.mirror(site.folder, work, self._began_s(), self._inputs(), site.home.parent.resolve())
+            mirroring.mirror(site.folder, work, self._began_s(), self._inputs(), site.home.parent.resolve())
             with device_memory.vacated():
                 self._wait(work, output, purpose, passes)
         finally:
-            own_files.unlink_inputs(work.parent)
+            mirroring.unlink_inputs(work.parent)
 
         if not (path := self._folder / f"{name}{TEST}").exists():
             lines = output.read_text(errors="replace").strip().splitlines() if output.exists() else []

@@ -53,9 +53,10 @@ def _agree_on_average(world: World) -> None:
 
     sketches = {number: final_average.sketch_of(world.settings, vectors) for number, (vectors, _) in states.items()}
     chosen = final_average.most_central(sketches)
+    vectors, counters = states[chosen]
     for number in states.keys() - {chosen}:
         world.enter(world.workers[number])
-        world.learner.load(*states[chosen])
+        world.learner.load(vectors, counters)
 
 
 class ArrivingPart(NamedTuple):

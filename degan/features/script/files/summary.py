@@ -128,6 +128,8 @@ def of_files(run: Path, published: Published) -> list[str]:
             uneven.append(f"  {_shown(place)} is a copy of w{min(rounds)}'s; {', '.join(list(each)[:MAX_NAMES])}")
     if uneven:
         lines += ["the workers have saved the joint models of different rounds under one name", *uneven[:MAX_NAMES]]
+    if len(uneven) > MAX_NAMES:
+        lines.append(f"  and {len(uneven) - MAX_NAMES:,} more")
     return lines + _of_own_files(own) if own else lines
 
 

@@ -12,6 +12,7 @@ import safetensors.torch
 import torch
 
 from degan.features.script import own_files
+from degan.features.script.files import mirroring
 from tests.support.forks import Fork
 
 
@@ -37,10 +38,10 @@ def test_the_new_folder_has_the_inputs_and_none_of_the_results(tmp_path):
     os.utime(tmp_path / "lists", (10, 10))
     work = tmp_path / "runs/a/w0/alone/files"
 
-    own_files.mirror(tmp_path, work, 20, {tmp_path / "data"}, tmp_path / "runs/a")
+    mirroring.mirror(tmp_path, work, 20, {tmp_path / "data"}, tmp_path / "runs/a")
     assert files_in(work) == inputs and (work / "../beside.csv").exists()
     (work / "out/deep/last.ckpt").write_text("second")
-    own_files.unlink_inputs(work.parent)
+    mirroring.unlink_inputs(work.parent)
     assert files_in(work.parent) == {"files/out/deep/last.ckpt"}
     assert all((tmp_path / name).read_text() == "first" for name in (*inputs, "out/deep/last.ckpt"))
 
