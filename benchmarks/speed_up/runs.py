@@ -53,8 +53,8 @@ class Task(NamedTuple):
 
 
 TASKS = {
-    "mnist": Task("MNIST, DCGAN", "drawings", 10.0, 1200, 25),
-    "cifar10": Task("CIFAR-10, projected GAN", "photos", 11.0, 500, 25),
+    "mnist": Task("MNIST, DCGAN", "drawings", 8.0, 1000, 25),
+    "cifar10": Task("CIFAR-10, projected GAN", "photos", 8.0, 500, 25),
 }
 
 

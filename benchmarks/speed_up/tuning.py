@@ -1,23 +1,31 @@
 """Tunes the references: one worker, with one worker's batch or with that of several.
 
-Every batch gets the same search, on a seed that no result uses: three rates, a warm-up with the best of them and with
-the first, and then a shorter EMA. A trial ends as soon as it has taken more steps than the best one.
+The search changes one setting at a time, on seeds that no result uses, and keeps a change that saves `MIN_SAVING` of
+the steps. Each batch starts from the result for half of it, and doubles the rate while that helps. The batches in
+`FULL_SEARCH` also try half the rate, and every change in `ALTERNATIVES`.
 """
 
 from __future__ import annotations
 
 import math
+import statistics
 
 from benchmarks.speed_up.runs import BATCH, TASKS, Changes, Run, Store
 
-TUNING_SEED = 0
-# The rates to try, as factors on the recipe's, by the number of workers whose batches the one worker has.
-RATES = {
-    "mnist": {1: (5, 3, 8), 4: (5, 3, 8)},
-    "cifar10": {1: (1, 2, 4), 4: (1, 2, 4)},
+RATE, BETAS, UPDATES = "optimiser.lr_scale", "optimiser.betas", "mode.updates"
+TUNING_SEEDS = {"mnist": (0, 1, 2), "cifar10": (0,)}
+START: dict[str, Changes] = {
+    "mnist": {UPDATES: "alternating", RATE: 3},
+    "cifar10": {UPDATES: "alternating", RATE: 1},
 }
-WARM_UP, SHORT_EMA = 25, 0.9
-RATE = "optimiser.lr_scale"
+ALTERNATIVES: Changes = {BETAS: [0, 0.9], "optimiser.warm_up": 25, "optimiser.ema_decay": 0.9, UPDATES: "simultaneous"}
+# In workers' batches.
+FULL_SEARCH = 1, 4
+MIN_SAVING = 0.05
+
+
+class MissingTrial(Exception):
+    """The store has no data to run a trial with."""
 
 
 def lone(workers: int) -> Changes:
@@ -25,27 +33,50 @@ def lone(workers: int) -> Changes:
     return {"mode.name": "local", "data.batch_size": BATCH * workers}
 
 
-def tuned(store: Store, task: str, workers: int) -> Changes | None:
-    """The best lone worker with the batches of so many; None if a trial is missing.
+def mean_steps(store: Store, task: str, changes: Changes, to_beat: float = math.inf) -> float:
+    """The mean steps of the tuning seeds; infinite as soon as it cannot be below `to_beat`."""
+    every, seeds = TASKS[task].every, TUNING_SEEDS[task]
+    found: list[float] = []
+    for seed in seeds:
+        # No seed takes less than half of the best mean.
+        left = to_beat * (len(seeds) + len(found) + 1) / 2 - sum(found)
+        limit = every * math.ceil(min(left, TASKS[task].steps) / every)
+        steps = store.steps(Run(task, seed, changes, limit)) if limit > 0 else math.inf
+        if steps is None:
+            raise MissingTrial
+        if steps > limit:
+            return math.inf
+        found.append(steps)
+    return statistics.fmean(found)
 
-    A batch without a search of its own takes the result of the next larger one, or else of the largest.
-    """
-    searched = min((count for count in RATES[task] if count >= workers), default=max(RATES[task]))
-    every = TASKS[task].every
-    best: Changes = {}
-    fewest = math.inf
 
-    def attempt(trial: Changes) -> bool:
+def search(store: Store, task: str, workers: int) -> Changes:
+    """The best changes for the batches of a power of two of workers. Raises MissingTrial."""
+    best = START[task] if workers == 1 else search(store, task, workers // 2)
+    fewest = mean_steps(store, task, lone(workers) | best)
+
+    def improves(change: Changes) -> bool:
         nonlocal best, fewest
-        limit = 0 if fewest == math.inf else every * math.ceil(fewest / every)
-        steps = store.steps(Run(task, TUNING_SEED, lone(searched) | trial, limit))
-        if steps is not None and (steps < fewest or not best):
-            best, fewest = trial, steps
-        return steps is not None
+        to_beat = (1 - MIN_SAVING) * fewest
+        steps = mean_steps(store, task, lone(workers) | best | change, to_beat)
+        if steps < to_beat:
+            best, fewest = best | change, steps
+        return steps < to_beat
 
-    if not all(attempt({RATE: rate}) for rate in RATES[task][searched]):
+    if workers in FULL_SEARCH:
+        for name, value in ALTERNATIVES.items():
+            improves({name: value})
+    rate = best[RATE]
+    while improves({RATE: 2 * best[RATE]}):
+        pass
+    if workers in FULL_SEARCH and best[RATE] == rate:
+        improves({RATE: rate / 2})
+    return best
+
+
+def tuned(store: Store, task: str, workers: int) -> Changes | None:
+    """The best lone worker with the batches of so many; None if a trial is missing."""
+    try:
+        return lone(workers) | search(store, task, workers)
+    except MissingTrial:
         return None
-    rates = dict.fromkeys((best[RATE], RATES[task][searched][0]))
-    if not all(attempt({RATE: rate, "optimiser.warm_up": WARM_UP}) for rate in rates):
-        return None
-    return lone(workers) | best if attempt(best | {"optimiser.ema_decay": SHORT_EMA}) else None

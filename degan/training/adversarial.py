@@ -19,11 +19,11 @@ from degan.data.base import Batch
 from degan.settings.schema.experiment import Experiment
 from degan.training import device_memory, keep_local, losses
 from degan.training.accumulation import Batches, StepMetrics, mean_gradient
-from degan.training.flat import Flat
+from degan.training.flat import Flat, Group
 from degan.training.gan_losses import OWN, GanBatch, GanLosses, Side, losses_of
 from degan.training.learner import GradientLearner, NetworkSection
-from degan.training.names import DISCRIMINATOR, GENERATOR
-from degan.training.protocol import DISCRIMINATOR_ONLY, Counters, Section, State, Step
+from degan.training.names import DISCRIMINATOR, GENERATOR, LOCAL
+from degan.training.protocol import ALTERNATING_BY_TRIAL, DISCRIMINATOR_ONLY, Counters, Section, State, Step
 from degan.utils.seeds import spawn_seed
 
 # The checkpoint key of the number of batches that this worker has trained on.
@@ -47,6 +47,10 @@ class Samples(NamedTuple):
 
 class _LoneSection(NetworkSection):
     """A discriminator's section whose fakes no step of the generator uses."""
+
+
+class _TrialSection(tuple[int, int]):
+    """The whole vector, with the generator's gradient taken after a trial step of the discriminator."""
 
 
 class AdversarialLearner(GradientLearner):
@@ -118,6 +122,8 @@ class AdversarialLearner(GradientLearner):
         size, boundary = self.size, self.generator.size
         if updates == "simultaneous":
             return [(0, size)]
+        if updates == ALTERNATING_BY_TRIAL:
+            return [_TrialSection((0, size))]
         if updates == DISCRIMINATOR_ONLY:
             return [_LoneSection(DISCRIMINATOR, boundary, size)]
         return [NetworkSection(DISCRIMINATOR, boundary, size), NetworkSection(self._generator_name, 0, boundary)]
@@ -132,6 +138,9 @@ class AdversarialLearner(GradientLearner):
         alternating updates the generator's gradient is against the discriminator that has just been updated,
         on the same fakes as that discriminator's update.
         """
+        if isinstance(section, _TrialSection):
+            return self._alternate_by_trial(section, batch)
+
         networks = self._networks_in(section)
         is_lone = isinstance(section, _LoneSection)
         assert batch is not None or DISCRIMINATOR not in networks, "the discriminator learns from data"
@@ -146,6 +155,19 @@ class AdversarialLearner(GradientLearner):
             self.clip(self._trained[name])
         self._batches += self._generator_name in networks
         return self._gradient_and_losses(section, metrics)
+
+    def _alternate_by_trial(self, whole: Section, batch: Batch | None) -> Step:
+        """Both gradients of alternating updates, with no lasting step: the workers' mean is applied later."""
+        first, second = self.sections("alternating")
+        _, metrics = self.gradients(first, batch)
+
+        groups: dict[str, Group] = {DISCRIMINATOR: self.discriminator}
+        if self.discriminator.local.size:
+            groups[f"{DISCRIMINATOR}.{LOCAL}"] = self.discriminator.local
+        with self._after_trial_step(groups):
+            self._clip_weights()
+            metrics |= self.gradients(second, batch)[1]
+        return self._gradient_of(whole), metrics
 
     @property
     def _is_adversarial(self) -> bool:
@@ -197,7 +219,11 @@ class AdversarialLearner(GradientLearner):
 
     def apply(self, section: Section, gradient: np.ndarray | torch.Tensor) -> None:
         super().apply(section, gradient)
-        if (limit := self.settings.regularisation.weight_clip) and DISCRIMINATOR in self._networks_in(section):
+        if DISCRIMINATOR in self._networks_in(section):
+            self._clip_weights()
+
+    def _clip_weights(self) -> None:
+        if limit := self.settings.regularisation.weight_clip:
             self.discriminator.values.data.clamp_(-limit, limit)
             self.discriminator.local.values.data.clamp_(-limit, limit)
 

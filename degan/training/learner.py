@@ -365,16 +365,21 @@ class GradientLearner(SteppedLearner):
             self._optimisers[name].step()
             self._step_local(name)
 
-    @contextlib.contextmanager
-    def looking_ahead(self, gradient: np.ndarray) -> Iterator[None]:
-        weights = self._values.clone()
+    def looking_ahead(self, gradient: np.ndarray) -> contextlib.AbstractContextManager[None]:
         copy_into(self._gradient, torch.from_numpy(gradient))
-        for name in self._trained:
-            self._optimisers[name].trial_step()
+        return self._after_trial_step(self._trained, is_sum=True)
+
+    @contextlib.contextmanager
+    def _after_trial_step(self, groups: Mapping[str, Group], is_sum: bool = False) -> Iterator[None]:
+        """A context in which these groups, by the names of their optimisers, have stepped with their gradients."""
+        before = [(group.values.data, group.values.data.clone()) for group in groups.values()]
+        for name in groups:
+            self._optimisers[name].trial_step(is_sum)
         try:
             yield
         finally:
-            self._values.copy_(weights)
+            for values, saved in before:
+                values.copy_(saved)
 
     def _step_local(self, name: str) -> None:
         """Apply the newest gradient of a network's local parameters, once, and update their EMA."""

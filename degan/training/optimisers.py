@@ -72,8 +72,12 @@ class Descent:
         options = {"lr": self.rate, "weight_decay": self.weight_decay, "momentum": self.momentum, **SGD}
         sgd([self._values], [self._gradient], [self.moments.get(MOMENTUM)], **options)
 
-    def trial_step(self) -> None:
-        """A step that changes the values, but not the optimiser."""
+    def trial_step(self, is_sum: bool = False) -> None:
+        """A step that changes the values, but not the optimiser.
+
+        Args:
+            is_sum: whether the gradient is a sum that stands for several steps.
+        """
         moments, steps = self.moments, self.steps
         self.moments = {name: vector.clone() for name, vector in moments.items()}
         self.step()
@@ -119,9 +123,11 @@ class Adam(Descent):
             [self._values], [self._gradient], mean, square, [], [self._step], **options
         )
 
-    def trial_step(self) -> None:
-        """Without momentum, which would spread the gradient's effect over later steps."""
-        betas, self.betas = self.betas, (0.0, self.betas[1])
+    def trial_step(self, is_sum: bool = False) -> None:
+        """A sum is applied without momentum, which would spread its effect over later steps."""
+        betas = self.betas
+        if is_sum:
+            self.betas = 0.0, betas[1]
         super().trial_step()
         self.betas = betas
 

@@ -39,6 +39,8 @@ Step = tuple[np.ndarray | torch.Tensor, dict[str, Any]]
 
 # For `SteppedLearner.sections`: the further steps of `discriminator_steps`.
 DISCRIMINATOR_ONLY = "discriminator_only"
+# For `SteppedLearner.sections`: alternating updates as one gradient, by a trial step of the discriminator.
+ALTERNATING_BY_TRIAL = "alternating_by_trial"
 
 Metrics = TypeVar("Metrics")
 Part = TypeVar("Part")
@@ -242,7 +244,7 @@ class SteppedLearner(Learner):
         raise NotImplementedError
 
     def sections(self, updates: str) -> list[Section]:
-        """The sections that one local step updates, in order, for `mode.updates` or `DISCRIMINATOR_ONLY`."""
+        """The sections that one local step updates, in order, for `mode.updates` or a constant above."""
         return [(0, self.size)]
 
     def gradients(self, section: Section, batch: Batch | None) -> Step:

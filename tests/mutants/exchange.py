@@ -116,6 +116,13 @@ MUTANTS = (
         "tests/degan/modes/test_lookahead.py::test_each_gradient_is_taken_after_a_trial_step_with_the_pending_ones",
     ),
     Mutant(
+        "own lookahead: alternating updates are simultaneous",
+        "degan/core/runtime/training.py",
+        "if self._alternates_by_trial:",
+        "if False:",
+        "tests/degan/modes/test_lookahead.py::test_alternating_updates_of_one_worker_are_those_of_the_local_mode",
+    ),
+    Mutant(
         "own delayed: our own gradient decides whether a step is applied",
         RUNNER,
         'self._training.has_usable_gradient &= self._mode.own == "immediate"',

@@ -24,14 +24,14 @@ from degan.core.runtime.variances import Variances
 from degan.data.base import Batch
 from degan.errors import SettingsError
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes import RoundSettings
+from degan.settings.schema.modes import PartialExchange, RoundSettings
 from degan.settings.schema.modes.optional import optional_settings
 from degan.training import names
 from degan.training.accumulation import with_accumulation
 from degan.training.device_vector import DeviceVector
 from degan.training.flat import to_numpy
 from degan.training.guard import MAX_MAGNITUDE, NonFiniteGuard
-from degan.training.protocol import DISCRIMINATOR_ONLY, Counters, Learner, Section, stepped
+from degan.training.protocol import ALTERNATING_BY_TRIAL, DISCRIMINATOR_ONLY, Counters, Learner, Section, stepped
 from degan.training.transfers import any_nonzero, vector_to_device
 from peers.exchange.pending import PendingGradients
 from peers.exchange.remote import Remote
@@ -95,6 +95,7 @@ class Training:
             self.vectors = names.model_vectors(learner.sizes, has_moments=mode.optimiser_state == "average")
         options = optional_settings(mode)
         self._updates = options.local_updates
+        self._alternates_by_trial = isinstance(mode, PartialExchange) and mode.alternates_by_trial
         self.steps: int = steps or options.local_steps
         self.time_s = options.local_time_s
         self.copies = True
@@ -372,8 +373,11 @@ class Training:
             raise ValueError("this step has had no batch yet; call gradient() before gradient(same_batch=True)")
         else:
             self.on_repeat()
+        section = self._full_section
+        if self._alternates_by_trial:
+            (section,) = stepped(self.learner).sections(ALTERNATING_BY_TRIAL)
         with self._looking_ahead():
-            gradient, losses, self.has_usable_gradient = self.guard.gradients(self._full_section, self._batch)
+            gradient, losses, self.has_usable_gradient = self.guard.gradients(section, self._batch)
         self.losses.update(losses, **self._notes)
         return gradient
 

@@ -8,9 +8,15 @@ import numpy as np
 import pytest
 import torch
 
+import config
+from degan.assemble import program_of
+from degan.core.runtime.alone import AloneRunner
 from degan.training.gan_pair import GanPair
+from degan.training.guard import NonFiniteGuard
+from degan.training.protocol import ALTERNATING_BY_TRIAL
 from peers.vectors.partition import Schedule
 from tests.degan.modes.test_oracles import SHAPE, assert_equal, batches, experiment, final, memory_buses, train_fleet
+from tests.support.learner_views import unlabelled
 
 WORKERS, STEPS = 3, 6
 
@@ -77,6 +83,7 @@ def test_each_gradient_is_taken_after_a_trial_step_with_the_pending_ones(monkeyp
     "block",
     [
         {"parts": 4, "slack": 2, "codec": "int8"},
+        {"parts": 4, "slack": 2, "codec": "float16", "updates": "alternating"},
         {"parts": 2, "slack": 1, "codec": "topk"},
         {"parts": 1, "slack": 0, "codec": "rank4"},
     ],
@@ -93,3 +100,75 @@ def test_with_nothing_pending_it_is_the_full_exchange():
         for own in ("lookahead", "delayed")
     )
     assert_equal(final(ahead[0]), final(full[0]))
+
+
+ALTERNATING = {"own": "lookahead", "parts": 1, "slack": 0, "codec": "raw"}
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        {"optimiser": {"algorithm": "sgd", "momentum": 0.9, "generator_lr": 0.01, "discriminator_lr": 0.01}},
+        {"optimiser": {"algorithm": "adamw", "accumulate": 2, "clip": 0.1}},
+        {"regularisation": {"spectral_norm": True, "r1_gamma": 1}},
+        {"loss": "wasserstein_gp", "regularisation": {"weight_clip": 0.01}},
+        {"keep_local": ["discriminator"]},
+        {"keep_local": ["discriminator.body.0.*"]},
+    ],
+    ids=str,
+)
+def test_alternating_updates_of_one_worker_are_those_of_the_local_mode(changes):
+    ahead = config.changed(experiment(1, "alternating", **ALTERNATING), **changes)
+    local = config.changed(ahead, mode={"name": "local", "updates": "alternating"})
+    (pair,) = train_fleet(ahead, memory_buses(1), STEPS)
+    alone = GanPair(local, SHAPE, 0, torch.device("cpu"))
+    runner = AloneRunner(program_of(local), 0, alone)
+    for step, real in enumerate(batches(0, STEPS), start=1):
+        runner.step(step, lambda real=real: real, is_sync_point=False)
+    # The end of an exchange computes the singular vectors again.
+    assert_equal(final(pair), final(alone), but=("._u", "._v"))
+
+
+def test_each_generator_answers_the_discriminator_after_the_step_with_its_own_workers_gradient():
+    settings = experiment(WORKERS, "alternating", **ALTERNATING)
+    pairs = [GanPair(settings, SHAPE, worker, torch.device("cpu")) for worker in range(WORKERS)]
+    data = [batches(worker, STEPS) for worker in range(WORKERS)]
+    (whole,), (first, second) = pairs[0].sections("simultaneous"), pairs[0].sections("alternating")
+    weights = torch.nn.Parameter(torch.from_numpy(pairs[0].parameters(whole).copy()))
+    options = settings.optimiser.generator_lr, settings.optimiser.betas
+    adam = torch.optim.Adam([weights], *options)
+
+    for step in range(STEPS):
+        total = torch.zeros_like(weights)
+        for worker, pair in enumerate(pairs):
+            trial = copy.deepcopy(adam)
+            (ahead,) = trial.param_groups[0]["params"]
+            ahead.grad = torch.zeros_like(weights)
+            pair.load_parameters(whole, weights.detach().numpy())
+            ahead.grad[slice(*first)] = torch.from_numpy(pair.gradients(first, data[worker][step])[0])
+            trial.step()
+            pair.load_parameters(first, ahead.detach().numpy()[slice(*first)])
+            ahead.grad[slice(*second)] = torch.from_numpy(pair.gradients(second, None)[0])
+            total += ahead.grad
+        weights.grad = total / WORKERS
+        adam.step()
+
+    alternating, simultaneous = (
+        train_fleet(experiment(WORKERS, updates, **ALTERNATING), memory_buses(WORKERS), STEPS)[0].parameters(whole)
+        for updates in ("alternating", "simultaneous")
+    )
+    expected = weights.detach().numpy()
+    assert np.linalg.norm(alternating - expected) < 0.01 * np.linalg.norm(simultaneous - expected)
+
+
+def test_a_trial_step_with_a_gradient_that_is_not_finite_leaves_no_trace():
+    settings = config.changed(experiment(1, "alternating", **ALTERNATING), regularisation={"spectral_norm": True})
+    pair = GanPair(settings, SHAPE, 0, torch.device("cpu"))
+    before = copy.deepcopy(final(pair))
+    (section,) = pair.sections(ALTERNATING_BY_TRIAL)
+    gradient, _, is_usable = NonFiniteGuard(pair, print).gradients(
+        section, unlabelled(torch.full((4, *SHAPE), torch.nan))
+    )
+    assert not is_usable and not gradient.any()
+    assert_equal(final(pair), before, but=("num_batches_tracked",))

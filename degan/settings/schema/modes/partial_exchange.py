@@ -54,8 +54,8 @@ class PartialExchange(ModeSettings, frozen=True, tag="partial_exchange"):
     byzantine: Byzantine = 1
     updates: Updates = "simultaneous"
     """`simultaneous`: both gradients are taken at the same parameters. `alternating`: the discriminator's step comes
-    first, and the generator's gradient is taken against the updated discriminator. `alternating` needs `exchange:
-    parameters`."""
+    first, and the generator's gradient is taken against the updated discriminator. With `exchange: gradients`,
+    `alternating` needs `own: lookahead`."""
     route: Added[Literal["direct", "all_reduce"]] = "direct"
     """`direct`: each worker reads every peer's slice. `all_reduce`: each averages a share of the slice, so its traffic
     does not grow with the number of workers. See [large models and many workers](all_reduce.md)."""
@@ -68,6 +68,10 @@ class PartialExchange(ModeSettings, frozen=True, tag="partial_exchange"):
     @property
     def looks_ahead(self) -> bool:
         return self.exchange == "gradients" and self.own == "lookahead"
+
+    @property
+    def alternates_by_trial(self) -> bool:
+        return self.looks_ahead and self.updates == "alternating"
 
     def check(self, experiment: Experiment) -> None:
         """Refuse settings that do not fit together.
@@ -134,9 +138,9 @@ class PartialExchange(ModeSettings, frozen=True, tag="partial_exchange"):
             )
         if self.slack is None and self.own != "immediate":
             raise SettingsError(f"mode.own: {self.own} needs a staleness bound; give mode.slack a number")
-        if self.updates == "alternating":
+        if self.updates == "alternating" and not self.looks_ahead:
             raise SettingsError(
                 "mode.updates: alternating trains the generator against the discriminator that has just been updated, "
-                "and exchange: gradients updates both after the exchange; set mode.exchange: parameters, or "
-                "updates: simultaneous"
+                "and exchange: gradients updates both after the exchange; set mode.own: lookahead, "
+                "mode.exchange: parameters, or updates: simultaneous"
             )

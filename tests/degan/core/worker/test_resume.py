@@ -132,6 +132,7 @@ any_bound = pytest.mark.parametrize(
         kind("lossy", LOSSY),
         kind("published", PUBLISHED_LATER),
         kind("lookahead", LOOKAHEAD),
+        kind("lookahead-alternating", (*LOOKAHEAD, "mode.updates=alternating")),
         kind("parameters", PARAMETERS, is_slow=False),
         kind("alternating-later", ALTERNATING_LATER),
     ],
