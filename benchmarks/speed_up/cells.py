@@ -6,7 +6,8 @@ from benchmarks.speed_up.runs import BATCH, NO_DRIFT, TASKS, Changes, Run, Store
 from benchmarks.speed_up.tuning import RATE, lone, tuned
 from degan.cli import new_workers
 
-SEEDS = 1, 2, 3
+# No setting was chosen on these.
+SEEDS = 4, 5, 6
 WORKERS = 1, 2, 4, 8, 16
 SERIES = {
     "limit": "one tuned worker with the whole batch",
@@ -15,26 +16,24 @@ SERIES = {
 }
 UNEQUAL = {"data.split": {"kind": "dirichlet", "alpha": 0.3, "min_samples": 32}}
 
-# DEGAN's rule on MNIST, with four workers.
-RULE_RATES = {"peers": 4, RATE: 3, "optimiser.warm_up": 25}
-DEGAN = RULE_RATES | {"mode.exchange": "gradients"}
-LOOKAHEAD = DEGAN | {"mode.own": "lookahead"}
-FULL = RULE_RATES | {f"mode.{key}": value for key, value in new_workers.FULL_EXCHANGE.items()}
-RULES = {
-    "a full exchange": FULL,
-    "`own: lookahead`, 4 parts, slack 0": LOOKAHEAD | {"mode.slack": 0},
-    "`own: lookahead`, 4 parts, slack 2": LOOKAHEAD,
+# DEGAN's rule on MNIST: changes to the recipe for four workers.
+RULES: dict[str, Changes] = {
+    "a full exchange": {},
+    "4 parts, slack 0": {"mode.parts": 4},
+    "4 parts, slack 2": {"mode.parts": 4, "mode.slack": 2},
 }
-ABLATION_STEPS = 250
+# Why the published rule falls behind. It has simultaneous updates, which need a lower rate.
+DEGAN = {"peers": 4, RATE: 3, "optimiser.warm_up": 25, "mode.exchange": "gradients"}
+ABLATION_SEED, ABLATION_STEPS = 1, 250
 ABLATIONS = {
-    "a full exchange": FULL,
+    "a full exchange": DEGAN | {"mode.own": "delayed", "mode.parts": 1, "mode.slack": 0},
     "DEGAN's rule: 4 parts, slack 2": DEGAN,
     "without drift: all weights averaged in each step": DEGAN | {NO_DRIFT: True},
     "without accumulated parts: 1 part, slack 3": DEGAN | {"mode.parts": 1, "mode.slack": 3},
     "with less delay: 4 parts, slack 0": DEGAN | {"mode.slack": 0},
     "only the generator is exchanged": DEGAN | {"keep_local": ["discriminator"]},
     "`own: delayed`": DEGAN | {"mode.own": "delayed"},
-    "`own: lookahead`": LOOKAHEAD,
+    "`own: lookahead`": DEGAN | {"mode.own": "lookahead"},
 }
 
 
@@ -69,4 +68,4 @@ def whole_runs(store: Store, task: str, series: str, workers: int) -> list[Run]:
 
 
 def ablation(changes: Changes) -> Run:
-    return Run("mnist", SEEDS[0], changes, ABLATION_STEPS, is_whole=True)
+    return Run("mnist", ABLATION_SEED, changes, ABLATION_STEPS, is_whole=True)

@@ -8,10 +8,9 @@ from collections.abc import Sequence
 
 from benchmarks.speed_up import cells
 from benchmarks.speed_up.cells import SEEDS, SERIES, WORKERS
-from benchmarks.speed_up.runs import TASKS, Run, Store, steps_to
+from benchmarks.speed_up.runs import TASKS, Run, Store
 
-# The ablations are short, so they have an early target.
-EARLY_TARGET = 20.0
+FINAL = {"the best single worker": ("limit", 1), "4 workers": ("equal", 4), "4 workers, Dirichlet 0.3": ("unequal", 4)}
 # The final quality is the mean of this many last evaluations.
 LAST = 4
 
@@ -45,22 +44,24 @@ def grid(store: Store, task: str, counts: Sequence[int] = WORKERS) -> str:
 
 def final_quality(store: Store) -> str:
     """The distance at the end of whole runs."""
-    lines = [["final distance", "steps", "the tuned single worker", "`degan new`, 1 worker", "4 workers"]]
+    lines = [["final distance", "steps", *FINAL]]
     for name, task in TASKS.items():
         lines.append([task.title, f"{task.steps:,}"])
-        for series, workers in (("limit", 1), ("equal", 1), ("equal", 4)):
+        for series, workers in FINAL.values():
             rows = filter(None, map(store.get, cells.whole_runs(store, name, series, workers)))
             lines[-1].append(spread([statistics.fmean(one for _, one in row["curve"][-LAST:]) for row in rows], 1))
     return markdown(lines)
 
 
 def rule(store: Store) -> str:
-    """`own: lookahead` beside a full exchange, at the same rates."""
-    targets = EARLY_TARGET, TASKS["mnist"].target
-    lines = [["steps to a distance of", *(f"{target:g}" for target in targets)]]
+    """`own: lookahead` with several parts beside a full exchange, at the same rates."""
+    lines = [["`own: lookahead`", f"steps to a distance of {TASKS['mnist'].target:g}", "against a full exchange"]]
+    full = cells.steps_of(store, "mnist", "equal", 4)
     for title, changes in cells.RULES.items():
-        rows = [row for seed in SEEDS if (row := store.get(Run("mnist", seed, changes)))]
-        lines.append([title, *(spread([steps_to(row["curve"], target) for row in rows]) for target in targets)])
+        runs = (Run("mnist", seed, cells.recipe("mnist", 4) | changes) for seed in SEEDS)
+        found = [steps for run in runs if (steps := store.steps(run)) is not None]
+        ratio = f"{statistics.median(found) / statistics.median(full):.2f}" if found and full else "–"
+        lines.append([title, spread(found), ratio])
     return markdown(lines)
 
 

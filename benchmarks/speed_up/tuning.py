@@ -2,7 +2,7 @@
 
 The search changes one setting at a time, on seeds that no result uses, and keeps a change that saves `MIN_SAVING` of
 the steps. Each batch starts from the result for half of it, and doubles the rate while that helps. The batches in
-`FULL_SEARCH` also try half the rate, and every change in `ALTERNATIVES`.
+`FULL_SEARCH` also try half the rate, and switch each of `ALTERNATIVES` on or off.
 """
 
 from __future__ import annotations
@@ -50,27 +50,34 @@ def mean_steps(store: Store, task: str, changes: Changes, to_beat: float = math.
     return statistics.fmean(found)
 
 
+def toggled(changes: Changes, start: Changes, name: str, value: object) -> Changes:
+    """The changes with this value; if they have it already, with the one that the search began with."""
+    if changes.get(name) != value:
+        return changes | {name: value}
+    return {key: one for key, one in changes.items() if key != name} | {key: start[key] for key in start.keys() & {name}}
+
+
 def search(store: Store, task: str, workers: int) -> Changes:
     """The best changes for the batches of a power of two of workers. Raises MissingTrial."""
     best = START[task] if workers == 1 else search(store, task, workers // 2)
     fewest = mean_steps(store, task, lone(workers) | best)
 
-    def improves(change: Changes) -> bool:
+    def improves(trial: Changes) -> bool:
         nonlocal best, fewest
         to_beat = (1 - MIN_SAVING) * fewest
-        steps = mean_steps(store, task, lone(workers) | best | change, to_beat)
+        steps = mean_steps(store, task, lone(workers) | trial, to_beat)
         if steps < to_beat:
-            best, fewest = best | change, steps
+            best, fewest = trial, steps
         return steps < to_beat
 
     if workers in FULL_SEARCH:
         for name, value in ALTERNATIVES.items():
-            improves({name: value})
+            improves(toggled(best, START[task], name, value))
     rate = best[RATE]
-    while improves({RATE: 2 * best[RATE]}):
+    while improves(best | {RATE: 2 * best[RATE]}):
         pass
     if workers in FULL_SEARCH and best[RATE] == rate:
-        improves({RATE: rate / 2})
+        improves(best | {RATE: rate / 2})
     return best
 
 

@@ -10,5 +10,5 @@ data:
 model: {name: degan, latent: 100}
 loss: non_saturating
 optimiser: {generator_lr: 4e-4, discriminator_lr: 2e-4, betas: [0.5, 0.999]}
-mode: {name: partial_exchange, exchange: parameters, parts: 5, slack: 2, codec: int8}
+mode: {name: partial_exchange, exchange: gradients, own: lookahead, parts: 5, slack: 2, codec: int8}
 run: {steps: 10000, evaluate_every: 200, snapshot_every: 500}

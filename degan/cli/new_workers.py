@@ -20,13 +20,16 @@ DRAWING_SETTINGS: dict[str, Any] = {
     "regularisation": {"spectral_norm": True},
     "optimiser": {"generator_lr": 0.001, "discriminator_lr": 0.001, "betas": [0, 0.99], "ema_decay": 0.99},
 }
-# Changes to a recipe's optimiser, from this total batch on. Five times the rate is no faster in the median, and some
-# seeds end worse. No batch has gained from a shorter EMA.
+# Changes to a recipe's optimiser, from this total batch on: those of the benchmark's tuned references. A warm-up or a
+# shorter EMA has helped no batch consistently.
 RATES: dict[Kind, dict[int, dict[str, Any]]] = {
-    "drawings": {16: {"lr_scale": 2}, 32: {"lr_scale": 3, "warm_up": 25}},
+    "drawings": {16: {"lr_scale": 3, "betas": [0, 0.9]}, 32: {"lr_scale": 6, "betas": [0, 0.9]}},
+    "photos": {16: {}},
 }
+# With simultaneous updates the game of the two networks limits the progress, and a larger batch gains little.
+ALTERNATING = {"updates": "alternating"}
 # At high rates, late parts cost more steps than further workers save.
-FULL_EXCHANGE = {"exchange": "gradients", "own": "delayed", "parts": 1, "slack": 0}
+FULL_EXCHANGE = {"exchange": "gradients", "own": "lookahead", "parts": 1, "slack": 0} | ALTERNATING
 # The median steps to the target quality, as a share of the best single worker's, by the number of workers.
 STEPS: dict[Kind, dict[int, float]] = {
     "drawings": {2: 0.7, 4: 0.6, 8: 0.6},
@@ -42,7 +45,7 @@ def settings_for(kind: Kind, workers: int, batch: int, mode: str) -> dict[str, d
     rates = [rates for total, rates in RATES.get(kind, {}).items() if total <= workers * batch]
     if not rates or mode != "partial_exchange":
         return {}
-    return {"optimiser": rates[-1], **({"mode": FULL_EXCHANGE} if workers > 1 else {})}
+    return {"optimiser": rates[-1], "mode": FULL_EXCHANGE if workers > 1 else ALTERNATING}
 
 
 def fitted(blocks: dict[str, Any], kind: Kind, workers: int, batch: int, mode: str) -> dict[str, Any]:
@@ -55,7 +58,7 @@ def plan_lines(kind: Kind, workers: int, batch: int, mode: str) -> list[str]:
     """What to expect of the workers, for the plan; nothing for one worker."""
     if workers < 2 or mode == "local":
         return []
-    if kind not in STEPS or mode != "partial_exchange":
+    if not settings_for(kind, workers, batch, mode):
         return ["the workers pool what their data teaches; whether they also finish sooner than one was not measured"]
 
     shares = STEPS[kind]
@@ -66,6 +69,4 @@ def plan_lines(kind: Kind, workers: int, batch: int, mode: str) -> list[str]:
         lines = [f"more workers do not train this GAN sooner: {found}; use them for data that cannot be pooled"]
     else:
         lines = [found + (f"; more than {enough} helped little" if enough < max(shares) else "")]
-    if "mode" in settings_for(kind, workers, batch, mode):
-        lines += ["each step exchanges the whole gradient; on a slow network set mode.codec: rank32"]
-    return lines
+    return [*lines, "each step exchanges the whole gradient; on a slow network set mode.codec: rank32"]

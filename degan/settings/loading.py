@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from degan.compat import earlier_experiments
 from degan.compat.renamed_settings import migrate_blocks, migrate_override
 from degan.errors import SettingsError, UsageError
 from degan.settings import (
@@ -122,9 +123,19 @@ def load(
         data["data"] = {
             key: value for key, value in block.items() if key != "root" or block.get("name", "own") in SITE_DATASETS
         }
+    if set(code_option.RESET_GAN_OVERRIDES) <= set(code_option.overrides(code)) and not data.get("classifier"):
+        # The user's network replaces the file's GAN, so there are no two networks to alternate.
+        if isinstance(block := data.get("mode"), dict) and "updates" in block:
+            data["mode"] = block | {"updates": "simultaneous"}
     assignments = [setting for item in [*code_option.overrides(code), *overrides] for setting in _parse_override(item)]
+    is_earlier = earlier_experiments.has_changed(file) and (code or earlier_experiments.needs_earlier(assignments))
+    if is_earlier:
+        data["mode"] |= earlier_experiments.EARLIER_MODE
     for keys, value in sorted(assignments, key=_override_order):
         _apply_override(data, keys, value, custom)
+    has_exchange = any(keys in (["mode"], ["mode", "exchange"]) for keys, _ in assignments)
+    if is_earlier and is_start and "exchange" in data["mode"] and not has_exchange:
+        earlier_experiments.warn("with your code" if code else "without a staleness bound")
     if code_option.is_script(code):
         sets_steps = any(
             keys == ["run", "steps"] or keys == ["run"] and isinstance(one, dict) and "steps" in one
@@ -136,6 +147,30 @@ def load(
         script.check(experiment)
     is_stored = not is_start and file.name == FILE and any(file.parent.glob("w[0-9]*"))
     return experiment.of_run(file.parent) if is_stored else experiment
+
+
+def as_released(
+    experiment: Experiment,
+    path: str | Path | None,
+    resumed: Path | None = None,
+    later: Sequence[str] = (),
+    has_code: bool = False,
+) -> Experiment:
+    """What `load` has read from `path`, or its earlier version if that is a built-in experiment which has changed.
+
+    Args:
+        resumed: the folder of the run to resume.
+        later: overrides that will be applied to the result.
+        has_code: whether the run has user code that `load` was not given.
+    """
+    if path is None or not earlier_experiments.has_changed(find_experiment(path)):
+        return experiment
+    if resumed and (resumed / FILE).is_file():
+        if not load(resumed / FILE, is_start=False).mode.traits.exchanges_gradients:
+            return earlier_experiments.with_earlier_mode(experiment, f"as the run in {resumed} did")
+    if has_code or earlier_experiments.needs_earlier(one for item in later for one in _parse_override(item)):
+        return earlier_experiments.with_earlier_mode(experiment, "with your code" if has_code else "with these settings")
+    return experiment
 
 
 def _parse_override(item: str) -> Iterator[tuple[list[str], Any]]:

@@ -16,6 +16,7 @@ from degan.core.worker.isolation import IsolatedError
 from degan.core.worker.process.origin import OWN_PROCESS, ProcessContext
 from degan.core.worker.process.signals import Signals, ThreadSignals
 from degan.settings import code_option
+from degan.settings.loading import as_released
 from degan.settings.peers_wording import degan_wording
 from degan.storage.runs import events, next_command
 from degan.utils.console import ISOLATED, USAGE_ERROR, Parser, open_streams
@@ -98,6 +99,8 @@ def _run(
     number, source = worker_number(arguments.number, settings.places, os.environ, platform.node())
     console.set_worker(number, settings.seats)
     out = run_folder(arguments.out, settings.name)
+    if arguments.resume and origin.settings is None:
+        settings = as_released(settings, file, out)
     # A script may get another working folder.
     console.adopt((out.absolute() if is_script else out) / f"w{number}")
     if arguments.number is None:

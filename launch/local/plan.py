@@ -16,6 +16,7 @@ import degan.settings
 from degan.errors import UsageError
 from degan.features.script import launching
 from degan.settings import Experiment, code_option, script
+from degan.settings.loading import as_released
 from degan.storage.runs import lock
 from degan.storage.runs.folder import CODE, METRICS, SETTINGS, STATS
 from degan.utils.paths import run_folder
@@ -199,6 +200,8 @@ def make(
     code = code_option.for_workers(code, experiment)
     folder = run_folder(out, experiment.name)
     lock.check_free(folder)
+    if resume:
+        experiment = as_released(experiment, degan.settings.file_for(file, os.environ, code), folder)
     if resume and experiment.script.sets_steps and (folder / SETTINGS).is_file():
         # Keep the stored number of steps until the script sets it from its number of epochs.
         experiment = script.with_steps(experiment, degan.settings.load(folder / SETTINGS).run.steps)

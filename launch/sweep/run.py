@@ -31,6 +31,7 @@ from degan.reports.pages import compare_data, cross_validation
 from degan.reports.text import byte_size, or_dash, word
 from degan.settings import code_option
 from degan.settings.loading import FILE as SETTINGS
+from degan.settings.loading import as_released
 from degan.settings.schema.data import SITE_DATASETS
 from degan.storage.runs import facts, lock, next_command
 from degan.storage.runs.folder import read_run
@@ -145,6 +146,7 @@ def make(
         degan.settings.load(file, [*overrides, *point.settings], code=code)
     folder = run_folder(out, f"{base.name}-sweep")
     lock.check_free(folder)
+    base = as_released(base, file, folder if resume else None, [one for point in points for one in point.settings])
     _check_folder(folder, base, resume)
     code = code if has_modes else code_option.for_workers(code, base)
     return Sweep(folder, base, points, at_once, resume, code, way, commands or Commands())

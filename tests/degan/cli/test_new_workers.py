@@ -17,25 +17,32 @@ def written(tmp_path, monkeypatch, *words):
 
 
 @pytest.mark.parametrize(
-    ("words", "rate", "warm_up", "exchange"),
+    ("words", "rate", "exchange", "updates"),
     [
-        (["--workers", "1"], 2, 0, "parameters"),
-        (["--workers", "4"], 3, 25, "gradients"),
-        (["--hosts", "a,b"], 3, 25, "gradients"),
-        (["--workers", "1", "--set", "data.batch_size=64"], 3, 25, "parameters"),
-        (["--workers", "2", "--set", "data.batch_size=2"], 1, 0, "parameters"),
+        (["--workers", "1"], 3, "parameters", "alternating"),
+        (["--workers", "4"], 6, "gradients", "alternating"),
+        (["--hosts", "a,b"], 6, "gradients", "alternating"),
+        (["--workers", "1", "--set", "data.batch_size=64"], 6, "parameters", "alternating"),
+        (["--workers", "2", "--set", "data.batch_size=2"], 1, "parameters", "simultaneous"),
     ],
 )
-def test_the_rates_follow_the_total_batch(tmp_path, monkeypatch, words, rate, warm_up, exchange):
+def test_the_rates_follow_the_total_batch(tmp_path, monkeypatch, words, rate, exchange, updates):
     settings = written(tmp_path, monkeypatch, *words)
-    assert (settings.optimiser.lr_scale, settings.optimiser.warm_up) == (rate, warm_up)
-    assert settings.mode.exchange == exchange and settings.run.steps == 2000
+    assert (settings.optimiser.lr_scale, settings.mode.exchange, settings.mode.updates) == (rate, exchange, updates)
+    assert settings.run.steps == 2000
+
+
+def test_a_custom_classifier_runs_with_the_file_of_a_gan(tmp_path, monkeypatch):
+    written(tmp_path, monkeypatch)
+    (tmp_path / "own.py").write_text("def classifier():\n    pass\n", encoding="utf-8")
+    assert config.load("experiment.yaml", code="own.py").mode.updates == "simultaneous"
 
 
 def test_a_mode_that_was_not_measured_keeps_its_rates(tmp_path, monkeypatch):
     assert written(tmp_path, monkeypatch, "--mode", "gossip").optimiser.lr_scale == 1
     assert new_workers.settings_for("drawings", 4, 16, "gossip") == {}
     assert "not measured" in new_workers.plan_lines("drawings", 4, 16, "gossip")[0]
+    assert "not measured" in new_workers.plan_lines("drawings", 2, 2, "partial_exchange")[0]
 
 
 def test_the_plan_says_where_more_workers_do_not_help(monkeypatch):
@@ -56,5 +63,5 @@ def test_a_folder_of_drawings_is_fitted_to_the_hosts_and_not_to_this_machine(tmp
     monkeypatch.setattr("degan.cli.new_duration.costs_of", lambda *words: Costs(1.0, 0.0, 0.0))
     draw(tmp_path / "shapes", 30)
     found = recipe({"root": str(tmp_path / "shapes")}, 1, "partial_exchange", False, hosts=4)
-    assert found["blocks"]["mode"] == new_workers.FULL_EXCHANGE and found["blocks"]["optimiser"]["warm_up"] == 25
+    assert found["blocks"]["mode"] == new_workers.FULL_EXCHANGE and found["blocks"]["optimiser"]["lr_scale"] == 6
     assert any("4 workers took" in line for line in found["lines"])

@@ -1,0 +1,105 @@
+"""Commands that were written when `mnist-degan` exchanged parameters get the settings that they got then."""
+
+from __future__ import annotations
+
+import pytest
+
+import config
+import degan
+from degan.errors import UsageError
+from degan.worker import __main__ as worker
+from degan.worker import in_process
+from launch.hosts import places
+from launch.hosts import run as hosts
+from launch.local import plan
+from launch.sweep import run as sweep
+
+NAME = "mnist-degan"
+SMALL = ["peers=2", "data.name=digits", "data.root=null", "model.name=mlp", "run.evaluate_every=0"]
+
+
+@pytest.fixture
+def released(tmp_path):
+    """The file as it was released."""
+    text = config.find_experiment(NAME).read_text(encoding="utf-8")
+    file = tmp_path / "released.yaml"
+    file.write_text(text.replace("exchange: gradients, own: lookahead", "exchange: parameters"), encoding="utf-8")
+    assert config.load(file).mode.exchange == "parameters"
+    return file
+
+
+def stored(folder, file, overrides=()):
+    folder.mkdir()
+    settings = config.load(file, overrides)
+    (folder / "experiment.yaml").write_text(config.dump(settings), encoding="utf-8")
+    return settings
+
+
+@pytest.mark.parametrize("overrides", [[], ["mode.parts=4", "mode.slack=0"], ["mode.updates=alternating"]], ids=str)
+def test_it_exchanges_gradients_and_looks_ahead(overrides, caplog):
+    assert config.load(NAME, overrides).mode.looks_ahead and not caplog.records
+
+
+@pytest.mark.parametrize(
+    ("overrides", "warnings"),
+    [
+        (["mode.exchange=parameters"], 0),
+        (["mode.exchange=gradients", "mode.slack=null"], 0),
+        (["mode.carry=gradients"], 1),
+        (["mode.slack=null", "mode.codec=raw"], 1),
+        (["mode.name=gossip"], 0),
+        (["mode.name=local"], 0),
+        (["mode={name: partial_exchange, slack: null}"], 0),
+    ],
+    ids=str,
+)
+def test_overrides_that_relied_on_the_earlier_exchange(released, overrides, warnings, caplog):
+    now = config.load(NAME, overrides)
+    assert len(caplog.records) == warnings
+    assert now == config.load(released, overrides)
+
+
+def test_a_copy_of_the_file_is_taken_as_it_is(tmp_path):
+    copy = tmp_path / f"{NAME}.yaml"
+    copy.write_bytes(config.find_experiment(NAME).read_bytes())
+    with pytest.raises(UsageError, match="^mode.own"):
+        config.load(copy, ["mode.slack=null"])
+
+
+def test_user_code_keeps_the_earlier_exchange(released, tmp_path, monkeypatch):
+    code = tmp_path / "own.py"
+    code.write_text("def at_sync(point):\n    pass\n", encoding="utf-8")
+    assert config.load(NAME, code=str(code)) == config.load(released, code=str(code))
+
+    started = []
+    monkeypatch.setattr(in_process, "run_all", lambda settings, *_: started.append(settings) or 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        degan.train(NAME, at_sync=lambda point: None, out=tmp_path / "run", processes=False)
+    assert started[0].mode == config.load(released).mode
+
+
+@pytest.mark.parametrize("is_earlier", [True, False])
+def test_the_launchers_resume_a_run_by_the_name_of_its_experiment(released, tmp_path, is_earlier):
+    run = tmp_path / "run"
+    settings = stored(run, released if is_earlier else NAME, ["peers=2"])
+    (run / places.FILE).touch()
+    two = hosts.parse_hosts("one,two", "python3", "ssh", False)
+    assert plan.make(NAME, str(run), 2, bus="fakeredis", resume=True).experiment == settings
+    assert hosts.make(NAME, two, str(run), resume=True).experiment == settings
+    assert sweep.make(NAME, ["seed=1,2"], str(run), ["peers=2"], resume=True).base == settings
+
+
+def test_a_worker_resumes_a_run_by_the_name_of_its_experiment(released, tmp_path, redis_url):
+    def work(file, steps, *more):
+        overrides = [*SMALL, f"peers=[{redis_url}]", "data.split={kind: iid}", f"run.steps={steps}"]
+        words = [word for one in overrides for word in ("--set", one)]
+        return worker.main(["0", "--config", str(file), "--out", str(tmp_path / "run"), *words, *more])
+
+    assert work(released, 2) == 0
+    assert work(NAME, 4, "--resume", "latest") == 0
+    assert (tmp_path / "run" / "w0" / "checkpoints" / "000004").is_dir()
+
+
+def test_a_sweep_over_the_exchange_starts_from_the_earlier_one(released, tmp_path):
+    grid = ["mode.exchange=parameters,gradients"]
+    assert sweep.make(NAME, grid, str(tmp_path / "out")).base == config.load(released)
