@@ -20,10 +20,10 @@ DRAWING_SETTINGS: dict[str, Any] = {
     "regularisation": {"spectral_norm": True},
     "optimiser": {"generator_lr": 0.001, "discriminator_lr": 0.001, "betas": [0, 0.99], "ema_decay": 0.99},
 }
-# Changes to a recipe's optimiser, from this total batch on: those of the benchmark's tuned references. A warm-up or a
-# shorter EMA has helped no batch consistently.
+# Changes to a recipe's optimiser, from this total batch on: those of the benchmark's tuned references, up to the
+# rate beyond which they gain little. A warm-up or a shorter EMA has helped no batch consistently.
 RATES: dict[Kind, dict[int, dict[str, Any]]] = {
-    "drawings": {16: {"lr_scale": 3, "betas": [0, 0.9]}, 32: {"lr_scale": 6, "betas": [0, 0.9]}},
+    "drawings": {batch: {"lr_scale": rate, "betas": [0, 0.9]} for batch, rate in ((16, 3), (32, 6), (128, 12))},
     "photos": {16: {}},
 }
 # With simultaneous updates the game of the two networks limits the progress, and a larger batch gains little.
