@@ -49,7 +49,9 @@ def huffman(payload: bytes) -> bytes:
 def payloads(data: str | None, steps: int) -> list[bytes]:
     """What a worker sends in the second half of so many steps."""
     words = ["model.name=dcgan", "model.width=16", "mode.name=local", f"run.steps={steps}"]
-    settings = config.load("mnist-degan" if data else "demo", [*words, *([f"data.root={data}"] if data else [])])
+    settings = config.load(
+        "mnist-degan-parameters" if data else "demo", [*words, *([f"data.root={data}"] if data else [])]
+    )
     setup = build_setup(settings, 0)
     learner = setup.learner
     mode = assemble.build(

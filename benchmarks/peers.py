@@ -142,7 +142,9 @@ def trained(way: str, mode: Sequence[str], data: str, steps: int) -> dict[str, f
             urls = [stack.enter_context(processes.redis_server(folder / f"redis{k}", near=True)).url for k in range(2)]
             words = [*PAIR, f"data.root={data}", f"run.steps={steps}", *(f"mode.{word}" for word in mode)]
             settings, outs = folder / "settings.yaml", [folder / f"out{k}" for k in range(2)]
-            settings.write_text(config.dump(config.load("mnist-degan", [*words, f"peers={json.dumps(urls)}"])))
+            settings.write_text(
+                config.dump(config.load("mnist-degan-parameters", [*words, f"peers={json.dumps(urls)}"]))
+            )
             address = f"tcp://127.0.0.1:{free_port()}"
             commands = [
                 [sys.executable, HERE / "with_pair.py", way, settings, number, steps, address, out]

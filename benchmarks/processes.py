@@ -168,7 +168,7 @@ def mean(values: Sequence[float]) -> float:
 
 
 def experiment(folder: Path, peers: Sequence[str] | int, overrides: Sequence[str]) -> Path:
-    """The `mnist-degan` experiment with a line for each step and nothing else written, as a file.
+    """The `mnist-degan-parameters` experiment with a line for each step and nothing else written, as a file.
 
     Args:
         peers: URLs, or a number for a run without an exchange.
@@ -178,9 +178,8 @@ def experiment(folder: Path, peers: Sequence[str] | int, overrides: Sequence[str
 
     quiet = ["run.log_every=1", "run.evaluate_every=0", "run.snapshot_every=0", "run.checkpoint_every=0"]
     more = [f"peers={json.dumps(peers)}", "run.steps=1000000", "device=cpu", "connect_timeout_s=120"]
-    more += ["mode.exchange=parameters", "mode.own=immediate"]
     path = folder / "experiment.yaml"
-    path.write_text(config.dump(config.load("mnist-degan", [*quiet, *more, *overrides])), encoding="utf-8")
+    path.write_text(config.dump(config.load("mnist-degan-parameters", [*quiet, *more, *overrides])), encoding="utf-8")
     return path
 
 

@@ -34,7 +34,7 @@ from degan.storage.runs.lines import read_lines
 from degan.worker.__main__ import main as work
 from tests.support.servers import redis_server
 
-EXPERIMENT = "mnist-degan"
+EXPERIMENT = "mnist-degan-parameters"
 WORKERS = 4
 RUN_TIMEOUT_S = 1800.0
 QUIET = (

@@ -57,7 +57,9 @@ def make_run(folder: Path, lines: int, picture: Path) -> Path:
     """A finished run with so many lines a worker; its snapshots are links to one picture."""
     steps, chance = lines * LOG_EVERY, random.Random(0)
     folder.mkdir(parents=True)
-    settings = config.load("mnist-degan", [f"peers={WORKERS}", f"run.steps={steps}", f"run.log_every={LOG_EVERY}"])
+    settings = config.load(
+        "mnist-degan-parameters", [f"peers={WORKERS}", f"run.steps={steps}", f"run.log_every={LOG_EVERY}"]
+    )
     (folder / "experiment.yaml").write_text(config.dump(settings))
     with open(folder / "metrics.jsonl", "w") as file:
         for step in range(0, steps + 1, LINES_AN_EVALUATION * LOG_EVERY):

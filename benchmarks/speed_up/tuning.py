@@ -54,7 +54,9 @@ def toggled(changes: Changes, start: Changes, name: str, value: object) -> Chang
     """The changes with this value; if they have it already, with the one that the search began with."""
     if changes.get(name) != value:
         return changes | {name: value}
-    return {key: one for key, one in changes.items() if key != name} | {key: start[key] for key in start.keys() & {name}}
+    return {key: one for key, one in changes.items() if key != name} | {
+        key: start[key] for key in start.keys() & {name}
+    }
 
 
 def search(store: Store, task: str, workers: int) -> Changes:

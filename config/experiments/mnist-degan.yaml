@@ -1,4 +1,5 @@
 # The DEGAN paper's layout: even digits on workers 0 and 2, odd ones on 1 and 3.
+# Adam gets each part only in every fifth step, so the rates are twice those of mnist-degan-parameters.
 name: mnist-degan
 seed: 1
 peers: 4
@@ -9,6 +10,6 @@ data:
   batch_size: 32
 model: {name: degan, latent: 100}
 loss: non_saturating
-optimiser: {generator_lr: 4e-4, discriminator_lr: 2e-4, betas: [0.5, 0.999]}
-mode: {name: partial_exchange, exchange: gradients, own: lookahead, parts: 5, slack: 2, codec: int8}
+optimiser: {generator_lr: 8e-4, discriminator_lr: 4e-4, betas: [0.5, 0.999]}
+mode: {name: partial_exchange, exchange: gradients, own: lookahead, updates: alternating, parts: 5, slack: 2, codec: int8}
 run: {steps: 10000, evaluate_every: 200, snapshot_every: 500}

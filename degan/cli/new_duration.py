@@ -200,7 +200,7 @@ def plan_run(
     students = ", and then the students' time" * isinstance(mode, OneShot)
     line = (
         f"the run takes about {duration(seconds)} on this machine ({duration(steps * step_s)} for its {steps:,} "
-        f"steps){students}; --minutes N writes another length"
+        f"steps, the rest to start and evaluate){students}; --minutes N writes another length"
     )
     every = SNAPSHOTS_PER_EVALUATION * period if evaluations else 0
     length = {"steps": steps, "snapshot_every": period, "evaluate_every": every}

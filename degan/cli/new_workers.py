@@ -55,11 +55,14 @@ def fitted(blocks: dict[str, Any], kind: Kind, workers: int, batch: int, mode: s
 
 
 def plan_lines(kind: Kind, workers: int, batch: int, mode: str) -> list[str]:
-    """What to expect of the workers, for the plan; nothing for one worker."""
-    if workers < 2 or mode == "local":
-        return []
+    """What to expect of the workers, and what the settings were fitted to, for the plan."""
     if not settings_for(kind, workers, batch, mode):
-        return ["the workers pool what their data teaches; whether they also finish sooner than one was not measured"]
+        unknown = "the workers pool what their data teaches; whether they also finish sooner than one was not measured"
+        return [unknown] * (workers > 1 and mode != "local")
+
+    fit = f"the rates and the exchange fit {workers} x {batch} images a step; for other workers, run degan new again"
+    if workers == 1:
+        return [fit]
 
     shares = STEPS[kind]
     measured = max((count for count in shares if count <= workers), default=min(shares))
@@ -69,4 +72,4 @@ def plan_lines(kind: Kind, workers: int, batch: int, mode: str) -> list[str]:
         lines = [f"more workers do not train this GAN sooner: {found}; use them for data that cannot be pooled"]
     else:
         lines = [found + (f"; more than {enough} helped little" if enough < max(shares) else "")]
-    return [*lines, "each step exchanges the whole gradient; on a slow network set mode.codec: rank32"]
+    return [*lines, "each step exchanges the whole gradient; on a slow network set mode.codec: rank32", fit]

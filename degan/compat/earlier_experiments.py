@@ -1,43 +1,53 @@
-"""Keeps the commands working that were written when the built-in `mnist-degan` exchanged parameters.
+"""Keeps the commands working that were written for the earlier version of the built-in experiment `mnist-degan`.
 
-It now exchanges gradients with `own: lookahead`. It still exchanges parameters for a command that resumes such a run,
-sets `mode.exchange`, has no staleness bound, or has user code, which may be a script or an optimiser.
+That version averaged the weights. Today's exchanges gradients with `own: lookahead`, which needs a GAN, a staleness
+bound and degan's own optimiser. A command gets the earlier version if it may rely on it.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
-from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes import PartialExchange
+from degan.settings.yaml_text import parse
+from degan.utils import text_files
 
 log = logging.getLogger(__name__)
 
 CHANGED = Path(__file__).resolve().parents[2] / "config" / "experiments" / "mnist-degan.yaml"
-EARLIER_MODE = {"exchange": "parameters", "own": "immediate"}
+EARLIER = CHANGED.with_stem("mnist-degan-parameters")
 
 
 def has_changed(file: Path) -> bool:
     return file.name == CHANGED.name and file.resolve() == CHANGED
 
 
-def needs_earlier(overrides: Iterable[tuple[list[str], Any]]) -> bool:
-    """Whether overrides, as pairs of key path and value, apply to the earlier experiment."""
-    return any(keys == ["mode", "exchange"] or (keys, value) == (["mode", "slack"], None) for keys, value in overrides)
+def version(overrides: list[tuple[str, Any]], has_code: bool, resumed: Callable[[str], Path] | None) -> Path:
+    """The file of the version for a command; logs a warning for the earlier one.
+
+    Args:
+        overrides: pairs of dotted key and value.
+        resumed: gives the folder of the run to resume from the experiment's name; None for a new run.
+    """
+    reasons = [f"with {key} set" for key, value in overrides if _relies_on_earlier(key, value)]
+    reasons += ["with your code"] * has_code
+    if resumed:
+        folder = resumed(str(dict(overrides).get("name", CHANGED.stem)))
+        reasons += [f"to resume {folder}"] * _is_earlier_run(folder / "experiment.yaml")
+    if not reasons:
+        return CHANGED
+    log.warning("%s: %s, its earlier version %s is used", CHANGED.stem, reasons[0], EARLIER.stem)
+    return EARLIER
 
 
-def with_earlier_mode(experiment: Experiment, reason: str) -> Experiment:
-    """The experiment with the earlier exchange, unless it has another mode than the file's."""
-    if not isinstance(experiment.mode, PartialExchange) or not experiment.mode.looks_ahead:
-        return experiment
-    warn(reason)
-    return msgspec.structs.replace(experiment, mode=msgspec.structs.replace(experiment.mode, **EARLIER_MODE))
+def _relies_on_earlier(key: str, value: Any) -> bool:
+    is_other_exchange = key in ("mode", "mode.name", "mode.exchange") or (key == "mode.own" and value != "lookahead")
+    return is_other_exchange or (key in ("mode.slack", "model") and value is None)
 
 
-def warn(reason: str) -> None:
-    log.warning("%s exchanges parameters %s; to choose, set mode.exchange and mode.own", CHANGED.stem, reason)
+def _is_earlier_run(settings: Path) -> bool:
+    stored = parse(text_files.read(settings, str(settings)), str(settings)) if settings.is_file() else None
+    mode = stored.get("mode") if isinstance(stored, Mapping) else None
+    return isinstance(mode, Mapping) and mode.get("own") != "lookahead"

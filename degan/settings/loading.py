@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -36,6 +36,8 @@ from degan.utils import text_files
 # The name of the experiment file inside a folder, such as a run folder.
 FILE = "experiment.yaml"
 EXPERIMENTS = Path(__file__).parents[2] / "config" / "experiments"
+
+Name = TypeVar("Name", bound=str | Path | None)
 
 NO_ALGORITHMS: algorithms.CustomSettings = MappingProxyType({})
 
@@ -82,6 +84,19 @@ def find_experiment(name: str | Path) -> Path:
     raise UsageError(f"no experiment file {path}{what}; built-in experiments: {known}")
 
 
+def version_for(
+    name: Name, overrides: Sequence[str], has_code: bool, resumed: Callable[[str], Path] | None = None
+) -> Name | str:
+    """The experiment `name`, or the version of a changed built-in one that a command was written for.
+
+    `load` calls it, but knows of no run to resume. See `degan.compat.earlier_experiments`.
+    """
+    if name is None or not earlier_experiments.has_changed(find_experiment(name)):
+        return name
+    settings = [(".".join(keys), value) for item in overrides for keys, value in _parse_override(item)]
+    return str(earlier_experiments.version(settings, has_code, resumed))
+
+
 def load(
     path: str | Path | None,
     overrides: Sequence[str] = (),
@@ -104,7 +119,7 @@ def load(
         SettingsError: an unknown key, a wrong type or range; the message names the path of the key.
         UsageError: the file is missing or cannot be read.
     """
-    file = Path() if path is None else find_experiment(path)
+    file = Path() if path is None else find_experiment(version_for(path, overrides, bool(code)))
     data = {} if path is None else parse(text_files.read(file, str(file), MAX_FILE_BYTES), str(file))
     if not isinstance(data, dict):
         found = "nothing" if data is None else format_value(data)
@@ -123,19 +138,13 @@ def load(
         data["data"] = {
             key: value for key, value in block.items() if key != "root" or block.get("name", "own") in SITE_DATASETS
         }
-    if set(code_option.RESET_GAN_OVERRIDES) <= set(code_option.overrides(code)) and not data.get("classifier"):
-        # The user's network replaces the file's GAN, so there are no two networks to alternate.
-        if isinstance(block := data.get("mode"), dict) and "updates" in block:
-            data["mode"] = block | {"updates": "simultaneous"}
+    replaces_gan = not data.get("classifier") and {*code_option.RESET_GAN_OVERRIDES} <= {*code_option.overrides(code)}
+    if replaces_gan and isinstance(block := data.get("mode"), dict) and "updates" in block:
+        # One network cannot alternate.
+        data["mode"] = block | {"updates": "simultaneous"}
     assignments = [setting for item in [*code_option.overrides(code), *overrides] for setting in _parse_override(item)]
-    is_earlier = earlier_experiments.has_changed(file) and (code or earlier_experiments.needs_earlier(assignments))
-    if is_earlier:
-        data["mode"] |= earlier_experiments.EARLIER_MODE
     for keys, value in sorted(assignments, key=_override_order):
         _apply_override(data, keys, value, custom)
-    has_exchange = any(keys in (["mode"], ["mode", "exchange"]) for keys, _ in assignments)
-    if is_earlier and is_start and "exchange" in data["mode"] and not has_exchange:
-        earlier_experiments.warn("with your code" if code else "without a staleness bound")
     if code_option.is_script(code):
         sets_steps = any(
             keys == ["run", "steps"] or keys == ["run"] and isinstance(one, dict) and "steps" in one
@@ -147,30 +156,6 @@ def load(
         script.check(experiment)
     is_stored = not is_start and file.name == FILE and any(file.parent.glob("w[0-9]*"))
     return experiment.of_run(file.parent) if is_stored else experiment
-
-
-def as_released(
-    experiment: Experiment,
-    path: str | Path | None,
-    resumed: Path | None = None,
-    later: Sequence[str] = (),
-    has_code: bool = False,
-) -> Experiment:
-    """What `load` has read from `path`, or its earlier version if that is a built-in experiment which has changed.
-
-    Args:
-        resumed: the folder of the run to resume.
-        later: overrides that will be applied to the result.
-        has_code: whether the run has user code that `load` was not given.
-    """
-    if path is None or not earlier_experiments.has_changed(find_experiment(path)):
-        return experiment
-    if resumed and (resumed / FILE).is_file():
-        if not load(resumed / FILE, is_start=False).mode.traits.exchanges_gradients:
-            return earlier_experiments.with_earlier_mode(experiment, f"as the run in {resumed} did")
-    if has_code or earlier_experiments.needs_earlier(one for item in later for one in _parse_override(item)):
-        return earlier_experiments.with_earlier_mode(experiment, "with your code" if has_code else "with these settings")
-    return experiment
 
 
 def _parse_override(item: str) -> Iterator[tuple[list[str], Any]]:

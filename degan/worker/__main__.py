@@ -8,6 +8,7 @@ import os
 import platform
 import sys
 import traceback
+from functools import partial
 
 import degan.settings
 from degan.core.worker import failures
@@ -16,7 +17,6 @@ from degan.core.worker.isolation import IsolatedError
 from degan.core.worker.process.origin import OWN_PROCESS, ProcessContext
 from degan.core.worker.process.signals import Signals, ThreadSignals
 from degan.settings import code_option
-from degan.settings.loading import as_released
 from degan.settings.peers_wording import degan_wording
 from degan.storage.runs import events, next_command
 from degan.utils.console import ISOLATED, USAGE_ERROR, Parser, open_streams
@@ -90,7 +90,9 @@ def _run(
 ) -> int:
     """Run the worker's incarnations; returns the exit code. Raises as `Incarnation.live`."""
     file = degan.settings.file_for(arguments.config, os.environ, arguments.code)
-    settings = origin.settings or degan.settings.load(file, arguments.set, code=arguments.code)
+    resumed = partial(run_folder, arguments.out) if arguments.resume else None
+    version = degan.settings.version_for(file, arguments.set, bool(arguments.code), resumed)
+    settings = origin.settings or degan.settings.load(version, arguments.set, code=arguments.code)
     is_script = code_option.is_script(arguments.code)
     if is_script:
         from degan.features.script import starting
@@ -99,8 +101,6 @@ def _run(
     number, source = worker_number(arguments.number, settings.places, os.environ, platform.node())
     console.set_worker(number, settings.seats)
     out = run_folder(arguments.out, settings.name)
-    if arguments.resume and origin.settings is None:
-        settings = as_released(settings, file, out)
     # A script may get another working folder.
     console.adopt((out.absolute() if is_script else out) / f"w{number}")
     if arguments.number is None:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import importlib.metadata
-import os
 import shlex
 import shutil
 from collections.abc import Mapping, Sequence
@@ -27,7 +26,6 @@ from degan.features.verdict.report_section import log_verdicts
 from degan.reports.text import byte_size
 from degan.settings import code_option, script
 from degan.settings.loading import FILE as SETTINGS
-from degan.settings.loading import as_released
 from degan.storage.runs import choice, lock
 from degan.storage.runs.absence import sites_in_a_round
 from degan.storage.runs.folder import METRICS, STATS
@@ -133,7 +131,7 @@ def make(
     options: Sequence[str] = (),
 ) -> HostsPlan:
     """Validate a run without contacting any host. Raises UsageError."""
-    experiment = load_experiment(file, len(hosts), overrides, code)
+    experiment = load_experiment(file, len(hosts), overrides, code, resume, out)
     script.check_steps(experiment)
     folder = run_folder(out, experiment.name)
     if not resume:
@@ -141,7 +139,6 @@ def make(
     else:
         if not (folder / places.FILE).exists():
             raise UsageError(f"{folder} holds no stopped multi-host run (no {places.FILE}); leave out --resume")
-        experiment = as_released(experiment, degan.settings.file_for(file, os.environ, code), folder)
         check_same_settings(degan.settings.load(folder / SETTINGS), experiment, folder)
     return HostsPlan(experiment, folder, hosts, resume, code, (*options, *code_option.to_args(code)))
 

@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,7 +17,6 @@ import degan.settings
 from degan.errors import UsageError
 from degan.features.script import launching
 from degan.settings import Experiment, code_option, script
-from degan.settings.loading import as_released
 from degan.storage.runs import lock
 from degan.storage.runs.folder import CODE, METRICS, SETTINGS, STATS
 from degan.utils.paths import run_folder
@@ -150,9 +150,17 @@ def needs_of(settings: Experiment) -> WorkerNeeds:
     return launching.needs(settings) if settings.is_script else WorkerNeeds()
 
 
-def load_experiment(file: str | None, workers: int | None, overrides: Sequence[str], code: str | None) -> Experiment:
+def load_experiment(
+    file: str | None,
+    workers: int | None,
+    overrides: Sequence[str],
+    code: str | None,
+    resume: bool = False,
+    out: str | None = None,
+) -> Experiment:
     """Load a run's settings; see `make` for the arguments. Raises UsageError."""
     file = degan.settings.file_for(file, os.environ, code)
+    file = degan.settings.version_for(file, overrides, bool(code), partial(run_folder, out) if resume else None)
     peers_override = [f"peers={workers}"] if workers is not None else []
     experiment = degan.settings.load(file, [*overrides, *peers_override], code=code)
     if experiment.is_script and not code_option.is_script(code):
@@ -196,12 +204,10 @@ def make(
     Raises:
         UsageError: one line with the error and its fix.
     """
-    experiment = script.with_local_timeout(load_experiment(file, workers, overrides, code))
+    experiment = script.with_local_timeout(load_experiment(file, workers, overrides, code, resume, out))
     code = code_option.for_workers(code, experiment)
     folder = run_folder(out, experiment.name)
     lock.check_free(folder)
-    if resume:
-        experiment = as_released(experiment, degan.settings.file_for(file, os.environ, code), folder)
     if resume and experiment.script.sets_steps and (folder / SETTINGS).is_file():
         # Keep the stored number of steps until the script sets it from its number of epochs.
         experiment = script.with_steps(experiment, degan.settings.load(folder / SETTINGS).run.steps)

@@ -344,6 +344,6 @@ def traffic_summary(board: ProgressBoard) -> str:
     if not sent or not full:
         return ""
     return (
-        f"all workers sent {byte_size(sent)}; a full exchange takes {byte_size(full)}, "
+        f"all workers sent {byte_size(sent)}; a full exchange in float32 takes {byte_size(full)}, "
         f"{short(full / sent)} times as much"
     )

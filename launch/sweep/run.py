@@ -31,7 +31,6 @@ from degan.reports.pages import compare_data, cross_validation
 from degan.reports.text import byte_size, or_dash, word
 from degan.settings import code_option
 from degan.settings.loading import FILE as SETTINGS
-from degan.settings.loading import as_released
 from degan.settings.schema.data import SITE_DATASETS
 from degan.storage.runs import facts, lock, next_command
 from degan.storage.runs.folder import read_run
@@ -139,14 +138,19 @@ def make(
     if not grids:
         raise UsageError("sweep: give the settings that change, such as --grid mode.parts=1,4 --grid seed=1..3")
     points = grid.cells(grids)
+    varied = [setting for point in points for setting in point.settings]
+
+    def folder_of(name: str) -> Path:
+        return run_folder(out, f"{name}-sweep")
+
+    file = degan.settings.version_for(file, [*varied, *overrides], bool(code), folder_of if resume else None)
     # If the grid sets the mode, the base settings are never trained, so they skip the checks for starting a run.
     has_modes = any(setting.startswith("mode.name=") for setting in points[0].settings)
     base = degan.settings.load(file, overrides, is_start=not has_modes, code=code)
     for point in points:
         degan.settings.load(file, [*overrides, *point.settings], code=code)
-    folder = run_folder(out, f"{base.name}-sweep")
+    folder = folder_of(base.name)
     lock.check_free(folder)
-    base = as_released(base, file, folder if resume else None, [one for point in points for one in point.settings])
     _check_folder(folder, base, resume)
     code = code if has_modes else code_option.for_workers(code, base)
     return Sweep(folder, base, points, at_once, resume, code, way, commands or Commands())

@@ -69,7 +69,7 @@ def metric_lines(worker, steps, **fid):
 
 
 def make_run(
-    folder: Path, *overrides: str, workers: int = 2, steps: int = 1000, experiment: str = "mnist-degan"
+    folder: Path, *overrides: str, workers: int = 2, steps: int = 1000, experiment: str = "mnist-degan-parameters"
 ) -> Path:
     """A run of workers that each measured every 250 steps, with all files complete."""
     folder.mkdir(parents=True)

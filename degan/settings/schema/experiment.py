@@ -344,7 +344,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
             "applies only to GANs; leave it out": not self.has_discriminator or self.has_epsilon,
             "multi_discriminator has its own; set mode.discriminator_steps instead": traits.keeps_discriminators,
             "cellular takes one step of each network for a batch; leave it out": traits.evolves,
-            "mode.exchange: gradients updates both networks at once; use parameters": traits.exchanges_gradients,
+            "mode.exchange: gradients takes one step of each network; use parameters": traits.exchanges_gradients,
         }
         for reason, applies in reasons.items():
             if applies and self.discriminator_steps > 1:

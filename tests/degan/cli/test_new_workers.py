@@ -54,7 +54,8 @@ def test_the_plan_says_where_more_workers_do_not_help(monkeypatch):
 
     assert line("photos", 6).startswith("more workers do not train this GAN sooner: on CIFAR-10, 4 workers took 0.9")
     assert line("drawings", 3).startswith("on MNIST, 2 workers took 0.8") and "more than 4" in line("drawings", 3)
-    assert new_workers.plan_lines("drawings", 1, 16, "partial_exchange") == []
+    assert "fit 1 x 16 images" in line("drawings", 1)
+    assert new_workers.plan_lines("classes", 1, 16, "partial_exchange") == []
 
 
 @pytest.mark.slow

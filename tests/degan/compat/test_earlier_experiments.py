@@ -19,13 +19,8 @@ SMALL = ["peers=2", "data.name=digits", "data.root=null", "model.name=mlp", "run
 
 
 @pytest.fixture
-def released(tmp_path):
-    """The file as it was released."""
-    text = config.find_experiment(NAME).read_text(encoding="utf-8")
-    file = tmp_path / "released.yaml"
-    file.write_text(text.replace("exchange: gradients, own: lookahead", "exchange: parameters"), encoding="utf-8")
-    assert config.load(file).mode.exchange == "parameters"
-    return file
+def released():
+    return config.find_experiment("mnist-degan-parameters")
 
 
 def stored(folder, file, overrides=()):
@@ -35,28 +30,29 @@ def stored(folder, file, overrides=()):
     return settings
 
 
-@pytest.mark.parametrize("overrides", [[], ["mode.parts=4", "mode.slack=0"], ["mode.updates=alternating"]], ids=str)
+@pytest.mark.parametrize("overrides", [[], ["mode.parts=4", "mode.slack=0"], ["mode.own=lookahead"]], ids=str)
 def test_it_exchanges_gradients_and_looks_ahead(overrides, caplog):
     assert config.load(NAME, overrides).mode.looks_ahead and not caplog.records
 
 
 @pytest.mark.parametrize(
-    ("overrides", "warnings"),
+    "overrides",
     [
-        (["mode.exchange=parameters"], 0),
-        (["mode.exchange=gradients", "mode.slack=null"], 0),
-        (["mode.carry=gradients"], 1),
-        (["mode.slack=null", "mode.codec=raw"], 1),
-        (["mode.name=gossip"], 0),
-        (["mode.name=local"], 0),
-        (["mode={name: partial_exchange, slack: null}"], 0),
+        ["mode.exchange=parameters"],
+        ["mode.exchange=gradients", "mode.slack=null"],
+        ["mode.carry=gradients"],
+        ["mode.slack=null", "mode.codec=raw"],
+        ["mode.own=immediate", "mode.updates=alternating"],
+        ["mode.name=gossip"],
+        ["mode.name=local"],
+        ["mode={name: partial_exchange, slack: null}"],
+        ["model=null", "classifier.name=cnn"],
     ],
     ids=str,
 )
-def test_overrides_that_relied_on_the_earlier_exchange(released, overrides, warnings, caplog):
-    now = config.load(NAME, overrides)
-    assert len(caplog.records) == warnings
-    assert now == config.load(released, overrides)
+def test_overrides_that_may_rely_on_the_earlier_version_get_it(released, overrides, caplog):
+    assert config.load(NAME, overrides) == config.load(released, overrides)
+    assert caplog.text.count(released.stem) == 1
 
 
 def test_a_copy_of_the_file_is_taken_as_it_is(tmp_path):
@@ -98,6 +94,17 @@ def test_a_worker_resumes_a_run_by_the_name_of_its_experiment(released, tmp_path
     assert work(released, 2) == 0
     assert work(NAME, 4, "--resume", "latest") == 0
     assert (tmp_path / "run" / "w0" / "checkpoints" / "000004").is_dir()
+
+
+def test_a_run_in_the_default_folder_is_found(released, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "runs").mkdir()
+    run, swept = (
+        stored(tmp_path / "runs" / "x", released, ["name=x"]),
+        stored(tmp_path / "runs" / f"{NAME}-sweep", released),
+    )
+    assert plan.make(NAME, None, overrides=["name=x"], bus="fakeredis", resume=True).experiment == run
+    assert sweep.make(NAME, ["seed=1,2"], None, resume=True).base == swept
 
 
 def test_a_sweep_over_the_exchange_starts_from_the_earlier_one(released, tmp_path):

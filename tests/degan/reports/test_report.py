@@ -31,7 +31,7 @@ def run(tmp_path):
     """A finished run of two workers."""
     folder = tmp_path / "run"
     folder.mkdir()
-    experiment = config.load("mnist-degan", ["peers=2", "run.steps=1000", "name=two-of-us"])
+    experiment = config.load("mnist-degan-parameters", ["peers=2", "run.steps=1000", "name=two-of-us"])
     (folder / "experiment.yaml").write_text(config.dump(experiment))
     (folder / "environment.json").write_text(json.dumps({"torch": "2.15.0", "devices": ["cpu", "cpu"]}))
     (folder / "shards.json").write_text(json.dumps({"classes": ["cat", "dog"], "counts": [[1234, 0], [0, 77]]}))

@@ -282,7 +282,8 @@ def test_offences_of_many_peers_are_counted():
 def test_the_bytes_beside_a_full_exchange(run):
     run.workers[0].write(step=1, sent_bytes=1000, full_exchange_bytes=20_000)
     run.board.update()
-    assert table.traffic_summary(run.board) == "all workers sent 1 kB; a full exchange takes 20 kB, 20 times as much"
+    expected = "all workers sent 1 kB; a full exchange in float32 takes 20 kB, 20 times as much"
+    assert table.traffic_summary(run.board) == expected
     run.workers[0].write(step=2, sent_bytes=0, full_exchange_bytes=0)
     assert table.traffic_summary(ProgressBoard(RunFolder(run.path), run.workers, 60)) == ""
 
