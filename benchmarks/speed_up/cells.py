@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import statistics
+
 from benchmarks.speed_up.runs import BATCH, NO_DRIFT, TASKS, Changes, Run, Store
 from benchmarks.speed_up.tuning import RATE, lone, tuned
 from degan.cli import new_workers
@@ -59,6 +61,12 @@ def steps_of(store: Store, task: str, series: str, workers: int) -> list[float]:
     """The steps to the target of the seeds that have run."""
     runs = (cell(store, task, series, workers, seed) for seed in SEEDS)
     return [steps for run in runs if run is not None and (steps := store.steps(run)) is not None]
+
+
+def best_single(store: Store, task: str) -> float | None:
+    """The median steps of the tuned single worker or of the recipe's, whichever is faster; None if neither has run."""
+    found = [steps_of(store, task, series, 1) for series in ("limit", "equal")]
+    return min((statistics.median(steps) for steps in found if steps), default=None)
 
 
 def whole_runs(store: Store, task: str, series: str, workers: int) -> list[Run]:

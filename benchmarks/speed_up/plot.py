@@ -19,7 +19,8 @@ STYLES = {"limit": ("black", "s", 0.96), "equal": ("C0", "o", 1.0), "unequal": (
 def panel(axes: Axes, store: Store, name: str) -> None:
     """A line joins the medians, and each seed has a small mark. A run that never arrives is drawn at the top."""
     task = TASKS[name]
-    alone = statistics.median(cells.steps_of(store, name, "limit", 1))
+    alone = cells.best_single(store, name)
+    assert alone is not None, "the single worker has run"
     axes.axhline(alone, color="grey", linestyle="--", label="the best single worker")
     axes.plot(WORKERS, [alone / count for count in WORKERS], color="grey", linestyle=":", label="linear speed-up")
     for series, (colour, mark, shift) in STYLES.items():

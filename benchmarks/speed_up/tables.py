@@ -10,7 +10,7 @@ from benchmarks.speed_up import cells
 from benchmarks.speed_up.cells import SEEDS, SERIES, WORKERS
 from benchmarks.speed_up.runs import TASKS, Run, Store
 
-FINAL = {"the best single worker": ("limit", 1), "4 workers": ("equal", 4), "4 workers, Dirichlet 0.3": ("unequal", 4)}
+FINAL = {"one tuned worker": ("limit", 1), "4 workers": ("equal", 4), "4 workers, Dirichlet 0.3": ("unequal", 4)}
 # The final quality is the mean of this many last evaluations.
 LAST = 4
 
@@ -28,17 +28,18 @@ def spread(values: Sequence[float], digits: int = 0) -> str:
 
 def share(store: Store, task: str, series: str, workers: int) -> float | None:
     """A cell's median steps as a share of the best single worker's; None if either is missing."""
-    steps, alone = cells.steps_of(store, task, series, workers), cells.steps_of(store, task, "limit", 1)
-    return statistics.median(steps) / statistics.median(alone) if steps and alone else None
+    steps, alone = cells.steps_of(store, task, series, workers), cells.best_single(store, task)
+    return statistics.median(steps) / alone if steps and alone else None
 
 
 def grid(store: Store, task: str, counts: Sequence[int] = WORKERS) -> str:
     """Steps per worker to the target."""
-    lines = [[f"{TASKS[task].title}: workers", *SERIES.values(), "equal shards / best single worker"]]
+    lines = [[f"{TASKS[task].title}: workers", *SERIES.values(), "equal / best single worker", "equal / limit"]]
     for workers in counts:
         steps = [spread(cells.steps_of(store, task, series, workers)) for series in SERIES]
-        ratio = share(store, task, "equal", workers)
-        lines.append([str(workers), *steps, "–" if ratio is None else f"{ratio:.2f}"])
+        equal, limit = (share(store, task, series, workers) for series in ("equal", "limit"))
+        ratios = [f"{equal:.2f}", f"{equal / limit:.2f}"] if equal and limit else ["–", "–"]
+        lines.append([str(workers), *steps, *ratios])
     return markdown(lines)
 
 

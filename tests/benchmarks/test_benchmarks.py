@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import re
 import subprocess
@@ -11,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks import by_seed, cells_quality, few_samples, gossip_quality, heart, one_shot_quality, peers, together
-from benchmarks.speed_up import tables
+from benchmarks.speed_up import cells, real, tables, tuning
 from benchmarks.speed_up.runs import TASKS, Store, steps_to
 from degan.cli import new_workers
 
@@ -92,6 +93,16 @@ def test_the_speed_up_tables_and_the_plan_of_degan_new_are_those_of_the_runs():
             assert round(tables.share(store, name, "equal", workers), 1) == share
     for table in (tables.final_quality, tables.rule, tables.ablations):
         assert table(store) in (ROOT / "docs" / "results.md").read_text(encoding="utf-8")
+
+
+def test_the_speed_up_grid_is_complete_and_real_workers_agree_with_it():
+    store = Store(ROOT / "benchmarks" / "results" / "speed-up.jsonl")
+    for task, series, workers in itertools.product(TASKS, cells.SERIES, cells.WORKERS):
+        assert len(cells.steps_of(store, task, series, workers)) == len(cells.SEEDS)
+        assert not set(cells.SEEDS) & set(tuning.TUNING_SEEDS[task])
+    rows = Store(ROOT / "benchmarks" / "results" / "speed-up-real.jsonl").rows
+    assert all(row["curve"][0][1] == row["simulated"] for row in rows)
+    assert real.table(rows) in (ROOT / "benchmarks" / "README.md").read_text(encoding="utf-8")
 
 
 def test_the_steps_to_a_target_are_interpolated_at_the_first_crossing():

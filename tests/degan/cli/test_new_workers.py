@@ -47,7 +47,7 @@ def test_a_mode_that_was_not_measured_keeps_its_rates(tmp_path, monkeypatch):
 
 def test_the_plan_says_where_more_workers_do_not_help(monkeypatch):
     monkeypatch.setitem(new_workers.STEPS, "photos", {2: 1.1, 4: 0.9})
-    monkeypatch.setitem(new_workers.STEPS, "drawings", {2: 0.8, 4: 0.6, 8: 0.5, 16: 0.6})
+    monkeypatch.setitem(new_workers.STEPS, "drawings", {2: 0.8, 4: 0.55, 8: 0.5, 16: 0.6})
 
     def line(kind, workers):
         return new_workers.plan_lines(kind, workers, 16, "partial_exchange")[0]
