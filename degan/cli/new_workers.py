@@ -26,7 +26,7 @@ RATES: dict[Kind, dict[int, dict[str, Any]]] = {
     "drawings": {batch: {"lr_scale": rate, "betas": [0, 0.9]} for batch, rate in ((16, 3), (32, 6), (128, 12))},
     "photos": {16: {}},
 }
-# With simultaneous updates the game of the two networks limits the progress, and a larger batch gains little.
+# With simultaneous updates the game of the two networks limits the progress, and a larger batch gains less.
 ALTERNATING = {"updates": "alternating"}
 # At high rates, late parts cost more steps than further workers save.
 FULL_EXCHANGE = {"exchange": "gradients", "own": "lookahead", "parts": 1, "slack": 0} | ALTERNATING
