@@ -85,14 +85,18 @@ def main(argv: list[str], origin: ProcessContext = OWN_PROCESS) -> int:
             return 1
 
 
+def _load_settings(file: str | None, arguments: argparse.Namespace) -> degan.settings.Experiment:
+    resumed = partial(run_folder, arguments.out) if arguments.resume else None
+    version = degan.settings.version_for(file, arguments.set, bool(arguments.code), resumed)
+    return degan.settings.load(version, arguments.set, code=arguments.code)
+
+
 def _run(
     arguments: argparse.Namespace, console: Console, origin: ProcessContext, signals: Signals | ThreadSignals
 ) -> int:
     """Run the worker's incarnations; returns the exit code. Raises as `Incarnation.live`."""
     file = degan.settings.file_for(arguments.config, os.environ, arguments.code)
-    resumed = partial(run_folder, arguments.out) if arguments.resume else None
-    version = degan.settings.version_for(file, arguments.set, bool(arguments.code), resumed)
-    settings = origin.settings or degan.settings.load(version, arguments.set, code=arguments.code)
+    settings = origin.settings or _load_settings(file, arguments)
     is_script = code_option.is_script(arguments.code)
     if is_script:
         from degan.features.script import starting

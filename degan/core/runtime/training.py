@@ -24,8 +24,9 @@ from degan.core.runtime.variances import Variances
 from degan.data.base import Batch
 from degan.errors import SettingsError
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes import PartialExchange, RoundSettings
+from degan.settings.schema.modes import RoundSettings
 from degan.settings.schema.modes.optional import optional_settings
+from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.training import names
 from degan.training.accumulation import with_accumulation
 from degan.training.device_vector import DeviceVector
