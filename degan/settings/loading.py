@@ -139,7 +139,7 @@ def load(
             key: value for key, value in block.items() if key != "root" or block.get("name", "own") in SITE_DATASETS
         }
     replaces_gan = not data.get("classifier") and {*code_option.RESET_GAN_OVERRIDES} <= {*code_option.overrides(code)}
-    if replaces_gan and isinstance(block := data.get("mode"), dict) and "updates" in block:
+    if replaces_gan and isinstance(block := data.get("mode"), dict) and block.get("updates") == "alternating":
         # One network cannot alternate.
         data["mode"] = block | {"updates": "simultaneous"}
     assignments = [setting for item in [*code_option.overrides(code), *overrides] for setting in _parse_override(item)]
