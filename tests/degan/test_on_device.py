@@ -32,6 +32,7 @@ SMALL = "model.hidden=8", "model.latent=4", "model.image_size=8", "run.steps=3",
 CLASSIFIER = "model=null", "classifier={name: mlp, hidden: 8, image_size: 8}"
 MODES = {
     "local": ("smoke", "mode.name=local", "mode.updates=alternating", "optimiser.accumulate=2"),
+    "lookahead": ("smoke", "mode.exchange=gradients", "mode.own=lookahead", "mode.updates=alternating"),
     "parameters": ("smoke", "mode.slack=0", "conditional=true"),
     "gradients": ("smoke", "mode.slack=0", "mode.exchange=gradients", "keep_local=[discriminator]"),
     "federated": ("smoke-flgan", "mode.local_steps=2", "mode.optimiser_state=average", "mode.fraction=1"),

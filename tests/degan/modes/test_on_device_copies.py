@@ -55,7 +55,6 @@ MODES = [
     {"exchange": "gradients", "parts": 3, "slack": 0, "codec": "topk"},
     {"exchange": "gradients", "parts": 2, "slack": 2, "codec": "float16", "own": "delayed"},
     {"exchange": "gradients", "parts": 2, "slack": 1, "codec": "int8", "own": "lookahead"},
-    {"exchange": "gradients", "parts": 2, "slack": 1, "codec": "raw", "own": "lookahead", "updates": "alternating"},
 ]
 
 

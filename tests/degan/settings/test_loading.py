@@ -52,8 +52,8 @@ def refused(path, *overrides: str) -> str:
 def test_a_bundled_experiment_loads_and_round_trips(name, write):
     experiment = config.load(BUNDLED[name])
     # The earlier version of an experiment keeps its name, which its stored runs have.
-    name = {"mnist-degan-parameters": "mnist-degan"}.get(name, name)
-    assert experiment.name == name.replace("/", "-"), "the file's name is the run's"
+    run_name = {"mnist-degan-parameters": "mnist-degan"}.get(name, name)
+    assert experiment.name == run_name.replace("/", "-"), "the file's name is the run's"
     assert config.load(name) == experiment, "found by name"
     assert config.load(write(config.dump(experiment))) == experiment
 
