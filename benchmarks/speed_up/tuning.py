@@ -34,11 +34,11 @@ def lone(workers: int) -> Changes:
 
 
 def mean_steps(store: Store, task: str, changes: Changes, to_beat: float = math.inf) -> float:
-    """The mean steps of the tuning seeds; infinite as soon as it cannot be below `to_beat`."""
+    """The mean steps of the tuning seeds; infinite as soon as it is unlikely to be below `to_beat`."""
     every, seeds = TASKS[task].every, TUNING_SEEDS[task]
     found: list[float] = []
     for seed in seeds:
-        # No seed takes less than half of the best mean.
+        # Assumes that each seed still to run takes at least half of `to_beat`.
         left = to_beat * (len(seeds) + len(found) + 1) / 2 - sum(found)
         limit = every * math.ceil(min(left, TASKS[task].steps) / every)
         steps = store.steps(Run(task, seed, changes, limit)) if limit > 0 else math.inf
@@ -54,9 +54,9 @@ def toggled(changes: Changes, start: Changes, name: str, value: object) -> Chang
     """The changes with this value; if they have it already, with the one that the search began with."""
     if changes.get(name) != value:
         return changes | {name: value}
-    return {key: one for key, one in changes.items() if key != name} | {
-        key: start[key] for key in start.keys() & {name}
-    }
+    if name in start:
+        return changes | {name: start[name]}
+    return {key: one for key, one in changes.items() if key != name}
 
 
 def search(store: Store, task: str, workers: int) -> Changes:
