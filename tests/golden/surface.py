@@ -149,6 +149,8 @@ def default(field: kinds.Field) -> list[Any]:
 def tried(kind: kinds.Type) -> Iterator[Any]:
     """The choices and the bounds of a type."""
     match kind:
+        case kinds.Metadata():
+            yield from tried(kind.type)
         case kinds.UnionType():
             for one in kind.types:
                 yield from tried(one)
