@@ -31,7 +31,7 @@ def _versus_prediction(run: Run, direction: str) -> str:
     """Compare measured and predicted bytes; "" if a worker has no prediction, as a partial sum is not comparable."""
     workers = [worker for worker in run.workers.values() if worker.lines]
     measured = facts.complete_total(workers, f"{direction}_bytes")
-    predicted = facts.complete_total(workers, f"predicted_{direction}_bytes")
+    predicted = facts.predicted_bytes(run, direction)
     if measured is None or not predicted:
         return ""
     return f"The workers {direction} {measured / predicted:.3f} times the {byte_size(predicted)} of the mode's formula."

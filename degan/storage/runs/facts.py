@@ -294,11 +294,13 @@ def complete_total(workers: Iterable[WorkerRecord], key: str) -> float | None:
     return None if None in values or not values else _sum_or_none(values)
 
 
-def predicted_bytes(run: Run) -> float | None:
-    """The bytes sent, as predicted by the mode's formula; None unless every worker that sent anything reports them."""
-    return complete_total(
-        (worker for worker in run.workers.values() if worker.last("sent_bytes") is not None), "predicted_sent_bytes"
-    )
+def predicted_bytes(run: Run, direction: str = "sent") -> float | None:
+    """The bytes `sent` or `received` by the mode's formula; None unless every worker with traffic reports them."""
+    if run.experiment is not None and run.experiment.is_discriminant:
+        # Its traffic is one sum before the rounds, and the formula counts only rounds.
+        return None
+    active = (worker for worker in run.workers.values() if worker.last(f"{direction}_bytes") is not None)
+    return complete_total(active, f"predicted_{direction}_bytes")
 
 
 def images_per_s(run: Run) -> float | None:

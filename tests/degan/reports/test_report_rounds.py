@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+import degan.settings
 from degan.cli import report
 from degan.reports.matrix import MAX_SIZE
 from degan.storage.runs.folder import read_run
@@ -41,6 +42,15 @@ def test_a_run_with_rounds(tmp_path):
     for absent in ("Staleness", "Discriminators exchanged", "not finite", "wrote no statistics", "alive at step"):
         assert absent not in page.text, absent
     assert "worker 1 100 – – 3.25 – – " in page.text
+
+
+def test_a_classifier_that_one_sum_completes_has_no_formula_for_its_bytes(tmp_path):
+    folder = make_leader_based_run(tmp_path / "run")
+    values = {"peers": 3, "classifier": {"name": "pretrained"}, "mode": {"name": "federated", "fraction": 1}}
+    settings = degan.settings.build(values | {"name": "cells", "data": {"name": "digits"}, "run": {"steps": 1}})
+    (folder / "experiment.yaml").write_text(degan.settings.dump(settings))
+    text = page_of(folder).text
+    assert "420 kB sent by all workers." in text and "formula" not in text
 
 
 def test_losses_of_the_rounds_in_which_a_worker_trained_are_one_line(tmp_path):
