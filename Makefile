@@ -16,7 +16,7 @@ PYTEST = $(BIN)/python -m pytest -q --numprocesses $(TESTS_AT_ONCE) --maxprocess
 .PHONY: help demo test test-changed test-all test-device test-oldest slow properties check lint docs mutants bench quality chaos soak clean
 
 help:
-	@echo "make demo        a small real run: three workers, samples, a report, a verdict (two minutes after the set-up)"
+	@echo "make demo        a small real run: three workers, samples, a report, a verdict (a few minutes after the set-up)"
 	@echo "make test        the quick tier of the tests (under three minutes on two cores)"
 	@echo "make test-changed all tiers, for the folders that differ from main (or from BASE=COMMIT)"
 	@echo "make test-all    all three tiers, also the extended one that CI leaves out (an hour or more)"

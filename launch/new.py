@@ -271,7 +271,7 @@ def _write_experiment(text: str, name: str, hosts: str, log: Log) -> int:
             log.show(f"on {host}, with a Redis there and in a folder with this file: degan worker {number}")
     else:
         log.show(f"train all workers on this machine with: degan local {path}")
-        log.show("train on several hosts: list their Redis URLs in `peers`, then see docs/hosts.md")
+        log.show(f"or on hosts that have the data: degan hosts {path} --hosts HOST0,HOST1")
     return 0
 
 

@@ -9,7 +9,7 @@ The processes that it starts outlive it, and a later agent finds all state in th
     redis/                  redis.conf, its log, and `pid`
     run/                    the run folder
     project/                the user's code, and the working directory of the workers
-    w0.txt, w0.exit         worker 0's console output, and its exit code
+    w0.exit                 worker 0's exit code
     w0.session              the pid of the process that started it
 """
 
@@ -171,13 +171,15 @@ def start_redis(
 
 
 def start_worker(folder: str, number: int, words: list[str], is_script: bool = False) -> dict[str, Any]:
-    """Start a worker in the project's folder."""
+    """Start a worker in the project's folder. All its output goes to its log, as under `degan local`."""
     home = Path(folder)
     (home / f"w{number}.exit").unlink(missing_ok=True)
     command = ["sh", "-c", SAVE_EXIT_CODE_SCRIPT, "sh", str(home / f"w{number}.exit")]
     command += [*(["env", "DEGAN_LAUNCHED=1"] if is_script else []), sys.executable, "-m", "degan.worker"]
     work_dir = next(filter(Path.is_dir, [home / EARLIER_FILES / f"w{number}"]), home / project_copy.FOLDER)
-    with open(home / f"w{number}.txt", "wb") as output:
+    log = home / "run" / f"w{number}" / LOG
+    log.parent.mkdir(exist_ok=True)
+    with open(log, "ab") as output:
         command += [str(number), "--config", str(home / SETTINGS), *words]
         _start_detached(command, output, home / f"w{number}.session", work_dir)
     return {}
@@ -213,10 +215,9 @@ def _worker_state(home: Path, number: int) -> dict[str, Any]:
     code = None
     with contextlib.suppress(OSError, ValueError):
         code = int((home / f"w{number}.exit").read_text())
-    last_output = processes.last_lines(home / f"w{number}.txt") if code else []
     pid = holder(home / "run" / f"w{number}" / "pid")
     # Convert to Python's convention: a shell's 137 is signal 9, or -9.
-    return {"code": 128 - code if code and 128 < code < 128 + signal.NSIG else code, "pid": pid, "said": last_output}
+    return {"code": 128 - code if code and 128 < code < 128 + signal.NSIG else code, "pid": pid}
 
 
 def send(folder: str, number: int, signal_number: int) -> dict[str, Any]:
@@ -263,7 +264,8 @@ def _host_only_results(home: Path) -> dict[str, Path]:
     """Return the folders with results that are never copied from this host, keyed by a description of their content."""
     results = {}
     for folder in (home / project_copy.FOLDER, *sorted(home.glob(f"{EARLIER_FILES}/w*"))):
-        results[f"the files in the working directory {folder.name}"] = folder
+        whose = "your code" if folder.name == project_copy.FOLDER else folder.name
+        results[f"the files that {whose} has written"] = folder
     for name in (OUT, FILES, ELSEWHERE):
         results |= {f"the script's files of {one.parent.name}/{name}": one for one in home.glob(f"run/w*/{name}")}
     results = {what: folder for what, folder in results.items() if any(folder.glob("*"))}

@@ -114,7 +114,12 @@ def run(folders: Sequence[str], out: str, has_checkpoints: bool, log: Log, is_up
         raise UsageError(f"cannot collect into {target}: {format_os_error(error)}") from None
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
-    for line in _summary(merged, chosen) + _unreadable_notes(all_sources):
+    # The launcher that updates its copy has shown the workers' steps, and its sources are temporary.
+    for line in [
+        *([] if is_update else _summary(merged, chosen)),
+        *_absent(merged, chosen),
+        *_unreadable_notes(all_sources),
+    ]:
         log.show(line)
     log.show(f"report: {target / 'report.html'}")
     return 0
@@ -345,6 +350,11 @@ def _summary(merged: Run, chosen: Mapping[int, SourceRun]) -> list[str]:
         record = source.run.hosts.get(number, {})
         start = f" ({record['host']}, started {record['started']})" if {"host", "started"} <= record.keys() else ""
         lines.append(f"worker {number}: {reached}, from {source.folder}{start}{_running_note(source, number)}")
+    return lines
+
+
+def _absent(merged: Run, chosen: Mapping[int, SourceRun]) -> list[str]:
+    lines = []
     for number in range(merged.size):
         if number not in chosen:
             address = merged.absent.get(number, "")

@@ -48,7 +48,6 @@ class HostWorker(WorkerProcess):
         place = shlex.quote(f"{there}/{project_copy.FOLDER}")
         self.restart_command = shlex.join([*host.ssh, host.target, f"cd {place} && {host.interpreter} {command}"])
         self._code: int | None = None
-        self._last_output: list[str] = []
 
     @property
     def code(self) -> int | None:
@@ -66,13 +65,9 @@ class HostWorker(WorkerProcess):
         # After exit code FIX (a usage error), the pid may belong to an unrelated process that blocked the worker.
         return self.pid if self.code not in (None, USAGE_ERROR) else None
 
-    def last_lines(self) -> list[str]:
-        """Return its last console output on the host, which says why it exited; before that, the end of its log."""
-        return self._last_output or super().last_lines()
-
     def note(self, state: dict[str, Any]) -> None:
         """Update from the state that the agent reported."""
-        self.pid, self._last_output = state["pid"], state["said"]
+        self.pid = state["pid"]
         self._code = state["code"]
 
     def send(self, number: signal.Signals) -> None:

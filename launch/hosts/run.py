@@ -158,6 +158,11 @@ def make(
     if encryption == "off" and experiment.security.folder is not None:
         raise UsageError("--encryption off: the experiment has security.folder; remove one of them")
     folder = run_folder(out, experiment.name)
+    if (folder / SETTINGS).exists() and not (folder / places.FILE).exists():
+        raise UsageError(
+            f"{folder} already holds a run, which cannot resume on hosts because it has finished or ran elsewhere; "
+            f"start a new one with another --out{', without --resume' if resume else ''}"
+        )
     if not resume:
         check_no_run(folder, "--resume")
     else:

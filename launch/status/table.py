@@ -214,7 +214,7 @@ FINAL_COLUMNS = (
     WORKER,
     STATE,
     STEP,
-    Column("steps/s", lambda row: format_or_dash(facts.rate(row.record), short), unless="local_steps", spare=4),
+    Column("steps/s", lambda row: format_or_dash(facts.steps_per_s(row.record), short), unless="local_steps", spare=4),
     *time_columns(spare=10),
     *ROUNDS,
     _stats_column("sent", "sent_bytes", byte_size, spare=2),

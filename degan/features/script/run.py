@@ -59,7 +59,8 @@ def _conclude(script_site: ScriptSite) -> None:
     writers = guard.writers_of(home)
     writers.end()
     rerun.remove_folders(home, writers)
-    if script_site.has_started and not script_site.console.is_launched:
+    # A launcher on this machine says this itself, but `degan hosts` cannot see the files.
+    if script_site.has_started and (not script_site.console.is_launched or environment.LAUNCHED in os.environ):
         run, settings, worker = home.parent, script_site.settings, script_site.worker
         for line in summary.of_files(run, settings, script_site.folder, script_site.began_s, worker):
             script_site.console.warn(line)

@@ -117,6 +117,8 @@ def tally(comparisons: Sequence[Comparison | None]) -> str:
     counts = Counter(comparison.outcome for comparison in comparisons if comparison)
     if len(counts) == 1 and counts.total() > 1:
         outcome, number = counts.popitem()
+        if outcome == "unclear":
+            return f"{WORDS[outcome]} for {'either worker' if number == 2 else f'any of the {number:,} workers'}"
         return f"{WORDS[outcome]} for {'both' if number == 2 else f'all {number:,}'} workers"
     *first, last = [f"{WORDS[outcome]} for {many(counts[outcome], 'worker')}" for outcome in WORDS if counts[outcome]]
     return " and ".join(filter(None, [", ".join(first), last]))

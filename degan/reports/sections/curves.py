@@ -50,7 +50,9 @@ def quality(run: Run) -> list[Block]:
         None if name is None else _metric_chart(run, name, HEIGHT_BESIDE_SAMPLES if _has_samples(run) else svg.HEIGHT)
     )
     if name is None or chart is None:
-        return [next(_training_charts(run), "No evaluation yet.")]
+        is_script = run.experiment is not None and run.experiment.is_script
+        missing = "No scores yet: a script reports them with degan.score." if is_script else "No evaluation yet."
+        return [next(_training_charts(run), missing)]
 
     points = facts.curve(run, name)
     last = points[-1]

@@ -199,7 +199,7 @@ def metric_caveats(records: Records) -> list[str]:
     values = {worker: value for worker, line in lines.items() if (value := as_finite(line.get("value"))) is not None}
     if values and (basis := utility_basis(lines[min(values, key=values.__getitem__)])):
         lowest = "the lowest " if len(set(values.values())) > 1 else ""
-        notes.append(f"{lowest}utility: {basis}; other samples give another value")
+        notes.append(f"{lowest}utility is the accuracy of a small classifier {basis}; it varies with the samples")
     return notes
 
 

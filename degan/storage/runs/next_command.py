@@ -20,7 +20,9 @@ def after_finish(folder: Path, settings: Experiment, code: str | None = None) ->
         return ""
 
     if settings.classifier is not None:
-        purpose, command, file = "export the model", "export", "model.safetensors"
+        # A checkpoint's keys have a prefix, so the script's `load_state_dict` refuses that file.
+        purpose = "get a file for load_state_dict" if settings.is_script else "export the model"
+        command, file = "export", "model.safetensors"
     else:
         # The samples of a custom dataset need not be images.
         purpose, command = "generate samples", "generate"

@@ -97,12 +97,12 @@ def test_lines_of_two_hosts_in_one_file_stay_whole(tmp_path, monkeypatch):
 
 
 def test_the_reason_of_a_worker_is_in_its_last_words(tmp_path):
-    """It says why it ends on its standard error, not in its log."""
     watched = followed(tmp_path, Near("a", "a"))
     there = tmp_path / "there" / "a"
     (there / "run" / "w0" / "log.txt").write_text("2026-12-22 10:00:00 waiting for worker 1\n")
-    (there / "w0.txt").write_text("waiting for worker 1\ndegan.worker: correct the host\n")
     watched.start()
+    with open(there / "run" / "w0" / "log.txt", "a") as log:
+        log.write("degan.worker: correct the host\n")
     (there / "w0.exit").write_text("2\n")
     watched.close()
     (worker,) = watched.newly_ended()
@@ -112,7 +112,7 @@ def test_the_reason_of_a_worker_is_in_its_last_words(tmp_path):
 def test_a_process_that_keeps_a_worker_out_is_not_the_restarted_worker(tmp_path):
     (worker,) = followed(tmp_path, Near("a", "a")).workers
     for code, adopted in ((None, None), (1, 77), (-9, 77), (2, None)):
-        worker.note({"code": code, "pid": 77, "said": []})
+        worker.note({"code": code, "pid": 77})
         assert worker.adopted_pid == adopted
 
 

@@ -43,6 +43,8 @@ def work(number, config, out):
             signal.pause()
         print("degan.worker: no pictures in /größe", file=sys.stderr)
         return 2
+    print("the loss is 0.25", flush=True)
+    print("a library warns", file=sys.stderr)
     shutil.copy(config, out / "experiment.yaml")
     import degan.settings
     from degan.settings.security import read_secrets
@@ -126,7 +128,13 @@ def test_a_run_comes_whole_and_leaves_nothing(launch):
     run = read_run(launch.folder / "run")
     assert {number: worker.step for number, worker in run.workers.items()} == {0: 20, 1: 20}
     assert "2 workers start in run" in (launch.folder / "run" / "log.txt").read_text()
-    assert launch.left == []
+    assert "the loss is 0.25\na library warns\n" in (launch.folder / "run" / "w1" / "log.txt").read_text()
+    assert launch.left == [] and ".run.0" not in text
+
+    # Neither refusal sends the user to the other.
+    for words in ([], ["--resume"]):
+        code, text = launch.run("end", "smoke", *words)
+        assert code == 2 and "another --out" in text and "resume it" not in text, text
 
 
 def test_the_reason_of_a_worker_comes_before_its_folder_goes(launch):

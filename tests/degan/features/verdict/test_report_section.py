@@ -31,6 +31,7 @@ def of(overall, own=None, step=1000):
         ([of(GAIN, LOSS)], "on its own 1 class it was a loss: 97.0% alone"),
         ([of(GAIN), of(UNCLEAR), of(GAIN)], "a gain for 2 workers and no clear gain or loss for 1 worker."),
         ([of(GAIN, LOSS)] * 4, "a gain for all 4 workers; on a worker's own classes it was a loss for all 4 workers."),
+        ([of(UNCLEAR)] * 3, "was no clear gain or loss for any of the 3 workers."),
         ([Verdict(step=1, why_not="no labels")] * 2, "No verdict: no labels."),
     ],
 )
