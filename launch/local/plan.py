@@ -312,7 +312,9 @@ def check_same_settings(before: Experiment, now: Experiment, folder: Path) -> No
         was, value = old.get(key, MISSING), new.get(key, MISSING)
         if was == value or (key == "run.steps" and value > was) or (key == "name" and now.has_epsilon):
             continue
-        fix = "it may be raised, not lowered" if key == "run.steps" else "resume with the run's own settings"
+        fix = "resume with the run's own settings, or with a higher run.steps"
+        if key == "run.steps":
+            fix = "it may be raised, not lowered"
         raise UsageError(f"{key}: {_format_value(value)}, but the run in {folder} has {_format_value(was)}; {fix}")
 
 

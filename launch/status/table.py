@@ -284,7 +284,7 @@ def remarks(rows: Sequence[WorkerRow]) -> list[str]:
 def likeness_of(rows: Sequence[WorkerRow]) -> list[str]:
     """The DINOv2 figures of the worst worker, and in what they are far from real images."""
     figures = likeness.of_run(rows[0].records) if rows else None
-    return figures.sentences if figures else []
+    return [f"{figures.text}.", *filter(None, [figures.warning])] if figures else []
 
 
 def symptoms_of(rows: Sequence[WorkerRow]) -> list[symptoms.Symptom]:
@@ -367,8 +367,9 @@ def format_table(rows: Sequence[WorkerRow], columns: Sequence[Column] = FINAL_CO
     if sys.stdout.isatty():
         width = shutil.get_terminal_size((width, 0)).columns
     titles, lines = grid_lines(rows, column_widths(rows, _relabel(rows, visible_columns(rows, columns))), width)
-    best_notes = [note for row in rows[:1] if columns is FINAL_COLUMNS and (note := facts.best_note(row.records))]
-    below = [*remarks(rows), *best_notes, *(symptom.sentence for symptom in symptoms_of(rows))]
+    is_final = bool(rows) and columns is FINAL_COLUMNS
+    notes = [facts.evaluator_note(rows[0].settings), facts.best_note(rows[0].records)] if is_final else []
+    below = [*remarks(rows), *filter(None, notes), *(symptom.sentence for symptom in symptoms_of(rows))]
     fill = textwrap.TextWrapper(width, break_on_hyphens=False).fill
     return "\n".join([*map(fill, likeness_of(rows)), *titles, *lines, *map(fill, below)])
 

@@ -70,8 +70,11 @@ def utilities(run: Run) -> list[Block]:
         return []
     keys = sorted(rows)
     names = class_names(run, max(map(len, rows.values())))
-    matrix = Matrix([name for *_, name in keys], names, by_position([rows[key] for key in keys]), percent, darkest=1.0)
-    aside = "Accuracy on each class of held-out data, after training on samples or real data. A dash: no test samples."
+    cells = by_position([rows[key] for key in keys])
+    matrix = Matrix([name for *_, name in keys], names, cells, percent, darkest=1.0)
+    aside = "Accuracy on each class of held-out data, after training on samples or real data."
+    if len(cells) < len(keys) * len(names):
+        aside += " A dash: no test samples."
     return [matrix.table("Utility by class", aside)]
 
 

@@ -23,7 +23,7 @@ def traffic(run: Run) -> list[Block]:
         return []
     sentence = f"{byte_size(sent)} sent {total_qualifier(run)}"
     if full := facts.total(run, "full_exchange_bytes"):
-        sentence += f", 1/{short(full / sent)} of the {byte_size(full)} of a full exchange"
+        sentence += f"; a full exchange takes {byte_size(full)}, {short(full / sent)} times as much"
     return [Heading("Bytes"), f"{sentence}."]
 
 

@@ -33,7 +33,7 @@ def _likeness(run: Run) -> list[Block]:
     aside = "The distance is better when lower; precision (realism) and recall (variety) when higher. "
     aside += "From the newest evaluation, and of several models the one with the greatest distance."
     table = Table(["by DINOv2", *names], [["samples", *values], ["real images", *reals]], aside=aside)
-    return [table, Alert([figures.sentence]) if figures.sentence else None]
+    return [table, Alert([figures.warning]) if figures.warning else None]
 
 
 def _warnings(run: Run) -> list[str]:

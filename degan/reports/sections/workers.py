@@ -146,14 +146,17 @@ def _metric_columns(run: Run, name: str) -> Iterator[Column]:
 
 def _notes(run: Run, names: list[str]) -> Iterator[str]:
     """What the metrics mean, and their caveats."""
-    for kind in dict.fromkeys(map(metrics.kind_of, names)):
-        yield from filter(None, (kind.note, kind.caution))
-    if any(facts.floor(run, name) is not None for name in names):
+    kinds = dict.fromkeys(map(metrics.kind_of, names))
+    for kind in kinds:
+        # A caution recommends the DINOv2 distance.
+        yield from filter(None, (kind.note, "" if metrics.DISTANCE in kinds else kind.caution))
+    with_floor = [name for name in names if name == facts.primary_metric(run) or facts.has_curve(run, name)]
+    if any(facts.floor(run, name) is not None for name in with_floor):
         yield "A floor is the value that real samples score."
     if not names:
         return
-    yield from (f"{note[:1].upper()}{note[1:]}." for note in filter(None, [facts.best_note(run)]))
-    yield from (f"{note}." for note in facts.metric_caveats(run))
+    for note in filter(None, [facts.evaluator_note(run.experiment), facts.best_note(run), *facts.metric_caveats(run)]):
+        yield f"{note[:1].upper()}{note[1:]}."
     if searched := facts.copy_search_note(run):
         yield f"{searched.capitalize()}."
     for name in names:

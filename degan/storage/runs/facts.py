@@ -20,6 +20,7 @@ from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import NamedTuple, TypeVar
 
+from degan.settings import Experiment
 from degan.storage.runs import metrics
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import Records, SeriesPoint, Sum, WorkerRecord, as_count, as_finite
@@ -173,13 +174,22 @@ def best(run: Run, name: str) -> EvaluationPoint | None:
 
 
 def best_note(records: Records) -> str:
-    """How the best value of the primary metric was chosen; "" if none was chosen."""
+    """How the best value of the primary metric was chosen; "" if there was no choice."""
+    if not has_curve(records, primary_metric(records) or ""):
+        return ""
     if records.best_steps:
         unit = "round" if has_rounds(records) else "step"
         return f"the best is the test value of the {unit} that was best on validation data"
     if any(len(steps) > 2 for steps in records.measures.get(primary_metric(records) or "", {}).values()):
         return "the best is chosen on the test data, so it is optimistic; set data.validation"
     return ""
+
+
+def evaluator_note(settings: Experiment | None) -> str:
+    """Why only one of several workers has metrics; "" if all have them."""
+    if settings is None or settings.workers == 1 or not settings.evaluates_once:
+        return ""
+    return "the workers share one generator, so only the first evaluates it"
 
 
 def metric_caveats(records: Records) -> list[str]:
@@ -198,8 +208,8 @@ def metric_caveats(records: Records) -> list[str]:
     lines = records.details.get(metrics.UTILITY.key, {})
     values = {worker: value for worker, line in lines.items() if (value := as_finite(line.get("value"))) is not None}
     if values and (basis := utility_basis(lines[min(values, key=values.__getitem__)])):
-        lowest = "the lowest " if len(set(values.values())) > 1 else ""
-        notes.append(f"{lowest}utility is the accuracy of a small classifier {basis}; it varies with the samples")
+        lowest = "lowest " if len(set(values.values())) > 1 else ""
+        notes.append(f"the {lowest}utility is the accuracy of a classifier {basis}; it varies with the samples")
     return notes
 
 

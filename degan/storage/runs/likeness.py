@@ -61,6 +61,12 @@ class Likeness(NamedTuple):
             reasons.append("they miss most of the data's variety (recall)")
         return f"The samples are far from real images: {'; '.join(reasons)}." if reasons else ""
 
+    @property
+    def warning(self) -> str:
+        """`sentence`, with advice for whoever trains the model."""
+        is_far = self.sentence and not math.isnan(self.distance.real)
+        return f"{self.sentence} A short run often ends so; try a higher run.steps." if is_far else self.sentence
+
 
 def of_values(values: Mapping[str, float | None]) -> Likeness | None:
     """The figures among an evaluation's values by name; None if they were not measured."""

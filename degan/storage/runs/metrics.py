@@ -174,7 +174,7 @@ VARIETY = MetricKind(
     "variety_dinov2",
     "variety",
     better="higher",
-    note="Variety is the distance from a sample to its nearest neighbour, relative to real images (1 is ideal).",
+    note="Variety is the distance between neighbouring samples (1 for real images); it shows only a collapse.",
 )
 COVERAGE = MetricKind(
     "coverage",

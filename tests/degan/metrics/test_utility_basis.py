@@ -35,8 +35,6 @@ def test_the_record_the_table_and_evaluate_have_the_samples_and_the_interval(tmp
     records = Records()
     for worker, value in enumerate((0.9, metric.value)):
         records.add_metric({"step": 1, "worker": worker, "metric": "utility", "value": value, **metric.details})
-    assert facts.metric_caveats(records)[0].startswith(
-        f"the lowest utility is the accuracy of a small classifier {basis}"
-    )
+    assert facts.metric_caveats(records)[0].startswith(f"the lowest utility is the accuracy of a classifier {basis}")
     checkpoint_metrics._print_metrics("w0", 0, 1, [metric], is_json=False)
     assert basis in capsys.readouterr().out

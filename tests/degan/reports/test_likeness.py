@@ -158,10 +158,25 @@ def test_the_three_figures_come_first_with_what_they_mean_and_the_leak(tmp_path)
     summary = " ".join(table.format_table(rows).split())
     assert summary.startswith(f"{FIGURES} {FAR}") and "distance 20.0 (real 21.0)" in table.line(rows[0])
     for text in (top, summary):
+        assert "higher run.steps" in text
         assert "The test set leaks on worker 1 (29% of its images" in text and "remove the duplicates" in text
 
     titles, rows = compare_tables.runs_table(compare_data.read([tmp_path / "run", make_run(tmp_path / "old")]))
     assert {row[titles.index("DINOv2 recall (real)")] for row in rows} == {"0.05 (0.90)", DASH}
+
+
+def test_notes_explain_only_what_is_shown(tmp_path):
+    run = with_figures(tmp_path / "run")
+    run.best_steps[0] = 1000
+    rows = [WorkerRow(worker, 1000, run, "finished", settings=run.experiment) for worker in run.workers.values()]
+    # The utility was measured once, so no best value is shown, and the trusted distance is already there.
+    for text in (Page(run_page(run)).text, table.format_table(rows)):
+        assert "best is" not in text and "the one to trust" not in text and "evaluates it" not in text
+
+
+def test_a_page_says_why_one_worker_has_the_metrics(tmp_path):
+    run = read_run(make_run(tmp_path / "run", "run.metrics=[dinov2]"))
+    assert "only the first evaluates it" in Page(run_page(run)).text
 
 
 def test_a_run_near_real_images_without_a_leak_has_no_sentence(tmp_path):

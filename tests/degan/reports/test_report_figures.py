@@ -115,7 +115,7 @@ def test_the_best_value_stands_beside_the_last(tmp_path):
 def test_the_bytes_stand_beside_those_of_a_full_exchange(tmp_path):
     lines = {w: [line_of(w, step, full_exchange_bytes=80_000 * step) for step in STEPS] for w in (0, 1)}
     text = text_of(write_run(tmp_path / "run", lines=lines))
-    assert "160 kB sent by all workers, 1/40 of the 6.4 MB of a full exchange" in text
+    assert "160 kB sent by all workers; a full exchange takes 6.4 MB, 40 times as much" in text
 
 
 def test_a_chart_of_zeros_is_left_out(tmp_path):
