@@ -199,7 +199,7 @@ PREDICTED = ("predicted_sent_bytes", "predicted_received_bytes")
 
 
 def row_of(worker: int = 0, without: tuple[str, ...] = (), measures: dict | None = None, **changes) -> WorkerRow:
-    """A row of eleven lines: 10 steps in 8 s over all, 9 steps in 3.6 s over the newest ten."""
+    """A row of eleven lines: 12 steps in 9 s over all, 9 steps in 3.6 s over the newest ten."""
     record = WorkerRecord(worker)
     line = {key: value for key, value in (STATS | changes).items() if key not in without}
     for step, ago_s in ((2, 8.0), *((step, 0.4 * (12 - step)) for step in range(3, 12))):
@@ -234,7 +234,7 @@ def test_each_column_where_somebody_leads(other, counted):
     )
     title, _, number = counted.partition(" ")
     assert cells(row, table.FINAL_COLUMNS) == [
-        *(("worker", "w0"), ("state", "training"), ("step", "12/60"), ("steps/s", "1.25"), (title, number)),
+        *(("worker", "w0"), ("state", "training"), ("step", "12/60"), ("steps/s", "1.33"), (title, number)),
         *(("late", "2"), ("sent", "3.15 MB"), ("predicted", "2.1 MB"), ("received", "1.54 kB")),
         # Late answers have a count of their own: they are no drops.
         *(
@@ -264,7 +264,7 @@ def test_the_summary_without_rounds():
     above, titles, text = table.format_table([row_of(without=(*ROUNDS, *PREDICTED))]).splitlines()
     assert " ".join(titles.split()) == "worker state step steps/s sent received distance best floor"
     assert above == "classifier".rjust(titles.index("distance") + len("distance"))
-    assert " ".join(text.split()) == "w0 training 12/60 1.25 3.15 MB 1.54 kB 40 40 3.5"
+    assert " ".join(text.split()) == "w0 training 12/60 1.33 3.15 MB 1.54 kB 40 40 3.5"
     assert len(titles) <= 80 and len(text) <= 80
 
 
