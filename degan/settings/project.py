@@ -169,7 +169,9 @@ class _Search:
         used = {one for path in self.found for one in (path, *path.parents)}
         for folder in {self._root, self._main.parent}:
             for path in map(folder.joinpath, os.listdir(folder) if os.access(folder, os.R_OK) else ()):
-                if path not in used and path.name != "__pycache__" and (os.path.isdir(path) or path.suffix in TYPES):
+                # The settings of an experiment file arrive without the file.
+                is_expected = path in used or path.name in ("__pycache__", FILE)
+                if not is_expected and (os.path.isdir(path) or path.suffix in TYPES):
                     self._reasons.setdefault(path, _why_not(path) or "neither imported nor named")
         names: dict[str, list[str]] = {}
         for path in sorted(self._reasons.keys() - used, key=lambda path: (len(path.parts), path)):

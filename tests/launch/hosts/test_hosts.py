@@ -311,7 +311,7 @@ import os, pathlib, sys, torch, degan
 worker, model = os.environ["DEGAN_WORKER"], torch.nn.Linear(1, 1, bias=False)
 torch.nn.init.zeros_(model.weight)
 for epoch in degan.rounds(model, samples=1, rounds=2):
-    model.weight.data += int(worker)
+    model.weight.data += int(worker) + 1
     print("epoch", epoch, "of", worker, file=sys.stderr)
 print(f"the weight is {model.weight.item():.3f}")
 pathlib.Path("result.txt").write_text(worker)
@@ -327,7 +327,7 @@ def test_a_script_on_hosts_keeps_its_output_and_its_files(sshds, tmp_path):
     assert one.end() == 0, one.text
     for worker in range(3):
         log = (tmp_path / "run" / f"w{worker}" / "log.txt").read_text()
-        assert log.count(f"epoch 1 of {worker}\n") == log.count("the weight is 2.000\n") == 1, log
+        assert log.count(f"epoch 1 of {worker}\n") == log.count("the weight is 4.000\n") == 1, log
     # Only the two workers of host0 share a folder.
     assert len(re.findall("warning of w[02]: .* has written result.txt after another worker", one.text)) == 1, one.text
     place = re.search("has written stay on host1, in (.*)", one.text)[1]
