@@ -59,7 +59,7 @@ def hosts():
     """Two network namespaces that reach each other."""
     made = Namespaces(2)
     try:
-        made.open()
+        made.open(is_distant=False, seed=0)
         yield made
     except subprocess.CalledProcessError as error:
         pytest.skip(f"no network namespaces here: {error.stderr.strip()}")
