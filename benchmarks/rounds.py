@@ -67,7 +67,8 @@ class Still:
     sample_shape = (1, 28, 28)
     classes, samples, rate, latent = 10, 1, 0.0, 0
     trained_modules: dict = {}
-    starts_alike, own_pass, summed = True, None, None
+    starts_alike = True
+    own_pass = summed = carried = None
 
     def __init__(self, values: int):
         self.size, self.sizes = values, {"network": values}
