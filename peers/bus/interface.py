@@ -204,8 +204,11 @@ class Bus(Protocol):
             BusError: as in `publish`.
         """
 
-    def leave_report(self, report: bytes, seconds: float) -> None:
+    def leave_report(self, report: bytes, seconds: float, may_replace: bool = True) -> None:
         """Write a report for external observers that outlives this incarnation. Needs no lease.
+
+        Args:
+            may_replace: whether it replaces an earlier report of this worker.
 
         Raises:
             BusError: as in `publish`.

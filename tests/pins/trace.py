@@ -63,7 +63,7 @@ class Trace:
         before(MemoryBus, "publish", lambda bus, entries: self._sent(entries))
         before(MemoryBus, "send", lambda bus, peer, entries: self._sent(entries))
         before(MemoryBus, "post", lambda bus, round, entries, kept, board="": self._once(f"post {board}".strip()))
-        before(MemoryBus, "leave_report", lambda bus, report, seconds: self._reported(json.loads(report)))
+        before(MemoryBus, "leave_report", lambda bus, report, *_: self._reported(json.loads(report)))
 
     def begin(self, worker: int) -> None:
         """Record the calling thread as this worker."""

@@ -163,7 +163,7 @@ class MemoryBus:
     def mark_finished(self, note: bytes, seconds: float) -> None:
         self._hub.marks[self.worker] = note
 
-    def leave_report(self, report: bytes, seconds: float) -> None:
+    def leave_report(self, report: bytes, seconds: float, may_replace: bool = True) -> None:
         pass  # Nobody looks into a process from outside.
 
     def finished(self) -> dict[int, bytes]:

@@ -74,8 +74,9 @@ def _setup() -> Setup:
 
 
 class _Bus(MemoryBus):
-    def leave_report(self, report, seconds):
-        self._hub.reports[self.worker] = json.loads(report)
+    def leave_report(self, report, seconds, may_replace=True):
+        if may_replace or self.worker not in self._hub.reports:
+            self._hub.reports[self.worker] = json.loads(report)
 
     def tell(self, news):
         self._hub.news[self.worker] = json.loads(news)

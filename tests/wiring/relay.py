@@ -128,7 +128,7 @@ class _TappedBus(MemoryBus):
     def tell(self, news):
         self._seen.statuses.append(json.loads(news))
 
-    def leave_report(self, report, seconds):
+    def leave_report(self, report, seconds, may_replace=True):
         self._seen.reports.append(json.loads(report))
 
     def mark_finished(self, note, seconds):

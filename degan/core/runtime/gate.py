@@ -242,7 +242,7 @@ class Gate:
         self._admit(kind, EVERYBODY, answer)
         self._bus.mark_finished(answer, seconds)
 
-    def leave_report(self, report: bytes, seconds: float) -> None:
+    def leave_report(self, report: bytes, seconds: float, may_replace: bool = True) -> None:
         fields = json.loads(report)
         metrics = fields.get("metrics", {}) if "metrics" in self._allowed else {}
         fields["metrics"] = outgoing_fields.filter_metrics(metrics, self._allowed)
@@ -250,7 +250,7 @@ class Gate:
             self._admit_parts(kind.parts(fields), EVERYBODY, "report")
         report = msgspec.json.encode(fields)
         self._admit("report", EVERYBODY, report)
-        self._bus.leave_report(report, seconds)
+        self._bus.leave_report(report, seconds, may_replace)
 
     def close(self) -> None:
         try:

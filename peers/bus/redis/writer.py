@@ -118,10 +118,12 @@ class Writer:
 
         self._node.with_retries(write, "write its finish mark")
 
-    def leave_report(self, report: bytes, seconds: float) -> None:
+    def leave_report(self, report: bytes, seconds: float, may_replace: bool = True) -> None:
         key = self._keys.report(self._worker)
         value = bytes(self._authenticator.encrypt_field(key, "", report))
-        self._node.with_retries(lambda: self._node.client.set(key, value, ex=int(seconds)), "leave its report")
+        self._node.with_retries(
+            lambda: self._node.client.set(key, value, ex=int(seconds), nx=not may_replace), "leave its report"
+        )
 
     def publish(self, entries: Iterable[tuple[bytes, Buffer]]) -> None:
         self._append_next(self._keys.out(self._worker, self._incarnation), entries)

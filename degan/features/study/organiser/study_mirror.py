@@ -101,7 +101,10 @@ def _is_lost(stored: SiteRecord, current: SiteRecord) -> bool:
     """Whether the relay no longer has a site's report, and has no newer record from that site."""
     if current.state in ("missing", "no answer"):
         return True
-    if current.state not in remote.DISCONNECTED or current.report or current.step > stored.step:
+    new, old = current.report, stored.report
+    # A site that has lost its folder replaces a lost report by one without metrics.
+    is_substitute = new is not None and old is not None and bool(old.metrics) and not (new.metrics or new.has_failed)
+    if current.state not in remote.DISCONNECTED or new and not is_substitute or current.step > stored.step:
         return False
     return (
         current.provenance is not None

@@ -83,7 +83,9 @@ def send(bus: Bus, workload: Workload, run: Path, step: int | None) -> None:
     marked = final_model.own_provenance(bus, settings)
     record = attendance.read(home, settings.run.log_every)
     if marked is not None and not marked.is_taken and record.giver is not None and not (home / STATS).exists():
-        # This seat has trained in another folder, and that report describes the model.
+        # This seat has trained in another folder, perhaps on today's test samples, so only that folder's report has
+        # valid metrics. If it never arrived, the organiser gets one without, and need not wait.
+        _store(bus, _with_attendance(SiteReport(step=step, took_part=0), record), marked, may_replace=False)
         return
     report = _with_attendance(_build_report(workload, run, step), record)
     # The metrics belong to the current weights, even if the finish mark lists different weights.
@@ -103,8 +105,9 @@ def send_failure(bus: Bus, settings: Experiment, home: Path, facts: Mapping[str,
         _store(bus, _failure_report(home, settings.run.log_every), provenance.of(settings, bus.worker, facts))
 
 
-def _store(bus: Bus, report: SiteReport, own_provenance: provenance.Provenance) -> None:
-    bus.leave_report(msgspec.json.encode(msgspec.structs.replace(report, provenance=own_provenance)), MARK_TTL_S)
+def _store(bus: Bus, report: SiteReport, own_provenance: provenance.Provenance, may_replace: bool = True) -> None:
+    encoded = msgspec.json.encode(msgspec.structs.replace(report, provenance=own_provenance))
+    bus.leave_report(encoded, MARK_TTL_S, may_replace)
 
 
 def _failure_report(home: Path, log_every: int) -> SiteReport:

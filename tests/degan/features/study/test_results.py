@@ -10,6 +10,7 @@ import pytest
 import degan.settings
 from degan.core.runtime import final_model
 from degan.core.runtime.connect import fingerprint
+from degan.features.study.records import sites
 from degan.features.study.site import site_report
 from degan.storage.runs import attendance, polled, provenance
 from degan.storage.runs.journal import Journal
@@ -183,17 +184,25 @@ def test_sites_that_share_a_run_folder_report_their_own_figures(study, tmp_path)
     assert study.report() == 0 and figures(study) == [("berlin", 2), ("hamburg", 1)]
 
 
-def test_a_finished_seat_that_takes_the_model_into_a_new_folder_keeps_its_report(study, tmp_path):
+@pytest.mark.parametrize("holder", ["relay", "organiser", "nobody"])
+def test_a_finished_seat_that_takes_the_model_into_a_new_folder_keeps_its_report(study, tmp_path, holder):
     berlin, hamburg, *_ = invited(study)
     for site in (berlin, hamburg):
         site.finish(1)
+    if holder == "organiser":
+        assert study.report() == 0
+    if holder != "relay":
+        del study.hub.reports[berlin.worker], study.hub.news[berlin.worker]
     journal = Journal(tmp_path / "second", berlin.worker, print)
     journal.folder.mkdir(parents=True)
     journal.metric(STEPS, STEPS, "accuracy", figure("berlin", 2), 0.0)
     attendance.Attendance(giver=0).write(journal.folder)
     with berlin.bus() as bus:
         site_report.send(bus, berlin.setup, tmp_path / "second", STEPS)
-    assert study.report() == 0 and figures(study) == [("berlin", 1), ("hamburg", 1)]
+    kept = [] if holder == "nobody" else [("berlin", 1)]
+    assert study.report() == 0 and figures(study) == [*kept, ("hamburg", 1)]
+    # The organiser waits for a finished site until it has a report.
+    assert sites.read(study.out).sites[berlin.worker].report is not None
 
 
 def test_a_repeated_command_leaves_no_further_copy(study):
