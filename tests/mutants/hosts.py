@@ -26,11 +26,11 @@ MUTANTS = (
         FLEET + "test_lines_of_two_hosts_in_one_file_stay_whole",
     ),
     Mutant(
-        "the end of a worker's log hides the reason of its end",
-        "launch/hosts/fleet.py",
-        "return self._last_output or super().last_lines()",
-        "return super().last_lines() or self._last_output",
-        FLEET + "test_the_reason_of_a_worker_is_in_its_last_words",
+        "a worker's output is deleted with its host's folder",
+        "launch/hosts/agent.py",
+        'log = home / "run" / f"w{number}" / LOG',
+        'log = home / f"w{number}.txt"',
+        "tests/launch/hosts/test_hosts_run.py::test_a_run_comes_whole_and_leaves_nothing",
     ),
     Mutant(
         "a host is watched after the end of its run",

@@ -231,7 +231,9 @@ def test_the_leader_sees_a_verdict_only_where_the_study_collects_them(make, stac
     bus_of(stack, invite(study, "berlin")).leave_report(
         msgspec.json.encode(SiteReport(step=100, took_part=90, verdict=GAIN)), 60
     )
-    bus_of(stack, invite(study, "paris")).leave_report(msgspec.json.encode(SiteReport(step=7, took_part=7)), 60)
+    paris = bus_of(stack, invite(study, "paris"))
+    for step in (7, 8):
+        paris.leave_report(msgspec.json.encode(SiteReport(step=step, took_part=7)), 60, may_replace=False)
     capsys.readouterr()
     assert main(["status", "study.yaml"]) == 0
     text = capsys.readouterr().out
