@@ -18,7 +18,8 @@ def killed_in_stream(route: str) -> Scenario:
     everyone, others = [0, 1, 2], [0, 2]
 
     def run(trial: Trial) -> None:
-        with trial.fleet(3, mode="streaming_diloco", settings=(*SETTINGS, f"mode.route={route}")) as fleet:
+        # The clock sets the pace. A slowed worker would sleep for several passes, which counts as a pause.
+        with trial.fleet(3, mode="streaming_diloco", settings=(*SETTINGS, f"mode.route={route}"), pace=1) as fleet:
             fleet.start_all(until_step=2)
             code = fleet.incarnation(1).end(120)
             killed_at = time.monotonic()
