@@ -118,9 +118,9 @@ class Trial:
         """All have ended with exit code 0."""
         self.expect(not any(codes), f"exit codes {codes}: {_last_words(fleet, codes)}")
 
-    def check_end(self, fleet: Fleet, is_alike: bool = False) -> None:
+    def check_end(self, fleet: Fleet, is_alike: bool = False, timeout_s: float = 40.0) -> None:
         """All stop together, with exit code 0, with nothing lost or doubled."""
-        codes = fleet.stop()
+        codes = fleet.stop(timeout_s)
         self.check_codes(fleet, codes)
         self.check_losses(fleet)
         if is_alike and not any(codes):

@@ -233,7 +233,9 @@ def slow(slack: str, mode: str = "partial_exchange") -> Scenario:
                 trial.expect(share <= 0.1, f"the others lost {100 * share:.0f}% of their rate to waiting")
             live = [line["live_peers"] for line in fleet.stats(0)]
             trial.expect(min(live) == 2, "a slow worker was taken for dead")
-            trial.check_end(fleet)
+            # All stop after the same step, so the slow worker first takes the steps that it is behind.
+            behind = max(fleet.step(0), fleet.step(1)) - fleet.step(2)
+            trial.check_end(fleet, timeout_s=40 + 2 * max(0, behind) * (ended - slowed) / 12)
 
     return Scenario(
         3,
