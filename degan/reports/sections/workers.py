@@ -156,7 +156,8 @@ def _notes(run: Run, names: list[str]) -> Iterator[str]:
     if not names:
         return
     for note in filter(None, [facts.evaluator_note(run.experiment), facts.best_note(run), *facts.metric_caveats(run)]):
-        yield f"{note[:1].upper()}{note[1:]}."
+        # A note that begins with a metric's name keeps the user's spelling, such as mAP.
+        yield f"The {note.removeprefix('the ')}." if note.startswith("the ") else f"{note}."
     if searched := facts.copy_search_note(run):
         yield f"{searched.capitalize()}."
     for name in names:

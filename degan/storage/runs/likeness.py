@@ -65,7 +65,7 @@ class Likeness(NamedTuple):
     def warning(self) -> str:
         """`sentence`, with advice for whoever trains the model."""
         is_far = self.sentence and not math.isnan(self.distance.real)
-        return f"{self.sentence} A short run often ends so; try a higher run.steps." if is_far else self.sentence
+        return f"{self.sentence} Try a longer run, with a higher run.steps." if is_far else self.sentence
 
 
 def of_values(values: Mapping[str, float | None]) -> Likeness | None:
