@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+
 import msgspec
 import numpy as np
 import pytest
@@ -21,7 +23,7 @@ from peers.session.lease import LeaseKeeper
 from peers.wire.header import decode_header
 from tests.degan.library.teams import Team, settings_of
 from tests.support.federations import Fleet, assert_same_model, experiment
-from tests.support.fleets import memory_buses
+from tests.support.fleets import HANG_S, memory_buses
 from tests.support.learner_views import model_of
 
 RUN = {"steps": 2, "log_every": 1, "evaluate_every": 0, "snapshot_every": 0, "record": True}
@@ -99,16 +101,26 @@ def test_without_its_lease_a_site_sends_no_seed_and_all_train_again(monkeypatch)
 
 def test_a_sum_of_too_few_is_never_opened_and_their_updates_serve_the_next_round(monkeypatch):
     fleet = Fleet(secure(experiment(3, local_steps=1)), memory_buses(3))
-    answer_attempts = SecureMember._answer_attempts
+    answer_attempts, masked = SecureMember._answer_attempts, SecureMember.masked
+    has_masked = [threading.Event() for _ in range(3)]
+
+    def noted(member, *arguments):
+        has_masked[member._me].set()
+        return masked(member, *arguments)
 
     def absent_at_first(member, start, cohort):
-        return (member._me, start.round) != (2, 1) and answer_attempts(member, start, cohort)
+        if (member._me, start.round) != (2, 1):
+            return answer_attempts(member, start, cohort)
+        # The refusal voids the round at once, and a slower worker 1 would never take part in it.
+        assert has_masked[1].wait(HANG_S)
+        return False
 
+    monkeypatch.setattr(SecureMember, "masked", noted)
     monkeypatch.setattr(SecureMember, "_answer_attempts", absent_at_first)
     assert_same_model(fleet.run(2))
     assert fleet.stats[0]["void_rounds"] == 1 and fleet.drawn == [[1, 0]] * 3
     sent = [decode_header(header) for _, header, _ in fleet.buses[0]._hub.streams[1, "life-1", 0].entries]
-    assert [header.r for header in sent if header.k == "seed"] == [2]
+    assert [(one.k, one.r) for one in sent] == [("masked", 1), ("decline", 1), ("masked", 2), ("seed", 2)]
 
 
 @pytest.mark.slow
