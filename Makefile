@@ -30,7 +30,7 @@ help:
 	@echo "make mutants     realistic bugs in copies of the code, each of which a test must catch"
 	@echo "make bench       the benchmarks, one after the other, with nothing else running (about half an hour, more with DEGAN_TEST_DATA)"
 	@echo "make quality     image quality against bytes sent (hours; you can stop it and start it again)"
-	@echo "make chaos       every fault of the table, injected into real workers (about half an hour)"
+	@echo "make chaos       every fault of the table, injected into real workers (about an hour on two cores)"
 	@echo "make soak        an hour with a random fault a minute, and a run without any to compare"
 	@echo "make clean       remove what the other targets made (the virtual environment and $(RUN))"
 

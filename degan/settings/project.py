@@ -171,7 +171,7 @@ class _Search:
             for path in map(folder.joinpath, os.listdir(folder) if os.access(folder, os.R_OK) else ()):
                 # The settings of an experiment file arrive without the file.
                 is_expected = path in used or path.name in ("__pycache__", FILE)
-                if not is_expected and (os.path.isdir(path) or path.suffix in TYPES):
+                if not is_expected and (_has_entries(path) if os.path.isdir(path) else path.suffix in TYPES):
                     self._reasons.setdefault(path, _why_not(path) or "neither imported nor named")
         names: dict[str, list[str]] = {}
         for path in sorted(self._reasons.keys() - used, key=lambda path: (len(path.parts), path)):
@@ -297,6 +297,11 @@ def _why_not(path: Path, is_imported: bool = False) -> str:
     if os.path.isfile(path / FILE) and any(path.glob("w[0-9]*/log.txt")):
         return "runs"
     return next((why for why, marks in MARKS.items() if any(os.path.exists(path / one) for one in marks)), "")
+
+
+def _has_entries(folder: Path) -> bool:
+    """Whether a folder holds anything; one that cannot be read may."""
+    return not os.access(folder, os.R_OK) or bool(os.listdir(folder))
 
 
 def _has_secret(path: Path) -> bool:

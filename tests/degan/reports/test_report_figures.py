@@ -118,6 +118,11 @@ def test_the_bytes_stand_beside_those_of_a_full_exchange(tmp_path):
     assert "160 kB sent by all workers; a full exchange takes 6.4 MB, 40 times as much" in text
 
 
+def test_a_note_keeps_the_spelling_of_a_custom_metric(tmp_path):
+    text = text_of(write_run(tmp_path / "run", metrics=[metric(40, 0, "mAP↑*", 0.5) | {"left_out": 3}]))
+    assert "mAP leaves out up to 3 test cases" in text
+
+
 def test_a_chart_of_zeros_is_left_out(tmp_path):
     lines = {w: [line_of(w, step, staleness_mean=0.0, staleness_max=0) for step in STEPS] for w in (0, 1)}
     html = html_of(write_run(tmp_path / "run", lines=lines))

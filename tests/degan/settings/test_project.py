@@ -177,6 +177,12 @@ def test_a_data_root_that_is_a_package_sends_only_its_modules():
     assert names(pack("data.root=data")) == {"train.py", "data/__init__.py", "data/a/load.py"}
 
 
+def test_an_empty_folder_is_not_listed_as_left_out():
+    write({"train.py": "", "notes/a.txt": ""})
+    Path("runs").mkdir()
+    assert list(pack().left_out.values()) == [["notes"]]
+
+
 def test_exclude_wins():
     write({"train.py": "import lib.a, local", "local.py": "", "lib/a.py": "", "lib/logs/a.yaml": "", "lib/b.json": ""})
     packed = pack("project={include: [lib/b.json], exclude: [logs/, local.py, 'lib/*.json']}")

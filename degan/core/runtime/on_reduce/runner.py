@@ -78,7 +78,8 @@ class ReducedRoundsRunner(PeerRunner[Group]):
         # The latest finished round, and the number of sequential local steps that have been merged.
         self._round = self._steps = 0
         self._asked = self._answered = self._void_rounds = 0
-        work = f"trains for {mode.local_time_s:g} s" if mode.local_time_s else f"takes {steps} local steps"
+        counted = f"takes {steps} local step{'' if steps == 1 else 's'}"
+        work = f"trains for {mode.local_time_s:g} s" if mode.local_time_s else counted
         moved_mb = 2 * self._shared.plan.payload_bytes * (1 - 1 / settings.workers) / 1e6
         log(
             f"all-reduce: per round a worker receives and sends at most {moved_mb:,.3f} MB each; "

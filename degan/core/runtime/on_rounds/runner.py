@@ -127,7 +127,8 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         self._last_served: tuple[int, int] | None = None
         needed = protocol.requirements(learner, found)
         time_s = optional_settings(settings.mode).local_time_s
-        work = protocol.work or (f"trains for {time_s:g} s" if time_s else f"takes {steps} local steps")
+        counted = f"takes {steps} local step{'' if steps == 1 else 's'}"
+        work = protocol.work or (f"trains for {time_s:g} s" if time_s else counted)
         log(
             f"per round a worker receives {needed.step_bytes / 1e6:,.3f} MB and sends "
             f"{link.layout.payload_bytes(protocol.answer_kind) / 1e6:,.3f} MB; {needed}; this worker {work} per round"
