@@ -15,6 +15,8 @@ from degan.reports.text import DASH, short
 
 # With more than MAX_NUMBERED_COLUMNS columns, cells have no room for a number, and only MAX_TITLES titles are shown.
 MAX_NUMBERED_COLUMNS, MAX_TITLES = 16, 4
+# With more columns, a row does not fit a narrow screen, and wraps there.
+MAX_NARROW_COLUMNS = 5
 # Beyond this many rows or columns, adjacent ones are merged.
 MAX_SIZE = 100
 
@@ -52,7 +54,8 @@ class Matrix:
             for row, name in enumerate(self.rows)
         ]
         if self._shows_values:
-            return Table(["", *self.columns], rows, title, aside, "matrix")
+            css = "matrix stacked" if len(self.columns) > MAX_NARROW_COLUMNS else "matrix"
+            return Table(["", *self.columns], rows, title, aside, css)
 
         every = math.ceil(len(self.columns) / MAX_TITLES)
         head = [Cell(names[0], span=len(names)) for names in _chunks(self.columns, every)]

@@ -55,13 +55,14 @@ def test_each_page_shows_its_results_without_errors_or_the_network(tmp_path):
     assert errors == [] and [url for url in requests if not url.startswith(("file:", "data:"))] == []
 
 
-def test_a_verdict_is_neither_cut_off_nor_broken_within_a_word(tmp_path):
+def test_a_verdict_and_a_table_by_class_are_neither_cut_off_nor_broken_within_a_word(tmp_path):
     from playwright.sync_api import sync_playwright
 
     run = make_run(tmp_path / "run")
     doubtful = msgspec.structs.replace(LOSS, doubt="the test samples come from too few patients for an interval")
     for worker in (0, 1):
         verdict.write(run / f"w{worker}", of(GAIN, doubtful))
+    write_lines(run / "metrics.jsonl", [{"step": 1, "worker": 0, "metric": "utility_by_class", "value": [1.0] * 10}])
     assert main(["report", str(run)]) == 0
 
     with sync_playwright() as playwright, open_browser(playwright) as browser:
@@ -69,7 +70,8 @@ def test_a_verdict_is_neither_cut_off_nor_broken_within_a_word(tmp_path):
         page.goto((run / "report.html").as_uri())
         for width in (400, 1200):
             page.set_viewport_size({"width": width, "height": 900})
-            assert page.eval_on_selector("#verdict .scroll", "box => box.scrollWidth <= box.clientWidth"), width
+            for box in ("#verdict .scroll", ".card:has-text('Utility by class') .scroll"):
+                assert page.eval_on_selector(box, "box => box.scrollWidth <= box.clientWidth"), (box, width)
             assert page.eval_on_selector("#verdict td", "cell => getComputedStyle(cell).overflowWrap") != "anywhere"
 
 
