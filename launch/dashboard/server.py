@@ -28,9 +28,9 @@ from pathlib import Path
 
 import anyio
 import uvicorn
-from anyio.to_thread import run_sync
 from markupsafe import Markup
 from starlette.applications import Starlette
+from starlette.concurrency import run_in_threadpool
 from starlette.middleware import Middleware
 from starlette.middleware.trustedhost import TrustedHostMiddleware
 from starlette.requests import Request
@@ -139,7 +139,7 @@ async def _stream_changes(request: Request, get_parts: Callable[[], dict[str, Pa
     sent_s = time.monotonic()
     while not await request.is_disconnected():
         try:
-            parts = await run_sync(get_parts)
+            parts = await run_in_threadpool(get_parts)
         except NOT_FOUND_ERRORS:
             yield "event: gone\ndata: \n\n"
             return
