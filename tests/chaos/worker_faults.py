@@ -135,7 +135,8 @@ def rejoins_slowly(mode: str) -> Scenario:
             fleet.incarnation(1).end()
             fleet.until_log(0, "alone since")
             link = fleet.links[1, 0]
-            link.weather = Weather(bytes_per_s=SLOW_JOIN_BYTES[mode] / (10 * lease_s))
+            # A download may spread over several connections.
+            link.weather = Weather(bytes_per_s=SLOW_JOIN_BYTES[mode] / (10 * lease_s), is_shared=True)
             fleet.resume(1)
             began = fleet.until_log(0, "worker 1 was restarted")
             fleet.wait(lambda: "joins at" in fleet.text(1) or "is back" in fleet.text(0), "the join", 40 * lease_s)

@@ -33,6 +33,7 @@ class Weather:
     Attributes:
         latency_s, jitter_s: added to each way: latency plus or minus a random part of jitter; order is kept.
         bytes_per_s: of each direction of each connection.
+        is_shared: the connections that are sending in one direction divide `bytes_per_s` among them.
         reset_every_bytes: a connection is reset each time that so many bytes have passed the link.
         corrupt_every_bytes: one bit is flipped in every so many bytes towards the client.
         is_deaf: nothing passes towards the server.
@@ -48,6 +49,7 @@ class Weather:
     is_deaf: bool = False
     is_silent: bool = False
     refuses: bool = False
+    is_shared: bool = False
 
 
 CLEAR = Weather()
@@ -75,6 +77,8 @@ class Link:
         self._tasks: set[asyncio.Task] = set()
         self._writers: set[asyncio.StreamWriter] = set()
         self._next_reset = self._next_flip = 0
+        # How many connections are sending, by whether they send towards the client.
+        self._sending = {False: 0, True: 0}
 
     @property
     def weather(self) -> Weather:
@@ -170,7 +174,7 @@ class Link:
                 while self._weather.is_silent if is_towards_client else self._weather.is_deaf:
                     await self._changed.wait()
                 if self._weather.bytes_per_s:
-                    await asyncio.sleep(len(data) / self._weather.bytes_per_s)
+                    await self._send(len(data), is_towards_client)
                 self.passed_bytes += len(data)
                 if self._is_time_to_reset():
                     return
@@ -185,6 +189,15 @@ class Link:
         finally:
             reading.cancel()
             await asyncio.gather(reading, return_exceptions=True)
+
+    async def _send(self, size_bytes: int, is_towards_client: bool) -> None:
+        """Wait for as long as the bandwidth needs for so many bytes."""
+        self._sending[is_towards_client] += 1
+        sharing = self._sending[is_towards_client] if self._weather.is_shared else 1
+        try:
+            await asyncio.sleep(sharing * size_bytes / self._weather.bytes_per_s)
+        finally:
+            self._sending[is_towards_client] -= 1
 
     def _is_time_to_reset(self) -> bool:
         every = self._weather.reset_every_bytes
