@@ -77,8 +77,8 @@ class NeighbourReader(ServerReader):
     def _follow(self, peer: int, incarnation: str) -> None:
         """Do nothing: a board has no cursor, and the peer's lease gives its first round."""
 
-    def _watch(self, leases: Mapping[int, Lease | None]) -> None:
-        super()._watch(leases)
+    def _watch(self, leases: Mapping[int, Lease | None], known: Mapping[int, str]) -> None:
+        super()._watch(leases, known)
         self._states.note_leases(leases)
         self._lease.merge_heartbeats(lease for lease in leases.values() if lease is not None)
         self._update_reachability()
@@ -101,7 +101,8 @@ class NeighbourReader(ServerReader):
 
     def _read(self, timeout_s: float) -> bool:
         if self._states.has_unread_leases(self._server_peers):
-            self._watch(self._read_leases())
+            known = self._roster.incarnations()
+            self._watch(self._read_leases(), known)
             if self._states.has_unread_leases(self._server_peers):
                 timeout_s = min(timeout_s, SHORT_READ_TIMEOUT_S)
         return self._read_boards(timeout_s)
@@ -140,7 +141,7 @@ class NeighbourReader(ServerReader):
             return
         self._states.put(peer, posted.round, messages)
 
-    def _drop(self, peer: int, reason: str) -> None:
+    def _drop(self, peer: int, reason: str, incarnation: str | None = None) -> None:
         """Drop a peer whose lease is gone, after checking its board for a goodbye if the server responds."""
         record = self._roster.peers[peer]
         if not self._outage.is_on and record.takes_part:
@@ -149,7 +150,7 @@ class NeighbourReader(ServerReader):
             )
             if peer in posted and _is_goodbye(posted[peer]):
                 self._decode_round(peer, posted[peer])
-        super()._drop(peer, reason)
+        super()._drop(peer, reason, incarnation)
 
 
 def _is_goodbye(posted: PostedRound) -> bool:

@@ -98,12 +98,13 @@ class ServerReader:
         """
         try:
             if (polled_at := time.monotonic()) >= self._next_poll:
+                known = self._roster.incarnations()
                 if leases := self._read_leases():
                     self._round_trip_s = min(self._round_trip_s, time.monotonic() - polled_at)
                 if self._outage.is_on:
                     # Redis may have lost its leases, so give the heartbeats time to rewrite them.
                     self._grace_until = time.monotonic() + heartbeat_s(self._lease_s) + 1.0
-                self._watch(leases)
+                self._watch(leases, known)
                 self._next_poll = time.monotonic() + self.poll_s
             self._read(timeout_s)
             self._last_answer = time.monotonic()
@@ -191,13 +192,18 @@ class ServerReader:
 
     # --- membership ---------------------------------------------------------------------------
 
-    def _watch(self, leases: Mapping[int, Lease | None]) -> None:
+    def _watch(self, leases: Mapping[int, Lease | None], known: Mapping[int, str]) -> None:
+        """Update the roster from a poll of the leases.
+
+        Args:
+            known: the peers' incarnations before the poll. A missing lease says nothing about one admitted since.
+        """
         self._roster.note_leases(leases)
         for peer, lease in leases.items():
             if lease is None:
                 if time.monotonic() >= self._grace_until and self._roster.peers[peer].is_here:
                     self._drain()
-                    self._drop(peer, "its lease has expired")
+                    self._drop(peer, "its lease has expired", known.get(peer, ""))
                 continue
 
             is_same_process = self._processes.get(peer) == (lease.host, lease.pid, lease.birth)
@@ -228,9 +234,9 @@ class ServerReader:
             if not self._read(0.01):
                 break
 
-    def _drop(self, peer: int, reason: str) -> None:
+    def _drop(self, peer: int, reason: str, incarnation: str | None = None) -> None:
         """Drop a peer, after all of its entries have been read."""
-        self._roster.drop(peer, reason)
+        self._roster.drop(peer, reason, incarnation)
 
 
 class ReaderThreads:

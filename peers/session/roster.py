@@ -270,10 +270,12 @@ class Roster:
         if should_log:
             self._log(f"worker {number} left after round {last}")
 
-    def drop(self, number: int, reason: str) -> None:
-        """Record that a peer has disappeared without a goodbye."""
+    def drop(self, number: int, reason: str, incarnation: str | None = None) -> None:
+        """Record that a peer, or only this incarnation of it, has disappeared without a goodbye."""
         with self.lock:
             peer = self.peers[number]
+            if incarnation not in (None, peer.incarnation):
+                return
             was_here, peer.is_here = peer.is_here, False
             peer.is_lost = peer.is_lost or was_here
             self.sent_at.pop(number, None)

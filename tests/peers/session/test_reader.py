@@ -149,6 +149,25 @@ def test_a_peer_without_a_lease_is_dropped_once_after_all_its_entries(reader, no
     assert notes.told == [("feed", 1, 1), ("feed", 1, 2), "worker 1 is gone: its lease has expired", ("feed", 2, 1)]
 
 
+@pytest.mark.parametrize("call", ["leases", "receive"])
+def test_a_missing_lease_does_not_drop_an_incarnation_that_is_admitted_after_the_poll(reader, notes, monkeypatch, call):
+    notes.leases = lambda server: ONE_GONE
+    answer = getattr(notes, call)
+
+    def admit_meanwhile(*arguments):
+        notes.roster.admit(1, 5, "b", is_late=True)
+        return answer(*arguments)
+
+    setattr(notes, call, admit_meanwhile)
+    reader.serve(0.2)
+    assert notes.roster.members() == (1, 2) and notes.told == []
+
+    # The next poll is about the new incarnation.
+    setattr(notes, call, answer)
+    play(reader, notes, [(1e12, ONE_GONE)], monkeypatch)
+    assert notes.roster.members() == (2,)
+
+
 def test_a_peer_that_has_said_goodbye_is_not_dropped(reader, notes, monkeypatch):
     notes.roster.leave(1, 7)
     notes.told.clear()
