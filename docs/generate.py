@@ -74,7 +74,13 @@ An experiment is one YAML file. Its blocks are the sections of this page. Where 
   kind does not have, so `--set mode.name=local` works on every experiment. A new algorithm brings its own defaults.
 * Keys that end in `_s` are in seconds, `_h` in hours, and `_bytes` in bytes.
 * All workers must agree on all settings except {private}, and
-  [a site's batch size](data.md#declared-data).
+  [a site's batch size](data.md#declared-data). They also agree on the number of workers that train.
+* Unused settings are not compared. A GAN does not use `optimiser.lr`. A classifier does not use
+  `optimiser.generator_lr`, `optimiser.discriminator_lr` and `optimiser.ema_decay`, unless `one_shot` trains generators
+  beside it. A model with a discriminator does not use `optimiser.ema_decay`.
+* A resumed run must keep the settings on which workers agree, and the batch size. You may raise `run.steps`, and rename
+  a private run. A worker that you resume without a launcher may also change `run.*`, `bus.*`, `mode.standby` and the
+  number of workers.
 """
 
 

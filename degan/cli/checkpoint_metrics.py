@@ -335,9 +335,10 @@ def _evaluate_baselines(run: Path, overrides: list[str], arguments: argparse.Nam
         raise UsageError(f"--baseline compares each worker's own model with training alone; leave {flag} out")
     trained = degan.settings.agreed(load_settings(run))
     settings = degan.settings.load(run / FILE, [*overrides, "run.baseline=true"], is_start=False)
-    for key, value in degan.settings.agreed(settings).items():
+    current = degan.settings.agreed(settings)
+    for key in current | trained:
         # `--samples` may differ only for a classifier, for which it limits the number of test samples.
-        if value != trained.get(key) and not (key == "run.evaluate_samples" and settings.classifier):
+        if current.get(key) != trained.get(key) and not (key == "run.evaluate_samples" and settings.classifier):
             raise UsageError(f"--baseline needs the settings of the training; leave {key} as it was")
 
     verdicts, is_writable = {}, True

@@ -31,6 +31,8 @@ from degan.settings import (
 from degan.settings.schema.base import Added, Private
 from degan.settings.schema.data import SITE_DATASETS, Data, Own
 from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.models import Optimiser
+from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.settings.schema.project import Project
 from degan.settings.schema.script import Script
 from degan.settings.validation import as_tagged_union, field_types, format_value, marked_settings, to_struct
@@ -56,10 +58,8 @@ ALWAYS_SENT = ("connect_timeout_s", "bus.on_isolation", "run.log_every", "run.ba
 
 # Settings that only classifiers, or only GANs, read. Workers that train the other kind need not agree on them.
 CLASSIFIER_SETTINGS = ("classifier", "optimiser.lr")
-GAN_SETTINGS = (
-    *("model", "loss", "discriminator_steps", "regularisation", "conditional"),
-    *("optimiser.generator_lr", "optimiser.discriminator_lr", "optimiser.ema_decay"),
-)
+GAN_RATES = ("optimiser.generator_lr", "optimiser.discriminator_lr", "optimiser.ema_decay")
+GAN_SETTINGS = ("model", "loss", "discriminator_steps", "regularisation", "conditional", *GAN_RATES)
 
 
 def find_experiment(name: str | Path) -> Path:
@@ -140,6 +140,16 @@ def load(
     return _load_file(file, overrides, is_start, code, resumed)
 
 
+def read_blocks(file: Path, is_start: bool = True) -> dict[str, Any]:
+    """What a file sets, without defaults, and with paths for the working directory. Raises UsageError."""
+    data = parse(text_files.read(file, str(file), MAX_FILE_BYTES), str(file))
+    if not isinstance(data, dict):
+        found = "nothing" if data is None else format_value(data)
+        raise SettingsError(f"{file}: expected a block of settings, which begins with name: NAME, found {found}")
+    blocks = migrate_blocks(data, is_start)
+    return relative_paths.rebased(blocks, file.parent, is_start) if file.name == FILE else blocks
+
+
 def _load_file(
     path: Path | None,
     overrides: Sequence[str],
@@ -148,15 +158,9 @@ def _load_file(
     resumed: Callable[[str], Path] | None = None,
 ) -> Experiment:
     file = path or Path()
-    data = {} if path is None else parse(text_files.read(file, str(file), MAX_FILE_BYTES), str(file))
-    if not isinstance(data, dict):
-        found = "nothing" if data is None else format_value(data)
-        raise SettingsError(f"{file}: expected a block of settings, which begins with name: NAME, found {found}")
-    data = migrate_blocks(data, is_start)
+    data = {} if path is None else read_blocks(path, is_start)
     if is_start and overrides:
         data = unfitted(data)
-    if file.name == FILE:
-        data = relative_paths.rebased(data, file.parent, is_start)
     if code and code_option.is_script(code):
         data = script.with_initial_defaults(data, code_option.parse_option(code)[0])
     custom = code_option.algorithms_in(code) if code else algorithms.from_stored_mode(data.get("mode"))
@@ -296,7 +300,7 @@ def dump_for_sites(experiment: Experiment) -> dict[str, Any]:
     Every new setting has one of these markers, so a site with an earlier release meets one only if it has been set.
     """
     values: dict[str, Any] = yaml_text.parse(dump(experiment))
-    for key, default in (_added_defaults(experiment) | marked_settings(Private)).items():
+    for key, default in (_added_defaults(type(experiment.mode)) | marked_settings(Private)).items():
         *path, last = key.split(".")
         block = functools.reduce(lambda outer, name: outer.get(name) or {}, path, values)
         if last in block and block[last] == default and key not in ALWAYS_SENT:
@@ -304,10 +308,11 @@ def dump_for_sites(experiment: Experiment) -> dict[str, Any]:
     return {key: value for key, value in values.items() if value != {}}
 
 
-def _added_defaults(experiment: Experiment) -> dict[str, Any]:
+@functools.cache
+def _added_defaults(mode: type) -> dict[str, Any]:
     # Modes may have different defaults for one name.
     defaults = {key: default for key, default in ONLY_WHEN_SET.items() if not key.startswith("mode.")}
-    return defaults | marked_settings(Added, type(experiment.mode), "mode.")
+    return defaults | marked_settings(Added, mode, "mode.")
 
 
 def changed(experiment: Experiment, **values: Any) -> Experiment:
@@ -342,11 +347,17 @@ def for_sites(experiment: Experiment) -> Experiment:
 def agreed(experiment: Experiment) -> dict[str, Any]:
     """The settings on which all workers must agree: `{"mode.slack": 2, ...}`."""
     flat = _flatten(_to_dict(experiment))
-    unused_prefixes: tuple[str, ...] = CLASSIFIER_SETTINGS if experiment.classifier is None else GAN_SETTINGS
+    unused = set(CLASSIFIER_SETTINGS if experiment.classifier is None else GAN_SETTINGS)
     if experiment.is_paired:
-        unused_prefixes = ("model", "optimiser.ema_decay")
-    shared = {key: value for key, value in flat.items() if key not in PRIVATE and not key.startswith(unused_prefixes)}
-    unset = _added_defaults(experiment)
+        unused = {"model", "optimiser.ema_decay"}
+    elif isinstance(experiment.mode, AtTheEnd) and experiment.mode.has_generators:
+        # Each worker trains a GAN beside its classifier. Like `Added` settings, its rates count only when set.
+        defaults = _flatten(msgspec.to_builtins(Optimiser()), "optimiser")
+        unused -= {key for key in GAN_RATES if flat[key] != defaults[key]}
+
+    omitted = unused.union(PRIVATE)
+    shared = {key: value for key, value in flat.items() if omitted.isdisjoint((key, key.partition(".")[0]))}
+    unset = _added_defaults(type(experiment.mode))
     shared = {key: value for key, value in shared.items() if (key, value) not in unset.items()}
     shared["peers (how many)"] = experiment.workers
     return shared
@@ -412,6 +423,20 @@ def _apply_override(data: dict[str, Any], keys: list[str], value: Any, own: algo
         if is_mode and block.get(last) != value:
             # Some defaults define the algorithm, such as the graph of Epidemic Learning.
             allowed -= algorithms.overridden_defaults(chosen) | algorithms.never_inherited(chosen)
+        before = algorithms.settings_of(block.get(last), own) if is_mode else union[1].get(str(block.get(last)))
+        if before is not None and block[last] != value:
+            allowed -= set(_invalid_defaults(block, before, chosen))
         for key in [key for key in block if key not in allowed]:
             del block[key]
     block[last] = value
+
+
+def _invalid_defaults(block: dict[str, Any], before: type[msgspec.Struct], chosen: Any) -> Iterator[str]:
+    """The keys whose value is the old kind's default, and invalid for the new kind. A stored run has all defaults."""
+    types = field_types(chosen)
+    for field in msgspec.structs.fields(before):
+        if field.name in types and field.name in block and block[field.name] == field.default:
+            try:
+                msgspec.convert(field.default, types[field.name])
+            except msgspec.ValidationError:
+                yield field.name

@@ -2,7 +2,8 @@
 
 They run locally, on remote hosts, or as Slurm jobs, through `degan local`, `degan hosts` or `degan slurm`.
 
-    DIR/experiment.yaml    the settings that all runs begin with
+    DIR/source.yaml        what the user's file sets; each run loads it with the sweep's `--set` and its own values
+    DIR/experiment.yaml    the resolved settings without the grid, which a resumed sweep must repeat
     DIR/sweep.jsonl        a line for each run that has ended: its name, settings, exit code, seconds, and why it failed
     DIR/parts=1,seed=2     the run folders
     DIR/log.txt            the log of the sweep itself
@@ -29,8 +30,9 @@ import degan.settings
 from degan.errors import UsageError
 from degan.reports.pages import compare_data, cross_validation
 from degan.reports.text import byte_size, or_dash, word
-from degan.settings import code_option
+from degan.settings import code_option, yaml_text
 from degan.settings.loading import FILE as SETTINGS
+from degan.settings.loading import read_blocks
 from degan.settings.schema.data import SITE_DATASETS
 from degan.storage.runs import facts, lock, next_command
 from degan.storage.runs.folder import read_run
@@ -50,7 +52,7 @@ from launch.local.plan import Commands, check_same_settings
 from launch.sweep import grid
 from launch.sweep.grid import GridPoint
 
-JOURNAL, PAGE = "sweep.jsonl", "compare.html"
+JOURNAL, PAGE, SOURCE = "sweep.jsonl", "compare.html", "source.yaml"
 # The time a signalled run gets to save, copy its folders from the hosts and write its report, before it is killed.
 GRACE_S = 3600.0
 # When a sweep first shows which runs are still running.
@@ -82,9 +84,11 @@ class Sweep:
     """A checked sweep that has not begun.
 
     Attributes:
-        base: the settings that all runs begin with.
+        base: the settings without the grid; those of one run, if they are invalid without it.
         resume: whether to resume the sweep in `out`.
         code: a file with custom networks and data.
+        source: the blocks of the user's file. Unlike `base` they have no defaults, which may depend on the grid.
+        overrides: the `--set` of all runs.
     """
 
     out: Path
@@ -95,6 +99,8 @@ class Sweep:
     code: str | None = None
     way: RunLauncher = LOCAL
     commands: Commands = field(default_factory=Commands)
+    source: dict[str, Any] = field(default_factory=dict)
+    overrides: tuple[str, ...] = ()
 
     def folder(self, cell: GridPoint) -> Path:
         return self.out / cell.name
@@ -144,16 +150,29 @@ def make(
 
     for point in points:
         file = degan.settings.version_for(file, [*overrides, *point.settings], code, folder_of if resume else None)
+    runs = [degan.settings.load(file, [*overrides, *point.settings], code=code) for point in points]
     # If the grid sets the mode, the base settings are never trained, so they skip the checks for starting a run.
     has_modes = any(setting.startswith("mode.name=") for setting in points[0].settings)
-    base = degan.settings.load(file, overrides, is_start=not has_modes, code=code)
-    for point in points:
-        degan.settings.load(file, [*overrides, *point.settings], code=code)
+    try:
+        base = degan.settings.load(file, overrides, is_start=not has_modes, code=code)
+    except UsageError:
+        # Such as a `--set` of a key that only the grid's models have. A resumed grid may have a new first value.
+        stored = _stored_settings(folder_of(runs[0].name))
+        base = next((one for one in runs if degan.settings.agreed(one) == stored), runs[0])
+
     folder = folder_of(base.name)
     lock.check_free(folder)
     _check_folder(folder, base, resume)
-    code = code if has_modes else code_option.for_workers(code, base)
-    return Sweep(folder, base, points, at_once, resume, code, way, commands or Commands())
+    if not any(one.mode.is_own for one in runs):
+        code = code_option.for_workers(code, base)
+    source = {} if file is None else read_blocks(degan.settings.find_experiment(file))
+    return Sweep(folder, base, points, at_once, resume, code, way, commands or Commands(), source, tuple(overrides))
+
+
+def _stored_settings(folder: Path) -> dict[str, Any]:
+    """The agreed settings of a sweep's or a run's folder; empty if it has none. Raises UsageError."""
+    file = folder / SETTINGS
+    return degan.settings.agreed(degan.settings.load(file, is_start=False)) if file.exists() else {}
 
 
 def _check_folder(folder: Path, base: degan.settings.Experiment, resume: bool) -> None:
@@ -161,7 +180,7 @@ def _check_folder(folder: Path, base: degan.settings.Experiment, resume: bool) -
     if (folder / SETTINGS).exists():
         if not resume:
             raise UsageError(f"{folder} already holds a sweep; choose another --out, or resume it: --resume")
-        before = degan.settings.load(folder / SETTINGS)
+        before = degan.settings.load(folder / SETTINGS, is_start=False)
         check_same_settings(before, base, folder)
         if before.run.steps != base.run.steps:
             # Runs that are finished are not touched again.
@@ -215,12 +234,17 @@ def _run_missing(sweep: Sweep, log: Log) -> int:
         sweep.out.mkdir(parents=True, exist_ok=True)
         # Atomic, so that a sweep that is killed now can be resumed.
         write_atomically(sweep.out / SETTINGS, degan.settings.dump(sweep.base))
+        write_atomically(sweep.out / SOURCE, yaml_text.dump(sweep.source))
     except OSError as error:
         raise UsageError(f"cannot write to {sweep.out}: {error.strerror or error}") from None
     log.log_to(sweep.out / LOG)
     finished = sweep.finished
     waiting = deque(point for point in sweep.cells if point.name not in finished)
     log.log(f"{len(sweep.cells)} runs in {sweep.out}, {len(waiting)} to go, {sweep.at_once} at once")
+    for point in sweep.cells:
+        if keys := _inherited_defaults(sweep, point):
+            log.warn(f"warning: {point.name} keeps the {', '.join(keys)} that it began with; new runs get other values")
+
     running: list[_RunningProcess] = []
     pacer = Pacer(first_s=FIRST_REMINDER_S)
     with Interrupts() as interrupts:
@@ -255,14 +279,29 @@ def _describe_running(running: list[_RunningProcess], waiting: int) -> str:
     return f"running: {runs}; {waiting} more to go"
 
 
+def _inherited_defaults(sweep: Sweep, point: GridPoint) -> list[str]:
+    """The settings in which a stored run differs because it began from the resolved `base`, as up to degan 0.4.0."""
+    with contextlib.suppress(UsageError):
+        if stored := _stored_settings(sweep.folder(point)):
+            old, new = (
+                degan.settings.agreed(
+                    degan.settings.load(sweep.out / name, [*shared, *point.settings], code=sweep.code)
+                )
+                for name, shared in ((SETTINGS, ()), (SOURCE, sweep.overrides))
+            )
+            return [key for key in old | new if stored.get(key) == old.get(key) != new.get(key)]
+    return []
+
+
 def _start(sweep: Sweep, point: GridPoint) -> _RunningProcess:
     folder = sweep.folder(point)
-    overrides = [part for setting in point.settings for part in ("--set", setting)]
+    name, shared = (SETTINGS, ()) if _inherited_defaults(sweep, point) else (SOURCE, sweep.overrides)
+    overrides = [part for setting in (*shared, *point.settings) for part in ("--set", setting)]
     launcher = sweep.way
     resume = launcher.resume if (folder / launcher.mark).exists() else ()
     output = sweep.out / f"{point.name}.log"
     code = code_option.to_args(sweep.code)
-    args = [str(sweep.out / SETTINGS), "--out", str(folder), *overrides, *code, *launcher.options, *resume]
+    args = [str(sweep.out / name), "--out", str(folder), *overrides, *code, *launcher.options, *resume]
     with open(output, "wb") as file:
         process = processes.start([*sweep.commands.launch, launcher.command, *args], file)
     return _RunningProcess(point, process, output, time.monotonic())

@@ -113,6 +113,7 @@ class Rendezvous:
             they end the wait.
         newcomers: in a run that takes workers which were not planned; it needs `begin_with`. They are not awaited.
         implied: the values of keys that `agreed` may omit. Other keys depend on them, so an error names only these.
+        also_agreed: like `agreed`, but not compared with a peer of an earlier release, which does not publish them.
 
     Attributes:
         lease: this worker's lease.
@@ -136,6 +137,7 @@ class Rendezvous:
         failed: Callable[[], Collection[int]] = tuple,
         newcomers: DirectoryKeeper | None = None,
         implied: Mapping[str, Any] = MappingProxyType({}),
+        also_agreed: dict[str, Any] | None = None,
     ):
         self._newcomers = newcomers
         self._unplanned = range(len(newcomers.directory.planned), newcomers.directory.seats) if newcomers else range(0)
@@ -143,6 +145,7 @@ class Rendezvous:
         self._known_failed = failed
         self._bus = bus
         self._agreed = agreed
+        self._also_agreed = also_agreed
         self._implied = implied
         self._peers = tuple(peer for group in bus.servers for peer in group if peers is None or peer in peers)
         self._all_workers = frozenset({bus.worker, *self._peers} if workers is None else range(workers))
@@ -182,6 +185,8 @@ class Rendezvous:
             DuplicateError: the number is in use.
         """
         hello = {"agreed": self._agreed, "checkpoints": checkpoints, "peer_info": self._peer_info}
+        if self._also_agreed is not None:
+            hello["also_agreed"] = self._also_agreed
         self.lease.claim(msgpack.packb(hello), checkpoints or [0])
         if self._newcomers is not None:
             self._newcomers.start()
@@ -542,15 +547,16 @@ class Rendezvous:
 
     def _check(self, peer: int, lease: Lease, hello: dict[str, Any]) -> list[int] | None:
         """Return the checkpoints of a peer with the same experiment; None if it differs or has not published yet."""
+        also_agreed = self._also_agreed or {}
         try:
-            theirs = hello["agreed"]
+            theirs = {**hello["agreed"], **hello.get("also_agreed", also_agreed)}
             checkpoints = [int(step) for step in hello["checkpoints"]]
             self._peer_infos[peer] = dict(hello["peer_info"])
         except (KeyError, TypeError, ValueError, OverflowError):
             return None
-        if not isinstance(theirs, dict) or not all(isinstance(key, str) for key in theirs):
+        if not all(isinstance(key, str) for key in theirs):
             return None
-        ours, theirs = {**self._implied, **self._agreed}, {**self._implied, **theirs}
+        ours, theirs = {**self._implied, **self._agreed, **also_agreed}, {**self._implied, **theirs}
         different = sorted(key for key in ours.keys() | theirs.keys() if ours.get(key) != theirs.get(key))
         if different:
             named = [key for key in different if key in self._implied] or different[:3]
@@ -572,7 +578,8 @@ class Rendezvous:
     def _disagreement(self, peer: int, theirs: Mapping[str, Any], message: str) -> DisagreementError:
         error = DisagreementError(message)
         error.peer = peer
-        error.ours = {key: self._agreed.get(key) for key in theirs}
+        ours = self._agreed | (self._also_agreed or {})
+        error.ours = {key: ours.get(key) for key in theirs}
         error.theirs = theirs
         return error
 

@@ -9,7 +9,9 @@ FEDERATED = f"{REACH}[federated-all]"
 MULTI = f"{REACH}[multi_discriminator-all]"
 RANGES = "tests/degan/settings/test_settings_ranges.py"
 BORDER = f"{RANGES}::test_a_value_at_the_border_is_taken_as_it_is"
-AGREED = "tests/degan/settings/test_settings_agreed.py::test_every_setting_that_is_not_private_is_agreed_on"
+AGREED = "tests/degan/settings/test_settings_compared.py::test_every_setting_is_compared_as_the_page_promises"
+UNDIGESTED = "tests/degan/compat/test_undigested_settings.py"
+SWEEP = "tests/launch/sweep/test_run_settings.py"
 INCARNATIONS = "tests/degan/worker/test_worker_incarnations.py"
 DOCTOR = "tests/degan/worker/test_doctor_figures.py"
 PARTIAL = "degan/core/runtime/on_all/exchange_options.py"
@@ -44,6 +46,76 @@ MUTANTS = (
         "PRIVATE = tuple(marked_settings(Private))",
         'PRIVATE = (*marked_settings(Private), "mode.codec")',
         AGREED,
+    ),
+    Mutant(
+        "an unused setting hides those that begin with its name",
+        "degan/settings/loading.py",
+        'omitted.isdisjoint((key, key.partition(".")[0]))',
+        "key not in PRIVATE and not key.startswith(tuple(unused))",
+        AGREED,
+    ),
+    Mutant(
+        "the rates of one_shot's generators are not compared",
+        "degan/settings/loading.py",
+        " and experiment.mode.has_generators:",
+        " and False:",
+        AGREED,
+    ),
+    Mutant(
+        "a hello has only what the digests have",
+        "degan/core/runtime/meeting.py",
+        "also_agreed=undigested(agreed)",
+        "also_agreed={}",
+        AGREED,
+    ),
+    Mutant(
+        "a released site is taken to have the default rates",
+        "peers/session/rendezvous.py",
+        'hello.get("also_agreed", also_agreed)',
+        'hello.get("also_agreed", {})',
+        f"{UNDIGESTED}::test_a_released_site_and_a_new_one_accept_each_other",
+    ),
+    Mutant(
+        "a GAN's lr_scale changes stored digests",
+        "degan/storage/runs/provenance.py",
+        "agreed = digested(",
+        "agreed = dict(",
+        f"{UNDIGESTED}::test_the_digests_are_the_released_ones",
+    ),
+    Mutant(
+        "a released checkpoint takes any rates",
+        "degan/storage/artifacts/checkpoints.py",
+        "stored_in(checkpoint.home.parent, current)",
+        "undigested(current)",
+        f"{UNDIGESTED}::test_only_a_released_checkpoint_has_the_value_of_its_folder",
+    ),
+    Mutant(
+        "a result with other rates counts",
+        "degan/storage/runs/provenance.py",
+        ' and self.rates in ("", current.rates)',
+        "",
+        f"{UNDIGESTED}::test_a_result_counts_unless_it_is_known_to_have_another_value",
+    ),
+    Mutant(
+        "a sweep's runs inherit the defaults of its file's mode",
+        "launch/sweep/run.py",
+        "yaml_text.dump(sweep.source)",
+        "degan.settings.dump(sweep.base)",
+        f"{SWEEP}::test_each_run_has_the_settings_of_degan_local",
+    ),
+    Mutant(
+        "a begun run of a released sweep gets new defaults",
+        "launch/sweep/run.py",
+        "if _inherited_defaults(sweep, point) else",
+        "if False else",
+        f"{SWEEP}::test_in_a_released_sweep_only_a_begun_run_keeps_inherited_defaults",
+    ),
+    Mutant(
+        "a new mode inherits a default that it cannot take",
+        "degan/settings/loading.py",
+        "set(_invalid_defaults(block, before, chosen))",
+        "set()",
+        f"{SWEEP}::test_stored_settings_drop_a_default_that_another_mode_lacks",
     ),
     Mutant(
         "the last of two equal keys counts",

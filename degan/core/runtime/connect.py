@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgpack
 
 import degan.settings
+from degan.compat.undigested_settings import digested
 from degan.core.runtime.gate import Gate
 from degan.core.runtime.requirements import Requirements
 from degan.settings.credentials import access_of
@@ -258,4 +259,4 @@ def injected_attack(bus: Bus, log: Callable[[str], None]) -> Attack | None:
 
 def fingerprint(agreed: dict[str, Any]) -> bytes:
     """An 8-byte hash of `agreed_values()`, sent in every message header."""
-    return hashlib.blake2b(msgpack.packb(sorted(agreed.items())), digest_size=8).digest()
+    return hashlib.blake2b(msgpack.packb(sorted(digested(agreed).items())), digest_size=8).digest()

@@ -152,11 +152,9 @@ def own_provenance(bus: Bus, settings: Experiment) -> Provenance | None:
 def finished_with_other_settings(bus: Bus, settings: Experiment) -> list[str]:
     """The seats that have finished this experiment before the seats or a setting outside its identity changed."""
     all_marks = provenance.read_marks(settings, bus.finished()).values()
-    experiment = provenance.experiment_digest(settings)
+    current = provenance.of(settings, 0)
     seats = provenance.seats_of(settings)
-    earlier = {
-        one.seat for one in _provenances(one for one in all_marks if not one.fits) if one.experiment == experiment
-    }
+    earlier = {one.seat for one in _provenances(one for one in all_marks if not one.fits) if one.is_of(current)}
     return [seat for seat in seats if seat in earlier]
 
 
@@ -273,7 +271,7 @@ def reoffer(
     }
     offers = _fetch_offers(bus, settings, same_model, layout, BOARD)
     holder = next((offer.worker for offer in offers if offer.weights == own_model.weights), None)
-    kept = {name: getattr(previous, name) for name in ("is_taken", *Account._fields) if previous}
+    kept = {name: getattr(previous, name) for name in ("is_taken", "rates", *Account._fields) if previous}
     expected = msgspec.structs.replace(provenance.of(settings, bus.worker, facts, models), **kept)
     must_mark = holder is None or bus.worker not in by_slot or by_slot[bus.worker].provenance != expected
     # One copy is enough, unless it is in our slot: a new mark would no longer point to it.

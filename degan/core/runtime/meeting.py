@@ -11,6 +11,7 @@ import contextlib
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+from degan.compat.undigested_settings import digested, undigested
 from degan.core.runtime.connect import directory_of, fingerprint, node_addresses
 from degan.core.runtime.context import Context
 from degan.core.runtime.first_weights import InitialWeights
@@ -117,7 +118,7 @@ class Meeting(Generic[Pattern]):
             keeper = keeper_of(directory, context.home, bus, settings.bus.lease_s, context.log)
         self.rendezvous = Rendezvous(
             bus,
-            agreed,
+            digested(agreed),
             options,
             context.log,
             self._fail,
@@ -131,6 +132,7 @@ class Meeting(Generic[Pattern]):
             absent=lambda: deployment.absent(bus, context.learner),
             failed=lambda: deployment.failed(bus),
             newcomers=keeper,
+            also_agreed=undigested(agreed),
         )
 
     @property

@@ -28,7 +28,10 @@ REPORT_KINDS = {
     "data": "metrics",
 }
 DATA_FIELDS = ("method", "classes", "parts", "is_partial", "has_changed")
-PROVENANCE_FIELDS = ("experiment", "terms", "seat", "classes", "models", "is_taken", "unit", "epsilon", "attendance")
+PROVENANCE_FIELDS = (
+    *("experiment", "terms", "rates", "seat", "classes"),
+    *("models", "is_taken", "unit", "epsilon", "attendance"),
+)
 VERDICT_FIELDS: tuple[str, ...] = ("step", "why_not", "overall", "own", "batches", "best_batches", "seeds", "unseen")
 # The second follows from the study's settings alone.
 VERDICT_FIELDS += ("personal", "has_equal_shards")

@@ -47,9 +47,9 @@ class RebuiltModel(NamedTuple):
 
 def experiment_marks(bus: Bus, settings: Experiment) -> dict[int, FinishMark]:
     """The marks of this experiment by slot, including marks from before a change of the seats."""
-    experiment = provenance.experiment_digest(settings)
+    current = provenance.of(settings, 0)
     by_slot = provenance.read_marks(settings, bus.finished())
-    return {slot: one for slot, one in by_slot.items() if one.provenance and one.provenance.experiment == experiment}
+    return {slot: one for slot, one in by_slot.items() if one.provenance and one.provenance.is_of(current)}
 
 
 def rebuild(

@@ -27,6 +27,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 
 from degan.compat.checkpoint_format_1 import OUTDATED, upgrade
+from degan.compat.undigested_settings import stored_in, undigested
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.history import History
 from degan.errors import DamagedError, UsageError
@@ -63,6 +64,7 @@ class Checkpoint:
         agreed: the settings of its experiment (`config.agreed`).
         frozen: the parameters that `model` omits, if they are to be saved separately; `values` has their digest.
         home: the worker's folder; set only if the checkpoint was read from disk.
+        has_rates: whether `agreed` covers `degan.compat.undigested_settings`; not up to degan 0.4.0.
     """
 
     step: int
@@ -72,6 +74,7 @@ class Checkpoint:
     agreed: dict[str, Any]
     frozen: dict[str, torch.Tensor] = field(default_factory=dict)
     home: Path | None = None
+    has_rates: bool = True
 
     def with_frozen(self, network: torch.nn.Module) -> dict[str, torch.Tensor]:
         """Return `model` plus the frozen parameters that it omits, taken from `network` or else from disk.
@@ -189,6 +192,7 @@ class Checkpoints:
             "step": checkpoint.step,
             "files": digests,
             "agreed": checkpoint.agreed,
+            "has_rates": checkpoint.has_rates,
             "values": checkpoint.values,
         }
         manifest["sum"] = _manifest_checksum(manifest)
@@ -297,7 +301,13 @@ def read(folder: Path) -> Checkpoint:
         raise DamagedError(f"{folder} is not a complete checkpoint ({error})") from None
     optimiser = {name: tensor for name, tensor in optimiser.items() if name not in manifest.get(OUTDATED, ())}
     return Checkpoint(
-        int(manifest["step"]), model, optimiser, manifest["values"], manifest["agreed"], home=folder.parent.parent
+        int(manifest["step"]),
+        model,
+        optimiser,
+        manifest["values"],
+        manifest["agreed"],
+        home=folder.parent.parent,
+        has_rates=bool(manifest.get("has_rates")),
     )
 
 
@@ -322,8 +332,11 @@ def check_same_experiment(checkpoint: Checkpoint, agreed: dict[str, Any], where:
     ignored += ("name",) if agreed.get("privacy.epsilon") else ()
     current = {key: value for key, value in json.loads(json.dumps(agreed)).items() if not key.startswith(ignored)}
     stored = {key: value for key, value in checkpoint.agreed.items() if not key.startswith(ignored)}
+    if not checkpoint.has_rates and checkpoint.home is not None:
+        stored |= stored_in(checkpoint.home.parent, current)
+    only_when_set = ONLY_WHEN_SET.keys() | undigested(current).keys()
     for key in sorted(current.keys() | stored.keys()):
-        if current.get(key) != stored.get(key) and (key in stored or current[key] or key in ONLY_WHEN_SET):
+        if current.get(key) != stored.get(key) and (key in stored or current[key] or key in only_when_set):
             raise UsageError(
                 f"{where} belongs to another experiment: {key} is {stored.get(key)!r} there and "
                 f"{current.get(key)!r} here; restore that setting, or choose another --out"

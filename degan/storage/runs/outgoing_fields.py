@@ -133,7 +133,7 @@ def classify_bundle(facts: Mapping[str, Any]) -> Parts:
 
 # --- hello ----------------------------------------------------------------------------------------------
 
-HELLO_FIELDS = ("agreed", "checkpoints", "peer_info")
+HELLO_FIELDS = ("agreed", "also_agreed", "checkpoints", "peer_info")
 # The message kind of each field. `noise` is a random name.
 PEER_INFO_KINDS = {"samples": "samples", "histogram": "histogram", "card": "card", "noise": "card"}
 # The values that workers compare, besides settings and value ranges, each with its message kind. The data format is
@@ -159,7 +159,7 @@ def classify_hello(hello: Mapping[str, Any], settings: Collection[str]) -> Parts
     yield from unlisted(hello, HELLO_FIELDS, "hello")
     for name, value in hello["peer_info"].items():
         yield PEER_INFO_KINDS.get(name, f"{name} in a hello"), value
-    for name, value in hello["agreed"].items():
+    for name, value in [*hello["agreed"].items(), *hello.get("also_agreed", {}).items()]:
         yield "hello" if name in settings else _kind_of_entry(name, value), {name: value}
 
 

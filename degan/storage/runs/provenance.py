@@ -24,6 +24,7 @@ import msgpack
 import msgspec
 
 import degan.settings
+from degan.compat.undigested_settings import digested, undigested
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.values import Count
 
@@ -73,6 +74,7 @@ class Provenance(msgspec.Struct, frozen=True, omit_defaults=True):
         unit: the unit of the sums that it has released under `privacy.epsilon`; None in a mark of degan 0.3.0.
         epsilon: what its ledger has charged for these sums; None in the mark of an earlier release.
         attendance: the packed `degan.storage.runs.leader_record.LeaderRecord`; "" if it has none.
+        rates: the digest of the settings that the other digests omit; "" in a record of degan 0.4.0 or earlier.
     """
 
     experiment: str
@@ -84,6 +86,11 @@ class Provenance(msgspec.Struct, frozen=True, omit_defaults=True):
     unit: Unit | None = None
     epsilon: Annotated[float, msgspec.Meta(ge=0)] | None = None
     attendance: str = ""
+    rates: str = ""
+
+    def is_of(self, current: Provenance) -> bool:
+        """Whether this result belongs to the experiment of `current`."""
+        return self.experiment == current.experiment and self.rates in ("", current.rates)
 
 
 class FinishMark(NamedTuple):
@@ -117,7 +124,8 @@ def training_seats(settings: Experiment) -> list[str]:
 
 def experiment_digest(settings: Experiment) -> str:
     """The digest of `Provenance.experiment`."""
-    relevant = {key: value for key, value in degan.settings.between_workers(settings).items() if key not in FREE}
+    agreed = digested(degan.settings.between_workers(settings))
+    relevant = {key: value for key, value in agreed.items() if key not in FREE}
     return digest_of([relevant, settings.security.inputs])
 
 
@@ -140,11 +148,14 @@ def of(
         facts: the metadata that all workers agree on, including the class names.
     """
     seats = seats_of(settings)
-    terms = digest_of([degan.settings.between_workers(settings), seats])
+    agreed = degan.settings.between_workers(settings)
+    terms = digest_of([digested(agreed), seats])
     classes = {name: value for name, value in facts.items() if name.startswith(CLASSES_PREFIX)}
     classes_digest = digest_of(classes) if classes else ""
+    seat = seat_of(settings, worker)
+    rates = digest_of(undigested(agreed))
     return Provenance(
-        experiment_digest(settings), terms, seat_of(settings, worker), classes_digest, dict(models), is_taken, unit
+        experiment_digest(settings), terms, seat, classes_digest, dict(models), is_taken, unit, rates=rates
     )
 
 
@@ -184,13 +195,13 @@ def read_marks(settings: Experiment, raw_marks: Mapping[int, bytes]) -> dict[int
                 provenance = msgspec.json.decode(text, type=Provenance)
             except (msgspec.DecodeError, ValueError):
                 continue
-            fits = fits and provenance.experiment == expected.experiment
+            fits = fits and provenance.is_of(expected)
         marks[slot] = FinishMark(incarnation.decode(errors="replace"), provenance, fits)
     return marks
 
 
 def _fingerprint(agreed: Mapping[str, Any]) -> bytes:
-    return hashlib.blake2b(msgpack.packb(sorted(agreed.items())), digest_size=FINGERPRINT_BYTES).digest()
+    return hashlib.blake2b(msgpack.packb(sorted(digested(agreed).items())), digest_size=FINGERPRINT_BYTES).digest()
 
 
 def with_provenance(news: bytes, provenance: Provenance, incarnation: str) -> bytes:
@@ -221,7 +232,7 @@ def select_current(settings: Experiment, found: Mapping[str, Provenance]) -> dic
     until enough sites to train have a result with the new `terms`, and afterwards only if it has the same weights.
     """
     ours = of(settings, 0)
-    matching = {seat: one for seat, one in found.items() if one.experiment == ours.experiment}
+    matching = {seat: one for seat, one in found.items() if one.is_of(ours)}
     newest = [one for one in matching.values() if one.terms == ours.terms]
     is_superseded = len(newest) >= min(2, settings.bus.begin_with or settings.workers)
     confirmed = {one.models[RESULT] for one in newest if RESULT in one.models}

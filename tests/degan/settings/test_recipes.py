@@ -102,7 +102,7 @@ def test_the_photo_recipe_is_the_measured_experiment_and_follows_the_size_and_th
 
 
 def test_a_sweep_over_the_modes_fits_each_run(tmp_path):
-    base = store(tmp_path / "sweep", degan.settings.load(write(tmp_path), ["mode.name=local"], is_start=False))
+    base = store(tmp_path / "sweep", degan.settings.load(write(tmp_path), ["mode.name=federated"], is_start=False))
     assert rule(degan.settings.load(base, ["mode.name=partial_exchange"])) == (6, "gradients", "alternating")
 
 
@@ -123,8 +123,10 @@ def test_a_resumed_run_keeps_its_values(tmp_path, monkeypatch):
     for source in (file, run):
         now = load_experiment(str(source), None, ["run.steps=9999"], None, True, str(run))
         check_same_settings(before, now, run)
-    with pytest.raises(degan.UsageError, match="mode.slack"):
-        check_same_settings(before, load_experiment(str(file), None, ["mode.slack=2"], None, True, str(run)), run)
+    with pytest.raises(degan.UsageError, match="optimiser.lr_scale"):
+        check_same_settings(
+            before, load_experiment(str(file), None, ["optimiser.lr_scale=1"], None, True, str(run)), run
+        )
 
 
 def test_other_peers_are_fitted_again_only_if_their_number_differs(tmp_path):

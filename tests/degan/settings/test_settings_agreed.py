@@ -1,4 +1,4 @@
-"""The agreement of workers that meet: every setting that is not private, by its key, and nothing else."""
+"""The agreement of workers that meet: the kinds of blocks, the other agreed values, and their fingerprint."""
 
 from __future__ import annotations
 
@@ -11,104 +11,24 @@ import pytest
 import torch
 
 import config
-from config import UsageError
 from degan import assemble
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.connect import agreed_values, fingerprint
 from degan.core.runtime.context import Context
-from degan.storage.artifacts.checkpoints import Checkpoint, check_same_experiment
 from degan.storage.runs.folder import Run
 from degan.training.gan_pair import GanPair
 from peers.errors import DisagreementError
-from tests.degan.settings.test_settings_ranges import KINDS, TABLE, USUAL, same
+from tests.degan.settings.test_settings_compared import PRIVATE
+from tests.degan.settings.test_settings_ranges import KINDS, USUAL
 from tests.support.fleets import in_threads, memory_buses
 from tests.support.leaves import leaves, plain, tag_key
 
-# By hand: the settings that each host may have its own way.
-PRIVATE = {
-    *("privacy.budget", "privacy.tick_s"),
-    *("peers", "connect_timeout_s", "device", "data.root", "data.download", "bus.on_isolation", "run.log_every"),
-    *("init_from", "data.group_by", "data.label_file", "data.label_column", "data.label_map"),
-    "data.extra_images",
-    *("data.num_workers", "data.prefetch_factor"),
-    *("data.exclude", "data.masks", "data.part_folders", "data.file_column", "data.part_column"),
-    *("recipe", "fitted"),
-    "run.log",
-    "run.record",
-    "run.evaluate_batch_size",
-    "run.measure_snapshots",
-    "run.baseline",
-    "run.personal",
-    "run.share_verdict",
-    "run.share_curves",
-    "run.share_classes",
-    *("run.test_sites", "run.share_lone_model", "data.earlier_runs"),
-    "bus.keep_result_h",
-    "bus.share",
-    "bus.threads",
-    "security.folder",
-    "security.inputs",
-    "privacy.identities",
-    "script.ranks",
-    "script.sets_steps",
-    "script.defaulted",
-}
-# The settings that a resumed run may change: its length, its periods, and its patience.
-MAY_CHANGE = ("run.", "bus.", "mode.standby")
 TINY = {"name": "mlp", "latent": 2, "hidden": 3, "image_size": 4}
 PAIR = SimpleNamespace(facts={"model (number of values)": 77, "model (sample shape)": [1, 8, 8]})
 
 
-def other(path: str) -> object:
-    """A valid value of a setting that is not its default."""
-    usual = "small" if path == "name" else "digits" if path == "data.name" else TABLE[path].default
-    usual = [[0]] if path.endswith("groups") else usual
-    return next((value for value in TABLE[path].good if not same(value, usual) and value != [1]), None)
-
-
-# These settings have only one valid value, or none without other networks.
-CHANGED = {
-    path: other(path)
-    for path in TABLE
-    if path not in ("peers", "model[degan].image_size", "mode[federated].local_time_s")
-    and path not in ("model[private].image_size", "privacy.epsilon")
-}
-
-
-def both(path: str) -> tuple[config.Experiment, config.Experiment]:
-    """Two experiments that differ in one setting."""
-    one, two = plain(path), plain(path, CHANGED[path])
-    if path == "classifier[pretrained].fine_tune":
-        # The defaults of these depend on it.
-        explicit = {"mode": {"name": "federated", "fraction": 1, "local_steps": 1}, "run": {"steps": 1}}
-        one, two = one | explicit, two | explicit
-    if path == "bus.share":
-        # Only the all-reduce has shares.
-        explicit = {"mode": {"name": "partial_exchange", "route": "all_reduce"}}
-        one, two = one | explicit, plain(path, 0.5) | explicit
-    return config.build(one), config.build(two)
-
-
 def differing(one: dict, two: dict) -> set[str]:
     return {key for key in one.keys() | two.keys() if one.get(key, msgspec.UNSET) != two.get(key, msgspec.UNSET)}
-
-
-def test_every_setting_that_is_not_private_is_agreed_on():
-    wrong = {}
-    for path in CHANGED:
-        key = leaves()[path].key
-        one, two = (agreed_values(settings, PAIR, {}) for settings in both(path))
-        expected = set() if key in PRIVATE else {key}
-        if path == "classifier[task].adversarial":
-            # With it, the workers also read these settings of a GAN.
-            of_gans = "loss", "conditional", "regularisation.", "optimiser.generator_lr", "optimiser.discriminator_lr"
-            expected |= {name for name in two if name.startswith(of_gans)}
-        if path == "bus.max_workers":
-            # The default of this depends on it.
-            expected.add("bus.begin_with")
-        if (found := differing(one, two)) != expected or (fingerprint(one) == fingerprint(two)) != (not expected):
-            wrong[path] = found
-    assert wrong == {}
 
 
 @pytest.mark.parametrize("block", KINDS)
@@ -157,25 +77,8 @@ def test_the_fingerprint_is_eight_bytes_of_all_that_was_agreed_in_any_order():
     assert len({found, fingerprint({"a": 2, "b": 1}), fingerprint({"a": 1}), fingerprint({"a": 1, "c": 2})}) == 4
 
 
-def test_a_run_goes_on_only_with_the_settings_that_may_change():
-    wrong = {}
-    for path in CHANGED:
-        key = leaves()[path].key
-        one, two = map(config.agreed, both(path))
-        may_change = key in PRIVATE or key.startswith(MAY_CHANGE)
-        try:
-            check_same_experiment(Checkpoint(3, {}, {}, {}, one), two, "here")
-            found = ""
-        except UsageError as error:
-            found = str(error)
-        expected = "" if may_change else f"here belongs to another experiment: {key} is "
-        if not found.startswith(expected) or bool(found) == may_change:
-            wrong[path] = found
-    assert wrong == {}
-
-
 def test_settings_that_do_not_load_are_shared_without_what_is_private():
-    flat = {key: "x" for key in sorted(PRIVATE - {"peers"})} | {"seed": 7, "mode.slack": 2}
+    flat = {key: "x" for key in sorted(set(PRIVATE) - {"peers"})} | {"seed": 7, "mode.slack": 2}
     blocks: dict = {"peers": 4}
     for key, value in flat.items():
         *path, last = key.split(".")

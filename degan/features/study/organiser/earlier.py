@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import degan.settings
+from degan.compat.undigested_settings import digested, stored_in, undigested
 from degan.features.study.records import sites
 from degan.settings import Experiment
 from degan.storage.runs import polled, provenance
@@ -31,6 +32,9 @@ def has_other_experiment(folder: Path, settings: Experiment, digests: Mapping[st
     models = models_in(folder)
     if study is None or not (models or any(site.report for site in study.sites)):
         return False
+    ours = degan.settings.agreed(settings)
+    if stored_in(folder, ours) != undigested(ours):
+        return True
     if study.experiment:
         return study.experiment != provenance.experiment_digest(settings)
 
@@ -38,12 +42,12 @@ def has_other_experiment(folder: Path, settings: Experiment, digests: Mapping[st
     stored = read_run(folder).experiment
     agreed = [manifest_of(model).get("agreed", {}) for model in models]
     agreed += [degan.settings.agreed(stored)] if stored else []
-    current = _result_settings(degan.settings.agreed(settings))
+    current = _result_settings(ours)
     return study.digests != digests or any(_result_settings(one) != current for one in agreed)
 
 
 def _result_settings(agreed: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: value for key, value in json.loads(json.dumps(agreed)).items() if key not in provenance.FREE}
+    return {key: value for key, value in json.loads(json.dumps(digested(agreed))).items() if key not in provenance.FREE}
 
 
 def models_in(folder: Path) -> list[Path]:

@@ -74,10 +74,7 @@ def by_seat(settings: Experiment, statuses: Sequence[NodeStatus]) -> list[SeatRe
 
 def _match_rank(current: Provenance, origin: Provenance) -> tuple[bool, bool]:
     """How closely a record matches the current experiment; higher is closer."""
-    return (
-        origin.experiment == current.experiment,
-        origin.experiment == current.experiment and origin.terms == current.terms,
-    )
+    return origin.is_of(current), origin.is_of(current) and origin.terms == current.terms
 
 
 def _best_slots(settings: Experiment, current: Provenance, origins: Mapping[int, Provenance]) -> dict[str, int]:

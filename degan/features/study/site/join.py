@@ -246,7 +246,8 @@ def _load_as_invited(settings: Path, overrides: Sequence[str], code: str | None)
 def _changed_keys(experiment: Experiment, as_invited: Experiment) -> list[str]:
     """The settings on which all sites must agree, and in which this site differs from its invitation."""
     invited = degan.settings.between_workers(as_invited)
-    return [key for key, value in degan.settings.between_workers(experiment).items() if invited.get(key) != value]
+    ours = degan.settings.between_workers(experiment)
+    return [key for key in ours | invited if ours.get(key) != invited.get(key)]
 
 
 def _check_site_settings(experiment: Experiment, invited: invitation.Invitation) -> None:

@@ -1,0 +1,47 @@
+"""Two workers compare their settings in a real rendezvous, without networks, data or waiting."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import msgpack
+import pytest
+
+from degan.core.runtime.connect import agreed_values
+from degan.core.runtime.context import Context
+from degan.core.runtime.deployment import Deployment
+from degan.core.runtime.meeting import Meeting
+from degan.settings import Experiment
+from peers.errors import AbsentError, DisagreementError
+from peers.options import Options
+from peers.session import rendezvous
+from tests.support.memory_bus import MemoryHub
+
+LEARNER = SimpleNamespace(facts={}, starts_alike=True, size=1, summed=None, own_pass=None)
+
+
+def disagreement(
+    ours: Experiment, theirs: Experiment, edit: Callable[[dict[str, Any]], dict[str, Any]] = dict
+) -> list[str]:
+    """The keys for which a worker refuses its peer, whose hello has passed through `edit`."""
+    hub = MemoryHub()
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(pytest.MonkeyPatch.context()).setattr(rendezvous, "SEEN_S", 0.0)
+        buses = [hub.bus(worker, (1 - worker,), f"life-{worker}") for worker in range(2)]
+        sides = []
+        for bus, settings in zip(buses, (ours, theirs), strict=True):
+            context = Context(settings, bus.worker, LEARNER, {}, {}, print, None, deployment=Deployment(settings))
+            agreed = agreed_values(settings, LEARNER, {})
+            meeting = Meeting(context, bus, agreed, Options(timeout_s=0.0), is_awaited=False)
+            sides.append(stack.enter_context(contextlib.closing(meeting.rendezvous)))
+            meeting.rendezvous.claim([])
+
+        hello = msgpack.unpackb(buses[0].get_state(1, "life-1", ["hello"])["hello"])
+        buses[1].put_state({"hello": msgpack.packb(edit(hello))})
+        # The peer never polls, so a worker that accepts it times out.
+        with pytest.raises((AbsentError, DisagreementError)) as caught:
+            sides[0].meet([], {})
+    return list(caught.value.theirs) if isinstance(caught.value, DisagreementError) else []
