@@ -35,14 +35,10 @@ def catch_up(queue: QueueFolder, relay: RelayQueue, study: str, states: States, 
     last = max([last, *(number for of_seat in states.values() for number in of_seat if number <= last + MAX_SKIPPED)])
 
     taken: dict[int, Submission] = {}
-    stopped = {own[number].digest for number in before.stopped if number in own}
-    for index, submissions in copies:
+    stopped, resumed = _stops(before, own, copies)
+    for _, submissions in copies:
         for theirs in submissions:
             number, ours = theirs.number, own.get(theirs.number)
-            if number in index.stopped and (theirs != ours or index.serial > before.serial):
-                stopped.add(theirs.digest)
-            elif index.is_resumed(number) and index.serial == max(one.serial for one in indices):
-                stopped.discard(theirs.digest)
             if theirs == ours or theirs.digest in replaced or not _fetch_files(theirs, queue, relay):
                 continue
             if ours is not None and ours.digest not in replaced:
@@ -58,12 +54,14 @@ def catch_up(queue: QueueFolder, relay: RelayQueue, study: str, states: States, 
                 log.warn(f"warning: the sites had an experiment {number} already, so yours is now experiment {last}")
             own[number] = taken[number] = theirs
 
+    newest = max(indices, key=lambda index: index.serial)
+    lifted = {number for number, one in own.items() if one.digest in resumed}
     after = replace(
         before,
-        serial=max(index.serial for index in indices),
+        serial=newest.serial,
         last=last,
         stopped=tuple(sorted(number for number, one in own.items() if one.digest in stopped)),
-        resumed=max(indices, key=lambda index: index.serial).resumed,
+        resumed=(*newest.resumed, *sorted(lifted.difference(newest.resumed))),
         replaced=tuple(sorted(replaced)),
     )
     if taken or after != before:
@@ -75,6 +73,24 @@ def catch_up(queue: QueueFolder, relay: RelayQueue, study: str, states: States, 
     if lost := [number for number in range(before.last + 1, last + 1) if number not in own]:
         log.warn(f"warning: the sites know experiment {number_ranges(lost)}, but none has sent its request so far")
     return queue.index() or after
+
+
+def _stops(
+    before: QueueIndex, own: dict[int, Submission], copies: list[tuple[QueueIndex, list[Submission]]]
+) -> tuple[set[str], set[str]]:
+    """The digests of the stopped experiments, and of those whose stop a copy has lifted. The newest index decides."""
+    stopped = {own[number].digest for number in before.stopped if number in own}
+    resumed = set()
+    for index, submissions in sorted(copies, key=lambda copy: copy[0].serial):
+        for theirs in submissions:
+            if theirs == own.get(theirs.number) and index.serial <= before.serial:
+                continue
+            if theirs.number in index.stopped:
+                stopped.add(theirs.digest)
+            elif index.is_resumed(theirs.number):
+                stopped.discard(theirs.digest)
+                resumed.add(theirs.digest)
+    return stopped, resumed
 
 
 def _signed_copies(relay: RelayQueue, key: str, study: str) -> Iterator[tuple[QueueIndex, list[Submission]]]:
