@@ -64,4 +64,11 @@ MUTANTS = (
         "[self.round]",
         f"{TESTS}test_all_workers_go_on_from_their_own_checkpoints",
     ),
+    Mutant(
+        "one member suffices to admit a newcomer",
+        "peers/session/enrolment.py",
+        "ready == listings.keys()",
+        "ready",
+        "tests/peers/session/test_drawn_enrolment.py::test_a_newcomer_is_admitted_as_soon_as_all_live_members_reach_it",
+    ),
 )

@@ -125,4 +125,32 @@ MUTANTS = (
         "if later > step and later != self.best_step()]",
         "tests/degan/storage/artifacts/test_checkpoints.py::test_with_the_best_forgotten_the_best_of_the_others_stays",
     ),
+    Mutant(
+        "a trained patient's new image enters the fold",
+        "degan/data/folds.py",
+        "~np.isin(patients, patients[pool.is_among(trained - tested)])",
+        "~pool.is_among(trained - tested)",
+        "tests/degan/data/test_drawn_folds.py::test_a_patient_stays_in_one_split_while_the_data_changes",
+    ),
+    Mutant(
+        "a fold has the new image of a patient of the initial weights",
+        "degan/data/folds.py",
+        "~np.isin(patients, patients[pool.is_among(seen)])",
+        "~pool.is_among(seen)",
+        "tests/degan/data/test_drawn_folds.py::test_a_patient_stays_in_one_split_while_the_data_changes",
+    ),
+    Mutant(
+        "a validation patient enters the fold when the data grows",
+        "degan/data/folds.py",
+        "trained = before.used",
+        "trained = before.trained",
+        "tests/degan/data/test_drawn_folds.py::test_a_patient_stays_in_one_split_while_the_data_changes",
+    ),
+    Mutant(
+        "a tested patient who returns is trained on",
+        "degan/data/folds.py",
+        "(*before.entries, *before.removed)",
+        "before.entries",
+        "tests/degan/data/test_drawn_folds.py::test_a_patient_stays_in_one_split_while_the_data_changes",
+    ),
 )

@@ -100,4 +100,18 @@ MUTANTS = (
         "history.load_for_run(data)",
         f"{V}a_warm_start_validates_on_nothing_that_was_trained_on",
     ),
+    Mutant(
+        "cached DINOv2 features serve another network",
+        "degan/metrics/dinov2_metrics.py",
+        "{self._network.key} ",
+        "",
+        "tests/degan/metrics/test_drawn_caches.py::test_a_used_cache_gives_the_results_of_an_empty_one",
+    ),
+    Mutant(
+        "the key of the FID's reference covers only the last batch",
+        "degan/metrics/full_fid.py",
+        "[key.encode(), train",
+        "[network.sha256.encode(), train",
+        "tests/degan/metrics/test_drawn_caches.py::test_a_used_cache_gives_the_results_of_an_empty_one",
+    ),
 )

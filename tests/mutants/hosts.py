@@ -81,4 +81,20 @@ MUTANTS = (
         '.get("subject") is None:',
         REACH + "test_the_problem_with_a_node_that_has_tls",
     ),
+    Mutant(
+        "every host gets every worker's secrets",
+        "launch/hosts/encryption.py",
+        " if one is host}",
+        "}",
+        "tests/launch/hosts/test_encryption.py::"
+        "test_a_host_gets_only_the_secrets_of_its_workers_and_new_ones_at_each_start",
+    ),
+    Mutant(
+        "a host without Redis gets a server's certificate",
+        "launch/hosts/encryption.py",
+        " for host in hosts if host.has_redis}",
+        " for host in hosts}",
+        "tests/launch/hosts/test_encryption.py::"
+        "test_a_host_gets_only_the_secrets_of_its_workers_and_new_ones_at_each_start",
+    ),
 )

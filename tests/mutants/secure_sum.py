@@ -43,4 +43,28 @@ MUTANTS = (
         "if False:",
         "tests/degan/features/secure_sum/test_secure_rounds.py::test_without_its_lease_a_site_sends_no_seed_and_all_train_again",
     ),
+    Mutant(
+        "a mask repeats in every block",
+        "degan/features/secure_sum/masks.py",
+        "stream.update_into(",
+        "Cipher(algorithms.AES(mask.seed), modes.CTR(bytes(16))).encryptor().update_into(",
+        "tests/degan/features/secure_sum/test_drawn_masks.py::"
+        "test_each_mask_is_one_keystream_over_all_blocks_and_parts",
+    ),
+    Mutant(
+        "a second attempt has the own mask of the first",
+        "degan/features/secure_sum/masks.py",
+        "attempt, os.urandom(SEED_BYTES)",
+        "attempt, self._sealed[1] if self._sealed else os.urandom(SEED_BYTES)",
+        "tests/degan/features/secure_sum/test_drawn_masks.py::"
+        "test_over_several_rounds_the_leader_learns_the_means_and_otherwise_noise",
+    ),
+    Mutant(
+        "every block of a change is added to the first of the model",
+        "degan/features/secure_sum/fixed_point.py",
+        "[piece.values][block]",
+        "[piece.values][: values.size]",
+        "tests/degan/features/secure_sum/test_drawn_masks.py::"
+        "test_over_several_rounds_the_leader_learns_the_means_and_otherwise_noise",
+    ),
 )

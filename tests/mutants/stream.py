@@ -36,4 +36,32 @@ MUTANTS = (
         "",
         f"{STREAM}test_workers_that_begin_apart_come_to_share_their_weights",
     ),
+    Mutant(
+        "work replaces a worker's weight",
+        "peers/averaging.py",
+        "self._weight * (1.0 if work is None else float(work))",
+        "self._weight if work is None else float(work)",
+        "tests/peers/test_streaming.py::test_every_round_equals_the_reference_and_all_end_with_the_same_weights",
+    ),
+    Mutant(
+        "a resumed stream forgets its work",
+        "peers/exchange/stream.py",
+        '{"stream": self',
+        '{"streams": self',
+        "tests/degan/modes/test_streaming_diloco.py::test_a_stream_of_unequal_work_resumes_bitwise",
+    ),
+    Mutant(
+        "a leaving worker's transfer counts as a hang",
+        "peers/session/hangs.py",
+        "is not None and not self._lease.is_leaving",
+        "is not None",
+        "tests/peers/session/test_hangs.py::test_a_transfer_is_progress_except_during_the_margin_of_a_training_worker",
+    ),
+    Mutant(
+        "the final mean counts the work of one pass",
+        "peers/rules/stream.py",
+        "float(self._work.sum()) or",
+        "float(self._work[-1]) or",
+        "tests/peers/test_streaming.py::test_every_round_equals_the_reference_and_all_end_with_the_same_weights",
+    ),
 )

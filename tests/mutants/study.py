@@ -72,4 +72,44 @@ MUTANTS = (
         "RelayConnection",
         "tests/peers/bus/test_proxy.py::test_only_a_relay_is_sought_through_the_proxy",
     ),
+    Mutant(
+        "a renumbered experiment loses its stop",
+        "degan/features/study/organiser/catch_up.py",
+        "stopped.add(own[last].digest)",
+        "stopped.add(ours.digest)",
+        "tests/degan/features/study/test_drawn_catch_up.py::"
+        "test_a_restored_organiser_keeps_every_experiment_and_its_newest_stop",
+    ),
+    Mutant(
+        "a restored service overwrites an edited policy",
+        "degan/features/study/service/memory.py",
+        "if is_unedited and state.policy:",
+        "if state.policy:",
+        "tests/degan/features/study/service/test_drawn_memory.py::"
+        "test_a_restart_keeps_all_answers_and_the_operators_last_policy",
+    ),
+    Mutant(
+        "the order of the sites' copies decides on a stop",
+        "degan/features/study/organiser/catch_up.py",
+        "sorted(copies, key=lambda copy: copy[0].serial)",
+        "copies",
+        "tests/degan/features/study/test_drawn_catch_up.py::"
+        "test_a_restored_organiser_keeps_every_experiment_and_its_newest_stop",
+    ),
+    Mutant(
+        "a second catch-up takes a replaced experiment back",
+        "degan/features/study/organiser/catch_up.py",
+        " or theirs.digest in replaced",
+        "",
+        "tests/degan/features/study/test_drawn_catch_up.py::"
+        "test_a_restored_organiser_keeps_every_experiment_and_its_newest_stop",
+    ),
+    Mutant(
+        "a service that has lost state overwrites its copy",
+        "degan/features/study/service/memory.py",
+        "            if not state.lost:\n                ledger",
+        "            if True:\n                ledger",
+        "tests/degan/features/study/service/test_drawn_memory.py::"
+        "test_a_restart_keeps_all_answers_and_the_operators_last_policy",
+    ),
 )

@@ -108,14 +108,17 @@ def draw(seed):
         "codec": choose(["raw", "raw", "float16"]),
         "outer_lr": choose([1.0, 0.7]),
         "outer_momentum": choose([0.0, 0.5]),
+        "weights": [choose([1, 0.5, 3, 20]) for _ in range(4)],
     }
 
 
 class Fleet:
-    """Three or four workers of unequal work. The last `victims` die, and return with a download that is held back."""
+    """Workers of unequal weight and work. The last `victims` die, and return with a download that is held back."""
 
     def __init__(self, open_worker, monkeypatch, options, workers, victims, holds_back=True):
-        self.open = lambda worker: open_worker(worker, workers, **options)
+        options = dict(options)
+        self.weights = options.pop("weights", [1] * workers)
+        self.open = lambda worker: open_worker(worker, workers, weight=self.weights[worker], **options)
         self.workers, self.victims, self.slack = workers, range(workers - victims, workers), options["slack"]
         self.rounds = defaultdict(dict)
         self.starts, self.finals = {}, {}
@@ -144,9 +147,10 @@ class Fleet:
             work = (round * (2 * worker + 1)) % 4
             given = mean.values + update(worker, round)
             with self.lock:
-                record = self.rounds[round][worker] = SimpleNamespace(given=given, work=work)
+                record = self.rounds[round][worker] = SimpleNamespace(given=given, work=work * self.weights[worker])
             mean.values = given
-            record.result, record.peers = mean.average(work).copy(), mean.peers
+            record.result = (mean.average() if work == 1 else mean.average(work)).copy()
+            record.peers = mean.peers
             record.shared = mean.state()["shared"]
             if round > 6 + self.slack:
                 self.has_left.set()

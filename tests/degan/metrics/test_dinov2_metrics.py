@@ -57,16 +57,6 @@ def test_samples_that_are_not_finite_have_no_figures(likeness):
     assert math.isnan(values["fd100_dinov2"]) and math.isnan(values["copies100_dinov2"])
 
 
-def test_real_features_are_kept_for_the_same_pictures_and_made_anew_if_damaged(likeness, tmp_path):
-    network = Pixels()
-    Dinov2Metrics(network, TRAIN, pictures(50, 4))
-    assert network.seen == 50
-    for path in tmp_path.glob("features/*.safetensors"):
-        path.write_bytes(b"cut")
-    Dinov2Metrics(network, TRAIN, TEST)
-    assert network.seen == 300
-
-
 @pytest.mark.slow
 def test_the_network_gives_the_values_of_the_library_transformers():
     need(pretrained.DINOV2)

@@ -180,14 +180,6 @@ def test_a_damaged_cache_file_is_trained_again(cache, damage, caplog):
     assert path.read_bytes() == whole
 
 
-def test_other_data_has_another_classifier(cache):
-    pixels = np.random.default_rng(0).integers(0, 256, (40, 1, 8, 8), dtype=np.uint8)
-    for labels in (np.arange(40) % 2, np.arange(40) % 4 // 2):
-        classifiers.load_or_train(ImageSource(pixels, labels, ["a", "b"]))
-    classifiers.load_or_train(ImageSource(pixels, np.arange(40) % 2, ["a", "b", "c"]))
-    assert len(list(cache.glob("*.safetensors"))) == 3
-
-
 def test_large_images_and_few_samples(cache):
     source = ImageSource(np.zeros((5, 3, 64, 64), np.uint8), [0, 1, 0, 1, 0], ["a", "b"])
     assert classifiers.load_or_train(source).features(source.take([0, 1])).shape == (2, 64)

@@ -1,6 +1,8 @@
 """Streams and passes by the clock, from settings to checkpoints: equal to `diloco`, weighted by work, never waiting."""
 
+import random
 import shutil
+import zlib
 
 import numpy as np
 import pytest
@@ -51,6 +53,27 @@ def test_all_workers_end_alike_and_a_resumed_run_too(route, tmp_path):
         shutil.rmtree(folder)
     live(settings, tmp_path, resumes=True)
     for worker in range(3):
+        assert_same(final(tmp_path, worker), end)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_stream_of_unequal_work_resumes_bitwise(seed, monkeypatch, tmp_path):
+    choose = random.Random(seed).choice
+    mode = {"name": "streaming_diloco", "local_time_s": 1.0, "outer_lr": 0.6, "outer_momentum": choose([0.0, 0.8])}
+    mode |= {"parts": choose([2, 3]), "slack": seed // 2, "codec": choose(["raw", "int8"])}
+    settings = experiment(mode | (REDUCED if seed % 2 else {}), peers=2, run=RUN | {"checkpoint_every": 3})
+
+    def data_for(self, time_s):
+        """The steps of a pass follow from the weights, so they vary, and a resumed run repeats them."""
+        return self.data(1 + zlib.crc32(self.learner.parameters((0, self.size)).tobytes()) % 4)
+
+    monkeypatch.setattr(Training, "_data_for", data_for)
+    live(settings, tmp_path)
+    end = final(tmp_path)
+    for folder in tmp_path.glob(f"w*/checkpoints/{STEPS:06d}"):
+        shutil.rmtree(folder)
+    live(settings, tmp_path, resumes=True)
+    for worker in range(2):
         assert_same(final(tmp_path, worker), end)
 
 

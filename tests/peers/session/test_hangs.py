@@ -118,14 +118,17 @@ def test_passes_by_the_clock_leave_a_hung_worker_out_within_their_margin():
 
 
 @pytest.mark.parametrize("margin_s", [None, 32.0])
-def test_parts_that_arrive_during_the_margin_are_no_progress(margin_s, monkeypatch):
-    received = itertools.count(step=2**20)
+@pytest.mark.parametrize("phase", ["training", "leaving"])
+@pytest.mark.parametrize("step_bytes", [0, 2**20])
+def test_a_transfer_is_progress_except_during_the_margin_of_a_training_worker(margin_s, phase, step_bytes, monkeypatch):
+    received = itertools.count(step=step_bytes)
     monkeypatch.setattr(hangs, "POLL_S", 0.001)
     monkeypatch.setattr(hangs, "moved_bytes", lambda bus: next(received))
-    worker = Worker(memory_buses(2)[0], Options(follows_pace=True, margin_s=margin_s))
+    worker = Worker(memory_buses(2)[0], Options(stall_timeout_s=500, margin_s=margin_s))
+    worker.lease.show(phase=phase)
     worker.now_s = 1000.0
     worker.settle()
     is_hung = worker.is_hung.is_set()
     worker.watch.close()
     worker.lease.close()
-    assert is_hung == (margin_s is not None)
+    assert is_hung == (not step_bytes or margin_s is not None and phase == "training")
