@@ -68,7 +68,8 @@ def main(arguments: list[str] | None = None) -> int:
         }
         row: dict[str, object] = {"method": method}
         for label, values in ratios.items():
-            row[label] = statistics.median(values)
+            # CPU time is counted in ticks of 10 ms, so a short run may have none.
+            row[label] = statistics.median(values) if values else "-"
         row["lowest"], row["highest"] = min(ratios["ms a round"]), max(ratios["ms a round"])
         rows.append(row)
         value = round(statistics.median(ratios["ms a round"]), 3)

@@ -14,6 +14,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from benchmarks.table import finish, show
 
 WORKERS = 10, 100, 1000
+MARGIN = 1.1
 
 
 def measured(algorithm: str, workers: int, data: str, steps: int) -> dict:
@@ -31,12 +32,15 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--data", required=True, help="the folder that holds MNIST/raw")
     parser.add_argument("--steps", type=int, default=100, help="batches of each worker")
+    parser.add_argument("--workers", type=int, nargs="+", default=WORKERS, help="the bar compares the last two")
     words = parser.parse_args()
     rows, bars = [], []
     for algorithm in ("dpsgd", "fedavg"):
-        rows += [measured(algorithm, workers, words.data, words.steps) for workers in WORKERS]
-        growth = rows[-1]["CPU s"] / rows[-2]["CPU s"]
-        bars.append((f"{algorithm}: time of ten times the workers", growth, 11.0, growth <= 11))
+        rows += [measured(algorithm, workers, words.data, words.steps) for workers in words.workers]
+        if len(words.workers) > 1:
+            growth, factor = (rows[-1][key] / rows[-2][key] for key in ("CPU s", "workers"))
+            limit = MARGIN * factor
+            bars.append((f"{algorithm}: time of {factor:g} times the workers", growth, limit, growth <= limit))
     show(f"One simulated run of {words.steps} batches a worker", rows)
     return finish("arena", bars, {"rows": rows})
 

@@ -29,6 +29,7 @@ def parser(name: str, description: str, results: str) -> argparse.ArgumentParser
     found.add_argument("--results", type=Path, default=Path(results), metavar="FILE")
     found.add_argument("--rows", action="append", metavar="TEXT", help="only those with this text; repeatable")
     found.add_argument("--seeds", default="1", metavar="1,2,3")
+    found.add_argument("--set", action="append", default=[], metavar="a.b=c", help="override a setting")
     found.add_argument("--table-only", action="store_true", help="run nothing")
     found.add_argument("--markdown", type=Path, metavar="FILE", help="write the table there as well")
     return found
@@ -55,7 +56,7 @@ def table(
         return 2
     end_tidily()
     chosen = [label for label in settings if not options.rows or any(text in label for text in options.rows)]
-    results = Results(options.results, same)
+    results = Results(options.results, same | {"set": options.set or None})
     missing = [(label, seed) for seed in seeds for label in chosen if not results.has(label, seed)]
     for number, (label, seed) in enumerate([] if options.table_only else missing, 1):
         results.add(label, seed, run := settings[label](str(root), seed))

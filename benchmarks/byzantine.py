@@ -29,6 +29,7 @@ for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.quality_runs import (  # noqa: E402
+    SAMPLES,
     RunError,
     Setting,
     open_bench,
@@ -62,7 +63,7 @@ def cells(kinds: list[str], attacks: list[str], byzantine: list[int]) -> list[tu
 
 def setting(kind: str, byzantine: int) -> Setting:
     """The experiment of a cell."""
-    words = (*KINDS[kind], f"mode.byzantine={max(1, byzantine)}", "run.log_every=50", "run.evaluate_samples=5000")
+    words = (*KINDS[kind], f"mode.byzantine={max(1, byzantine)}", "run.log_every=50")
     return Setting(kind, words, WORKERS, "smoke")
 
 
@@ -77,17 +78,18 @@ def worst(fids: list[float | None], byzantine: int) -> float:
     return max(math.inf if fid is None or not math.isfinite(fid) else fid for fid in honest)
 
 
-def known(file: Path) -> dict[tuple[str, str, int, int], dict[str, Any]]:
+def known(file: Path, samples: int) -> dict[tuple[str, str, int, int], dict[str, Any]]:
     """The results of earlier runs, by rule, attack, number of byzantine workers and steps."""
     if not file.exists():
         return {}
     lines = [json.loads(line) for line in file.read_text(encoding="utf-8").splitlines() if line.strip()]
+    lines = [line for line in lines if line.get("samples", SAMPLES) == samples]
     return {(line["rule"], line["attack"], line["byzantine"], line["steps"]): line for line in lines}
 
 
-def run(file: Path, wanted: list[tuple[str, str, int]], steps: int, budget_s: float) -> None:
+def run(file: Path, wanted: list[tuple[str, str, int]], steps: int, samples: int, budget_s: float) -> None:
     """Run the cells without a result, as long as the budget lasts, and write each result down."""
-    found, began = known(file), time.monotonic()
+    found, began = known(file, samples), time.monotonic()
     missing = [cell for cell in wanted if (*cell, steps) not in found]
     if not missing:
         return
@@ -99,8 +101,9 @@ def run(file: Path, wanted: list[tuple[str, str, int]], steps: int, budget_s: fl
                 return
             os.environ["DEGAN_FAULTS"] = faults(attack, byzantine)
             line: dict[str, Any] = {"rule": kind, "attack": attack, "byzantine": byzantine, "steps": steps}
+            line["samples"] = samples
             try:
-                figures = bench.run(setting(kind, byzantine), (), SEED, steps)
+                figures = bench.run(setting(kind, byzantine), [f"run.evaluate_samples={samples}"], SEED, steps)
                 line |= {"fid": worst(figures["fid"], byzantine), "seconds": figures["seconds"]}
                 line["dropped"] = figures["dropped"]
             except RunError as error:
@@ -145,6 +148,7 @@ def main(words: list[str]) -> int:
     parser.add_argument("--attacks", nargs="+", default=list(NAMES), choices=list(NAMES))
     parser.add_argument("--byzantine", default="1,2", help="numbers of byzantine workers")
     parser.add_argument("--steps", type=int, default=400)
+    parser.add_argument("--samples", type=int, default=SAMPLES, help="of an evaluation")
     parser.add_argument("--budget-s", type=float, default=3600.0)
     parser.add_argument("--results", type=Path, default=Path("byzantine.jsonl"))
     arguments = parser.parse_args(words)
@@ -154,12 +158,13 @@ def main(words: list[str]) -> int:
             arguments.results,
             cells(arguments.rules, arguments.attacks, byzantine),
             arguments.steps,
+            arguments.samples,
             arguments.budget_s,
         )
     except UsageError as error:
         print(error, file=sys.stderr)
         return 2
-    found = known(arguments.results)
+    found = known(arguments.results, arguments.samples)
     table = rows(found, arguments.rules, arguments.attacks, byzantine, arguments.steps)
     show(f"worst honest worker's classifier distance after {arguments.steps} steps, {WORKERS} workers", table)
     return finish("byzantine", bars(found, arguments.steps), {"steps": arguments.steps, "table": table})

@@ -40,7 +40,7 @@ def rows(steps: int) -> Iterator[tuple[Row, int]]:
     yield Row("3 x 3, mustangs", ("mode.mustangs=batch",)), 9
 
 
-def measured(row: Row, cells: int, root: str, steps: int, seed: int) -> dict[str, Any]:
+def measured(row: Row, cells: int, root: str, steps: int, seed: int, overrides: Sequence[str]) -> dict[str, Any]:
     """Train once; returns the figures of the run."""
     with new_folder() as folder:
         run, side, began = folder / "run", math.isqrt(cells), time.monotonic()
@@ -56,7 +56,7 @@ def measured(row: Row, cells: int, root: str, steps: int, seed: int) -> dict[str
             "run.checkpoint_every": 0,
         }
         words = [f"{key}={value}" for key, value in settings.items()]
-        options = [part for word in (*words, *row.words) for part in ("--set", word)]
+        options = [part for word in (*words, *row.words, *overrides) for part in ("--set", word)]
         launch(f"mnist-lipizzaner-{side}x{side}", "--out", run, *options)
         seconds = time.monotonic() - began
         mixtures: dict[str, dict[str, float]] = {}
@@ -99,7 +99,7 @@ def main(argv: list[str]) -> int:
         }
 
     settings = {
-        row.label: lambda root, seed, row=row, cells=cells: measured(row, cells, root, steps, seed)
+        row.label: lambda root, seed, row=row, cells=cells: measured(row, cells, root, steps, seed, options.set)
         for row, cells in rows(steps)
     }
     return by_seed.table(options, {"steps": steps}, settings, shown, f"{steps} generations of {BATCHES} batches")

@@ -1,7 +1,7 @@
 """The measurements of `busy_device.py` in one checkout, which is the working directory; the arguments name cases.
 
 The last line is JSON: the figures of each case, and those of its plain loop. Only the simulated device is of this
-file's checkout.
+file's checkout. `--small` tries all cases at small sizes.
 """
 
 from __future__ import annotations
@@ -102,8 +102,8 @@ def _silent() -> Iterator[None]:
         yield
 
 
-def tiny_mlp() -> Figures:
-    found = plain_loop.compare("mlp", 1000, 3)
+def tiny_mlp(steps: int = 1000, turns: int = 3) -> Figures:
+    found = plain_loop.compare("mlp", steps, turns)
     return {"ms": found["worker ms"], "plain ms": found["plain ms"], "ratio": found["ratio"]}
 
 
@@ -211,9 +211,9 @@ def _recipe(size: int, *changes: str) -> config.Experiment:
     return config.load("blood", [*words, "run.metrics=[]", "run.baseline=false", "bus.lease_s=600", *changes])
 
 
-def recipe_on_cpu(steps: int = 6) -> Figures:
-    """Of a step at 128 pixels: the CPU time, and the share of the kernel."""
-    settings, usage = _recipe(128, "peers=1", "mode={name: local, updates: alternating}", "device=cpu"), []
+def recipe_on_cpu(steps: int = 6, size: int = 128) -> Figures:
+    """Of a step at `size` pixels: the CPU time, and the share of the kernel."""
+    settings, usage = _recipe(size, "peers=1", "mode={name: local, updates: alternating}", "device=cpu"), []
     setup = build_setup(settings, 0)
     runner = new_runner(settings, setup.learner, memory_buses(1)[0])
     for step in range(1, WARM + steps + 1):
@@ -241,7 +241,15 @@ CASES: dict[str, Callable[[], Figures]] = {
     "large": lambda: _beside_plain(nn.Linear(WIDE, WIDE), WIDE, IN_PARTS),
     "recipe_on_cpu": recipe_on_cpu,
 }
+SMALL_CASES = CASES | {
+    "slow_data": lambda: slow_data(steps=2),
+    "tiny_mlp": lambda: tiny_mlp(steps=10, turns=1),
+    "large_cpu": lambda: _beside_plain(nn.Linear(64, 64), 64, IN_PARTS, "cpu"),
+    "large": lambda: _beside_plain(nn.Linear(64, 64), 64, IN_PARTS),
+    "recipe_on_cpu": lambda: recipe_on_cpu(steps=1, size=32),
+}
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
-    print(json.dumps({name: CASES[name]() for name in sys.argv[1:]}))
+    chosen = SMALL_CASES if sys.argv[1:] == ["--small"] else {name: CASES[name] for name in sys.argv[1:]}
+    print(json.dumps({name: case() for name, case in chosen.items()}))

@@ -225,7 +225,9 @@ def main(argv: list[str]) -> int:
                 ("time ratio", ten.time_s / one.time_s, MOST_TIME),
             ]
             if task.data is Volumes:
-                limits.append(("memory ratio", ten.peak_mib / one.peak_mib, MOST_MEMORY + NOISE_MIB / one.peak_mib))
+                # The default allocator may have kept enough memory for the whole evaluation.
+                small_mib = max(one.peak_mib, 1.0)
+                limits.append(("memory ratio", ten.peak_mib / small_mib, MOST_MEMORY + NOISE_MIB / small_mib))
             bars += [(f"{label}: {name}", value, limit, value <= limit) for name, value, limit in limits]
 
     show(f"CPU time and peak memory with {FACTOR} times the test data", rows)

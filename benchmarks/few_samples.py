@@ -67,7 +67,7 @@ def measured(words: Sequence[str], mode: str, root: str, seed: int) -> dict[str,
             if line["metric"] == "fid2000_classifier" and line["step"]:
                 by_step[line["step"]] = max(by_step.get(line["step"], 0.0), line["value"])
         seconds = round(time.monotonic() - began, 1)
-        return {"fid": by_step[steps], "best": min(by_step.values()), "seconds": seconds}
+        return {"fid": by_step[max(by_step)], "best": min(by_step.values()), "seconds": seconds}
 
 
 def main(argv: list[str]) -> int:
@@ -81,7 +81,7 @@ def main(argv: list[str]) -> int:
 
     options = by_seed.parser("few_samples", __doc__.splitlines()[0], "runs/few-samples.jsonl").parse_args(argv)
     settings = {
-        f"{mode}, {name}": lambda root, seed, words=words, mode=mode: measured(words, mode, root, seed)
+        f"{mode}, {name}": lambda root, seed, words=words, mode=mode: measured([*words, *options.set], mode, root, seed)
         for mode in MODES
         for name, words in SETTINGS.items()
     }

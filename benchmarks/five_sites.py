@@ -17,7 +17,6 @@ import argparse
 import contextlib
 import csv
 import math
-import os
 import random
 import shutil
 import subprocess
@@ -35,9 +34,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.namespaces import Namespaces, namespaces
 from benchmarks.table import finish
+from launch.processes import environment_for_degan
 from tests.support.workers import read_text, wait_for
 
-ROOT = Path(__file__).resolve().parents[1]
 SITES = ("hamburg", "lyon", "porto", "tromso", "zurich")
 MACHINES = ("relay", "proxy", "leader", *SITES)
 FRENCH = {
@@ -105,13 +104,13 @@ proxy.serve_forever()
 """
 
 
-def deal(cells: Path, folder: Path, per_class: int) -> None:
+def deal(cells: Path, folder: Path, per_class: int, test_images: int) -> None:
     """Give each site its own images in its own way, in SITE/data. No image is at two sites."""
     labels = [("file", "type", "split")]
     for index, name in enumerate(CLASSES):
         files = sorted(cells.glob(f"*/{name}/*.jpg"))
         random.Random(index).shuffle(files)
-        shares = {(site, "test"): TEST_IMAGES for site in SITES if site != "tromso"}
+        shares = {(site, "test"): test_images for site in SITES if site != "tromso"}
         shares |= {(site, "train"): per_class for site in ("lyon", "porto", "zurich")}
         shares |= {("hamburg", "train"): per_class * (index < 2), ("tromso", ""): 3 * (index % 2)}
         if len(files) < sum(shares.values()):
@@ -155,8 +154,10 @@ class Machines(contextlib.ExitStack):
 
     def start(self, machine: str, *words: object) -> subprocess.Popen:
         """Start Python with these words; no machine but zurich has a proxy."""
-        variables = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
-        variables |= {"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
+        variables = {
+            name: value for name, value in environment_for_degan().items() if not name.lower().endswith("_proxy")
+        }
+        variables |= {"OMP_NUM_THREADS": "1"}
         if machine == "zurich":
             variables["HTTPS_PROXY"] = f"http://{PROXY_LOGIN}@{self.address('proxy')}:{PROXY_PORT}"
         command = [*self.net.prefix(MACHINES.index(machine)), sys.executable, *map(str, words)]
@@ -183,7 +184,7 @@ class Machines(contextlib.ExitStack):
 def study(machines: Machines, task: str, steps: int, options: argparse.Namespace) -> list[dict[str, str]]:
     """One study from the relay to the report; returns the rows of the organiser's table."""
     folder, data = machines.folder, machines.folder / "data"
-    deal(options.cells, data, options.per_class or TASKS[task].per_class)
+    deal(options.cells, data, options.per_class or TASKS[task].per_class, options.test_images)
     (folder / "leader").mkdir(parents=True)
     names = {"relay": machines.address("relay"), "seats": ", ".join(SITES), "classes": ", ".join(CLASSES)}
     (folder / "leader" / "study.yaml").write_text(STUDY.format(**names, steps=steps) + TASKS[task].settings)
@@ -228,6 +229,7 @@ def main() -> int:
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
     parser.add_argument("--batches", type=int, help="that each site trains on (default: 600, and 300 for the GAN)")
     parser.add_argument("--per-class", type=int, help="training images of a class at a site (default: 20, and 10)")
+    parser.add_argument("--test-images", type=int, default=TEST_IMAGES, help="of a class at a site")
     parser.add_argument("--no-check", dest="check", action="store_false", help="leave `join --check` out")
     options = parser.parse_args()
 

@@ -39,8 +39,10 @@ from benchmarks.quality import Results, markdown
 from benchmarks.table import show
 from degan.cli import evaluate
 from degan.features.attack.command import main as attack_run
+from degan.metrics.evaluate import DEFAULT_SAMPLES
 from degan.reports import svg
 from degan.reports.text import short
+from degan.storage.artifacts.rebuilding import load_settings
 from degan.storage.runs.folder import PRIVACY
 from degan.storage.runs.lines import read_lines
 
@@ -48,8 +50,8 @@ from degan.storage.runs.lines import read_lines
 FEW = {"train": 160, "test": 100}
 STDS = (0.01, 0.03, 0.1, 0.3, 1.0)
 CLIP = 0.5
-# The metrics of single workers that are kept.
-SHOWN = {"accuracy": "accuracy", "fid5000_classifier": "fid", "coverage5000_classes": "classes"}
+# The metrics of single workers that are kept; a name may have the number of samples.
+SHOWN = {"accuracy": "accuracy", "fid{}_classifier": "fid", "coverage{}_classes": "classes"}
 # Findings with these keys are left out: those of one worker or one class, and curves.
 PARTS = {"sender", "label", "points"}
 
@@ -167,10 +169,12 @@ def measured(table: Table, row: Row, words: Sequence[str], seed: int) -> dict[st
 
 def figures(run: Path) -> dict[str, Any]:
     """The metrics of each worker at each evaluation; the bytes, the time and the clipped steps; epsilon."""
+    samples = load_settings(run).run.evaluate_samples or DEFAULT_SAMPLES
+    shown = {name.format(samples): key for name, key in SHOWN.items()}
     curves: dict[str, dict[int, list[float]]] = {}
     for line in read_lines(run / "metrics.jsonl"):
-        if line["metric"] in SHOWN:
-            curves.setdefault(SHOWN[line["metric"]], {}).setdefault(line["step"], []).append(line["value"])
+        if line["metric"] in shown:
+            curves.setdefault(shown[line["metric"]], {}).setdefault(line["step"], []).append(line["value"])
     last = [read_lines(path)[-1] for path in sorted(run.glob("w*/stats.jsonl"))]
     privacy = run / PRIVACY
     return {
@@ -289,6 +293,7 @@ def parser() -> argparse.ArgumentParser:
     found.add_argument("--workers", type=int, default=16)
     found.add_argument("--seeds", default="1", metavar="1,2,3")
     found.add_argument("--budget-s", type=float, default=math.inf, metavar="N", help="start no run after so long")
+    found.add_argument("--set", action="append", default=[], metavar="a.b=c", help="override a setting")
     found.add_argument("--table-only", action="store_true", help="run nothing")
     found.add_argument("--markdown", type=Path, metavar="FILE", help="write the table there as well")
     found.add_argument("--page", type=Path, metavar="FILE.html", help="noise: draw accuracy against attack")
@@ -305,11 +310,11 @@ def main(argv: list[str]) -> int:
         return 2
     end_tidily()
     rows = [row for row in table.rows() if not options.rows or any(text in row.label for text in options.rows)]
-    results = Results(options.results, {"table": options.table, "workers": options.workers})
+    results = Results(options.results, {"table": options.table, "workers": options.workers, "set": options.set or None})
     with new_folder() as folder:
         if options.table == "noise" and not options.table_only:
             root = few_pictures(pictures, folder)
-        words = [f"data.root={root}", f"peers={options.workers}"]
+        words = [f"data.root={root}", f"peers={options.workers}", *options.set]
         missing = [(row, seed) for seed in seeds for row in rows if not results.has(row.label, seed)]
         for number, (row, seed) in enumerate([] if options.table_only else missing, 1):
             results.add(row.label, seed, run := measured(table, row, words, seed))

@@ -70,23 +70,25 @@ def train(out: Path, seed: int, settings: dict[str, Any], steps: int) -> degan.R
         )
 
 
-def train_alone(out: Path, seed: int, root: Path) -> degan.Run:
+def train_alone(out: Path, seed: int, root: Path, steps: int | None) -> degan.Run:
     settings = {
         "data": {"root": str(root), "batch_size": BATCH_SIZE},
         "optimiser": {"algorithm": "adam", "lr": 0.001, "betas": [0.9, 0.999]},
         "mode": {"name": "local"},
     }
-    return train(out, seed, settings, EPOCHS * math.ceil(len(rows_of(root, "train")[1]) / BATCH_SIZE))
+    return train(out, seed, settings, steps or EPOCHS * math.ceil(len(rows_of(root, "train")[1]) / BATCH_SIZE))
 
 
-def train_in_rounds(out: Path, seed: int, heart: Path, rate: float, mode: dict[str, Any]) -> degan.Run:
+def train_in_rounds(
+    out: Path, seed: int, heart: Path, rate: float, mode: dict[str, Any], steps: int | None
+) -> degan.Run:
     settings = {
         "peers": len(SITES),
         "data": {"root": [str(heart / site) for site in SITES], "split": {"kind": "own"}, "batch_size": BATCH_SIZE},
         "optimiser": {"algorithm": "sgd", "lr": rate},
         "mode": {**mode, "fraction": 1, "quorum": 1, "local_steps": LOCAL_STEPS, "weighting": "size"},
     }
-    return train(out, seed, settings, ROUNDS)
+    return train(out, seed, settings, steps or ROUNDS)
 
 
 def command(main: Callable[[list[str]], int], run: degan.Run, *words: str) -> str:
@@ -131,24 +133,24 @@ def of_export(run: degan.Run, worker: int, root: Path) -> Figures:
     """scikit-learn's figures of the exported model on the test part of a site."""
     file = run.folder / f"exported-{worker}.safetensors"
     if not file.exists():
-        command(export.main, run, "--worker", str(worker), "--out", str(file))
+        command(export.main, run, "--worker", str(worker), "--out", str(file), "--no-card")
     tensors, (features, labels) = load_file(file), rows_of(root, "test")
     return by_sklearn(labels, (features @ tensors["weight"][0] + tensors["bias"]).numpy())
 
 
-def measure(label: str, seed: int, heart: Path, out: Path) -> dict[str, dict[str, Figures]]:
+def measure(label: str, seed: int, heart: Path, out: Path, steps: int | None) -> dict[str, dict[str, Figures]]:
     """One row of the table with one seed: by site, the figures of degan and those of scikit-learn."""
     ours, theirs = {}, {}
     if label == "local":
         for site in SITES:
-            run = train_alone(out / site, seed, heart / site)
+            run = train_alone(out / site, seed, heart / site, steps)
             ours[site], theirs[site] = reported(run, 0), of_export(run, 0, heart / site)
     elif label == "pooled":
-        run = train_alone(out, seed, heart)
+        run = train_alone(out, seed, heart, steps)
         for site in SITES:
             ours[site], theirs[site] = evaluated(run, heart / site), of_export(run, 0, heart / site)
     else:
-        run = train_in_rounds(out, seed, heart, *IN_ROUNDS[label])
+        run = train_in_rounds(out, seed, heart, *IN_ROUNDS[label], steps)
         for worker, site in enumerate(SITES):
             ours[site], theirs[site] = reported(run, worker), of_export(run, worker, heart / site)
     return {"degan": ours, "sklearn": theirs}
@@ -228,6 +230,7 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--data", metavar="ROOT", help="the folder with heart/ (default: DEGAN_TEST_DATA)")
     parser.add_argument("--seeds", default="1,2,3", metavar="1,2,3")
     parser.add_argument("--results", type=Path, metavar="FILE", help="store the runs there, and repeat none of them")
+    parser.add_argument("--steps", type=int, help="steps or rounds of each run, instead of the recipe's")
     parser.add_argument("--table-only", action="store_true", help="run nothing")
     parser.add_argument("--markdown", type=Path, metavar="FILE", help="write the tables there as well")
     options = parser.parse_args(argv)
@@ -236,7 +239,7 @@ def main(argv: list[str]) -> int:
     heart = Path(root or "").expanduser().resolve() / "heart"
 
     with tempfile.TemporaryDirectory(prefix="heart-") as scratch:
-        results = Results(options.results or Path(scratch) / "results.jsonl", {})
+        results = Results(options.results or Path(scratch) / "results.jsonl", {"steps": options.steps})
         wanted = [(MAJORITY, 0), *((label, seed) for seed in seeds for label in PUBLISHED)]
         missing = [one for one in wanted if not results.has(*one)]
         if missing and options.table_only:
@@ -249,7 +252,8 @@ def main(argv: list[str]) -> int:
         torch.set_num_threads(1)
         for done, (label, seed) in enumerate(missing, 1):
             out = Path(scratch) / f"{label}-{seed}"
-            results.add(label, seed, of_majority(heart) if label == MAJORITY else measure(label, seed, heart, out))
+            run = of_majority(heart) if label == MAJORITY else measure(label, seed, heart, out, options.steps)
+            results.add(label, seed, run)
             print(f"{done}/{len(missing)} {label}" + (f", seed {seed}" if label != MAJORITY else ""), flush=True)
         return report(results, seeds, options.markdown)
 

@@ -21,6 +21,7 @@ from scipy.optimize import brentq
 from scipy.special import expit
 from sklearn.metrics import f1_score, roc_auc_score
 
+from benchmarks.table import finish
 from degan.metrics import difference_intervals
 from degan.metrics.rows import WholeSet
 
@@ -139,7 +140,7 @@ def main(argv: list[str]) -> int:
                 worst = max(worst, false)
             naive = np.mean(claims("accuracy", patients, images, SKILL, words.trials, by_patient=False) != 0)
             print(f"| {patients} | {images} | {' | '.join(cells)} | {100 * naive:.1f} |", flush=True)
-    return int(worst > BAR)
+    return finish("intervals", [("the largest share of false claims", float(worst), BAR, worst <= BAR)], {})
 
 
 if __name__ == "__main__":

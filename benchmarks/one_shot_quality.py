@@ -57,11 +57,11 @@ def rows() -> list[tuple[Row, str]]:
     ]
 
 
-def measured(row: Row, experiment: str, root: str, seed: int) -> dict[str, Any]:
+def measured(row: Row, experiment: str, root: str, seed: int, overrides: Sequence[str]) -> dict[str, Any]:
     """Train once; returns the figures of the run."""
     with new_folder() as folder:
         run, began = folder / "run", time.monotonic()
-        words = (f"data.root={root}", f"seed={seed}", "run.evaluate_samples=2000", *row.words)
+        words = (f"data.root={root}", f"seed={seed}", "run.evaluate_samples=2000", *row.words, *overrides)
         launch(experiment, "--out", run, *(part for word in words for part in ("--set", word)))
         (path,) = run.glob(f"w*/{FOLDER}/{RESULTS}")
         found = {one["who"]: one["accuracy"] for one in read_object(path)["rows"]}
@@ -85,7 +85,8 @@ def shown(label: str, runs: Sequence[dict[str, Any]]) -> dict[str, str]:
 def main(argv: list[str]) -> int:
     options = by_seed.parser("one_shot_quality", __doc__.splitlines()[0], "runs/one-shot.jsonl").parse_args(argv)
     settings = {
-        row.label: lambda root, seed, row=row, name=name: measured(row, name, root, seed) for row, name in rows()
+        row.label: lambda root, seed, row=row, name=name: measured(row, name, root, seed, options.set)
+        for row, name in rows()
     }
     return by_seed.table(options, {}, settings, shown, "Accuracy on MNIST")
 

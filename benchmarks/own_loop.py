@@ -33,12 +33,13 @@ import psutil
 
 from benchmarks.table import finish, show
 from degan.storage.runs.lines import read_lines
+from launch.processes import environment_for_degan
 from tests.support.servers import free_port
 from tests.support.workers import read_text
 
 ROOT = Path(__file__).resolve().parents[1]
 EXAMPLES = ROOT / "examples"
-ENVIRONMENT = os.environ | {"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
+ENVIRONMENT = environment_for_degan() | {"PYTHONSAFEPATH": "", "OMP_NUM_THREADS": "1"}
 DEGAN = [sys.executable, "-m", "degan"]
 SITES, TARGET, TIMEOUT_S = ("site0", "site1", "site2"), 0.8, 1800
 
@@ -195,7 +196,7 @@ def study(folder: Path, rounds: int) -> int:
     return finish("own_loop_study", [("bitwise the same model after a kill", is_same, 1, is_same)], {"rounds": rounds})
 
 
-def timed(folder: Path, system: str, script: str, words: list, **variables: str) -> dict[str, object]:
+def timed(folder: Path, system: str, script: str, words: list, target: float, **variables: str) -> dict[str, object]:
     """Run a system to its end. Both scripts get the same line, which notes each validation."""
     note = NOTE.format(file=str(folder / "dice.jsonl"))
     (folder / "train.py").write_text(
@@ -218,14 +219,13 @@ def timed(folder: Path, system: str, script: str, words: list, **variables: str)
     for epoch in sorted({line["epoch"] for line in noted}):
         found = [line for line in noted if line["epoch"] == epoch]
         dice, reached_s = float(np.mean([line["dice"] for line in found])), max(line["time_s"] for line in found)
-        if len(found) == len(SITES) and dice >= TARGET:
+        if len(found) == len(SITES) and dice >= target:
             cpu = float(np.interp(reached_s, *zip(*by_time, strict=True)))
             return {"system": system, "passes": epoch + 1, "Dice": dice, "seconds": reached_s - began_s, "CPU-s": cpu}
-    raise AssertionError(f"{system} has not reached a Dice of {TARGET}; give it more --rounds")
+    raise AssertionError(f"{system} has not reached a Dice of {target}; give it more --rounds")
 
 
-def nvflare(folder: Path, rounds: int, environment: Path) -> int:
-    ours, theirs = prepare(folder / "degan"), prepare(folder / "nvflare")
+def on_nvflare(theirs: Path, rounds: int, target: float, environment: Path) -> dict[str, object]:
     (theirs / "job.py").write_text(NVFLARE_JOB)
     (theirs / "loopback").mkdir()
     (theirs / "loopback" / "sitecustomize.py").write_text(ON_LOOPBACK)
@@ -235,18 +235,21 @@ def nvflare(folder: Path, rounds: int, environment: Path) -> int:
     on_loopback = os.environ | {"PYTHONPATH": str(theirs / "loopback")}
     subprocess.run([environment / "bin" / "python", "-c", check], env=on_loopback, check=True)
 
-    settings = ["--set", f"run.steps={rounds}", "--set", f"data.root=[{', '.join(f'data/{one}' for one in SITES)}]"]
     job = [environment.absolute() / "bin" / "python", "job.py", theirs, rounds]
-    rows = [
-        timed(theirs, "NVFlare", for_nvflare(), job, PYTHONPATH=str(theirs / "loopback")),
-        timed(
-            ours,
-            "degan",
-            (EXAMPLES / "loop_monai.py").read_text(),
-            [*DEGAN, "local", "--script", "train.py", *settings],
-        ),
-    ]
-    show(f"to a validation Dice of {TARGET}", rows)
+    return timed(theirs, "NVFlare", for_nvflare(), job, target, PYTHONPATH=str(theirs / "loopback"))
+
+
+def nvflare(folder: Path, rounds: int, target: float, environment: Path) -> int:
+    rows = []
+    if environment.exists():
+        rows.append(on_nvflare(prepare(folder / "nvflare"), rounds, target, environment))
+    else:
+        print(f"NVFlare is left out: there is no {environment}; see --help")
+
+    settings = ["--set", f"run.steps={rounds}", "--set", f"data.root=[{', '.join(f'data/{one}' for one in SITES)}]"]
+    command = [*DEGAN, "local", "--script", "train.py", *settings]
+    rows.append(timed(prepare(folder / "degan"), "degan", (EXAMPLES / "loop_monai.py").read_text(), command, target))
+    show(f"to a validation Dice of {target}", rows)
     return finish("own_loop_nvflare", [], {"rows": rows})
 
 
@@ -254,6 +257,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("what", choices=("lines", "study", "nvflare"))
     parser.add_argument("--rounds", type=int, default=10)
+    parser.add_argument("--dice", type=float, default=TARGET, help="the target of `nvflare`")
     parser.add_argument("--nvflare", type=Path, default=ROOT / "build" / "loop-nvflare")
     parser.add_argument("--keep", type=Path, help="a new folder that keeps the runs")
     words = parser.parse_args()
@@ -263,7 +267,9 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="degan-") as temporary:
         folder = (words.keep or Path(temporary)).absolute()
         folder.mkdir(exist_ok=True)
-        return study(folder, words.rounds) if words.what == "study" else nvflare(folder, words.rounds, words.nvflare)
+        if words.what == "study":
+            return study(folder, words.rounds)
+        return nvflare(folder, words.rounds, words.dice, words.nvflare)
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@
 
 A gossip round against decentralizepy's way is in `gossip.py`. Flower and hivemind need versions of numpy and protobuf
 that do not fit degan's, so they have virtual environments of their own: build/flower and build/hivemind, or where
-`--flower` and `--hivemind` name their Pythons. A system without one is left out, which is said.
+`--flower` and `--hivemind` name their Pythons. A system without one is left out, and degan runs alone.
 
 A figure is the median over the rounds of a run and then over the turns; a ratio is the median of the turns' ratios.
 """
@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import functools
 import json
 import os
 import signal
@@ -58,7 +59,7 @@ ALONE, MIN_SHARE = "no exchange", 0.95
 def parser() -> argparse.ArgumentParser:
     found = argparse.ArgumentParser(prog="python benchmarks/peers.py", description=__doc__.splitlines()[0])
     for name, what in (("flower", "flwr 1.42"), ("hivemind", "hivemind")):
-        there = HERE.parents[1] / "build" / name / "bin" / "python"
+        there = HERE.parent / "build" / name / "bin" / "python"
         usual = there if there.exists() else None
         found.add_argument(f"--{name}", type=Path, metavar="PYTHON", default=usual, help=f"a Python with {what}")
     found.add_argument("--data", metavar="ROOT", default=os.environ.get("DEGAN_TEST_DATA"), help="with MNIST/raw")
@@ -66,6 +67,8 @@ def parser() -> argparse.ArgumentParser:
     found.add_argument("--turns", type=int, default=3)
     found.add_argument("--rounds", type=int, default=40, help="of a run; a quarter of them with the large vector")
     found.add_argument("--steps", type=int, default=1000, help="of the GAN")
+    found.add_argument("--set", action="append", default=[], metavar="a.b=c", help="override a setting of the GAN")
+    found.add_argument("--size", type=int, nargs=2, metavar=("WORKERS", "VALUES"), help="of rounds and averages")
     return found
 
 
@@ -134,13 +137,13 @@ def average_s(workers: int, values: int, count: int, system: str = "direct", pyt
         return median_s([group.round_s() for _ in range(WARM + count)])
 
 
-def trained(way: str, mode: Sequence[str], data: str, steps: int) -> dict[str, float]:
+def trained(way: str, mode: Sequence[str], data: str, steps: int, overrides: Sequence[str]) -> dict[str, float]:
     """The figures of a GAN that two workers have trained."""
 
     def run(folder: Path) -> object:
         with contextlib.ExitStack() as stack:
             urls = [stack.enter_context(processes.redis_server(folder / f"redis{k}", near=True)).url for k in range(2)]
-            words = [*PAIR, f"data.root={data}", f"run.steps={steps}", *(f"mode.{word}" for word in mode)]
+            words = [*PAIR, f"data.root={data}", f"run.steps={steps}", *(f"mode.{word}" for word in mode), *overrides]
             settings, outs = folder / "settings.yaml", [folder / f"out{k}" for k in range(2)]
             settings.write_text(
                 config.dump(config.load("mnist-degan-parameters", [*words, f"peers={json.dumps(urls)}"]))
@@ -161,11 +164,16 @@ def trained(way: str, mode: Sequence[str], data: str, steps: int) -> dict[str, f
 
 
 def against(
-    what: str, turns: int, cases: Sequence[tuple[int, int, int]], ours: Callable, theirs: Callable
+    what: str, turns: int, cases: Sequence[tuple[int, int, int]], ours: Callable, theirs: Callable | None
 ) -> list[dict[str, object]]:
     """Rows of milliseconds a round for each number of workers, of values and of rounds."""
     rows: list[dict[str, object]] = []
     for workers, values, count in cases:
+        if theirs is None:
+            mine = 1e3 * statistics.median(ours(workers, values, count) for _ in range(turns))
+            rows.append({"against": what, "workers": workers, "values": values, "degan, ms": mine})
+            continue
+
         pairs = []
         for turn in range(turns):
             order = (ours, theirs) if turn % 2 else (theirs, ours)
@@ -179,14 +187,15 @@ def against(
     return rows
 
 
-def pairs(data: str, turns: int, steps: int) -> list[dict[str, object]]:
+def pairs(data: str, turns: int, steps: int, overrides: Sequence[str]) -> list[dict[str, object]]:
     """Rows of images a second and distances: DistributedDataParallel, no exchange, and degan's ways."""
     names = ("DistributedDataParallel", ALONE, *WAYS)
     modes = WAYS | {ALONE: ("name=local",)}
     found: dict[str, list[dict[str, float]]] = {name: [] for name in names}
     for turn in range(turns):
         for name in names if turn % 2 else reversed(names):
-            found[name].append(trained("degan" if name in modes else "ddp", modes.get(name, ()), data, steps))
+            way = "degan" if name in modes else "ddp"
+            found[name].append(trained(way, modes.get(name, ()), data, steps, overrides))
             print(f"{name}: {found[name][-1]}", flush=True)
     rows = []
     for name in names:
@@ -205,15 +214,18 @@ def main() -> int:
     chosen, turns, bars = words.only or ("rounds", "averages", "pair"), words.turns, []
     few = max(WARM + 1, words.rounds // 4)
     rows: list[dict[str, object]] = []
-    if "rounds" in chosen and words.flower:
-        cases = ((4, SMALL, words.rounds), (4, LARGE, few))
-        rows += against("Flower", turns, cases, federated_s, lambda *case: flower_s(words.flower, *case))
-    if "averages" in chosen and words.hivemind:
-        cases = ((2, LARGE, few), (4, LARGE, few))
-        rows += against("hivemind", turns, cases, average_s, lambda *case: average_s(*case, "hivemind", words.hivemind))
+    given = [(*words.size, words.rounds)] if words.size else []
+    if "rounds" in chosen:
+        cases = given or ((4, SMALL, words.rounds), (4, LARGE, few))
+        flower = functools.partial(flower_s, words.flower) if words.flower else None
+        rows += against("Flower", turns, cases, federated_s, flower)
+    if "averages" in chosen:
+        cases = given or ((2, LARGE, few), (4, LARGE, few))
+        hivemind = functools.partial(average_s, system="hivemind", python=words.hivemind) if words.hivemind else None
+        rows += against("hivemind", turns, cases, average_s, hivemind)
     if rows:
         show("Time of a round without training", rows)
-        for row in rows:
+        for row in (row for row in rows if "ratio" in row):
             label = f"time of {row['against']}, {row['workers']} workers, {row['values']:,} values"
             bars.append((label, round(row["ratio"], 3), MOST, row["ratio"] <= MOST))
     for name in ("flower", "hivemind"):
@@ -221,7 +233,7 @@ def main() -> int:
             print(f"{name} is left out: no build/{name}, and no --{name} PYTHON")
     trainings: list[dict[str, object]] = []
     if "pair" in chosen and words.data:
-        trainings = pairs(words.data, turns, words.steps)
+        trainings = pairs(words.data, turns, words.steps, words.set)
         show(f"A DCGAN on MNIST, {words.steps:,} steps", trainings)
         _, alone, *ours = trainings
         best, least = max(ours, key=lambda row: row["ratio"]), min(LEAST_IMAGES, MIN_SHARE * alone["ratio"])

@@ -60,7 +60,7 @@ def dcgan_generator(model, channels):
     return dcgan.Generator(Dcgan(latent=model.latent, image_size=model.image_size), channels)
 
 
-def trained(settings, train, minutes, generator):
+def trained(settings, train, minutes, generator, count):
     """Yields the time, the steps and the samples after each of these times of the processor."""
     with mock.patch.object(projected, "Generator", generator):
         learner = build.on_cpu(settings, train)
@@ -72,7 +72,7 @@ def trained(settings, train, minutes, generator):
             step, began = step + 1, time.process_time()
             losses = runner.step(step, shard.next_batch, False)
             spent_s += time.process_time() - began
-        yield {"minutes": limit, "steps": step, "d_loss": round(losses["d_loss"], 2)}, learner.show(SAMPLES)
+        yield {"minutes": limit, "steps": step, "d_loss": round(losses["d_loss"], 2)}, learner.show(count)
 
 
 def spoiled(train, test):
@@ -99,6 +99,7 @@ def main() -> None:
     parser.add_argument("--classes", nargs="+", default=CLASSES)
     parser.add_argument("--pictures", type=int, default=1500)
     parser.add_argument("--pixels", type=int, default=32)
+    parser.add_argument("--samples", type=int, default=SAMPLES, help="that are measured")
     parser.add_argument("--minutes", type=float, nargs="+", default=[3])
     parser.add_argument("--seeds", type=int, nargs="+", default=[1])
     parser.add_argument("--out", type=Path, default=Path("runs/photos-bench"))
@@ -119,7 +120,11 @@ def main() -> None:
             else:
                 settings = config.load("photos", [*common, f"seed={seed}", *RECIPES[name], *more])
                 sets = trained(
-                    settings, train, words.minutes, dcgan_generator if name == "heads" else projected.Generator
+                    settings,
+                    train,
+                    words.minutes,
+                    dcgan_generator if name == "heads" else projected.Generator,
+                    words.samples,
                 )
             for facts, samples in sets:
                 line = {"recipe": recipe, "pictures": words.pictures, "pixels": words.pixels, "seed": seed, **facts}

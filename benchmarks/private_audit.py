@@ -10,11 +10,10 @@ data or not; the audit reads every release of the classifier's schedule, and est
 from __future__ import annotations
 
 import argparse
+import importlib.util
 import math
 
 import numpy as np
-from dp_accounting import GaussianDpEvent
-from dp_accounting.pld import PLDAccountant
 
 from degan.features.privacy.classifier_recipe import ClassifierRecipe
 from degan.features.privacy.gaussian import epsilon_of, mu_of
@@ -28,6 +27,9 @@ DELTA, CANARY_IMAGES = 1e-5, 50
 
 
 def accounted(shares: list[float], mu: float) -> float:
+    from dp_accounting import GaussianDpEvent
+    from dp_accounting.pld import PLDAccountant
+
     accountant = PLDAccountant()
     for share in set(shares):
         accountant.compose(GaussianDpEvent(noise_std(mu, share, 1)), shares.count(share))
@@ -53,14 +55,19 @@ def main() -> None:
 
     recipes = ClassifierRecipe(PrivateNetwork(8, RESNET)), GeneratorRecipe(PrivateGenerator(), Generator(3, 8))
     of_classifier, of_generator = ([one.share for stage in recipe.stages for one in stage] for recipe in recipes)
+    has_accountant = importlib.util.find_spec("dp_accounting") is not None
+    if not has_accountant:
+        print("dp-accounting is left out: it is not installed")
+
     for epsilon in words.epsilon:
         mu = mu_of(epsilon, DELTA)
         found, error = audited(of_classifier, mu, words.trials), 1.96 * math.sqrt((2 + mu**2 / 4) / words.trials)
         low, middle, high = epsilon_of([max(0, found - error), max(0, found), found + error], DELTA)
-        print(
-            f"epsilon {epsilon:g}: dp-accounting {accounted(of_classifier, mu):.4f} (classifier), "
-            f"{accounted(of_generator, mu):.4f} (generator); canary {middle:.2f} (95%: {low:.2f} to {high:.2f})"
-        )
+        line = f"epsilon {epsilon:g}: canary {middle:.2f} (95%: {low:.2f} to {high:.2f})"
+        if has_accountant:
+            line += f"; dp-accounting {accounted(of_classifier, mu):.4f} (classifier)"
+            line += f", {accounted(of_generator, mu):.4f} (generator)"
+        print(line)
 
 
 if __name__ == "__main__":

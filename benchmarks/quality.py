@@ -251,6 +251,7 @@ def parser() -> argparse.ArgumentParser:
     found.add_argument("--seeds", default="1,2,3", metavar="1,2,3")
     found.add_argument("--task", choices=TASKS, default="dcgan")
     found.add_argument("--steps", type=int, help="of each run, instead of the task's")
+    found.add_argument("--samples", type=int, help="of an evaluation, instead of 5,000")
     found.add_argument("--budget-s", type=float, default=math.inf, metavar="N", help="start no run after so long")
     found.add_argument("--full", action="store_true", help="the whole grid")
     found.add_argument("--table-only", action="store_true", help="run nothing")
@@ -329,6 +330,8 @@ def main(argv: list[str]) -> int:
     seeds, began = [int(seed) for seed in words.seeds.split(",")], time.monotonic()
     task = TASKS[words.task]
     model, steps = task.words, words.steps or task.steps
+    if words.samples:
+        model = (*model, f"run.evaluate_samples={words.samples}")
     overrides = [*model, f"data.root={root}"]
     # With SIGTERM the servers are taken down as well.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))

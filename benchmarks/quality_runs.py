@@ -36,6 +36,8 @@ from tests.support.servers import redis_server
 
 EXPERIMENT = "mnist-degan-parameters"
 WORKERS = 4
+# Of an evaluation, by default.
+SAMPLES = 5000
 RUN_TIMEOUT_S = 1800.0
 QUIET = (
     "device=cpu",
@@ -140,7 +142,7 @@ class Bench:
             file.write_text(config.dump(settings), encoding="utf-8")
             began, began_cpu_s = time.monotonic(), _children_cpu_s()
             self._work(file, folder, setting.workers)
-            figures = _figures(folder, steps, setting.workers)
+            figures = _figures(folder, steps, setting.workers, settings.run.evaluate_samples or SAMPLES)
             figures["seconds"] = round(time.monotonic() - began, 1)
             # On a machine with other work the CPU seconds are the comparable figure.
             figures["cpu_s"] = round(_children_cpu_s() - began_cpu_s, 1)
@@ -197,7 +199,7 @@ def _live(words: list[str], log: Path) -> None:
     sys.exit(code)
 
 
-def _figures(folder: Path, steps: int, workers: int) -> dict[str, Any]:
+def _figures(folder: Path, steps: int, workers: int, samples: int) -> dict[str, Any]:
     """The figures of a run folder."""
     metrics = {
         (line["metric"], line["worker"]): line["value"]
@@ -213,8 +215,8 @@ def _figures(folder: Path, steps: int, workers: int) -> dict[str, Any]:
         return sum(sum(line[name] for line in lines) / len(lines) for lines in stats) / workers
 
     return {
-        "fid": of_all("fid5000_classifier"),
-        "coverage": of_all("coverage5000_classes"),
+        "fid": of_all(f"fid{samples}_classifier"),
+        "coverage": of_all(f"coverage{samples}_classes"),
         "bytes_per_step": sum(lines[-1]["sent_bytes"] for lines in stats) / workers / steps,
         "dropped": sum(sum(lines[-1]["dropped"].values()) for lines in stats),
         "staleness": round(mean("staleness_mean"), 3),

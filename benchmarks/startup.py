@@ -58,7 +58,7 @@ def memory_bytes(pids: Sequence[int]) -> int:
     return total
 
 
-def measure(workers: int, options: Sequence[str]) -> dict[str, float]:
+def measure(workers: int, options: Sequence[str], readings: int) -> dict[str, float]:
     """Start a run, and end it when all workers train; returns the seconds and the memory."""
     with new_folder() as folder:
         run, log = folder / "run", folder / "log.txt"
@@ -74,7 +74,7 @@ def measure(workers: int, options: Sequence[str]) -> dict[str, float]:
                 time.sleep(POLL_S)
             seconds = time.monotonic() - began
             most = 0
-            for _ in range(READINGS):
+            for _ in range(readings):
                 most = max(most, memory_bytes(descendants(launcher.pid)))
                 time.sleep(READING_S)
             check(launcher, "the launcher", log)
@@ -93,14 +93,15 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--workers", type=int, nargs="+", default=[1, 8, MANY], metavar="N")
     parser.add_argument("--only", nargs="+", choices=WAYS, default=list(WAYS), help="which way of starting")
+    parser.add_argument("--readings", type=int, default=READINGS, help="of the memory, one a second")
     arguments = parser.parse_args()
     end_tidily()
     # The first run fills the cache of the metrics, whose classifier is trained once on a machine.
-    measure(1, [])
+    measure(1, [], 0)
     rows, bars = [], []
     for workers in arguments.workers:
         for way in arguments.only:
-            found = measure(workers, WAYS[way])
+            found = measure(workers, WAYS[way], arguments.readings)
             rows.append({"workers": workers, "start": way, **found})
             print(f"{workers} workers, {way}: done", flush=True)
             if workers == MANY and way == "default":

@@ -56,7 +56,7 @@ def classifier():
 """
 
 
-def measure(folder: Path, share: float, is_skewed: bool, seeds: int) -> dict[str, list[float]]:
+def measure(folder: Path, share: float, is_skewed: bool, seeds: int, rounds: int) -> dict[str, list[float]]:
     """By algorithm, the accuracy of each seed."""
     groups = [list(range(10 * site, 10 * site + 10)) for site in range(SITES)]
     task = {
@@ -66,15 +66,15 @@ def measure(folder: Path, share: float, is_skewed: bool, seeds: int) -> dict[str
         "data": {"name": "own", "batch_size": 16, "split": {"kind": "classes", "groups": groups}},
         "classifier": {"name": "own"},
         "mode": {"name": "federated", "local_time_s": ROUND_S, "fraction": 1},
-        "run": {"steps": ROUNDS},
+        "run": {"steps": rounds},
     }
     (folder / "task.yaml").write_text(json.dumps(task))
     (folder / "task.py").write_text(CODE.format(share=share, is_skewed=is_skewed, sites=SITES))
     (folder / "trace.csv").write_text(f"worker,time,speed,bandwidth,delay,up\n0,0,{STEPS_PER_S / SLOWER},,,\n")
 
-    steps = ROUNDS * ROUND_S * STEPS_PER_S
+    steps = rounds * ROUND_S * STEPS_PER_S
     words = [folder / "task.py", "fedavg", "fednova", "--task", folder / "task.yaml", "--trace", folder / "trace.csv"]
-    words += ["--speed", STEPS_PER_S, "--steps", steps, "--seeds", seeds, "--rates", 1, "--points", ROUNDS]
+    words += ["--speed", STEPS_PER_S, "--steps", steps, "--seeds", seeds, "--rates", 1, "--points", rounds]
     words += ["--at-once", 1, "--out", folder / "arena"]
     subprocess.run([sys.executable, "-m", "degan.arena", *map(str, words)], check=True, stdout=subprocess.DEVNULL)
 
@@ -83,7 +83,7 @@ def measure(folder: Path, share: float, is_skewed: bool, seeds: int) -> dict[str
         for row in csv.DictReader(file):
             curves[row["algorithm"]][row["seed"]].append(100 * float(row["accuracy"]))
     return {
-        name: [statistics.fmean(curve[-ROUNDS // 2 :]) for curve in curves[name].values()]
+        name: [statistics.fmean(curve[-rounds // 2 :]) for curve in curves[name].values()]
         for name in ("fedavg", "fednova")
     }
 
@@ -91,16 +91,19 @@ def measure(folder: Path, share: float, is_skewed: bool, seeds: int) -> dict[str
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--seeds", type=int, default=3)
-    seeds, rows = parser.parse_args().seeds, []
+    parser.add_argument("--rounds", type=int, default=ROUNDS)
+    options = parser.parse_args()
+
+    rows = []
     for title, study in STUDIES.items():
         with tempfile.TemporaryDirectory(prefix="degan-recipe-") as folder:
-            found = measure(Path(folder), *study, seeds)
+            found = measure(Path(folder), *study, options.seeds, options.rounds)
         cells = {
             name: f"{statistics.median(one):.1f} ({min(one):.1f} to {max(one):.1f})" for name, one in found.items()
         }
         rows.append({"study": title, **cells})
         print(rows[-1], flush=True)
-    show(f"Accuracy in %, median and range of {seeds} seeds", rows)
+    show(f"Accuracy in %, median and range of {options.seeds} seeds", rows)
     return finish("study_recipe", [], {"rows": rows})
 
 

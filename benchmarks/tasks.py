@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import copy
 import importlib
 import io
 import json
@@ -39,6 +40,7 @@ sys.path.insert(0, str(ROOT))
 
 import degan  # noqa: E402
 from benchmarks.table import finish, show  # noqa: E402
+from launch.processes import environment_for_degan  # noqa: E402
 from tests.support.servers import free_port  # noqa: E402
 from tests.support.workers import read_text, wait_for  # noqa: E402
 
@@ -93,7 +95,7 @@ def trained(example: ModuleType, settings: dict, out: str) -> degan.Run:
 @contextlib.contextmanager
 def command(words: list[str], folder: Path, log: str):
     """A command of degan in a folder; it ends with the context."""
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    environment = environment_for_degan()
     with open(folder / log, "w") as file:
         child = subprocess.Popen(
             [sys.executable, "-m", "degan", *words], cwd=folder, env=environment, stdout=file, stderr=file
@@ -159,16 +161,24 @@ def study(example: ModuleType, settings: dict) -> degan.Run:
     return degan.Run(here / sites[0] / "run")
 
 
-def measure(name: str, seeds: int, arms: list[str], samples: Path | None) -> dict[str, list[float]]:
+def measure(
+    name: str, seeds: int, arms: list[str], samples: Path | None, rounds: int | None, local_steps: int | None
+) -> dict[str, list[float]]:
     """The scores of an example by arm, one for each seed."""
     example = importlib.import_module(f"degan.example_files.{name}")
+    common = copy.deepcopy(example.settings)
+    if rounds:
+        common["run"]["steps"] = rounds
+    if local_steps:
+        common["mode"]["local_steps"] = local_steps
+
     if name == "regression":
         write_table(Path.cwd(), example, TRAINING_ROWS)
     torch.manual_seed(0)
     scores = {"untrained": [score(name, example, example.model().eval())]}
 
     for seed in range(1, seeds + 1):
-        for arm, settings in arms_of({**example.settings, "seed": seed}).items():
+        for arm, settings in arms_of({**common, "seed": seed}).items():
             if arm not in arms:
                 continue
             run = trained(example, settings, f"{arm}-{seed}")
@@ -178,7 +188,7 @@ def measure(name: str, seeds: int, arms: list[str], samples: Path | None) -> dic
                 images = example.sample(run.network(), torch.arange(60) % 10).view(-1, 1, 8, 8)
                 save_image(images / 2 + 0.5, samples / f"{arm}.png", nrow=10)
 
-    together = arms_of({**example.settings, "seed": 1})["together"]
+    together = arms_of({**common, "seed": 1})["together"]
     for arm in (killed, study) if name == "regression" else (killed,):
         if arm.__name__ in arms:
             model = degan.load(arm(example, together).folder, **parts_of(example))
@@ -193,13 +203,16 @@ def main() -> int:
     parser.add_argument("--arms", nargs="+", choices=arms, default=arms)
     parser.add_argument("--seeds", type=int, default=1, help="LoRA takes one")
     parser.add_argument("--samples", type=lambda given: Path(given).resolve(), help="a folder for the flow's samples")
+    parser.add_argument("--rounds", type=int, help="instead of the example's")
+    parser.add_argument("--local-steps", type=int, help="of a round, instead of the example's")
     words = parser.parse_args()
 
     results, rows = {}, []
     for name in words.examples:
         with tempfile.TemporaryDirectory() as folder:
             os.chdir(folder)
-            results[name] = measure(name, 1 if name == "lora" else words.seeds, words.arms, words.samples)
+            seeds = 1 if name == "lora" else words.seeds
+            results[name] = measure(name, seeds, words.arms, words.samples, words.rounds, words.local_steps)
             os.chdir(ROOT)
         rows.append({"example": name, "score": SCORES[name]})
         for arm, values in results[name].items():

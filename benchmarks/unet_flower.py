@@ -119,7 +119,7 @@ def until_dice(start: Callable, folder: Path, dice: float) -> dict[str, float]:
     with Network(seed=0) as network, start(folder, network) as (metrics, links):
         while True:
             found = [line for line in read_lines(metrics) if line["metric"] == "dice"] if metrics.exists() else []
-            if reached := [line for line in found if line["value"] >= dice]:
+            if reached := [line for line in found if line["step"] and line["value"] >= dice]:
                 return {
                     "rounds": reached[0]["step"],
                     "Dice": reached[0]["value"],
@@ -138,13 +138,13 @@ def main() -> int:
     parser.add_argument("--dice", type=float, default=0.75)
     words = parser.parse_args()
     Flower.environment = words.flower.resolve()
+    systems = {}
     if Flower.version() is None:
-        parser.error(f"{words.flower} has no flwr; see the top of this file")
+        print(f"Flower is left out: {words.flower} has no flwr; see the top of this file")
 
-    systems = {
-        f"Flower {Flower.version()}": (on_flower, lines(COMMON) + lines(APP.read_text()) + lines(PROJECT)),
-        "degan": (on_degan, lines(EXAMPLE.read_text())),
-    }
+    else:
+        systems[f"Flower {Flower.version()}"] = on_flower, lines(COMMON) + lines(APP.read_text()) + lines(PROJECT)
+    systems["degan"] = on_degan, lines(EXAMPLE.read_text())
     with tempfile.TemporaryDirectory() as folder:
         rows = [
             {"system": name, **until_dice(start, Path(folder, start.__name__), words.dice), "lines": count}

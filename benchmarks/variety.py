@@ -50,7 +50,7 @@ def repeat_for(seconds: float, step: Callable[[int, float], object]) -> int:
     return number
 
 
-def train_degan(recipe: str, common: list[str], train: Source, seconds: float) -> tuple[int, torch.Tensor]:
+def train_degan(recipe: str, common: list[str], train: Source, seconds: float, count: int) -> tuple[int, torch.Tensor]:
     name, *more = recipe.split("+")
     settings = config.load(name, [*common, f"run.steps={POSITIONS}", *more])
     learner = build.on_cpu(settings, train)
@@ -64,11 +64,11 @@ def train_degan(recipe: str, common: list[str], train: Source, seconds: float) -
         runner.step(number, shard.next_batch, False)
 
     steps = repeat_for(seconds, step)
-    labels = torch.as_tensor(np.random.default_rng(settings.seed).choice(train.labels, SAMPLES))
-    return steps, learner.sample(torch.randn(SAMPLES, learner.latent), labels if settings.conditional else None)
+    labels = torch.as_tensor(np.random.default_rng(settings.seed).choice(train.labels, count))
+    return steps, learner.sample(torch.randn(count, learner.latent), labels if settings.conditional else None)
 
 
-def train_fastgan(train: Source, seed: int, seconds: float) -> tuple[int, torch.Tensor]:
+def train_fastgan(train: Source, seed: int, seconds: float, count: int) -> tuple[int, torch.Tensor]:
     """lightweight-gan's own trainer, which insists on CUDA.
 
     So that it takes more steps, its networks are narrowed, and lose their attention, which the paper has not either.
@@ -99,7 +99,7 @@ def train_fastgan(train: Source, seed: int, seconds: float) -> tuple[int, torch.
         steps = repeat_for(seconds, step)
     # Its EMA starts only after 20,000 steps.
     with torch.no_grad():
-        return steps, 2 * trainer.GAN.G.eval()(torch.randn(SAMPLES, trainer.latent_dim)).clamp(0, 1) - 1
+        return steps, 2 * trainer.GAN.G.eval()(torch.randn(count, trainer.latent_dim)).clamp(0, 1) - 1
 
 
 def main() -> None:
@@ -107,6 +107,7 @@ def main() -> None:
     parser.add_argument("recipes", nargs="+")
     parser.add_argument("--data", type=Path, required=True)
     parser.add_argument("--pixels", type=int, default=32)
+    parser.add_argument("--samples", type=int, default=SAMPLES, help="that are measured")
     parser.add_argument("--minutes", type=float, default=2)
     parser.add_argument("--seeds", type=int, nargs="+", default=[4, 5, 6])
     parser.add_argument("--out", type=Path, default=Path("runs/variety"))
@@ -122,14 +123,14 @@ def main() -> None:
         "data.split={kind: iid}",
     ]
     train = load(config.load("photos", common).data, words.pixels, "train")
-    likeness = Likeness(Dinov2(torch.device("cpu"), FAST_INPUT_SIDE), train, None, count=SAMPLES)
+    likeness = Likeness(Dinov2(torch.device("cpu"), FAST_INPUT_SIDE), train, None, count=words.samples)
 
     for seed, recipe in itertools.product(words.seeds, words.recipes):
         torch.manual_seed(seed)
         if recipe == "fastgan":
-            steps, samples = train_fastgan(train, seed, 60 * words.minutes)
+            steps, samples = train_fastgan(train, seed, 60 * words.minutes, words.samples)
         else:
-            steps, samples = train_degan(recipe, [*common, f"seed={seed}"], train, 60 * words.minutes)
+            steps, samples = train_degan(recipe, [*common, f"seed={seed}"], train, 60 * words.minutes, words.samples)
         line = {"data": words.data.name, "recipe": recipe, "minutes": words.minutes, "seed": seed}
         stem = "-".join(map(str, line.values()))
         save_png(words.out / f"{stem}.png", grid(samples[:64], 8))

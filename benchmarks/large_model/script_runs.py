@@ -52,7 +52,7 @@ for _ in rounds(model, samples=1, rounds=passes, keep=[optimiser]):
     times.append([began, time.monotonic()])
 
 values = sum(one.numel() for one in model.parameters())
-with open(f"{out}/{os.getpid()}.json", "w") as file:
+with open(f"{out}/{os.environ.get('DEGAN_WORKER', 0)}.json", "w") as file:
     json.dump({"values": values, "peak_bytes": 1024 * (kibibytes("VmHWM") - imports), "times": times}, file)
 """
 
@@ -106,4 +106,4 @@ def run(
             if time.monotonic() > deadline:
                 sys.exit(f"the script ({mode or 'plain'}) has not ended after {TIMEOUT_S:g} s")
             time.sleep(processes.POLL_S)
-    return [json.loads((folder / f"{child.pid}.json").read_text(encoding="utf-8")) for child in children]
+    return [json.loads((folder / f"{number}.json").read_text(encoding="utf-8")) for number in range(len(children))]

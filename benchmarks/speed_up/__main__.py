@@ -34,13 +34,17 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--workers", nargs="+", type=int, default=WORKERS, help="of the grid")
     parser.add_argument("--plot", type=Path, help="draw the grid into this file")
     parser.add_argument("--real", nargs="?", type=Path, const=REAL_RESULTS, metavar="FILE", help="is overwritten")
+    parser.add_argument("--trial", type=int, metavar="STEPS", help="one short run, simulated and real; stores nothing")
     options = parser.parse_args(argv)
     data = options.data and options.data.expanduser().absolute()
     torch.set_num_threads(1)
 
+    if (options.real or options.trial) and data is None:
+        parser.error("--real and --trial need --data")
+    if options.trial:
+        print(real.table([real.trial(data, options.trial)]))
+        return 0
     if options.real:
-        if data is None:
-            parser.error("--real needs --data")
         rows = real.measure(Store(options.results), data, list(SEEDS))
         options.real.write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
         print(real.table(rows))

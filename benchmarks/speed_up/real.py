@@ -21,7 +21,7 @@ import torch
 import degan
 import degan.settings
 from benchmarks.speed_up import cells
-from benchmarks.speed_up.runs import TASKS, Judge, Run, Store, experiment_of
+from benchmarks.speed_up.runs import TASKS, Judge, Run, Store, experiment_of, simulate
 from benchmarks.speed_up.tables import markdown
 
 TASK = "mnist"
@@ -62,6 +62,15 @@ def measure(store: Store, data: Path, seeds: list[int]) -> list[dict[str, Any]]:
             found = train(run._replace(steps=int(steps)), data, threads, judge)
             rows.append({"seed": seed, "workers": workers, "threads": threads, "simulated": simulated, **found})
     return rows
+
+
+def trial(data: Path, steps: int) -> dict[str, Any]:
+    """The row of two workers that take so many steps, simulated and real. It needs no stored run."""
+    run = Run(TASK, cells.SEEDS[0], cells.recipe(TASK, 2), steps, is_whole=True)
+    settings = degan.settings.build(experiment_of(run, data), False)
+    judge = Judge(settings)
+    _, simulated = simulate(run, settings, judge)["curve"][-1]
+    return {"seed": run.seed, "workers": 2, "threads": 1, "simulated": simulated, **train(run, data, 1, judge)}
 
 
 def table(rows: list[dict[str, Any]]) -> str:

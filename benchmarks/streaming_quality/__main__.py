@@ -15,7 +15,8 @@ import sys
 from pathlib import Path
 
 from benchmarks.streaming_quality import real, report
-from benchmarks.streaming_quality.study import MissingRun, Study
+from benchmarks.streaming_quality.simulation import simulate
+from benchmarks.streaming_quality.study import MODELS, SEARCHES, SEEDS, STREAM, MissingRun, Study
 from benchmarks.streaming_quality.tasks import Digits, Task, Text
 
 RESULTS = Path(__file__).resolve().parents[1] / "results" / "streaming-quality.jsonl"
@@ -30,15 +31,27 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--data", type=Path)
     parser.add_argument("--results", type=Path, default=RESULTS)
     parser.add_argument("--plot", type=Path, metavar="SVG", help="draw the curves into this file")
+    parser.add_argument("--trial", type=int, metavar="PASSES", help="short streams, simulated and real; stores nothing")
     options = parser.parse_args(argv)
     if options.data and not (options.data / "MNIST" / "raw").is_dir():
         parser.error(f"--data: there is no MNIST/raw in {options.data}")
+    if options.trial and not options.data:
+        parser.error("--trial needs --data")
     if options.plot and options.plot.suffix != ".svg":
         parser.error(f"--plot: expected a name that ends in .svg, but got {options.plot}")
 
     @functools.cache
     def task_of(model: str) -> Task:
         return Text() if model == "text" else Digits(options.data)
+
+    if options.trial:
+        for model in MODELS:
+            setting = SEARCHES[model][STREAM].first
+            run = task_of(model), setting, SEEDS[0], options.trial * setting.period
+            print(f"{model}, simulated: {simulate(*run).curve[-1]:.4f}", flush=True)
+            if model == "text":
+                print(f"{model}, real: {real.measure(*run)['loss']:.4f}")
+        return 0
 
     try:
         study = Study(options.results, task_of if options.data else None)

@@ -22,13 +22,13 @@ SCRIPT = Path(__file__).with_name("real_worker.py")
 STEP_S = 0.05
 
 
-def measure(task: Text, setting: Setting, seed: int) -> Changes:
+def measure(task: Text, setting: Setting, seed: int, duration: int = DURATION) -> Changes:
     mode = {name: getattr(setting, name) for name in ("parts", "slack", "outer_lr", "outer_momentum", "codec")}
     settings = [f"seed={seed}", "mode.name=streaming_diloco", *(f"mode.{name}={value}" for name, value in mode.items())]
     with processes.new_folder() as folder:
         command = [sys.executable, "-m", "degan", "local", "--script", SCRIPT, "--workers", len(SPEEDS)]
         command += ["--out", folder / "run", *(word for one in settings for word in ("--set", one))]
-        command += ["--", folder, setting.rate, DURATION // setting.period, setting.period, STEP_S]
+        command += ["--", folder, setting.rate, duration // setting.period, setting.period, STEP_S]
         subprocess.run(list(map(str, command)), check=True, stdout=sys.stderr)
         results = [dict(np.load(folder / f"{worker}.npz")) for worker in range(len(SPEEDS))]
 

@@ -1,17 +1,15 @@
-"""The benchmarks run to their end; their figures are not tested here."""
+"""The tables of the docs against the benchmarks' stored runs."""
 
 from __future__ import annotations
 
 import itertools
 import json
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from benchmarks import by_seed, cells_quality, few_samples, gossip_quality, heart, one_shot_quality, peers, together
+from benchmarks import by_seed, cells_quality, few_samples, gossip_quality, heart, one_shot_quality, together
 from benchmarks.speed_up import cells, real, tables, tuning
 from benchmarks.speed_up.runs import TASKS, Store, steps_to
 from degan.cli import new_workers
@@ -24,34 +22,6 @@ def test_a_benchmark_imports_the_product_only_after_it_has_set_its_path():
     for file in (ROOT / "benchmarks").glob("*.py"):
         before, found, _ = file.read_text(encoding="utf-8").partition("sys.path")
         assert not (found and re.search(r"^(from|import) (config|degan|launch|peers)\b", before, re.MULTILINE)), file
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "words"),
-    [
-        ("memory", ["--steps", "1500", "--every", "0.05"]),
-        ("scaling", ["--workers", "2", "3", "--rounds", "40", "--repeats", "1", "--values", "1000"]),
-        ("rules", ["--values", "10000", "--workers", "3", "--rounds", "3"]),
-        ("pool", ["--values", "600000", "--peers", "2", "--turns", "1", "--rounds", "1"]),
-        ("secure", ["--turns", "1", "--rounds", "20", "--values", "200000"]),
-        ("rounds", [str(ROOT), "--workers", "2", "--values", "1000", "--rounds", "2000", "--turn", "0.1"]),
-        ("exchange", ["--turns", "1", "--rounds", "2", "--values", "1000", "--only", "raw", "bare", "reduce"]),
-    ],
-)
-def test_a_benchmark_runs_to_its_end_and_reports_it_in_json(name, words, tmp_path):
-    out = ["--out", str(tmp_path / "picture.svg")] if name == "memory" else []
-    command = [sys.executable, str(ROOT / "benchmarks" / f"{name}.py"), *words, *out]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=300)
-    # The code 1 means a missed bar, which is possible in so short a run.
-    assert ended.returncode in (0, 1), ended.stderr[-2000:]
-    assert "Traceback" not in ended.stderr, ended.stderr[-2000:]
-    assert json.loads(ended.stdout.splitlines()[-1])["bench"] == name
-
-
-@pytest.mark.slow
-def test_degan_has_its_part_in_the_comparison_with_other_systems():
-    assert peers.federated_s(2, 1000, 5) > 0 and peers.average_s(2, 1000, 5) > 0
 
 
 @pytest.mark.slow

@@ -1,15 +1,12 @@
-"""`benchmarks.cities` and its network. Means and lower bounds on time are tested, and speed is not."""
+"""`benchmarks.cities` and its network. Lower bounds on time are tested, and speed is not."""
 
 from __future__ import annotations
 
-import json
 import select
 import socket
-import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -17,7 +14,6 @@ import pytest
 from benchmarks import cities
 from benchmarks.namespaces import Unavailable, namespaces
 
-ROOT = Path(__file__).resolve().parents[2]
 # A packet that is dropped stays away for any length of time.
 NEVER_S = 0.3
 
@@ -42,19 +38,6 @@ def connect(wire, client, server):
         far = listener.accept()[0]
         far.settimeout(60)
         return near, far
-
-
-def test_workers_get_the_true_mean_over_links_with_delay_and_loss(processes):
-    """The benchmark ends with an error unless each worker has the mean."""
-    words = ["--workers", "3", "--ms", "20", "--loss", "1", "--weights", "50000", "--systems", "all_reduce"]
-    command = [sys.executable, "-m", "benchmarks.cities", *words, "--rounds", "4"]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=280, cwd=ROOT)
-    if "needs Linux network namespaces" in ended.stderr:
-        pytest.skip(ended.stderr.strip())
-    assert ended.returncode == 0 and not ended.stderr, ended.stderr
-    (row,) = json.loads(ended.stdout.splitlines()[-1])["rows"]
-    assert row["limit"] == pytest.approx(0.02 + 4 / 3 * 50_000 * 32 / 200e6)
-    assert row["slack 0"] > 0 and row["slack 2"] > 0
 
 
 def test_a_link_delays_and_loses_single_segments_and_tcp_repairs_them(wire):

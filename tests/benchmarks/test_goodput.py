@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-import json
-import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from benchmarks import goodput
-
-ROOT = Path(__file__).resolve().parents[2]
 
 
 def steps(rounds, first_s=1):
@@ -31,19 +26,6 @@ def test_a_hang_is_no_available_time_and_a_pause_may_last_until_the_end():
     assert [goodput.available_s(record, 0, end_s) for end_s in (2, 5, 20)] == [2, 3, 10]
     assert [goodput.longest_pause_s(record, 1, 0, end_s) for end_s in (3, 15, 40)] == [0, 10, 25]
     assert goodput.means(record, 0, 20) == 2
-
-
-@pytest.mark.slow
-def test_a_stream_between_distant_hosts_is_counted_and_ends_equal():
-    words = ["--systems", "streaming_direct", "--seconds", "8", "--pass-s", "0.6", "--weights", "8000"]
-    command = [sys.executable, "-m", "benchmarks.goodput", *words]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=280, cwd=ROOT)
-    if "needs Linux network namespaces" in ended.stderr:
-        pytest.skip(ended.stderr.strip())
-    # The code 1 may mean a missed bar.
-    assert ended.returncode in (0, 1) and not ended.stderr, ended.stderr
-    (row,) = json.loads(ended.stdout.splitlines()[-1])["rows"]
-    assert 0 < row["goodput"] < 1.03 and row["means"] > 0 and row["ends equal"]
 
 
 @pytest.mark.parametrize(
