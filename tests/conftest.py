@@ -24,7 +24,7 @@ import pytest
 
 from peers.errors import NotReportedError
 from peers.vectors.pool import POOL
-from tests.support import forks, product, servers, wheels
+from tests.support import commands, forks, product, servers, wheels
 
 pytest_plugins = ["tests.support.tiers"]
 
@@ -41,6 +41,9 @@ def pytest_configure(config):
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
     if not hasattr(config, "workerinput"):
         forks.own()
+        stack = contextlib.ExitStack()
+        config.add_cleanup(stack.close)
+        stack.enter_context(commands.serving())
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(wheels.STARTUP)]))
 
 
@@ -126,6 +129,15 @@ def own_ledger(ledgers):
     """Give each test an empty ledger, since many tests share their images."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DEGAN_LEDGER", str(ledgers / uuid.uuid4().hex))
+        yield
+
+
+@pytest.fixture(autouse=True)
+def unforked(request):
+    """Start the commands of a test that is marked `unforked` as new interpreters."""
+    with pytest.MonkeyPatch.context() as patch:
+        if request.node.get_closest_marker("unforked"):
+            patch.setenv(commands.SOCKET, "")
         yield
 
 

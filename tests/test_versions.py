@@ -20,6 +20,9 @@ from launch.processes import environment_for_degan
 from tests.support import oldest
 from tests.support.wheels import ROOT, run
 
+# Each command must load the libraries itself.
+pytestmark = pytest.mark.unforked
+
 SCRIPT = """
 import torch
 import degan

@@ -11,6 +11,9 @@ import pytest
 
 from tests.support.wheels import CHECKOUT_PATH
 
+# The tests compare the pids of workers and their parents.
+pytestmark = pytest.mark.unforked
+
 SCRIPT = """
 import os, random, sys
 import numpy as np

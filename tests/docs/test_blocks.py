@@ -18,7 +18,6 @@ import contextlib
 import json
 import os
 import re
-import resource
 import shutil
 import signal
 import socket
@@ -37,7 +36,7 @@ from PIL import Image
 import degan.settings
 from degan.errors import UsageError
 from tests.support import pretrained, secured
-from tests.support.wheels import CHECKOUT_PATH, ROOT, clean
+from tests.support.wheels import CHECKOUT_PATH, ROOT, STARTUP, clean
 
 OUTSIDE = ("README.md", "CONTRIBUTING.md", "CHANGELOG.md", "benchmarks/README.md", "deploy/README.md")
 PAGES = [*OUTSIDE, *sorted(str(path.relative_to(ROOT)) for path in (ROOT / "docs").rglob("*.md"))]
@@ -89,7 +88,7 @@ class Reader:
         self.environment = clean(
             HOME=str(home),
             PATH=f"{commands}{os.pathsep}{os.environ['PATH']}",
-            PYTHONPATH=str(Path(__file__).with_name("shortened")),
+            PYTHONPATH=f"{Path(__file__).with_name('shortened')}{os.pathsep}{STARTUP}",
             DEGAN_CACHE=str(home / "cache"),
             HF_HOME=str(home / "hub"),
             HF_HUB_OFFLINE="1",
@@ -158,11 +157,6 @@ class Reader:
         return said
 
 
-def cpu_s() -> float:
-    used = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return used.ru_utime + used.ru_stime
-
-
 def check_ports_are_free(markdown: str) -> None:
     """A block must never reach a server that it has not started."""
     for block in blocks_of(markdown):
@@ -184,10 +178,10 @@ def test_the_blocks_of_a_page_work_as_pasted(page, installed, tmp_path):
         if "degan relay" in block.text and not block.is_elsewhere and not secured.tls_server():
             skipped.append(block.line)
             continue
-        began_s, began_cpu_s = time.monotonic(), cpu_s()
+        began_s = time.monotonic()
         print(f"{page}:{block.line} {block.language}", end=" ")
         reader.paste(block)
-        print(f"{time.monotonic() - began_s:.0f} s, {cpu_s() - began_cpu_s:.0f} s of CPU")
+        print(f"{time.monotonic() - began_s:.0f} s")
     reader.finish()
     if skipped:
         pytest.skip(f"all blocks work but those in lines {skipped}, which need redis-server >= 7 with TLS on PATH")

@@ -31,7 +31,7 @@ from degan.worker import fork_server as server
 from launch.local.forks import Client, WorkerCall
 
 SOCKET, OWNER = "DEGAN_TEST_FORKS", "DEGAN_TEST_FORKS_OWNER"
-START_S = 60.0
+START_S = 300.0
 
 
 def own() -> None:

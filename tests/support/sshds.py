@@ -10,7 +10,8 @@ import subprocess
 import time
 from pathlib import Path
 
-from tests.support.servers import free_port
+from tests.support import commands
+from tests.support.servers import START_S, free_port
 from tests.support.wheels import CHECKOUT_PATH
 
 # The installed degan may be that of another checkout.
@@ -77,14 +78,14 @@ class Sshds:
             "StrictModes": "no",
             "UsePAM": "no",
             "PidFile": "none",
-            "SetEnv": f"HOME={self.home} PYTHONPATH={CHECKOUT_PATH}",
+            "SetEnv": f"HOME={self.home} PYTHONPATH={CHECKOUT_PATH} {commands.variables()}",
         }
         words = [part for key, value in options.items() for part in ("-o", f"{key}={value}")]
         with open(self.folder / f"sshd{number}.log", "ab") as log:
             process = subprocess.Popen(
                 [SSHD, "-D", "-e", "-f", "/dev/null", *words], stderr=log, start_new_session=True
             )
-        deadline = time.monotonic() + 20
+        deadline = time.monotonic() + START_S
         while True:
             try:
                 socket.create_connection((self.address(number), self._ports[number]), 1).close()

@@ -76,6 +76,8 @@ CORE = (
 LONGEST = ("tests/docs/test_blocks.py", "tests/test_readme.py", "tests/degan/test_learning.py", "tests/chaos/")
 TIERS = "quick", "long", "extended"
 MARKS = (
+    "release: x",
+    "unforked: x",
     "slow: takes many seconds; in the long tier, and left out by plain pytest",
     "expensive: listed in tests/expensive.txt; in the long tier. Collection adds this mark",
     "extended: listed in tests/extended.txt; left out by CI. Collection adds this mark",

@@ -14,6 +14,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from degan.metrics import measures
 from degan.storage.runs import metrics
 from degan.storage.runs.folder import read_run
+from tests.support.wheels import STARTUP
 
 ROOT = Path(__file__).parents[3]
 ROW = 'MetricKind("spread", "breadth", better="higher", is_principal=True, reads=("classifier",), has_floor=True),'
@@ -50,7 +51,7 @@ def test_a_row_and_a_function_are_a_metric_everywhere(tmp_path):
     (tmp_path / "new.yaml").write_text(EXPERIMENT)
 
     def python(*words: str) -> str:
-        environment = {**os.environ, "PYTHONPATH": str(tmp_path)}
+        environment = {**os.environ, "PYTHONPATH": f"{tmp_path}{os.pathsep}{STARTUP}"}
         done = subprocess.run([sys.executable, *words], cwd=tmp_path, env=environment, capture_output=True, text=True)
         assert done.returncode == 0, done.stderr
         return done.stdout

@@ -14,6 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.wheels import STARTUP
+
 ROOT = Path(__file__).resolve().parents[3]
 
 TOY = '''"""A toy: it adds a number to every weight in each step, and trains nothing."""
@@ -44,7 +46,7 @@ def call(folder, *words):
     return subprocess.run(
         [sys.executable, "-m", *words],
         cwd=folder,
-        env={**os.environ, "PYTHONPATH": str(folder)},
+        env={**os.environ, "PYTHONPATH": f"{folder}{os.pathsep}{STARTUP}"},
         capture_output=True,
         text=True,
         timeout=100,

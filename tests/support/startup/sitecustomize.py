@@ -1,5 +1,7 @@
 """Makes each process of the tests start and end faster. Python imports this file from PYTHONPATH when it starts.
 
+Most commands that load torch become forks (`command_proxy`).
+
 The garbage collector takes a third of the time of a process that only imports torch. So it rests during the import of
 large libraries and at exit. In between it works as for users, because tests measure memory.
 """
@@ -8,6 +10,8 @@ import atexit
 import gc
 import importlib.machinery
 import sys
+
+import command_proxy
 
 LIBRARIES = {"torch", "torch._dynamo", "torchvision", "torchmetrics", "sklearn", "lightning", "monai"}
 DEFAULT_THRESHOLD = gc.get_threshold()
@@ -31,5 +35,6 @@ class Finder:
         return spec
 
 
+command_proxy.hand_over()
 sys.meta_path.insert(0, Finder())
 atexit.register(gc.freeze)

@@ -25,6 +25,8 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 SITES = ("hamburg", "berlin")
 
 
+# The sockets are looked up in the tree of each service's processes.
+@pytest.mark.unforked
 def test_a_listening_socket_is_seen():
     with socket.create_server(("127.0.0.1", 0)) as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
         udp.bind(("127.0.0.1", 0))
@@ -33,6 +35,8 @@ def test_a_listening_socket_is_seen():
         assert {tcp.getsockname()[1], udp.getsockname()[1]} <= found.listening
 
 
+# The sockets are looked up in the tree of each service's processes.
+@pytest.mark.unforked
 def test_services_train_and_the_organiser_gets_each_gain_and_the_model_without_an_open_port(make):  # noqa: F811
     study = make(steps=20)
     edit(study, "model: {name: mlp, latent: 4, hidden: 8, image_size: 16}", "classifier: {name: mlp, image_size: 8}")
