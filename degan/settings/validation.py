@@ -180,10 +180,16 @@ def marked_settings(marker: Any, kind: Any = Experiment, prefix: str = "") -> di
     for struct in structs_of(kind):
         for name, field_type in _types_of(struct).items():
             if marker.__metadata__[0] in getattr(field_type, "__metadata__", ()):
-                default = next(field.default for field in msgspec.structs.fields(struct) if field.name == name)
+                default = _defaults_of(struct)[name]
                 defaults[prefix + name] = list(default) if isinstance(default, tuple) else default
             defaults |= marked_settings(marker, field_type, f"{prefix}{name}.")
     return defaults
+
+
+@functools.cache
+def _defaults_of(struct: type[msgspec.Struct]) -> dict[str, Any]:
+    """The defaults of a struct's fields; cached, because msgspec evaluates all annotations at each call."""
+    return {field.name: field.default for field in msgspec.structs.fields(struct)}
 
 
 @functools.cache

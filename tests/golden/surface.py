@@ -189,22 +189,25 @@ def missed(kept: dict[str, Any], now: Surface) -> list[str]:
         added = tuple(f"{one}(" for one in today["gives"] if one.isidentifier() and one not in before["gives"])
         needs = [one for one in today.get("needs", ()) if one not in before["needs"] and not one.startswith(added)]
         lines += [f"{name}: {one} has to be given" for one in needs]
-    return lines + [line for path, before in kept["settings"].items() for line in refused(path, before)]
+    fields, structs = generate.settings(), {one.path: one.struct.cls for one in reversed(generate.settings_blocks())}
+    for path, before in kept["settings"].items():
+        lines += refused(path, before, fields, structs)
+    return lines
 
 
-def refused(path: str, before: dict[str, list[Any]]) -> Iterator[str]:
+def refused(path: str, before: dict[str, list[Any]], fields: dict, structs: dict[str, type]) -> Iterator[str]:
     """The defect of a setting of the last release. An old name counts as the one of today."""
     today = RENAMED.get(path, path)
     if today is None:
         return
-    field = generate.settings().get(today)
+    field = fields.get(today)
     if field is None:
         yield f"{path}: gone"
         return
     if before["default"] and default(field) != before["default"]:
         yield f"{path}: the default is {default(field)}, and was {before['default']}"
     block, _, name = today.rpartition(".")
-    struct = next(one.struct.cls for one in generate.settings_blocks() if one.path == block)
+    struct = structs[block]
     for value in before["takes"]:
         word = RENAMED_VALUES.get(path, {}).get(str(value), value)
         try:
