@@ -3,6 +3,10 @@ PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
 OLDEST ?= build/oldest
+NEWEST ?= build/newest
+# A file of exact versions, as .ci/run passes; without it pip takes the newest ones.
+CONSTRAINTS ?=
+INSTALL = $(BIN)/python -m pip install --quiet $(addprefix --constraint ,$(CONSTRAINTS))
 # Or mamba, or conda.
 CONDA ?= micromamba
 RUN ?= runs/demo
@@ -13,14 +17,20 @@ unexport PYTHONDONTWRITEBYTECODE
 TESTS_AT_ONCE ?= $(shell echo $$((1 + $$(getconf _NPROCESSORS_ONLN))))
 PYTEST = $(BIN)/python -m pytest -q --numprocesses $(TESTS_AT_ONCE) --maxprocesses 8 --dist worksteal $(OPTIONS)
 
-.PHONY: help demo test test-changed test-all test-device test-oldest slow properties check lint docs mutants bench quality chaos soak clean
+.PHONY: help demo test test-ci test-changed test-release test-benchmarks test-device test-oldest test-newest \
+	release audit constraints properties check lint docs mutants bench quality chaos soak clean
 
 help:
 	@echo "make demo        a small real run: three workers, samples, a report, a verdict (a few minutes after the set-up)"
-	@echo "make test        the quick tier of the tests (under three minutes on two cores)"
-	@echo "make test-changed all tiers, for the folders that differ from main (or from BASE=COMMIT)"
-	@echo "make test-all    all three tiers, also the extended one that CI leaves out (an hour or more)"
-	@echo "make slow        the long tier: tests that start processes or servers, or compute for long"
+	@echo "make test        the quick tier of the tests (some minutes on two cores)"
+	@echo "make test-ci     all tests that CI runs"
+	@echo "make test-changed those of them for the folders that differ from main (or from BASE=COMMIT)"
+	@echo "make release     CI and all longer checks, or only STAGES='mutants audit' (hours; run it again to continue)"
+	@echo "make test-release the tests that are marked release, without the benchmarks"
+	@echo "make test-benchmarks a short run of every benchmark"
+	@echo "make test-newest lint and CI's tests with the newest libraries"
+	@echo "make constraints write the versions of the last make test-newest into the constraints of CI"
+	@echo "make audit       look for known vulnerabilities in the installed libraries"
 	@echo "make test-device the tests on an accelerator: a simulated one, or with DEVICE=cuda (or mps, xpu) a real one"
 	@echo "make test-oldest training and some tests with the oldest Python and libraries of setup.cfg (needs $(CONDA))"
 	@echo "make properties  the property tests with four times the examples"
@@ -39,13 +49,17 @@ help:
 $(VENV)/demo-ready: setup.cfg pyproject.toml
 	@echo "== setting up $(VENV): torch, torchvision, redis and the rest (a few minutes, once)"
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --upgrade pip
-	$(BIN)/python -m pip install --quiet --prefer-binary --editable '.[demo]'
+	$(INSTALL) --upgrade pip
+	$(INSTALL) --prefer-binary --editable '.[demo]'
 	@touch $@
 
 $(VENV)/ready: $(VENV)/demo-ready
 	@echo "== adding the tools for tests and docs to $(VENV)"
-	$(BIN)/python -m pip install --quiet --editable '.[demo,test,docs]'
+	$(INSTALL) --editable '.[demo,test,docs]'
+	@touch $@
+
+$(VENV)/bench-ready: $(VENV)/ready
+	$(INSTALL) --editable '.[demo,test,docs,bench]'
 	@touch $@
 
 $(OLDEST)/ready: setup.cfg tests/support/oldest.py
@@ -70,17 +84,41 @@ test: $(VENV)/ready
 BASE ?= main
 test-changed: $(VENV)/ready
 	@tests=$$($(BIN)/python -m tests.support.changed $(BASE)) || exit 2; \
-	echo "== all tiers of: $${tests:-nothing, as no change since $(BASE) has tests}"; \
-	[ -z "$$tests" ] || $(PYTEST) --tier=all --timeout 1800 $$tests
+	echo "== CI's tests of: $${tests:-nothing, as no change since $(BASE) has tests}"; \
+	[ -z "$$tests" ] || $(PYTEST) --tier=ci --timeout 1800 $$tests
 
-# CI has run the quick tier already, and passes TIER=long.
-TIER ?= all
-test-all: $(VENV)/ready
-	@echo "== tier: $(TIER)"
-	$(PYTEST) --tier=$(TIER) --timeout 1800
+test-ci: $(VENV)/ready
+	@echo "== the tests of CI"
+	$(PYTEST) --tier=ci --timeout 1800
 
-slow:
-	$(MAKE) test-all TIER=long
+release:
+	@$(PYTHON) -m tests.release $(STAGES)
+
+test-release: $(VENV)/ready
+	@echo "== the tests that are marked release"
+	$(PYTEST) --tier=release --timeout 1800 -rfEs --ignore tests/benchmarks
+
+test-benchmarks: $(VENV)/bench-ready
+	@echo "== a short run of every benchmark"
+	$(BIN)/python -m pytest -q --tier=release --timeout 1800 -rfEs $(OPTIONS) tests/benchmarks
+
+test-newest:
+	@echo "== the newest libraries, in $(NEWEST)"
+	rm -rf $(NEWEST)
+	$(MAKE) --keep-going VENV=$(NEWEST) CONSTRAINTS= lint docs test-ci
+
+# PyTorch's build depends on the machine, and brings its own CUDA libraries. So it only gets an upper bound.
+constraints:
+	@test -e $(NEWEST)/ready || { echo "$(NEWEST) is not set up; run make test-newest first"; exit 2; }
+	{ echo "# The versions that CI installs, for Python 3.11 on Linux. Written by make constraints."; \
+	$(NEWEST)/bin/python -m pip list --format freeze --exclude degan | \
+	sed -E '/^(nvidia-|cuda-|triton=)/d; s/^(torch|torchvision)==([^+]*).*/\1<=\2/'; } > .ci/constraints.txt
+
+audit: $(VENV)/ready
+	@echo "== known vulnerabilities of the libraries in $(VENV)"
+	$(PYTHON) -m venv build/audit
+	build/audit/bin/python -m pip install --quiet --upgrade pip-audit
+	build/audit/bin/pip-audit --progress-spinner off --skip-editable --path $(VENV)/lib/python3*/site-packages
 
 test-device: $(VENV)/ready
 	@echo "== the tests on the device: $(or $(DEVICE),simulated)"
@@ -96,7 +134,7 @@ test-oldest: $(OLDEST)/ready
 
 properties: $(VENV)/ready
 	@echo "== the property tests with more examples"
-	$(PYTEST) -m "hypothesis and not slow" --hypothesis-profile thorough --timeout 600
+	$(PYTEST) --tier=all -m hypothesis --hypothesis-profile thorough --timeout 1800
 
 check: lint
 	$(MAKE) docs
@@ -123,8 +161,7 @@ mutants: $(VENV)/ready
 	$(BIN)/python -m tests.mutants
 
 # All of them, also after one that missed a bar; thin_wire needs root, and says so.
-bench: $(VENV)/ready
-	$(BIN)/python -m pip install --quiet --editable '.[demo,test,docs,bench]'
+bench: $(VENV)/bench-ready
 	$(BIN)/python -m benchmarks
 
 quality: $(VENV)/ready

@@ -113,6 +113,7 @@ def project(folder: Path, layout: str = FILES, text: str = "X = 5") -> Path:
     return folder
 
 
+@pytest.mark.release(in_ci=5)
 @pytest.mark.parametrize("layout", [FILES, PACKAGES])
 @pytest.mark.parametrize(
     "order",
@@ -141,6 +142,7 @@ def test_config_has_the_forwarded_names_and_degan_does_not_import_it(installed, 
     run(installed / "python", "-c", code, cwd=tmp_path)
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize(
     ("code", "said"),
     [
@@ -159,6 +161,7 @@ def test_the_examples_come_with_the_package(installed, tmp_path):
         assert (tmp_path / "examples" / file.name).read_bytes() == file.read_bytes() and file.name in said
 
 
+@pytest.mark.release(in_ci=["sdist"])
 @pytest.mark.slow
 @pytest.mark.parametrize("form", [wheels.sdist, wheels.git_url])
 def test_the_other_forms_install_the_files_of_the_wheel_and_train(installed, tmp_path, form):
@@ -183,7 +186,7 @@ def test_commands_never_run_the_users_modules(installed, tmp_path):
     assert "nothing was started" in said
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_code_in_another_folder_imports_its_neighbours_when_it_is_called(installed, tmp_path):
     (project(tmp_path / "project", PACKAGES) / "mine.py").write_text(CODE)
     code, latent = ("--code", "project/mine.py"), ("--set", "model={name: own, latent: 5}")
@@ -192,14 +195,14 @@ def test_code_in_another_folder_imports_its_neighbours_when_it_is_called(install
     run(installed / "degan", "generate", "run", *code, "--count", 4, "--out", "samples.npz", cwd=tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_script_has_its_own_modules_in_processes_and_threads(installed, tmp_path):
     (project(tmp_path) / "mine.py").write_text(SCRIPT)
     assert run(installed / "python", "mine.py", cwd=tmp_path).count("made (4, 3)") == 2
     assert [file.read_text() for file in tmp_path.glob("run-*/w*/checked")] == ["5"] * 4
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_every_command_works_in_an_empty_folder(installed, tmp_path):
     assert COMMANDS.keys() - NOT_TYPED == TYPED.keys()
     (tmp_path / "hosts.yaml").write_text(

@@ -22,6 +22,7 @@ def test_the_launcher_the_settings_and_the_reports_load_no_torch():
     assert subprocess.run([sys.executable, "-c", code], cwd=ROOT, timeout=100).returncode == 0
 
 
+@pytest.mark.slow
 def test_every_file_has_a_docstring():
     files = [*FILES, *(ROOT / "tests").rglob("*.py"), *(ROOT / "docs").rglob("*.py")]
     texts = {str(path.relative_to(ROOT)): path.read_text(encoding="utf-8") for path in files}
@@ -73,6 +74,7 @@ def banned(source: str) -> list[str]:
     return found
 
 
+@pytest.mark.slow
 def test_nothing_is_unpickled_evaluated_or_loaded_unsafely():
     """P6: no code from the wire or from a file."""
     found = {str(path.relative_to(ROOT)): banned(path.read_text(encoding="utf-8")) for path in FILES}
@@ -124,6 +126,7 @@ def products_with_booleans(source: str) -> list[str]:
     ]
 
 
+@pytest.mark.slow
 def test_no_string_or_list_is_multiplied_by_a_boolean():
     found = {str(path.relative_to(ROOT)): products_with_booleans(path.read_text("utf-8")) for path in FILES}
     assert {name: products for name, products in found.items() if products} == {}
@@ -160,6 +163,7 @@ def unsafe_copies(source: str) -> list[str]:
     return found
 
 
+@pytest.mark.slow
 def test_only_one_module_copies_without_waiting_or_converts_while_it_copies():
     """On MPS the first gives garbage and the second zeros."""
     found = {path.relative_to(ROOT).as_posix(): unsafe_copies(path.read_text("utf-8")) for path in DEVICE_FILES}

@@ -83,7 +83,7 @@ def steps_of(folder: Path) -> list[int]:
     return [max(int(one.name) for one in each.glob("[0-9]*")) for each in folder.glob("w*/checkpoints")]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_smoke_trains_resumes_and_exports(installed, tmp_path):
     run(installed / "degan", "local", "smoke", "--out", "run", *PATIENT, cwd=tmp_path)
     assert steps_of(tmp_path / "run") == [60] * 3
@@ -96,7 +96,7 @@ def test_smoke_trains_resumes_and_exports(installed, tmp_path):
     assert (tmp_path / "samples.png").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_script_learns(installed, tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     run(installed / "degan", "local", "--script", "train.py", "--out", "run", *PATIENT, cwd=tmp_path)

@@ -29,8 +29,4 @@ jobs:
           persist-credentials: false
       - name: Let root use the checkout, which belongs to the runner's user
         run: git config --global --add safe.directory '*'
-      - name: Install micromamba, which sets up the oldest supported versions
-        run: |
-          curl -fsSL https://conda.anaconda.org/conda-forge/linux-64/micromamba-2.9.0-0.tar.bz2 -o /tmp/micromamba.tar.bz2
-          tar -xjf /tmp/micromamba.tar.bz2 -C /usr/local bin/micromamba
       - run: .ci/run

@@ -25,6 +25,7 @@ from benchmarks.namespaces import Namespaces
 from degan.storage.runs.lines import read_lines
 from peers.chaos.faults import ENV_VARIABLE, Fault, Faults
 from tests.chaos.nodes import Node
+from tests.support import commands
 from tests.support.proxy import Link, Network
 from tests.support.workers import Worker, read_text, wait_for
 
@@ -53,6 +54,8 @@ class Command:
     def __init__(self, words: list, log: Path, environment: dict[str, str]):
         self.log = log
         command = [sys.executable, "-m", "degan.worker", *map(str, words)]
+        # The faults need the worker's own pid, so it is not a fork of the command server.
+        environment = environment | {commands.SOCKET: ""}
         with open(log, "ab") as output:
             self._process = subprocess.Popen(
                 command, cwd=ROOT, stdout=output, stderr=output, env=os.environ | environment

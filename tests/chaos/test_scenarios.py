@@ -29,6 +29,7 @@ def test_a_fault_is_survived(scenario, processes):
     assert row.ok, f"{row.injected}: {row.cause}; {row.seen}"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "scenario", [*distant_faults.scenarios(), *join_faults.scenarios()], ids=lambda one: f"{one.number} {one.mode}"
 )
@@ -70,7 +71,7 @@ def test_a_figure_is_flat_by_its_thirds():
     assert soak.flatness([(0.0, 5.0)] * 9) == (5.0, 5.0)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("workers", [2, 3])
 def test_a_run_goes_on_after_each_of_its_connections_was_cut_a_hundred_times(workers, tmp_path, monkeypatch):
     """The reconnects of redis-py's pool ended after 100 cuts, and no worker could connect again."""

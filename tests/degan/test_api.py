@@ -41,6 +41,7 @@ def discriminator():
     return nn.Linear(3, 1)
 
 
+@pytest.mark.slow
 def test_a_gan_of_vectors_in_one_process_with_a_callback(tmp_path):
     points = []
     parts = {"generator": generator, "discriminator": discriminator, "data": POINTS}
@@ -54,12 +55,14 @@ def test_a_gan_of_vectors_in_one_process_with_a_callback(tmp_path):
     assert max(line["step"] for line in run.metrics()) == 9
 
 
+@pytest.mark.slow
 def test_a_second_start_of_a_folder_is_refused(tmp_path):
     parts = {"generator": generator, "discriminator": discriminator, "data": POINTS}
     with lock.held(tmp_path / "run", print), pytest.raises(UsageError, match=f"run is in use by process {os.getpid()}"):
         degan.train(SETTINGS, **parts, out=tmp_path / "run", processes=False)
 
 
+@pytest.mark.slow
 def test_a_conditional_gan_gives_samples_of_a_class(tmp_path):
     parts = {"generator": generator, "discriminator": discriminator, "data": POINTS}
     run = degan.train({**SETTINGS, "conditional": True}, **parts, out=tmp_path / "run", processes=False)
@@ -70,6 +73,7 @@ def test_a_conditional_gan_gives_samples_of_a_class(tmp_path):
     assert torch.equal(saved.generate(latents, labels), network(latents, labels))
 
 
+@pytest.mark.slow
 def test_a_federated_classifier_of_own_data(tmp_path):
     settings = {"peers": 2, "data": {"batch_size": 8}, "mode": {"name": "federated", "fraction": 1.0}, "run": RUN}
     run = degan.train(settings, classifier=lambda: nn.Linear(3, 2), data=POINTS, out=tmp_path / "run", processes=False)
@@ -119,6 +123,8 @@ class Ending(nn.Linear):
         return super().forward(samples)
 
 
+@pytest.mark.release(in_ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changed", "line"),
     [
@@ -136,6 +142,7 @@ def test_a_worker_that_fails_ends_the_run_with_its_lines(changed, line, tmp_path
         degan.train(SETTINGS, **parts, out=tmp_path / "run", processes=False)
 
 
+@pytest.mark.slow
 def test_a_worker_that_fails_before_the_others_are_there_ends_the_run(tmp_path, monkeypatch):
     def main(words, origin):
         # One worker fails while the other waits for it, or has ended by itself without a step.
@@ -178,6 +185,7 @@ def test_the_error_of_processes_has_the_first_failure_and_the_last(tmp_path, mon
     assert "earlier" not in str(failure.value)
 
 
+@pytest.mark.slow
 def test_workers_whose_own_networks_start_differently_do_not_begin(tmp_path):
     numbers = itertools.count()
 
@@ -214,6 +222,7 @@ DIGITS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["file", "function"])
 def test_an_algorithm_of_a_script(where, tmp_path):
     class Half(Slower):
@@ -229,6 +238,7 @@ def test_an_algorithm_of_a_script(where, tmp_path):
         degan.train({**DIGITS, "mode": {"bta": 0.25}}, algorithm=algorithm, out=tmp_path / "other", processes=False)
 
 
+@pytest.mark.slow
 def test_the_mode_of_an_experiment_gives_way_to_an_algorithm(tmp_path):
     settings = {**DIGITS, "mode": {"name": "federated", "local_steps": 3, "fraction": 1.0}}
     run = degan.train(settings, algorithm=Slower, out=tmp_path / "run", processes=False)

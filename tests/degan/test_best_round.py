@@ -77,6 +77,7 @@ def level(run, worker, best=False):
     return pytest.approx(run.network(worker, best).level.item(), abs=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES, ids=lambda mode: mode["name"])
 def test_all_workers_keep_the_round_that_is_best_on_all_validation_cases(mode, tmp_path):
     # The weighted mean of the targets is 4; the mean of the sites is 6, and no site has its best at either.
@@ -89,6 +90,7 @@ def test_all_workers_keep_the_round_that_is_best_on_all_validation_cases(mode, t
         assert "the best was 25 at step 4 (chosen on validation data)" in text and "optimistic" not in text
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("mode", [*MODES, {"name": "local"}], ids=lambda mode: mode["name"])
 def test_patience_finishes_all_workers_at_one_step_and_a_resume_trains_no_more(mode, tmp_path):
     for resume in (False, True):
@@ -104,18 +106,21 @@ def test_patience_finishes_all_workers_at_one_step_and_a_resume_trains_no_more(m
         assert found.overall.together == pytest.approx(16)
 
 
+@pytest.mark.release
 def test_a_resumed_run_remembers_its_best_round(tmp_path):
     trained(tmp_path / "run", ["2:4", "2:2"], steps=6, checkpoint_every=1, keep_checkpoints=1)
     run = trained(tmp_path / "run", ["2:4", "2:2"], resume=True, steps=9, checkpoint_every=1, keep_checkpoints=1)
     assert Checkpoints(run.folder / "w1" / "checkpoints", 1).steps() == [2, 9] and level(run, 1, best=True) == 2
 
 
+@pytest.mark.slow
 def test_without_validation_data_the_best_is_that_of_the_test_data_and_is_called_optimistic(tmp_path):
     run = trained(tmp_path / "run", ["1:0", "1:0"], checkpoint_every=1, record=True)
     assert level(run, 0, best=True) == 9 and "optimistic" in text_of(run.folder)
     assert '"validation"' not in (run.folder / "w0" / "sent.jsonl").read_text()
 
 
+@pytest.mark.slow
 def test_the_figures_pass_the_gate(tmp_path):
     run = trained(tmp_path / "run", ["1:3", "1:2"], steps=3, record=True)
     kinds = {json.loads(line).get("kind") for line in (run.folder / "w0" / "sent.jsonl").read_text().splitlines()}
@@ -161,6 +166,7 @@ def test_patience_is_refused_without_validation_data(tmp_path):
         degan.train(settings, out=tmp_path, processes=False)
 
 
+@pytest.mark.slow
 def test_a_generator_is_chosen_by_its_distance_from_the_validation_part(tmp_path):
     settings = {
         "data": {"name": "gaussian-ring", "validation": 0.1},

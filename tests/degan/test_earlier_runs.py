@@ -37,6 +37,7 @@ def mlp(*layers):
     return nn.Sequential(nn.Linear(3, 4), *layers, nn.Linear(4, 2))
 
 
+@pytest.mark.slow
 def test_each_run_keeps_its_layers_although_one_function_has_built_all(tmp_path):
     runs = []
     for activation in (nn.ReLU, nn.Tanh):
@@ -45,6 +46,7 @@ def test_each_run_keeps_its_layers_although_one_function_has_built_all(tmp_path)
     assert runs[0].network() is not runs[0].network()
 
 
+@pytest.mark.slow
 def test_a_folder_is_loaded_into_its_own_layers_or_with_a_warning(tmp_path, caplog):
     train(lambda: mlp(nn.ReLU()), tmp_path / "first")
     train(lambda: mlp(nn.Tanh()), tmp_path / "second")
@@ -57,6 +59,7 @@ def test_a_folder_is_loaded_into_its_own_layers_or_with_a_warning(tmp_path, capl
     assert isinstance(degan.load(tmp_path / "second")[1], nn.Tanh)
 
 
+@pytest.mark.slow
 def test_a_softmax_trains_as_if_it_were_not_there_and_is_in_the_result(tmp_path, capsys):
     plain = train(mlp, tmp_path / "plain").network()
     assert not capsys.readouterr().err
@@ -65,6 +68,7 @@ def test_a_softmax_trains_as_if_it_were_not_there_and_is_in_the_result(tmp_path,
     assert capsys.readouterr().err.count("ends with softmax") == 1
 
 
+@pytest.mark.slow
 def test_a_network_of_an_earlier_run_trains_in_its_own_modes(tmp_path):
     first = train(lambda: mlp(nn.BatchNorm1d(4), nn.BatchNorm1d(4).eval(), nn.Dropout()), tmp_path / "first")
     second = train(first.network(), tmp_path / "second").network()

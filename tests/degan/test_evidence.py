@@ -114,6 +114,7 @@ def study(out, roots, steps, metrics=squared, **more):
 # --- the verdict of whole runs --------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_alone_starts_from_the_runs_initial_weights(tmp_path):
     study(tmp_path / "first", ["5::0", "5::0"], steps=2)
     _, (plain, validated) = study(tmp_path / "run", ["1::20", "1:0:20"], steps=3, init_from=str(tmp_path / "first"))
@@ -124,6 +125,8 @@ def test_alone_starts_from_the_runs_initial_weights(tmp_path):
     assert (validated.best_batches, validated.overall.alone) == (0, (20 - 10) ** 2)
 
 
+@pytest.mark.release(in_ci=["lower"])
+@pytest.mark.slow
 @pytest.mark.parametrize(("metrics", "sign"), [(squared, 1), (closeness, -1)], ids=["lower", "higher"])
 def test_each_choice_and_the_verdict_follow_the_metrics_direction(metrics, sign, tmp_path):
     slopes, valid, test = np.array([1, 3]), np.array([3, 9]), np.array([12, 8])
@@ -139,6 +142,7 @@ def test_each_choice_and_the_verdict_follow_the_metrics_direction(metrics, sign,
     assert [one.overall.outcome for one in verdicts] == ["gain", "loss"]
 
 
+@pytest.mark.slow
 def test_each_model_is_tested_at_each_site(tmp_path, capsys):
     roots, tests = ["1::3", "3::17"], np.array([3, 17])
     run, verdicts = study(tmp_path / "run", roots, steps=4)
@@ -181,6 +185,7 @@ def judged(home, network, test, metrics=squared, mode=FEDERATED, step=1, drawn=0
     ).compare()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "a_step"),
     [
@@ -210,12 +215,14 @@ WHO = np.arange(PATIENTS).repeat(IMAGES).tolist()
 TARGETS = np.random.default_rng(0).normal(3, 2, PATIENTS)
 
 
+@pytest.mark.slow
 def test_the_interval_of_a_mean_is_the_t_interval_of_the_patients(tmp_path):
     found = judged(tmp_path, Level(2), cases(TARGETS.repeat(IMAGES), WHO)).overall
     assert (found.samples, found.patients) == (PATIENTS * IMAGES, PATIENTS)
     assert has_interval(found, *t_interval((2 - TARGETS) ** 2 - (1 - TARGETS) ** 2), tolerance=0.05)
 
 
+@pytest.mark.slow
 def test_the_interval_of_any_other_metric_is_a_paired_bootstrap_of_the_patients(tmp_path):
     def rmse(outputs, targets):
         return {"rmse": (outputs - targets).square().mean().sqrt()}
@@ -228,6 +235,7 @@ def test_the_interval_of_any_other_metric_is_a_paired_bootstrap_of_the_patients(
     assert found.low <= low and found.high >= high and has_interval(found, low, high, tolerance=0.25)
 
 
+@pytest.mark.slow
 def test_the_interval_of_an_accuracy_is_the_t_interval_of_the_patients(tmp_path):
     def by_sign_of(feature):
         layer = nn.Linear(2, 2, bias=False)
@@ -263,6 +271,7 @@ def test_the_interval_of_an_accuracy_is_the_t_interval_of_the_patients(tmp_path)
     assert has_interval(found, *t_interval(together - alone), tolerance=0.05)
 
 
+@pytest.mark.slow
 def test_a_case_without_a_value_with_either_model_is_left_out_of_both_means(tmp_path):
     def near(outputs, targets):
         return {"mse": (outputs - targets).square().where((outputs - targets).abs() < 3, torch.nan)}
@@ -273,11 +282,13 @@ def test_a_case_without_a_value_with_either_model_is_left_out_of_both_means(tmp_
     assert (found.alone, found.together) == pytest.approx([np.mean((kept - level) ** 2) for level in (1, 2)])
 
 
+@pytest.mark.slow
 def test_five_patients_prove_nothing_however_many_images_they_have(tmp_path):
     found = judged(tmp_path, Level(9), cases([9] * 100, np.arange(5).repeat(20).tolist())).overall
     assert (found.difference, found.outcome) == (-64, "unclear") and "5" in found.doubt
 
 
+@pytest.mark.slow
 def test_a_generators_classifier_learns_from_the_sites_images_and_1200_samples(tmp_path, monkeypatch):
     class Constant(nn.Module):
         """Answers 3 if it has seen a sample of the generator, and else 0."""
@@ -361,6 +372,8 @@ def dataset(part):
 """
 
 
+@pytest.mark.release(in_ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("metrics", "key", "sign"), [(squared, "mse", 1), (closeness, "r2", -1)])
 def test_the_arena_tunes_on_validation_data_and_reports_the_test_data(metrics, key, sign, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -379,6 +392,7 @@ def test_the_arena_tunes_on_validation_data_and_reports_the_test_data(metrics, k
 # --- who was trained on ---------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moves", [[("train", "test")], [("test", "train")], [("train", "test"), ("test", "train")]])
 def test_a_resume_refuses_images_that_have_changed_sets(moves, tmp_path, capsys):
     site = Site(tmp_path, capsys)
@@ -398,6 +412,7 @@ def test_a_resume_refuses_images_that_have_changed_sets(moves, tmp_path, capsys)
     assert site.train(4)[0] == 0
 
 
+@pytest.mark.slow
 def test_the_membership_test_counts_each_patient_once(tmp_path):
     for patient in range(32):
         for image in range(3):

@@ -62,6 +62,7 @@ def parts_on(kind, device):
     return {"generator": generator, "discriminator": lambda: nn.Sequential(nn.Flatten(), nn.Linear(16, 1)).to(device)}
 
 
+@pytest.mark.release(in_ci=3)
 @pytest.mark.parametrize("kind", ["classifier", "model", "gan", "labelled"])
 @on_device
 def test_networks_that_are_made_on_the_device_train_to_the_weights_of_the_cpu(device, kind, tmp_path):
@@ -161,6 +162,7 @@ class Hungry(nn.Linear):
         return super().forward(inputs)[:, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("in_training", "fix"), [(True, "optimiser.accumulate"), (False, "run.evaluate_batch_size")])
 def test_running_out_of_memory_names_the_setting_that_helps(monkeypatch, in_training, fix):
     monkeypatch.setattr(Hungry, "fails_in_training", in_training)

@@ -29,6 +29,7 @@ def train(out: Path, name: str, *settings: str) -> dict[str, dict[int, dict[int,
     return found
 
 
+@pytest.mark.release
 def test_together_they_learn_the_digits_that_each_has_only_some_of(tmp_path):
     together = train(tmp_path / "together", "demo", "run.steps=600")
     alone = train(tmp_path / "alone", "demo", "run.steps=600", "mode.name=local")
@@ -38,6 +39,7 @@ def test_together_they_learn_the_digits_that_each_has_only_some_of(tmp_path):
     assert max(fid[600].values()) < min(alone["fid_classifier"][600].values()) / 3
 
 
+@pytest.mark.release
 @pytest.mark.skipif("DEGAN_TEST_DATA" not in os.environ, reason="DEGAN_TEST_DATA names no folder with MNIST")
 def test_even_and_odd_digits_of_mnist(tmp_path):
     small = (f"data.root={os.environ['DEGAN_TEST_DATA']}", "run.steps=2000", "model.name=dcgan", "model.width=16")
@@ -50,6 +52,7 @@ def test_even_and_odd_digits_of_mnist(tmp_path):
     assert max(alone["coverage_classes"][2000].values()) < 10
 
 
+@pytest.mark.release
 @pytest.mark.skipif("DEGAN_TEST_DATA" not in os.environ, reason="DEGAN_TEST_DATA names no folder with MNIST")
 def test_classifiers_of_even_and_of_odd_digits_know_all_of_them_together(tmp_path):
     root = f"data.root={os.environ['DEGAN_TEST_DATA']}"
@@ -60,6 +63,7 @@ def test_classifiers_of_even_and_of_odd_digits_know_all_of_them_together(tmp_pat
     assert max(alone[last].values()) < 0.55
 
 
+@pytest.mark.release
 @pytest.mark.skipif("DEGAN_TEST_DATA" not in os.environ, reason="DEGAN_TEST_DATA names no folder with MNIST")
 def test_federated_averaging_learns_the_digits_of_eight_uneven_shards(tmp_path):
     found = train(tmp_path / "fedavg", "mnist-fedavg", f"data.root={os.environ['DEGAN_TEST_DATA']}")["accuracy"]

@@ -39,6 +39,7 @@ def train(settings=SETTINGS, **arguments):
     return degan.train(settings, classifier=lambda: nn.Linear(3, 2), data=POINTS, **arguments)
 
 
+@pytest.mark.slow
 def test_threads_show_their_steps_and_write_a_report(capsys):
     run = train(processes=False)
     shown = capsys.readouterr().out
@@ -58,6 +59,7 @@ def test_the_advice_of_the_launcher_names_arguments():
         degan.train("demo", out="run", resume=True)
 
 
+@pytest.mark.slow
 def test_a_cell_that_runs_again_gets_a_new_folder_and_resumes_the_last(monkeypatch):
     monkeypatch.setitem(sys.modules, "__main__", types.ModuleType("__main__"))
     assert [train().folder.name for _ in range(2)] == ["own", "own-2"]
@@ -65,6 +67,7 @@ def test_a_cell_that_runs_again_gets_a_new_folder_and_resumes_the_last(monkeypat
     assert longer.folder.name == "own-2" and {line["step"] for line in longer.metrics()} == {0, 2, 4}
 
 
+@pytest.mark.slow
 def test_a_cell_runs_again_after_one_worker_has_failed_while_the_other_waited():
     calls = itertools.count()
 
@@ -78,6 +81,7 @@ def test_a_cell_runs_again_after_one_worker_has_failed_while_the_other_waited():
     assert train(out="run", processes=False).metrics()
 
 
+@pytest.mark.slow
 def test_a_worker_that_waits_for_a_failed_one_has_ended_when_the_error_is_raised(monkeypatch):
     real_main, threads = program.main, []
 
@@ -96,6 +100,7 @@ def test_a_worker_that_waits_for_a_failed_one_has_ended_when_the_error_is_raised
     assert [thread.is_alive() for thread in threads] == [False, False]
 
 
+@pytest.mark.slow
 def test_a_failed_worker_does_not_interrupt_another_that_holds_a_lock():
     calls, lock = itertools.count(), threading.Lock()
 
@@ -113,6 +118,7 @@ def test_a_failed_worker_does_not_interrupt_another_that_holds_a_lock():
     assert not lock.locked()
 
 
+@pytest.mark.slow
 def test_only_the_calling_thread_reconfigures_the_streams(monkeypatch):
     threads = set()
 
@@ -125,6 +131,7 @@ def test_only_the_calling_thread_reconfigures_the_streams(monkeypatch):
     assert threads == {threading.current_thread()}
 
 
+@pytest.mark.slow
 def test_a_long_error_keeps_its_first_line():
     def deep(levels):
         return nn.Sequential(deep(levels - 1)) if levels else nn.Linear(5, 2)
@@ -134,6 +141,7 @@ def test_a_long_error_keeps_its_first_line():
     assert "your classifier" in str(failure.value).splitlines()[1]
 
 
+@pytest.mark.slow
 def test_a_run_displays_itself_and_the_users_text_stays_text():
     run = train(out=MARKUP, processes=False)
     shown = run._repr_html_()
@@ -166,7 +174,7 @@ settings = {"peers": 2, "data": {"batch_size": 8}, "optimiser": {"lr": 0.1}, "ru
 TRAIN = "run = degan.train(settings, classifier=Network, data=Points(), algorithm=Mean)\nrun"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_classes_of_a_cell_train_in_a_real_kernel(tmp_path, monkeypatch):
     import nbclient
     import nbformat

@@ -71,6 +71,7 @@ def test_each_worker_of_a_partial_exchange_opens_only_its_own_gpu_and_names_it(h
     assert_named(host, ["cuda:0 (Mock GPU)", "cuda:1 (Mock GPU)"])
 
 
+@pytest.mark.release
 def test_no_process_opens_a_gpu_that_the_run_does_not_name(host):
     """The preparation trains the metrics' classifier on the CPU, with an optimiser of torch."""
     gossip = "--set", "mode={name: gossip}", "--set", "data.num_workers=1"
@@ -78,12 +79,14 @@ def test_no_process_opens_a_gpu_that_the_run_does_not_name(host):
     assert host.contexts() == [[1], [1]]
 
 
+@pytest.mark.release
 def test_the_cpu_trains_with_a_custom_optimiser_while_the_gpu_is_taken(host):
     (host.folder / "task.py").write_text(TASK + "def optimiser(parameters): return torch.optim.Adam(parameters)")
     host.python(*LOCAL, *SHORT, "--code", "task.py", "--set", "device=cpu", MOCK_CONTEXT_ERROR=46)
     assert_named(host, ["cpu"] * 2)
 
 
+@pytest.mark.release
 def test_a_task_with_bce_trains_in_mixed_precision_in_forks_on_a_slice(host):
     (host.folder / "task.py").write_text(TASK)
     output = host.python(*LOCAL, *SHORT, "--code", "task.py", "--set", "optimiser.mixed_precision=true", **SLICE)
@@ -91,11 +94,13 @@ def test_a_task_with_bce_trains_in_mixed_precision_in_forks_on_a_slice(host):
     assert_named(host, ["cuda:0 (Mock GPU)"] * 2)
 
 
+@pytest.mark.release
 def test_networks_with_spectral_norm_train_in_forks_on_a_slice(host):
     output = host.python(*LOCAL, *SHORT, "--set", "regularisation.spectral_norm=true", **SLICE)
     assert "--isolated" not in output and host.contexts() == [[0], [0]]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("call", ["torch.cuda.device_count()", "__import__('ctypes').CDLL('libcuda.so.1').cuInit(0)"])
 def test_workers_are_no_forks_if_user_code_starts_the_driver(host, call):
     (host.folder / "task.py").write_text(TASK + call)
@@ -103,6 +108,7 @@ def test_workers_are_no_forks_if_user_code_starts_the_driver(host, call):
     assert_named(host, ["cuda:0 (Mock GPU)"] * 2)
 
 
+@pytest.mark.release
 def test_script_workers_take_a_gpu_each_and_leave_its_memory_to_the_verdict(host):
     (host.folder / "train.py").write_text(SCRIPT)
     host.python(*LOCAL, "--script", "train.py", "--set", "run.baseline=true", MOCK_GPUS=2)
@@ -116,6 +122,7 @@ def test_script_workers_take_a_gpu_each_and_leave_its_memory_to_the_verdict(host
     assert_named(host, ["cuda:0 (Mock GPU)", "cuda:0 (Mock GPU, GPU 1 of the host)"])
 
 
+@pytest.mark.release
 def test_auto_takes_the_cpu_and_says_why_if_the_driver_is_too_old(host):
     (host.folder / "task.py").write_text(TASK + "torch.zeros(1, device='cuda' if torch.cuda.is_available() else 'cpu')")
     output = host.python(*LOCAL, *SHORT, "--code", "task.py", MOCK_DRIVER=12020)
@@ -126,6 +133,7 @@ def test_auto_takes_the_cpu_and_says_why_if_the_driver_is_too_old(host):
     assert [one["state"] for one in json.loads(output) if "too old" in str(one)] == ["warn"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("fault", "device", "cause"),
     [({"MOCK_DRIVER": 12020}, "cuda", "too old"), ({"MOCK_CONTEXT_ERROR": 46}, "auto", "busy or unavailable")],

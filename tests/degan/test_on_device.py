@@ -87,6 +87,7 @@ def counts_of_a_round(device, folder, *changes):
     return tuple(found[1][name] - found[0][name] for name in ("wait", "bytes_to_device", "bytes_to_host"))
 
 
+@pytest.mark.release(in_ci=2)
 @pytest.mark.parametrize("mode", ROUNDS, ids=lambda mode: mode[7:-1].partition(",")[0])
 @on_device
 def test_a_round_waits_once_in_each_step_and_for_each_vector_that_leaves(device, mode, tmp_path):
@@ -99,6 +100,7 @@ def test_a_round_waits_once_in_each_step_and_for_each_vector_that_leaves(device,
     assert 0 < found[2] - 2 * to_host * model_bytes <= 2 * steps * 20
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize(
     ("changes", "most"),
     [
@@ -151,6 +153,7 @@ def step(setup, training):
     training.end()
 
 
+@pytest.mark.release(in_ci=3)
 @pytest.mark.parametrize(
     ("name", "most_bytes"),
     [
@@ -221,6 +224,7 @@ def test_generate_uses_the_device_and_waits_for_its_samples_alone(device, tmp_pa
     assert np.abs(found[0] - found[1]).max() <= bool(REAL)
 
 
+@pytest.mark.release(in_ci=2)
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
@@ -341,6 +345,7 @@ def test_a_mixture_generates_on_the_device(device, tmp_path):
     assert_same(*found)
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize("name", ["recommender", "pretrained"])
 @on_device
 def test_the_other_tasks_end_with_the_weights_of_the_cpu(device, name, tmp_path):

@@ -36,7 +36,7 @@ def _cache(tmp_path, monkeypatch):
     monkeypatch.setenv("DEGAN_CACHE", str(tmp_path / "cache"))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_recommender_learns_by_gossip_what_users_of_other_workers_like(tmp_path):
     root, out = movielens(tmp_path / "data", users=24, films=40, ratings=20), tmp_path / "run"
     run = train(out, "movielens-gossip-small", root, "mode.graph={kind: ring}", "run.steps=40", "run.evaluate_every=40")
@@ -53,7 +53,7 @@ def test_a_recommender_learns_by_gossip_what_users_of_other_workers_like(tmp_pat
     assert "RMSE last" in table and f"{min(values[40] for values in measured.values()):.3g}" in table
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_leafs_cnn_learns_the_characters_of_all_writers_by_partial_exchange(tmp_path):
     root, out = femnist(tmp_path / "data", writers=6, samples=30), tmp_path / "run"
     exchange = "mode={name: partial_exchange, parts: 2, slack: 0}"
@@ -63,6 +63,7 @@ def test_leafs_cnn_learns_the_characters_of_all_writers_by_partial_exchange(tmp_
         assert values[0] < 0.2 and values[60] > 0.6, worker
 
 
+@pytest.mark.release
 def test_a_file_of_something_else_ends_the_command_with_one_line(tmp_path):
     (tmp_path / "ratings.csv").write_text("userId,rating\n1,4.0\n", encoding="utf-8")
     words = ("launch", "local", "movielens-gossip-small", "--out", tmp_path / "run", "--set", f"data.root={tmp_path}")

@@ -63,10 +63,13 @@ def curve(run, name=NAME):
     return {line["step"]: line["value"] for line in run.metrics() if (line["metric"], line["worker"]) == (name, 0)}
 
 
+@pytest.mark.slow
 def test_one_worker_has_the_weights_of_the_plain_loop():
     assert plain_loop.compare("unet", steps=3, turns=1)["equal weights"]
 
 
+@pytest.mark.release(in_ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "mode",
     [
@@ -87,6 +90,7 @@ def test_a_resumed_run_learns_and_ends_as_an_undisturbed_one(mode, tmp_path, mon
     torch.testing.assert_close(resumed.network().state_dict(), expected, rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_the_metric_has_its_name_and_direction_in_the_files_and_chooses_the_best_checkpoint(run):
     line = next(line for line in run.metrics() if line["metric"] == NAME)
     assert (line["better"], line["ranks"]) == ("lower", True)
@@ -96,6 +100,7 @@ def test_the_metric_has_its_name_and_direction_in_the_files_and_chooses_the_best
     assert f"step 12: {NAME} {curve(run)[12]:.4g}" in (run.folder / "w0" / "log.txt").read_text()
 
 
+@pytest.mark.slow
 def test_pages_show_the_name_as_text(run, tmp_path, capsys):
     other = trained(tmp_path / "alone", mode={"name": "local"})
     assert compare.main([str(run.folder), str(other.folder), "--out", str(tmp_path / "compared.html")]) == 0
@@ -110,6 +115,7 @@ def test_pages_show_the_name_as_text(run, tmp_path, capsys):
         assert "Lower is better" in text or "Lower, and further to the left, is better" in text
 
 
+@pytest.mark.slow
 def test_the_verdict_is_of_the_metric_and_respects_its_direction(run):
     found = verdict.read(run.folder / "w0").overall
     assert (found.metric, found.better, found.samples) == (NAME, "lower", 24)
@@ -118,6 +124,7 @@ def test_the_verdict_is_of_the_metric_and_respects_its_direction(run):
     assert Comparison(9, 5.0, 3.0, -2.5, -1.5, "psnr", "higher").outcome == "loss"
 
 
+@pytest.mark.slow
 def test_load_evaluate_and_export(run, tmp_path, capsys):
     (code := tmp_path / "my.py").write_text(CODE)
     inputs, targets = tasks.DATA[1].tensors

@@ -67,7 +67,7 @@ def run(folder: Path, top: str = "", callback: str = "pass") -> str:
     return ended.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_workers_draw_their_own_numbers_and_are_forks(tmp_path):
     # This keeps `torch.cuda.is_available()` from using CUDA before the fork.
     top = "assert __name__ == '__main__' or os.environ['PYTORCH_NVML_BASED_CUDA_CHECK'] == '1'"
@@ -80,7 +80,7 @@ def test_workers_draw_their_own_numbers_and_are_forks(tmp_path):
     assert (tmp_path / f"drawn-{server}").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_workers_start_anew_where_own_code_has_used_cuda(tmp_path):
     said = run(tmp_path, top="torch.cuda.is_initialized = lambda: __name__ != '__main__'")
     assert "your code has used CUDA, so each worker loads the libraries and the data itself" in said
@@ -91,7 +91,7 @@ def test_workers_start_anew_where_own_code_has_used_cuda(tmp_path):
         assert len((tmp_path / f"drawn-{pid}").read_text().splitlines()) >= 60
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("ending", ["sys.exit()", "raise KeyboardInterrupt", "os.kill(os.getpid(), 9)"])
 def test_a_process_that_ends_by_own_code_is_an_error_with_its_lines(ending, tmp_path):
     said = run(tmp_path, callback=f"print('my last line', flush=True) or {ending}" if ending[0] != "r" else ending)

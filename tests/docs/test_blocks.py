@@ -40,6 +40,25 @@ from tests.support.wheels import CHECKOUT_PATH, ROOT, STARTUP, clean
 
 OUTSIDE = ("README.md", "CONTRIBUTING.md", "CHANGELOG.md", "benchmarks/README.md", "deploy/README.md")
 PAGES = [*OUTSIDE, *sorted(str(path.relative_to(ROOT)) for path in (ROOT / "docs").rglob("*.md"))]
+# These pages train with commands that CI runs elsewhere. It still checks that their commands and settings exist.
+AT_RELEASE = (
+    "benchmarks/README.md",
+    "docs/arena.md",
+    "docs/dashboard.md",
+    "docs/data.md",
+    "docs/evaluation.md",
+    "docs/examples.md",
+    "docs/gans.md",
+    "docs/gossip-privacy.md",
+    "docs/modes/cellular.md",
+    "docs/modes/gossip.md",
+    "docs/own-algorithm.md",
+    "docs/own-code.md",
+    "docs/own-gan.md",
+    "docs/own-loop.md",
+    "docs/predict.md",
+    "docs/results.md",
+)
 FENCED = re.compile(r"^( *)```(\w*)\n(.*?)^\1```$", re.MULTILINE | re.DOTALL)
 ELSEWHERE = re.compile(r"# (On |In a clone|Needs )")
 # With an empty PATH, bash expands each command and hands it to this function, which only writes it down.
@@ -165,7 +184,14 @@ def check_ports_are_free(markdown: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", [page for page in PAGES if {one.language for one in blocks_of(read(page))} - {"text"}])
+@pytest.mark.parametrize(
+    "page",
+    [
+        pytest.param(page, marks=[pytest.mark.release] if page in AT_RELEASE else [])
+        for page in PAGES
+        if {one.language for one in blocks_of(read(page))} - {"text"}
+    ],
+)
 def test_the_blocks_of_a_page_work_as_pasted(page, installed, tmp_path):
     reader, skipped = Reader(installed, tmp_path), []
     check_ports_are_free(read(page))

@@ -13,6 +13,7 @@ import yaml
 from docs import deployed
 
 
+@pytest.mark.slow
 def test_the_example_is_up_to_date():
     there = {
         str(path.relative_to(deployed.FOLDER)): path.read_text(encoding="utf-8")

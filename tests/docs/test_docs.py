@@ -66,6 +66,7 @@ def test_the_overview_points_to_every_page():
 # --- named things exist ------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_links_point_at_existing_files():
     """The strict build of the site sees links between pages, but neither README's links nor those of images in it."""
     for path, target in found(r"\]\((?!https?://)([^)\s]+)\)", TEXTS):

@@ -64,6 +64,7 @@ def address(request, site):
         server.shutdown()
 
 
+@pytest.mark.release(in_ci=["disk"])
 @pytest.mark.slow
 @pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium")
 def test_the_search_finds_a_page(address):

@@ -41,6 +41,7 @@ def test_three_workers_find_the_line_that_none_of_them_sees(ran, redis_url):
     assert all("y = 3.00 x + 1.00" in text for text in said) and lines("average.py") <= 15
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["DPSGD", "Momentum", "Server", "Gradients"])
 def test_each_algorithm_of_the_file_to_begin_with_learns(name, tmp_path):
     settings = {
@@ -108,6 +109,7 @@ def test_no_discriminator_of_two_intervals_beats_the_best_one():
     assert best == pytest.approx(distance, abs=1e-3)
 
 
+@pytest.mark.slow
 def test_against_the_best_discriminator_every_start_finds_the_true_means():
     means = np.array([[-3.0, -2.0], [-1.0, 1.0], [2.0, 4.0]])
     assert (two_intervals.outcomes(means) == [1, 2, 1]).all()
@@ -124,6 +126,7 @@ def test_coevolution_brings_a_generator_nearer(monkeypatch):
         assert now < first / 2
 
 
+@pytest.mark.slow
 def test_the_table_of_two_intervals_has_shares(monkeypatch, capsys):
     monkeypatch.setattr(two_intervals, "GENERATIONS", 3)
     two_intervals.main(["--starts", "4", "--seed", "5"])

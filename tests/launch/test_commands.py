@@ -51,6 +51,7 @@ def test_every_module_that_python_runs_is_in_the_table():
     assert len(modules) > 10 and modules <= {command.target for command in COMMANDS.values()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COMMANDS)
 def test_a_command_has_the_same_help_under_both_names(name, capsys):
     text = help_of(degan, name, capsys)

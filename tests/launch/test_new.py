@@ -49,6 +49,8 @@ def variants(text: str) -> list[tuple[str, str]]:
     return found
 
 
+@pytest.mark.release(in_ci=17)
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("data", DATA)
 def test_the_file_is_one_for_the_reader(mode, data):
@@ -59,6 +61,7 @@ def test_the_file_is_one_for_the_reader(mode, data):
         assert found.mode.__struct_config__.tag == mode and max(map(len, text.splitlines())) < 220
 
 
+@pytest.mark.slow
 def test_the_file_for_ratings_has_a_recommender(here, capsys):
     assert main(["new", "--data", "movielens", "--root", "/data/stars", "--mode", "gossip"]) == 0
     assert config.load(FILE).classifier == degan.settings.schema.models.MatrixFactorisation()
@@ -68,6 +71,7 @@ def test_the_file_for_ratings_has_a_recommender(here, capsys):
     assert "mode.name: multi_discriminator" in capsys.readouterr().err and not list(here.iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 def test_every_commented_line_may_be_made_active(mode):
     text = experiment_text("one", "digits", None, mode, 3)
@@ -84,6 +88,7 @@ def test_every_commented_line_may_be_made_active(mode):
         assert (found == as_written) == ("#   " not in line), line
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "name"), [("digits", "pretrained"), ("folder", "pretrained"), ("gaussian-ring", "mlp")]
 )
@@ -97,6 +102,7 @@ def test_a_classifier_has_a_personal_model_and_lines_that_may_be_made_active(her
         assert "#   " in line or config.build(config.parse(changed)) == found, line
 
 
+@pytest.mark.slow
 def test_every_setting_has_an_explanation():
     for mode in MODES:
         for line in experiment_text("one", "digits", None, mode, 3).splitlines():
@@ -126,6 +132,7 @@ def test_the_name_is_that_of_the_folder_if_it_can_be(tmp_path, monkeypatch, fold
     assert config.load(FILE).name == name and config.load(FILE).peers == 2
 
 
+@pytest.mark.slow
 def test_a_file_that_is_there_stays(here, capsys):
     for path in (here / FILE,):
         path.write_text("mine")
@@ -166,6 +173,7 @@ def test_words_that_do_not_fit_are_refused(here, capsys, words, said):
     assert said in error and error.count("\n") == 1 and not list(here.iterdir())
 
 
+@pytest.mark.slow
 def test_a_folder_that_cannot_be_written_is_named(here, capsys, monkeypatch):
     def refuse(*words, **more):
         raise PermissionError(13, "Permission denied")
@@ -175,7 +183,7 @@ def test_a_folder_that_cannot_be_written_is_named(here, capsys, monkeypatch):
     assert f"cannot write {Path(FILE).absolute()}: Permission denied" in capsys.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_file_trains_as_it_is(here, capsys):
     """As it is but for the number of steps, which would take minutes."""
     assert main(["new", "first"]) == 0 and "the run takes about" in capsys.readouterr().out
@@ -192,6 +200,7 @@ def test_values_survive_yaml():
     assert yaml.safe_load(text)["data"]["root"] == "a: b # c"
 
 
+@pytest.mark.release
 def test_an_algorithm_to_begin_with(here, capsys, processes):
     assert main(["new", "--algorithm"]) == 0
     command = capsys.readouterr().out.partition("first: degan ")[2].split()
@@ -201,6 +210,7 @@ def test_an_algorithm_to_begin_with(here, capsys, processes):
     assert main(["new", "--algorithm"]) == 2 and "exists already" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_the_settings_of_an_algorithm_of_the_library(here):
     assert main(["new", "--mode", "DPSGD"]) == 0
     assert config.load(FILE).mode.algorithm == "DPSGD"

@@ -56,6 +56,7 @@ def test_a_secure_sum_keeps_its_leader():
     assert route_settings(plain, LARGE) and not route_settings(plain | {"privacy": {"secure_sum": True}}, LARGE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "is_written"),
     [
@@ -125,6 +126,7 @@ def test_a_small_batch_loses_the_rates_of_the_total_batch(new):
     assert new(FAR, *MNIST, "--set", "data.batch_size=8")[0].optimiser.lr_scale == 1
 
 
+@pytest.mark.slow
 def test_near_hosts_get_the_file_of_unmeasured_ones_and_both_say_that_they_wait(new, tmp_path):
     near, said_near = new(NEAR, *MNIST)
     unreached, said = new(None, *MNIST)

@@ -2,8 +2,8 @@
 
 A table is the name of a module in this folder (all of them without an argument) or the path of a Python file with
 `MUTANTS`. First every mutant must fit the code, and the named tests must pass on the code as it is. Then each mutant
-is applied to a copy and gets its own process, forked from one that has torch loaded. Its tests of the quick tier
-run first, so the first failure tells which tier kills it. Exit code 0: all mutants but the harmless ones are killed.
+is applied to a copy and gets its own process, forked from one that has torch loaded. Only tests that CI runs
+count, and the quick ones run first. Exit code 0: all mutants but the harmless ones are killed.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.mutants.mutant import Mutant
+from tests.support import commands
 
 HERE = Path(__file__).parent
 ROOT = HERE.parent.parent
@@ -42,7 +43,7 @@ PRELOAD = (
 )
 PASSED = 0
 # By the child's exit code. The codes of pytest itself end at 5.
-KILLED_BY = {"quick": 10, "long": 11, "extended": 12}
+KILLED_BY = {"quick": 10, "slow": 11}
 STATES = {PASSED: "survived"} | {code: tier for tier, code in KILLED_BY.items()}
 
 
@@ -109,7 +110,7 @@ def run_tests(root: Path, copy: Path, tests: Iterable[str], log: Path) -> None:
     plugins = ("-p", "tests.support.tiers", "-p", "pytest_timeout", "-p", "no:cacheprovider")
     code = pytest.ExitCode.INTERNAL_ERROR
     try:
-        code = pytest.main(["-x", "-q", "--tier=all", "--timeout=180", *plugins, *tests], plugins=[order])
+        code = pytest.main(["-x", "-q", "--tier=ci", "--timeout=180", *plugins, *tests], plugins=[order])
     except Exception:
         # A failed test can leave a socket open, and pytest raises the warning about it at its end.
         traceback.print_exc()
@@ -238,4 +239,6 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    # The server has loaded no code of the product, so all mutants share it.
+    with commands.serving():
+        sys.exit(main(sys.argv[1:]))

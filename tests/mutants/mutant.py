@@ -16,7 +16,7 @@ class Mutant:
         path: the file, relative to the repository.
         old: text that stands exactly once in that file.
         new: the text of the bug in its place.
-        tests: pytest's names of the tests that must fail, separated by spaces; of either tier.
+        tests: pytest's names of the tests that must fail, separated by spaces; only their cases in CI count.
         harmless: the reason why no test can see this bug, for the few such bugs; empty for all others.
     """
 

@@ -61,6 +61,7 @@ class Run:
 ROUTES = [("direct", 0, "raw", 1e-5), ("all_reduce", 0, "int8", 0.0), ("all_reduce", 2, "raw", 0.05)]
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize(("route", "slack", "codec", "error"), ROUTES[::2])
 def test_a_worker_that_hangs_is_left_out_and_rejoins(redis_url, route, slack, codec, error, monkeypatch):
     # The two others then never pause for as long as a read waits, and their readers must still see the request.
@@ -81,6 +82,7 @@ def test_a_worker_that_hangs_is_left_out_and_rejoins(redis_url, route, slack, co
     assert any(line.startswith("1: worker 0 is gone") and "hangs" in line for line in run.lines)
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize(("route", "slack", "codec", "error"), ROUTES[:2])
 def test_a_worker_that_was_cut_off_and_is_ahead_takes_the_round_of_the_others(redis_url, route, slack, codec, error):
     with Network() as network:

@@ -64,6 +64,7 @@ class Run:
             return mean.worker, first, float(mean.values[-1]), json.loads(json.dumps(mean.state()))
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize("route", ["all_reduce", "direct"])
 def test_newcomers_at_different_members_get_different_numbers_and_count_in_the_mean(urls, run, route):
     group = Run(5, route=route)

@@ -34,6 +34,8 @@ def exchanged(buses, parts, codec, options):
     return np.array(Fleet(buses, layout, SIZE, options).run(job))
 
 
+@pytest.mark.release(in_ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("parts", "codec", "options"),
     [

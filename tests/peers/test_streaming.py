@@ -219,11 +219,13 @@ def check(seed, open_worker, monkeypatch, victims):
     np.testing.assert_allclose(fleet.finals[0], np.average(list(weights.values()), axis=0, weights=work), atol=atol)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_every_round_equals_the_reference_and_all_end_with_the_same_weights(seed, open_worker, monkeypatch):
     check(seed, open_worker, monkeypatch, victims=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [*range(20, 26), *(pytest.param(one, marks=pytest.mark.slow) for one in range(26, 50))]
 )
@@ -231,6 +233,7 @@ def test_nobody_waits_for_a_download_and_the_joiner_gets_the_same_shared_weights
     check(seed, open_worker, monkeypatch, victims=1 + seed // 2 % 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize("parts", [2, 9])
 def test_a_joiner_with_a_quick_download_voids_no_round(open_worker, monkeypatch, route, parts):
@@ -245,6 +248,7 @@ def test_a_joiner_with_a_quick_download_voids_no_round(open_worker, monkeypatch,
     np.testing.assert_array_equal(fleet.finals[2], fleet.finals[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize(("slack", "codec"), [(1, "raw"), (5, "float16")])
 def test_workers_that_begin_apart_come_to_share_their_weights(open_worker, route, slack, codec):

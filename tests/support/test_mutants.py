@@ -18,6 +18,10 @@ import pytest, sums
 def test_both():
     assert sums.half(sums.add(2, 4)) == 3
 
+@pytest.mark.release
+def test_half():
+    assert sums.half(2) == 1
+
 def test_add():
     assert sums.add(2, 3) == 5
 
@@ -49,9 +53,9 @@ def test_each_kill_is_counted_for_its_tier(project):
     assert run(project, MINUS, Mutant(*THIRD, "test_sums.py"), harmless) == (0, summary)
 
 
-def test_one_survivor_fails_the_run(project):
+def test_a_mutant_that_survives_the_tests_of_ci_fails_the_run(project):
     summary = "0 of 1 mutants killed, 0 by the quick tier; 0 harmless"
-    assert run(project, Mutant(*THIRD, "test_sums.py::test_zero")) == (1, summary)
+    assert run(project, Mutant(*THIRD, "test_sums.py::test_zero test_sums.py::test_half")) == (1, summary)
 
 
 def test_nothing_is_mutated_if_the_tests_fail_already(project):

@@ -144,6 +144,7 @@ def test_refusal_and_hanging_up(echo, network):
             raise ConnectionResetError
 
 
+@pytest.mark.slow
 def test_a_network_that_ends_leaves_no_connection_open(echo, recwarn):
     """Whenever a connection comes: while the port opens, while the far side is called, or later."""
     for turn in range(300):

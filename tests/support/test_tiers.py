@@ -10,8 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import costs, extended, promises
-from tests.support.tiers import CORE
+from tests.support import promises
 
 ROOT = Path(__file__).parents[2]
 SUITE = """
@@ -66,7 +65,7 @@ def test_undeclared():
 """
 QUICK = {"plain", "by_parameter[memory]", "exception"}
 UNDECLARED = {"undeclared", "by_parameter[other]"}
-LONG = {"by_helper", "by_fixture", "declared", "by_parameter[redis]", "slow"}
+SLOW = {"by_helper", "by_fixture", "declared", "by_parameter[redis]", "slow"}
 
 
 def run(folder: Path, suite: str, *options: str) -> str:
@@ -77,7 +76,7 @@ def run(folder: Path, suite: str, *options: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("tier", "passed", "failed"), [("quick", QUICK, UNDECLARED), ("long", LONG, set())], ids=["quick", "long"]
+    ("tier", "passed", "failed"), [("quick", QUICK, UNDECLARED), ("ci", QUICK | SLOW, UNDECLARED)], ids=["quick", "ci"]
 )
 def test_a_tier_has_its_tests_and_fails_those_that_start_a_process_undeclared(tmp_path, tier, passed, failed):
     (tmp_path / "product.py").write_text("import subprocess\n\ndef start():\n    subprocess.run(['true'])\n")
@@ -85,101 +84,49 @@ def test_a_tier_has_its_tests_and_fails_those_that_start_a_process_undeclared(tm
 
     assert set(re.findall(r"^PASSED \S+::test_(\S+)", output, re.MULTILINE)) == passed, output
     assert set(re.findall(r"^FAILED \S+::test_(\S+)", output, re.MULTILINE)) == failed, output
-    assert not failed or "started 'true'; let it request the fixture `processes`" in output
-
-
-COSTLY = """
-import types
-import pytest
-from tests.support import costs
-
-spent = []
-costs.time = types.SimpleNamespace(process_time=lambda: sum(spent), monotonic=lambda: 0.0)
-
-@pytest.fixture(scope="module")
-def shared():
-    spent.append(0.5)
-
-def test_first_user(shared):
-    pass
-
-@pytest.mark.parametrize("case", range(9))
-def test_other_users(shared, case):
-    pass
-
-def test_one_long_case():
-    spent.append(1.0)
-
-@pytest.mark.parametrize("case", range(30))
-def test_many_cases(case):
-    spent.append(0.1)
-"""
-
-
-def test_expensive_tests_are_recorded_and_leave_the_quick_tier(tmp_path):
-    (tmp_path / costs.LIST).parent.mkdir()
-    (tmp_path / costs.LIST).write_text("test_suite.py::test_deleted\n")
-    assert "41 passed" in run(tmp_path, COSTLY, "--tier=quick", "--record-expensive")
-    assert costs.listed(tmp_path) == {"test_suite.py::test_one_long_case", "test_suite.py::test_many_cases"}
-    assert "10 passed, 31 deselected" in run(tmp_path, COSTLY, "--tier=quick")
+    assert "started 'true'; let it request the fixture `processes`" in output
 
 
 CASES = """
 import pytest
 
-@pytest.mark.slow
-@pytest.mark.parametrize("size", ["small", "large", "larger"])
-def test_a(size):
+@pytest.mark.release(in_ci=["small"])
+@pytest.mark.parametrize("size", ["small", "large"])
+def test_named(size):
     pass
 
-@pytest.mark.parametrize("size", ["small", "large", "larger"])
-def test_a_too(size):
+@pytest.mark.release(in_ci=2)
+@pytest.mark.parametrize("seed", range(5))
+def test_sampled(seed):
+    pass
+
+@pytest.mark.release
+def test_whole():
     pass
 """
 
 
-@pytest.mark.parametrize(
-    ("tier", "passed"),
-    [
-        ("quick", {"a_too[small]"}),
-        ("long", {"a[small]"}),
-        ("extended", {"a[large]", "a[larger]", "a_too[large]", "a_too[larger]"}),
-    ],
-)
-def test_each_case_is_in_one_tier(tmp_path, tier, passed):
-    lines = "test_suite.py::test_a", "!test_suite.py::test_a[small]", "test_suite.py::test_a_too[large*]"
-    (tmp_path / extended.LIST).parent.mkdir()
-    (tmp_path / extended.LIST).write_text("\n".join(lines))
-    output = run(tmp_path, CASES, f"--tier={tier}")
-    assert set(re.findall(r"^PASSED \S+::test_(\S+)", output, re.MULTILINE)) == passed, output
+def passed_in(folder: Path, *options: str) -> set[str]:
+    return set(re.findall(r"^PASSED \S+::test_(\S+)", run(folder, CASES, *options), re.MULTILINE))
 
 
-def test_ci_keeps_a_fixed_sample_of_the_cases_that_no_other_line_lists(tmp_path):
-    nodeids = [f"file.py::test_a[{number}]" for number in range(20)]
-    (tmp_path / extended.LIST).parent.mkdir()
-    (tmp_path / extended.LIST).write_text("file.py::test_a[keep 3]\nfile.py::test_a[1*]\n")
-    listed = extended.select(tmp_path, nodeids)
-    assert len(listed) == 17 and {nodeids[1], *nodeids[10:]} <= listed
-    assert extended.select(tmp_path, nodeids[::-1]) == listed
+def test_each_case_runs_either_in_ci_or_in_the_release_however_it_is_selected(tmp_path):
+    in_ci, in_release = passed_in(tmp_path), passed_in(tmp_path, "--tier=release")
+    assert "named[small]" in in_ci and {"named[large]", "whole"} < in_release
+    assert (len(in_ci), len(in_release), len(in_ci | in_release)) == (3, 5, 8)
+    assert passed_in(tmp_path, *(f"test_suite.py::test_{name}" for name in in_release)) == set()
 
 
 def test_a_case_that_ci_keeps_cannot_disappear_unnoticed(tmp_path):
-    (tmp_path / extended.LIST).parent.mkdir()
-    (tmp_path / extended.LIST).write_text("file.py::test_a\n!file.py::test_a[old]\n")
-    with pytest.raises(pytest.UsageError, match=r"test_a\[old\]"):
-        extended.select(tmp_path, ["file.py::test_a[new]"])
+    assert "test_named has no case tiny" in run(tmp_path, CASES.replace('["small"]', '["tiny"]'))
 
 
-@pytest.mark.parametrize("line", ["file.py::test_a[large]", "file.py::test_a[renamed]", "file.py::test_b"])
-def test_the_test_of_a_promise_cannot_leave_ci(tmp_path, line):
-    nodeids = ["file.py::test_a[small]", "file.py::test_a[large]", "file.py::test_b"]
+@pytest.mark.parametrize("name", ["named[large]", "named[renamed]", "whole"])
+def test_the_test_of_a_promise_cannot_leave_ci(tmp_path, name):
     (tmp_path / promises.LIST).parent.mkdir()
-    (tmp_path / promises.LIST).write_text("file.py::test_a\nfile.py::test_a[small]\nother.py::test_c\n")
-    promises.check(tmp_path, nodeids, beyond_ci=nodeids[1:])
-
-    (tmp_path / promises.LIST).write_text(line)
-    with pytest.raises(pytest.UsageError, match=re.escape(line)):
-        promises.check(tmp_path, nodeids, beyond_ci=nodeids[1:])
+    (tmp_path / promises.LIST).write_text(f"test_suite.py::test_named\ntest_suite.py::test_{name}\n")
+    output = run(tmp_path, CASES)
+    assert f"CI does not run test_suite.py::test_{name};" in output and "passed" not in output
 
 
 def test_the_test_of_a_promise_cannot_be_renamed(tmp_path):
@@ -189,16 +136,8 @@ def test_the_test_of_a_promise_cannot_be_renamed(tmp_path):
     assert promises.undefined(tmp_path) == ["file.py::test_b", "moved.py::test_a"]
 
 
-def test_a_run_names_a_skipped_promise_and_refuses_an_extended_one(tmp_path):
+def test_a_run_names_a_skipped_promise(tmp_path):
     suite = "import pytest\ndef test_promised(): pytest.skip()\ndef test_other(): pytest.skip()\n"
     (tmp_path / promises.LIST).parent.mkdir()
     (tmp_path / promises.LIST).write_text("test_suite.py::test_promised")
     assert re.findall(r"not tested: (\S+)", run(tmp_path, suite)) == ["test_suite.py::test_promised"]
-
-    (tmp_path / extended.LIST).write_text("test_suite.py::test_promised")
-    assert "no tests ran" in run(tmp_path, suite)
-
-
-def test_the_core_of_the_quick_tier_and_the_tests_of_the_extended_tier_exist():
-    names = [costs.function_of(line.removeprefix("!")) for line in costs.listed(ROOT, extended.LIST)]
-    assert [name for name in (*CORE, *names) if not costs.exists(ROOT, name)] == []

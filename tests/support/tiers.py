@@ -1,9 +1,7 @@
-"""The tiers of the suite, as a pytest plugin. CI runs `--tier quick`, which is `make test`, and `--tier long`.
+"""Where a test runs, as a pytest plugin: in CI, or only in `make release` if it is marked `release`.
 
-The extended tier has the tests that `tests.support.extended` selects, and none that `tests.support.promises` lists.
-
-A test is in the long tier if it starts a process or a server, if it is marked `slow`, or if it was
-measured as expensive (`tests.support.costs`).
+`make test` runs the quick part of CI's tests. It leaves out those that start a process or a server, and those that are
+marked `slow`.
 
 Nobody marks the first kind by hand. Collection follows the global names in the code of the test and of its fixtures,
 through the helpers in `tests`, and adds the mark `processes` where they lead to one of `STARTERS`. It does not look
@@ -18,13 +16,14 @@ import inspect
 import multiprocessing.process
 import os
 import subprocess
+import zlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 
 import pytest
 
-from tests.support import costs, extended, promises
+from tests.support import promises
 from tests.support.forks import Fork
 
 STARTERS = (
@@ -40,72 +39,34 @@ WATCHED = (
 )
 # These programs only answer a question, as does `--version`. Libraries call them in whichever test comes first.
 QUERIES = ("git", "ldconfig", "uname", "file", "lscpu")
-# The wiring, the oracles, the golden files and the released surface stay in the quick tier, whatever they cost.
-CORE = (
-    "tests/pins/test_outgoing.py",
-    "tests/wiring/test_accumulation.py",
-    "tests/wiring/test_data.py",
-    "tests/wiring/test_epsilon.py",
-    "tests/wiring/test_prediction.py",
-    "tests/wiring/test_protections.py",
-    "tests/wiring/test_script.py",
-    "tests/wiring/test_script_without_validation.py",
-    "tests/wiring/test_secure_sum.py",
-    "tests/wiring/test_service.py",
-    "tests/wiring/test_stats.py",
-    "tests/wiring/test_verdict.py",
-    "tests/pins/test_outgoing.py",
-    "tests/pins/test_worker_order.py",
-    "tests/peers/draws/test_draws.py",
-    "tests/degan/features/secure_sum/test_sum_guard.py",
-    "tests/degan/modes/test_oracles.py",
-    "tests/degan/modes/test_cellular.py::test_a_lone_cell_without_chance_is_plain_training",
-    "tests/degan/modes/test_classifier_oracles.py::test_one_worker_is_the_local_mode",
-    "tests/degan/modes/test_classifier_oracles.py::test_a_federated_round_of_one_sgd_step_is_a_step_on_the_union",
-    "tests/degan/modes/test_federated.py::test_one_local_sgd_step_on_equal_shards_is_a_step_on_the_union",
-    "tests/degan/modes/test_gossip.py::test_a_round_on_the_complete_graph_is_the_plain_average_of_all_trained_weights",
-    "tests/degan/modes/test_keep_local.py::test_with_every_parameter_local_a_mode_is_the_local_mode",
-    "tests/degan/modes/test_multi_discriminator.py::test_one_worker_is_plain_alternating_gan_steps",
-    "tests/degan/modes/test_on_end.py::test_one_worker_ends_as_in_the_local_mode",
-    "tests/degan/test_golden.py",
-    "tests/pins/test_splits.py",
-    "tests/degan/test_released.py",
-    "tests/test_surface.py",
-)
 # These take minutes each. They run first, so that no core is idle while the last of them ends.
 LONGEST = ("tests/docs/test_blocks.py", "tests/test_readme.py", "tests/degan/test_learning.py", "tests/chaos/")
-TIERS = "quick", "long", "extended"
+# What each value of --tier selects.
+TIERS = {"quick": {"quick"}, "ci": {"quick", "slow"}, "release": {"release"}, "all": {"quick", "slow", "release"}}
 MARKS = (
-    "release: x",
-    "unforked: x",
-    "slow: takes many seconds; in the long tier, and left out by plain pytest",
-    "expensive: listed in tests/expensive.txt; in the long tier. Collection adds this mark",
-    "extended: listed in tests/extended.txt; left out by CI. Collection adds this mark",
-    "processes: starts a process or a server; in the long tier. Collection adds this mark",
+    "slow: in CI, but not in make test",
+    "release(in_ci=0): only in make release, except for the cases in_ci: a list of their IDs, or the size of a sample",
+    "processes: starts a process or a server; in CI, but not in make test. Collection adds this mark",
+    "quick: in make test although it starts a process",
     "device: runs on an accelerator, simulated or real. `on_device` adds this mark",
-    "quick: in the quick tier although it starts a process or is expensive",
+    "unforked: its commands start as new interpreters, not as forks of the command server",
 )
 STARTED = pytest.StashKey[list]()
+IS_RELEASE = pytest.StashKey[bool]()
 
 
 def pytest_addoption(parser):
     parser.addoption(
         "--tier",
-        choices=(*TIERS, "all"),
-        help="quick: make test; long: make slow; all: make test-all. Default: all but the tests marked slow",
+        choices=TIERS,
+        default="ci",
+        help="quick: make test; ci (default): all that CI runs; release: what make release adds; all: both",
     )
-    parser.addoption("--record-expensive", action="store_true", help=f"add the expensive tests to {costs.LIST}")
 
 
 def pytest_configure(config):
     for mark in MARKS:
         config.addinivalue_line("markers", mark)
-    # The tier replaces the default selection of pyproject.toml.
-    if config.option.tier and config.option.markexpr == "not slow":
-        config.option.markexpr = ""
-
-    if config.option.record_expensive:
-        config.pluginmanager.register(costs.Recorder(exempt=CORE))
 
     started = config.stash[STARTED] = []
     patch = pytest.MonkeyPatch()
@@ -116,39 +77,52 @@ def pytest_configure(config):
 
 @pytest.fixture(scope="session")
 def processes():
-    """Puts the requesting test or fixture into the long tier: the product starts processes on its behalf."""
+    """Takes the requesting test or fixture out of the quick tier: the product starts processes on its behalf."""
 
 
 # --- collection -----------------------------------------------------------------------------------
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem(collector):
+    """Divide a function's cases between CI and the release, before the command line selects some of them."""
+    made = yield
+    cases = [one for one in made if isinstance(one, pytest.Function)] if isinstance(made, list) else []
+    for case in _beyond_ci(cases):
+        case.stash[IS_RELEASE] = True
+    promises.check(collector.config.rootpath, {case.nodeid: IS_RELEASE not in case.stash for case in cases})
+    return made
+
+
+def _beyond_ci(cases: list[pytest.Function]) -> list[pytest.Function]:
+    marked = [case for case in cases if case.get_closest_marker("release")]
+    in_ci = marked[0].get_closest_marker("release").kwargs.get("in_ci", 0) if marked else 0
+    if isinstance(in_ci, int):
+        # By a hash, because neighbouring cases share most of their parameters.
+        return sorted(marked, key=lambda case: zlib.crc32(case.nodeid.encode()))[in_ci:]
+
+    if unknown := set(in_ci) - {case.callspec.id for case in marked}:
+        pytest.fail(f"{marked[0].originalname} has no case {min(unknown)}; update in_ci", pytrace=False)
+    return [case for case in marked if case.callspec.id not in in_ci]
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
-    expensive = costs.listed(config.rootpath)
-    # The lines for single cases can be checked only where all cases are collected.
-    is_whole = not config.getoption("lf", False) and not any("[" in argument for argument in config.args)
-    nodeids = [item.nodeid for item in items] if is_whole else []
-    beyond_ci = extended.select(config.rootpath, nodeids)
-    promises.check(config.rootpath, nodeids, beyond_ci)
     for item in items:
-        if item.nodeid in beyond_ci:
-            item.add_marker("extended")
-        if costs.function_of(item.nodeid) in expensive:
-            item.add_marker("expensive")
         if _needs_processes(item):
             item.add_marker("processes")
 
-    if config.option.tier in TIERS:
-        config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != config.option.tier])
-        items[:] = [item for item in items if tier_of(item) == config.option.tier]
+    wanted = TIERS[config.option.tier]
+    config.hook.pytest_deselected(items=[item for item in items if tier_of(item) not in wanted])
+    items[:] = [item for item in items if tier_of(item) in wanted]
     items.sort(key=lambda item: not item.nodeid.startswith(LONGEST))
 
 
 def tier_of(item: pytest.Item) -> str:
+    if IS_RELEASE in item.stash:
+        return "release"
     marks = {mark.name for mark in item.iter_markers()}
-    if "extended" in marks:
-        return "extended"
-    return "long" if "slow" in marks or (marks & {"processes", "expensive"} and "quick" not in marks) else "quick"
+    return "slow" if "slow" in marks or ("processes" in marks and "quick" not in marks) else "quick"
 
 
 def _needs_processes(item: pytest.Function) -> bool:

@@ -165,6 +165,7 @@ def quick_classifier(monkeypatch):
     monkeypatch.setattr(feature_classifier, "load_or_train", untrained)
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize("ending", ["onnx", "pt", "safetensors"])
 def test_export_and_compare(run, call, tmp_path, ending):
     code, out, _ = call(export, run, "--out", tmp_path / f"g.{ending}")

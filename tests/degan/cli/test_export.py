@@ -63,12 +63,14 @@ def test_a_file_with_other_answers_does_not_replace_the_old_one(monkeypatch, cap
     assert out.read_text() == "old" and list(tmp_path.iterdir()) == [out]
 
 
+@pytest.mark.slow
 def test_the_folder_of_an_export_is_made(capsys, tmp_path):
     assert export.main([str(FOLDERS / "local"), "--out", str(tmp_path / "new" / "generator.pt")]) == 0
     (tmp_path / "file").touch()
     assert "file" in refused(capsys, tmp_path / "file" / "generator.pt")
 
 
+@pytest.mark.slow
 def test_onnx_refuses_a_network_that_replaces_its_parameters(tmp_path):
     """torch's exporter would end the process with a segmentation fault."""
     pytest.importorskip("onnxruntime")
@@ -117,6 +119,7 @@ def metadata_of(file) -> dict[str, str]:
         }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", export.KINDS)
 def test_an_export_names_its_classes_and_its_input(named, tmp_path, ending):
     if ending == ".onnx":

@@ -42,6 +42,7 @@ def test_classes_and_batches_fit_the_number_of_pictures(train, is_conditional, b
         assert blocks["regularisation"]["augment"] and "dinov2" in blocks["run"]["metrics"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["partial_exchange", "gossip", "diloco", "mixture", "multi_discriminator", "cellular"])
 def test_photos_with_classes_get_a_file_for_unequal_sites(mode):
     found = DatasetSummary(data="folder", classes=("a", "b"), train=(600, 600), sizes=((32, 32),))
@@ -62,6 +63,7 @@ def shapes(tmp_path, monkeypatch):
     return ["new", "mine", "--data", "folder", "--root", "my shapes"]
 
 
+@pytest.mark.slow
 def test_drawings_are_told_from_photos_and_get_a_recipe_of_their_own(shapes):
     folder = Data(name="folder", root="my shapes")
     assert are_drawings(load(folder, 32, "train"))
@@ -120,7 +122,7 @@ def test_without_the_weights_the_file_needs_none(shapes, tmp_path, monkeypatch, 
     assert "fetch" in capsys.readouterr().err and not pretrained.required_weights(config.load("experiment.yaml"))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_from_a_folder_to_the_page(shapes, tmp_path, capsys):
     need(*pretrained.DIGESTS)
     for path in tmp_path.glob("my shapes/*/*.png"):
@@ -157,6 +159,7 @@ def test_images_on_which_a_run_would_stop_give_no_file(shapes, tmp_path, capsys,
     assert "data.label_column" in capsys.readouterr().err and not (tmp_path / "experiment.yaml").exists()
 
 
+@pytest.mark.slow
 def test_the_recipe_passes_the_checks_of_a_run_or_is_refused(tmp_path, monkeypatch):
     monkeypatch.setenv("DEGAN_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr("degan.cli.new_duration.costs_of", lambda *words: Costs(1.0, 0.0, 0.0))
@@ -180,6 +183,7 @@ def test_a_classifier_gets_the_largest_size_that_fits(tmp_path, monkeypatch, sid
     assert found["blocks"]["data"]["classes"] == ["a", "b"]
 
 
+@pytest.mark.slow
 def test_with_an_epsilon_the_counts_are_those_of_the_run(tmp_path, monkeypatch):
     monkeypatch.setattr(pretrained, "fetch", lambda name: None)
     root = make(tmp_path / "many", *(f"{name}/{number}.png" for name in "ab" for number in range(70)))

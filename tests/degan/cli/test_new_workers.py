@@ -13,6 +13,7 @@ def written(tmp_path, monkeypatch, *words):
     return config.load("experiment.yaml")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "rate", "exchange", "updates"),
     [

@@ -114,6 +114,7 @@ def test_a_part_that_is_neither_is_refused():
         load(Data(name="digits"), 8, "valid")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif("DEGAN_TEST_DATA" not in os.environ, reason="DEGAN_TEST_DATA names no folder with MNIST")
 def test_mnist_itself():
     data = Data(name="mnist", root=os.environ["DEGAN_TEST_DATA"], download=True)  # The files exist: nothing is fetched.

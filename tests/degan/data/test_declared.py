@@ -76,6 +76,7 @@ def test_a_declaration_without_effect_is_refused(data, key):
         settings("x", **data)
 
 
+@pytest.mark.slow
 def test_grey_and_colour_and_all_bit_depths_agree_and_look_alike(tmp_path):
     grey = (255 * RAMP).round().astype(np.uint8)
     roots = [
@@ -92,6 +93,7 @@ def test_grey_and_colour_and_all_bit_depths_agree_and_look_alike(tmp_path):
         np.testing.assert_allclose(samples[0, 0], 2 * RAMP - 1, atol=0.005)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("window", [None, (-1000, 400)])
 def test_ct_of_two_scanners_agrees(tmp_path, window):
     roots, (low, high) = [], window or (-1024, 3071)
@@ -110,6 +112,7 @@ def test_ct_of_two_scanners_agrees(tmp_path, window):
         assert value == pytest.approx(2 * (50 - low) / (high - low) - 1, abs=0.005)
 
 
+@pytest.mark.slow
 def test_without_a_declaration_an_empty_folder_is_a_class_and_no_name_is_sent(tmp_path):
     grey = np.zeros((4, 4), np.uint8)
     full, lacking = site(tmp_path / "a", grey, "Doe", "ill", "rare"), site(tmp_path / "b", grey, "Doe", "rare")

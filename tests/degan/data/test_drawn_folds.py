@@ -62,6 +62,7 @@ def start(home, **settings):
     return {name: numbers_of(source) for name, source in splits.items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_a_patient_stays_in_one_split_while_the_data_changes(seed, tmp_path, monkeypatch):
     monkeypatch.setenv("DEGAN_CACHE", str(tmp_path / "cache"))

@@ -78,6 +78,7 @@ def parts_of(data):
     return [numbers_of(part) for part in (whole.read("train"), whole.valid or [], whole.read("test"))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [as_folder, as_archive, as_table, as_raw])
 def test_folds_cover_the_data_by_patient_in_any_order(kind, tmp_path):
     found = []
@@ -100,6 +101,7 @@ def test_random_augmentation_does_not_move_a_sample_between_readings(kind):
     assert sorted(tested) == list(range(COUNT))
 
 
+@pytest.mark.slow
 def test_a_test_folder_stays_unused_and_copies_stay_together(tmp_path):
     for number in range(12):
         save(tmp_path / ("test" if number > 9 else "train") / "ab"[number % 2] / f"{number}.png", image(number))
@@ -116,6 +118,7 @@ def test_a_split_by_class_has_the_labels_of_a_raw_dataset():
     assert np.bincount(whole.read("train").labels).tolist() == [12, 12]
 
 
+@pytest.mark.slow
 def test_with_an_epsilon_no_patient_moves_another(tmp_path):
     all_of, fewer = (
         parts_of(RunData(**as_folder(tmp_path / str(first), list(range(first, COUNT))), folds=2, fold=1, private=True))
@@ -124,6 +127,7 @@ def test_with_an_epsilon_no_patient_moves_another(tmp_path):
     assert fewer[2] == all_of[2] - set(range(9)) != set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [as_folder, as_archive])
 def test_with_an_epsilon_folds_need_no_held_out_patient(kind, tmp_path):
     settings = kind(tmp_path / "data", list(range(12))) | {"private": True}

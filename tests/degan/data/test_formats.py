@@ -106,6 +106,7 @@ def with_table(root, stored, descriptor, form, data):
     return in_both_parts(root, lambda path: save_dicom(path, stored, VOILUTSequence=[table]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bits", "form", "data"),
     [
@@ -266,6 +267,7 @@ def test_without_the_extra_the_error_names_it(root, monkeypatch):
         found_in(root)
 
 
+@pytest.mark.slow
 def test_the_patients_of_headers_are_held_out_whole(root):
     for number in range(60):
         values = np.full((4, 4), number, np.uint8)

@@ -85,6 +85,7 @@ def test_ordinary_images_with_the_names_of_masks_are_samples(root, names):
     assert sum(found.train + found.test) == len(paths)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".png", ".dcm", ".nii.gz"])
 @pytest.mark.parametrize(
     ("image", "mask", "pattern"),
@@ -129,6 +130,7 @@ def test_what_a_pattern_matches(pattern, expected):
     assert [path for path in paths if patterns.matches(pattern, path)] == expected.split()
 
 
+@pytest.mark.slow
 def test_proposed_patterns_match_exactly_the_given_files():
     random, words = np.random.default_rng(0), ("a", "mask", "x[1]", "3_seg", "*", "7")
     for _ in range(30):
@@ -167,11 +169,13 @@ def grades(root):
         save_dicom(root / f"grade_{n % 3 + 1}/{n}.dcm", noise(n), PatientID=str(n + 1))
 
 
+@pytest.mark.slow
 def test_a_folder_of_several_patients_is_a_class(root):
     grades(root)
     assert confirmed(root, {}).classes == ("grade_1", "grade_2", "grade_3")
 
 
+@pytest.mark.slow
 def test_folders_of_one_patient_each_are_classes_only_on_request(root):
     for n in range(9):
         save_dicom(root / f"grade_{n % 3}/{n}.dcm", noise(n), PatientID=str(n % 3))
@@ -189,6 +193,7 @@ def pairs_are_whole(root, **settings):
     return all(set(np.unique(part.groups, return_counts=True)[1]) == {2} for part in (train, test))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ids", [["Anonymous"], ["000"], ["Anonymous", "ANON"]])
 def test_an_id_that_names_no_patient_gives_way_to_the_study(root, ids):
     for n in range(40):
@@ -203,6 +208,7 @@ def test_a_list_that_gives_all_images_one_patient_names_none(root):
     assert load(folder_of(root), 4, "test").groups.tolist() == [0, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("values", [("0", "1"), ("case", "control"), ("mild", "moderate", "severe")])
 def test_a_column_of_a_few_kinds_of_case_is_no_patient(root, values):
     listed(root, "file,label,case", [(f"{n}.png", "ab"[n % 2], values[n // 2 % len(values)]) for n in range(60)])
@@ -210,6 +216,7 @@ def test_a_column_of_a_few_kinds_of_case_is_no_patient(root, values):
     assert found_in(root, label_column="case").classes == values
 
 
+@pytest.mark.slow
 def test_a_column_of_many_cases_is_the_patient_with_a_warning(root):
     listed(
         root,
@@ -220,6 +227,7 @@ def test_a_column_of_many_cases_is_the_patient_with_a_warning(root):
     assert pairs_are_whole(root) and found_in(root, part_column="none").test == (2, 2)
 
 
+@pytest.mark.slow
 def test_the_patients_of_headers_go_before_a_column_of_their_visits(root):
     for n in range(40):
         save_dicom(root / f"{n}.dcm", noise(n), PatientID=f"P{n // 2}")
@@ -228,6 +236,7 @@ def test_the_patients_of_headers_go_before_a_column_of_their_visits(root):
     assert pairs_are_whole(root) and "from patients who" in found_in(root, group_by="case").warnings[0]
 
 
+@pytest.mark.slow
 def test_an_unused_column_that_repeats_as_a_patients_is_named(root):
     rows = [(f"{n}.png", "ab"[n // 20], f"F{n // 2}", "fm"[n % 2], n, 40 + n % 7) for n in range(40)]
     found = found_in(listed(root, "file,label,Fall,sex,row,age", rows))
@@ -282,6 +291,7 @@ def test_a_declared_decimal_is_the_same_number_however_it_is_written(root, cells
     assert found_in(root, label_map={"1.0": "low", "1.5": "low", "2.0": "high"}).train == (9, 18)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("above", ["", "train/"])
 @pytest.mark.parametrize(
     ("name", "content"),
@@ -335,6 +345,7 @@ def stored(root, files):
     return RunData(name="folder", root=str(root), history=str(run / "w0"))
 
 
+@pytest.mark.slow
 def test_a_stored_run_keeps_the_guesses_of_its_start(root):
     grades(root)
     whole = dataset(folder_of(root, label_column="none"))

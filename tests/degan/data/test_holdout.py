@@ -50,6 +50,7 @@ def test_groups_stay_whole_and_earlier_samples_keep_their_part(samples, data):
     assert hold_out(labels, groups, now) == now
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("column", "settings"),
     [
@@ -63,6 +64,7 @@ def test_no_patient_is_in_both_parts(root, column, settings):
     assert (len(train), len(test), train & test) == (18, 2, set())
 
 
+@pytest.mark.slow
 def test_a_list_names_the_patients_of_class_folders(root):
     listed(root, "file_name,patient", [(f"{'ab'[n // 3 % 2]}/{n}.png", n // 3) for n in range(60)], "metadata.csv")
     train, test = ({int(path[2:-4]) // 3 for path in part} for part in parts_of(root))
@@ -290,6 +292,7 @@ def test_the_test_images_of_a_patient_are_one_group(root):
     assert load(folder_of(root), 8, "test").groups.tolist() == [0, 0, 0, 1, 1, 1]
 
 
+@pytest.mark.slow
 def test_the_verdict_counts_a_patient_once(root, tmp_path):
     rows = [(f"{n}.png", n // 12, "ab"[n % 2], "test" if n >= 24 else "train") for n in range(48)]
     listed(root, "file,patient,label,split", rows)

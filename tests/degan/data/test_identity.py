@@ -56,6 +56,7 @@ def other_picture(root):
     save(root / "a" / "3.png", np.arange(16, dtype=np.uint8).reshape(4, 4))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("split", ["iid", "own"])
 def test_a_resume_with_other_pictures_of_the_same_number_is_refused(tmp_path, capsys, split):
     root, file = make(tmp_path / "data", *NAMES), tmp_path / "identity.yaml"
@@ -99,6 +100,7 @@ def in_peace():
             signal.signal(number, handler)
 
 
+@pytest.mark.slow
 def test_workers_agree_on_the_pictures_of_a_common_split(tmp_path):
     parted = [f"{part}/{name}" for part in ("train", "test") for name in NAMES]
     here, there = (make(tmp_path / root, *parted) for root in ("here", "there"))
@@ -111,6 +113,7 @@ def test_workers_agree_on_the_pictures_of_a_common_split(tmp_path):
     assert {key for key in facts if facts[key] != one.facts[key]} == {"data (digest)"}
 
 
+@pytest.mark.slow
 def test_own_data_may_differ_in_pictures_and_not_in_kind(tmp_path):
     def facts(root):
         found = build_setup(settings(root, "own", workers=2), 0).facts
@@ -137,6 +140,7 @@ def test_own_data_may_differ_in_pictures_and_not_in_kind(tmp_path):
     assert facts(eight)["data (channels)"] == "3" != facts(twelve)["data (channels)"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("learner", ["pair", "classifier"])
 def test_a_folder_that_changes_during_the_run_stops_it_at_the_evaluation(tmp_path, monkeypatch, learner):
     """Another picture may move one from the training part to the part that is held out."""

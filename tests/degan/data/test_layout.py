@@ -35,6 +35,7 @@ def paths(root, part) -> list[str]:
     return [picture.file.path for picture in load(folder_of(root), 4, part).records]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("train", "test"),
     [

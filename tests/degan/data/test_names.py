@@ -39,6 +39,7 @@ def test_both_forms_of_an_accent_are_one_name(name):
     assert len(forms) == 1
 
 
+@pytest.mark.slow
 def test_a_copy_with_other_forms_of_the_accents_splits_alike(tmp_path):
     for form in ("NFC", "NFD"):
         for part in ("café", "zoo"):

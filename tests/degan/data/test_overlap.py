@@ -29,6 +29,7 @@ def images_of(source):
     return {image.tobytes() for image in everything(source)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffixes", [(".png", ".png"), (".png", ".bmp"), (".dcm", ".dcm"), (".nii.gz", ".nii.gz")])
 def test_copies_are_held_out_together(root, suffixes):
     for n in range(60):
@@ -89,6 +90,7 @@ def measured(data):
     return {int(path[:-4]) for path in labels_of(data, "test")}
 
 
+@pytest.mark.slow
 def test_the_next_fold_is_not_tested_on_what_its_weights_have_trained_on(root):
     with_fold(root, {0, 1})
     started(root, "first")
@@ -101,6 +103,7 @@ def test_the_next_fold_is_not_tested_on_what_its_weights_have_trained_on(root):
     assert measured(data) == {0, 1, 10}
 
 
+@pytest.mark.slow
 def test_earlier_test_images_train_where_there_are_new_ones(root):
     with_fold(root, {0, 1})
     started(root, "first")
@@ -108,6 +111,7 @@ def test_earlier_test_images_train_where_there_are_new_ones(root):
     assert measured(started(root, "second", "first")[0]) == {10, 11}
 
 
+@pytest.mark.slow
 def test_what_any_earlier_run_of_a_chain_has_trained_on_is_not_held_out(root):
     paths = [f"a/{n}.png" for n in range(100)]
     listed(root, "file,label,split", [(path, "a", "train" if n else "test") for n, path in enumerate(paths[:50])])
@@ -121,6 +125,7 @@ def test_what_any_earlier_run_of_a_chain_has_trained_on_is_not_held_out(root):
     assert len(test) == 10 and not test & trained
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffixes", [(".png", ".bmp"), (".dcm", ".dcm")])
 def test_a_second_export_of_trained_images_is_not_held_out(suffixes, tmp_path):
     for export, suffix in zip(("old", "new"), suffixes, strict=True):
@@ -133,6 +138,7 @@ def test_a_second_export_of_trained_images_is_not_held_out(suffixes, tmp_path):
     assert len(test) == 4 and not test & trained
 
 
+@pytest.mark.slow
 def test_an_earlier_run_without_a_history_is_recovered_or_named(root):
     make(root, *(f"a/{n}.png" for n in range(20)))
     test = set(labels_of(started(root, "first")[0], "test"))

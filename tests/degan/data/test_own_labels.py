@@ -58,12 +58,14 @@ def everything(source):
     return source.take(range(len(source)))
 
 
+@pytest.mark.slow
 def test_sites_that_list_other_classes_do_not_agree(caplog):
     first, second, third = (site(listing(*names)).facts for names in (("a", "bb"), ("bb", "ccc"), ("a", "bb")))
     assert first == third and first["data (classes)"] != second["data (classes)"]
     assert "data.classes: [bb, ccc]" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "more",
     [{"settings": {"keep_local": ["last_layer"]}}, {"loss": lambda model, batch: model(batch[0]).square().mean()}],
@@ -73,6 +75,7 @@ def test_classes_that_no_shared_weight_depends_on_may_differ(more):
     assert site(listing("a", "bb"), **more).facts == site(listing("bb", "ccc"), **more).facts
 
 
+@pytest.mark.slow
 def test_declared_classes_give_the_loss_their_numbers():
     declared = {"data": OWN | {"classes": ["a", "bb", "ccc"], "label_map": {"xx": "bb"}}}
     first, second = site(listing("a", "bb"), declared), site(listing("ccc", "xx", "unknown"), declared)
@@ -146,6 +149,7 @@ def test_a_dataset_without_a_root_gets_the_part_as_it_did(tmp_path, monkeypatch,
     assert len(dataset(Data(name="own")).read("test")) == 30 and "data.root" in caplog.text
 
 
+@pytest.mark.slow
 def test_tokens_reach_an_embedding_as_integers(tmp_path):
     def classifier():
         return nn.Sequential(nn.Embedding(5, 4), nn.Flatten(), nn.Linear(12, 5))
@@ -193,6 +197,7 @@ def trained(role, data, out, steps=1, **more):
     return dataset(Saved.load(out, None).settings.data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["model", "classifier"])
 def test_a_warm_start_tests_on_nothing_that_was_trained_on(role, tmp_path):
     whole, start = TensorDataset(INPUTS, LABELS), {"init_from": str(tmp_path / "first")}
@@ -206,6 +211,7 @@ def test_a_warm_start_tests_on_nothing_that_was_trained_on(role, tmp_path):
         assert rows_of(trained(role, data, tmp_path / name, steps=2, **start), "test") == test
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["model", "classifier"])
 def test_a_stored_run_with_copies_keeps_its_parts(role, tmp_path, monkeypatch):
     data = TensorDataset(INPUTS.repeat(2, 1), LABELS.repeat(2))

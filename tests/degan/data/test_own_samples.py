@@ -73,6 +73,7 @@ def test_a_picture_is_what_the_reader_of_folders_makes_of_its_file(tmp_path, nam
     assert np.abs(own(picture) - expected).max() < 0.05 and expected.std() > 0.2
 
 
+@pytest.mark.slow
 def test_a_folder_and_a_dataset_of_all_modes_are_the_same(tmp_path):
     files = []
     for number, (picture, suffix) in enumerate(STORED.values()):

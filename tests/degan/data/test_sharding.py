@@ -23,6 +23,7 @@ LABELS = st.lists(st.integers(0, 3), min_size=1, max_size=150).map(lambda labels
 TEN = np.repeat(np.arange(10), 100)
 
 
+@pytest.mark.slow
 @given(kind=KINDS, labels=LABELS, workers=st.integers(1, 6), seed=st.integers(0, 2**40))
 def test_parts_are_disjoint_and_together_everything_that_is_listed(kind, labels, workers, seed):
     try:
@@ -121,6 +122,7 @@ def test_dirichlet_matches_the_moments_of_its_distribution():
     assert shares.var() == pytest.approx(expected, rel=0.1)
 
 
+@pytest.mark.slow
 @given(
     magic_num=st.none() | st.integers(1, 200),
     ramp=st.integers(1, 20),

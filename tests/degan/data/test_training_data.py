@@ -125,6 +125,7 @@ def test_with_shards_that_overlap_the_workers_compare_their_data_and_know_all_sh
         assert one.facts["data (samples)"] == 1437 and one.facts["data (digest)"] == one.found.digest
 
 
+@pytest.mark.slow
 def test_every_epoch_every_worker_and_every_seed_has_an_order_of_its_own(digits):
     pixels, _ = digits
     orders = []
@@ -153,6 +154,7 @@ def test_latents_and_dropout_are_each_workers_own_and_weights_are_everybodys():
     assert not torch.equal(held[5, 0][1]["generator.body.0.weight"], unlike["generator.body.0.weight"])
 
 
+@pytest.mark.slow
 def test_the_real_samples_that_are_shown_are_the_same_training_samples_on_every_worker(digits):
     pixels, _ = digits
     shown = [numbered(build(worker).sample_reals(64), pixels) for worker in range(2)]
@@ -161,6 +163,7 @@ def test_the_real_samples_that_are_shown_are_the_same_training_samples_on_every_
     assert sorted(numbered(build(0).sample_reals(5000), pixels)) == list(range(1437)), "no more than there are"
 
 
+@pytest.mark.slow
 def test_many_class_names_travel_as_their_hash(tmp_path):
     for classes in (20, 21):
         root = tmp_path / str(classes)

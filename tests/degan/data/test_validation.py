@@ -38,6 +38,7 @@ def external(data):
     return RunData(**msgspec.structs.asdict(data), external=True)
 
 
+@pytest.mark.slow
 def test_a_share_is_held_out_by_patient_and_the_test_part_stays(tmp_path):
     paths = [f"{'ab'[patient % 2]}/p{patient}/{image}.png" for patient in range(60) for image in range(3)]
     root = make(tmp_path / "set", *paths)
@@ -81,6 +82,7 @@ def test_a_validation_folder_that_cannot_be_read_stops_no_run(tmp_path):
     assert not found.valid and any("validation part is not used" in line for line in found.warnings)
 
 
+@pytest.mark.slow
 def test_a_resume_with_more_images_validates_on_nothing_that_was_trained_on(tmp_path, capsys):
     site = Site(tmp_path, capsys)
     site.add(range(20, 40))
@@ -94,6 +96,7 @@ def test_a_resume_with_more_images_validates_on_nothing_that_was_trained_on(tmp_
     assert all(old < new for old, new in zip(before, after, strict=True))
 
 
+@pytest.mark.slow
 def test_a_warm_start_validates_on_nothing_that_was_trained_on(tmp_path, capsys):
     site = Site(tmp_path, capsys)
     assert site.train()[0] == 0

@@ -165,6 +165,17 @@ def mode_of(fault):
     return {"fraction": 1.0, "local_steps": 1, "deadline": deadline, "quorum": 1.0 if fault == "void" else 0.5}
 
 
+@pytest.mark.release(
+    in_ci=[
+        "fedavg-empty-real",
+        "scaffold-void-real",
+        "diloco-death-real",
+        "slowmo-death-arena",
+        "fedadam-death-arena",
+        "fedper-void-arena",
+    ]
+)
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "fault", "place"), list(cases(IN_ROUNDS)))
 def test_rounds_keep_their_invariant(name, fault, place, monkeypatch):
     rounds = Rounds(name, monkeypatch)
@@ -190,6 +201,7 @@ def test_rounds_keep_their_invariant(name, fault, place, monkeypatch):
     assert_close(merge.after["control"], np.mean([one.control for one in rounds.algorithms.values()], axis=0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("name", ["scaffold", "diloco"])
 def test_the_next_leader_continues_with_all_shared_vectors(name, place, monkeypatch):
@@ -202,6 +214,7 @@ def test_the_next_leader_continues_with_all_shared_vectors(name, place, monkeypa
     assert_one_chain(name, rounds)
 
 
+@pytest.mark.slow
 def test_a_late_answer_to_the_last_round_is_undone_before_the_checkpoint(monkeypatch):
     rounds = Rounds("scaffold", monkeypatch)
     play("real", "scaffold", "late", 0, **mode_of("late"))
@@ -252,6 +265,10 @@ def assert_corrections_cancel(exchanges):
     assert_close(np.sum(corrections, axis=0), 0)
 
 
+@pytest.mark.release(
+    in_ci=["dpsgd-void-arena", "choco-empty-real", "epidemic_learning-return-arena", "gradient_tracking-death-arena"]
+)
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "fault", "place"), list(cases(ON_GRAPHS)))
 def test_graphs_keep_their_invariant(name, fault, place, monkeypatch):
     exchanges = noted_exchanges(monkeypatch, fault)
@@ -274,6 +291,16 @@ def test_graphs_keep_their_invariant(name, fault, place, monkeypatch):
         assert_corrections_cancel(exchanges)
 
 
+@pytest.mark.release(
+    in_ci=[
+        "push_sum-void-real",
+        "push_sum-void-arena",
+        "push_sum-empty-arena",
+        "sparseloco-late-real",
+        "sparseloco-empty-real",
+    ]
+)
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "fault", "place"), list(cases(OF_THEIR_OWN)))
 def test_push_sum_keeps_its_mass_and_sparseloco_its_common_step(name, fault, place, monkeypatch):
     kind, steps, heard = class_of(name), defaultdict(dict), {}
@@ -314,6 +341,8 @@ def test_push_sum_keeps_its_mass_and_sparseloco_its_common_step(name, fault, pla
             assert_close(alike, np.broadcast_to(alike[0], np.shape(alike)))
 
 
+@pytest.mark.release(in_ci=5)
+@pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize(
     "mode",
@@ -342,6 +371,8 @@ class Hub(MemoryHub):
         return super().bus(worker, peers, f"{incarnation}-{next(self.numbers)}")
 
 
+@pytest.mark.release(in_ci=5)
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "fault", "place"), list(cases(AT_THE_END)))
 def test_the_end_is_made_of_those_that_came(name, fault, place, monkeypatch, tmp_path):
     kind = class_of(name)
@@ -439,6 +470,8 @@ def test_the_end_is_made_of_those_that_came(name, fault, place, monkeypatch, tmp
 # --- a resume -------------------------------------------------------------------------------------
 
 
+@pytest.mark.release(in_ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "mode",
     [

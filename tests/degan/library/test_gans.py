@@ -10,6 +10,7 @@ from tests.degan.library.teams import Team, settings_of
 
 
 # `tests/degan/modes/test_on_end.py` trains with the ones that speak only at the end.
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in library_names() if name not in ("parallel_sgd", "mixture")])
 def test_every_algorithm_trains_a_gan(name):
     settings = settings_of(name, "gan", steps=3, local_steps=2, optimiser={"algorithm": "adam"})

@@ -51,6 +51,7 @@ def test_it_learns_every_sample_with_its_own_label_in_new_order_each_epoch(monke
     assert set(sum(epochs, [])) == set(range(count))
 
 
+@pytest.mark.slow
 def test_its_training_is_logged_at_the_beginning_and_every_ten_seconds(monkeypatch, caplog):
     caplog.set_level(logging.INFO, "degan.metrics.feature_classifier")
     clock = iter(range(0, 4000, 4))
@@ -63,6 +64,7 @@ def test_its_training_is_logged_at_the_beginning_and_every_ten_seconds(monkeypat
     assert lines[-1] == "training the classifier (24 of 25 epochs)" and len(lines) == 16
 
 
+@pytest.mark.slow
 def test_the_learnt_classes_hold_for_samples_that_it_has_not_seen():
     learnt = train_classifier(points(300))
     random = np.random.default_rng(2)
@@ -94,6 +96,7 @@ def test_the_rates_reach_the_optimiser(monkeypatch):
     assert used == pytest.approx([4e-3 * min(step / 5, (25 - step) / 20) for step in range(25)])
 
 
+@pytest.mark.slow
 def test_neither_random_state_nor_grad_mode_nor_threads_change():
     source = points(128)
     threads = torch.get_num_threads()
@@ -122,6 +125,7 @@ def test_large_images_are_averaged_down_to_32(side, factor):
     assert torch.allclose(network(samples), network.head(expected), atol=1e-5)
 
 
+@pytest.mark.slow
 def test_every_sample_is_seen_by_itself():
     pixels = np.random.default_rng(3).integers(0, 256, (60, 1, 8, 8), dtype=np.uint8)
     source = ImageSource(pixels, np.arange(60) % 2, "ab")

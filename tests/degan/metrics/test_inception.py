@@ -59,6 +59,7 @@ def file(weights, tmp_path_factory):
     return path
 
 
+@pytest.mark.slow
 def test_grey_images_and_the_callers_random_numbers(inception, file):
     torch.manual_seed(5)
     before = torch.random.get_rng_state()
@@ -72,12 +73,14 @@ def test_grey_images_and_the_callers_random_numbers(inception, file):
         ours.features(torch.zeros(2, 4, 9, 9))
 
 
+@pytest.mark.slow
 def test_without_torch_fidelity_its_extra_is_named(inception, file, monkeypatch):
     monkeypatch.setitem(sys.modules, "torch_fidelity.feature_extractor_inceptionv3", None)
     with pytest.raises(UsageError, match="pip install 'degan.inception.'"):
         inception.InceptionFeatures(file)
 
 
+@pytest.mark.slow
 def test_a_wrong_weights_file_is_one_clear_line(inception, weights, tmp_path):
     def words(name):
         with pytest.raises(WeightsError) as caught, warnings.catch_warnings():
@@ -134,6 +137,7 @@ def test_the_inception_metrics_follow_those_of_the_classifier(inception, cache, 
     assert by_name["fid4_classifier"].weights_sha256 is None
 
 
+@pytest.mark.slow
 def test_weights_for_points_or_a_wrong_path_are_errors(cache, file):
     with pytest.raises(WeightsError, match="no Inception weights file"):
         Evaluator(dataset, experiment("gaussian-ring"), "nowhere.pth")

@@ -52,6 +52,7 @@ def test_equal_far_and_collapsed_samples():
     assert precision(one_place, real) == 1 and precision(real, one_place) < 0.05 and cover(one_place, real) < 0.3
 
 
+@pytest.mark.slow
 def test_the_evaluator_has_them_where_they_are_asked_for(monkeypatch):
     # One epoch is enough for features.
     monkeypatch.setattr(feature_classifier, "_EPOCHS", (1, 1))

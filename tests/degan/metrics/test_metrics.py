@@ -42,6 +42,7 @@ def gaussian(mean, covariance):
     return Gaussian(np.array(mean, dtype=float), np.array(covariance, dtype=float), 1000)
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(
     st.lists(st.tuples(st.floats(-9, 9), st.floats(0, 9), st.floats(-9, 9), st.floats(0, 9)), min_size=1, max_size=6)
@@ -101,6 +102,7 @@ def test_values_that_are_not_finite_give_nan_and_sizes_that_do_not_fit_are_refus
         fit(np.zeros((1, 3)))
 
 
+@pytest.mark.slow
 def test_it_agrees_with_torchmetrics_on_the_same_features():
     from torchmetrics.image.fid import FrechetInceptionDistance
 
@@ -133,6 +135,7 @@ def trained(digits):
     return classifiers.train_classifier(digits[0])
 
 
+@pytest.mark.slow
 def test_it_learns_the_digits_and_gives_64_features(digits, trained):
     assert trained.accuracy(digits[1]) > 0.95
     features = trained.features(digits[1].take([0, 1, 2]))
@@ -143,6 +146,7 @@ def test_it_learns_the_digits_and_gives_64_features(digits, trained):
     assert torch.allclose(alone, features, atol=1e-5), "a sample's features do not depend on those beside it"
 
 
+@pytest.mark.slow
 def test_it_is_cached_and_the_callers_random_state_is_untouched(digits, trained, cache, monkeypatch):
     torch.manual_seed(77)
     np.random.seed(77)
@@ -163,6 +167,7 @@ def test_it_is_cached_and_the_callers_random_state_is_untouched(digits, trained,
     assert not [path for path in cache.iterdir() if path.name.startswith(".")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["cut", "flipped", "foreign"])
 def test_a_damaged_cache_file_is_trained_again(cache, damage, caplog):
     train = ImageSource(np.random.default_rng(0).integers(0, 256, (40, 1, 8, 8)), np.arange(40) % 2, ["a", "b"])
@@ -180,6 +185,7 @@ def test_a_damaged_cache_file_is_trained_again(cache, damage, caplog):
     assert path.read_bytes() == whole
 
 
+@pytest.mark.slow
 def test_large_images_and_few_samples(cache):
     source = ImageSource(np.zeros((5, 3, 64, 64), np.uint8), [0, 1, 0, 1, 0], ["a", "b"])
     assert classifiers.load_or_train(source).features(source.take([0, 1])).shape == (2, 64)
@@ -279,6 +285,7 @@ def plain_frechet(one, other):
     return float(apart @ apart + np.trace(a) + np.trace(b) - 2 * roots.sum())
 
 
+@pytest.mark.slow
 def test_real_samples_score_near_the_floor_and_cover_everything(ring, ring_cache, monkeypatch):
     train, test = (load(Data(name="gaussian-ring"), 28, part) for part in ("train", "test"))
     metrics = ring.evaluate(feed(train.take(np.arange(600, 1200))))
@@ -306,6 +313,7 @@ def test_real_samples_score_near_the_floor_and_cover_everything(ring, ring_cache
     assert got["fid600_classifier_floor"] == pytest.approx(floor, rel=0.01)
 
 
+@pytest.mark.slow
 def test_missing_modes_and_wrong_samples_are_seen(ring):
     train = load(Data(name="gaussian-ring"), 28, "train")
     half = train.take(np.flatnonzero(train.labels < 4))
@@ -327,6 +335,7 @@ def test_the_places_of_the_grid_are_told_apart(cache):
         assert (got["coverage600_classes"], got["classes"]) == (places, 25)
 
 
+@pytest.mark.slow
 def test_a_class_is_covered_from_a_tenth_of_its_share(ring):
     train = load(Data(name="gaussian-ring"), 28, "train")
     zeros, ones = (np.flatnonzero(train.labels == mode)[:600] for mode in (0, 1))
@@ -335,6 +344,7 @@ def test_a_class_is_covered_from_a_tenth_of_its_share(ring):
         assert values(ring.evaluate(feed(samples)))["coverage600_classes"] == covered
 
 
+@pytest.mark.slow
 def test_a_diverged_generator_gives_nan_and_the_floor_stays(ring, caplog):
     got = values(ring.evaluate(lambda count: torch.full((count, 2), math.nan)))
     assert math.isnan(got["fid600_classifier"]) and math.isnan(got["tv600_labels"])
@@ -342,11 +352,13 @@ def test_a_diverged_generator_gives_nan_and_the_floor_stays(ring, caplog):
     assert "not finite" in caplog.text
 
 
+@pytest.mark.slow
 def test_samples_of_another_shape_are_refused(ring):
     with pytest.raises(ValueError, match=r"expected samples \(250, 2\), got \(250, 3\)"):
         ring.evaluate(lambda count: torch.zeros(count, 3))
 
 
+@pytest.mark.slow
 def test_the_sampler_is_asked_for_exactly_n_without_gradients(ring):
     asked = []
 
@@ -364,7 +376,7 @@ def test_missing_data_is_the_data_floors_error(cache, tmp_path):
         Evaluator(dataset, missing).evaluate(feed(torch.zeros(10, 1, 32, 32)))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.skipif("DEGAN_TEST_DATA" not in os.environ, reason="DEGAN_TEST_DATA names no folder with MNIST")
 def test_the_classifier_is_good_at_mnist(cache):
     data = Data(name="mnist", root=os.environ["DEGAN_TEST_DATA"])

@@ -72,6 +72,7 @@ def of_batch(model, batch):
     return of_outputs(model(batch[0]), batch[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch_size", [1, 8])
 @pytest.mark.parametrize("seed", range(6))
 def test_a_rate_of_one_class_is_no_mean_over_a_part_whose_batches_have_one_class(seed, batch_size):
@@ -84,6 +85,7 @@ def test_a_rate_of_one_class_is_no_mean_over_a_part_whose_batches_have_one_class
     assert found == pytest.approx((linear()(x[:56]) < 0).float().mean().item())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("for_interval", [False, True])
 @pytest.mark.parametrize("metrics", [of_outputs, of_batch])
 @pytest.mark.parametrize(("batch_size", "is_sorted"), [(1, True), (7, False), (7, True), (500, False)])
@@ -98,6 +100,7 @@ def test_a_metric_is_that_of_all_cases_whatever_the_batches_and_the_order(metric
         assert [type(found[name]) for name in expected] == [WholeSet] * 4 + [PerCase]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("metrics", [of_outputs, of_batch])
 def test_the_model_sees_no_more_than_a_batch_also_when_the_cases_are_resampled(metrics):
     sizes = []
@@ -161,6 +164,7 @@ def test_kept_outputs_never_stand_for_a_pass_that_would_differ(kind, figure):
         assert values(setup)["loss"] == pytest.approx(float(figure(kind(linear()), test)), rel=1e-5)
 
 
+@pytest.mark.slow
 def test_a_function_of_outputs_gets_all_rows_once():
     sizes = []
     setup = task(lambda outputs, targets: sizes.append(len(targets)) or {"r2": r2_score(targets, outputs)}, table(50))
@@ -169,6 +173,7 @@ def test_a_function_of_outputs_gets_all_rows_once():
     assert sizes == [50]
 
 
+@pytest.mark.slow
 def test_a_loss_with_class_weights_is_that_of_all_cases():
     x, y = table(30, is_sorted=True)
     loss, y = nn.CrossEntropyLoss(torch.tensor([1.0, 9.0])), y[:, 0].long()
@@ -187,6 +192,7 @@ def stateful():
     return metrics
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [
@@ -205,6 +211,7 @@ def test_the_objects_of_other_libraries_work_as_they_are(make):
     assert kind_of(first.name).better == "higher" and first.details == {"cases": 60, "patients": 60}
 
 
+@pytest.mark.slow
 def test_what_a_lightning_module_computes_at_the_end_of_its_epoch_is_of_all_cases():
     class Module(nn.Module):
         def __init__(self):
@@ -243,6 +250,7 @@ def dices(outputs, masks):
     return torch.where(masks.sum(1) > 0, 2 * (found * masks).sum(1) / (found.sum(1) + masks.sum(1)), torch.nan)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sides", [[6] * 9, range(5, 14)], ids=["equal", "unequal"])
 @pytest.mark.parametrize(
     "metrics",
@@ -267,6 +275,7 @@ def pooled_dice(model, batch):
     return {"dice": 2 * (found * batch[1]).sum() / (found.sum() + batch[1].sum())}
 
 
+@pytest.mark.slow
 def test_a_set_that_does_not_fit_gives_a_mean_of_batches_and_says_so(monkeypatch, caplog):
     equal, unequal = scans([6] * 9, without_lesion=(2,)), scans(range(5, 14), without_lesion=(2,))
     expected = pooled_dice(lambda images: images, [torch.stack(column) for column in zip(*equal, strict=True)])
@@ -280,6 +289,7 @@ def test_a_set_that_does_not_fit_gives_a_mean_of_batches_and_says_so(monkeypatch
     assert setup.learner.measure(setup.evaluator.evaluate)[0].details["mean_of_batches"]
 
 
+@pytest.mark.slow
 def test_outputs_of_one_size_are_joined_although_the_inputs_differ():
     test = [(image, torch.tensor([float(n % 2)])) for n, (image, _) in enumerate(scans(range(5, 17)))]
     setup = task(roc_auc_score, test, 4, lambda: nn.Sequential(threshold(), nn.AdaptiveAvgPool2d(1), nn.Flatten()))
@@ -287,6 +297,7 @@ def test_outputs_of_one_size_are_joined_although_the_inputs_differ():
     assert values(setup)["roc_auc_score"] == pytest.approx(expected)
 
 
+@pytest.mark.slow
 def test_values_of_single_cases_are_not_kept_as_rows(monkeypatch):
     monkeypatch.setattr(whole_part, "SMALL_BYTES", 0)
     monkeypatch.setattr(whole_part, "_MEMORY_FRACTION", 0)
@@ -301,6 +312,7 @@ def test_values_of_single_cases_are_not_kept_as_rows(monkeypatch):
     assert isinstance(found, PerCase) and max(sizes) == 4
 
 
+@pytest.mark.slow
 def test_the_error_of_a_metric_is_its_own():
     def metrics(model, batch):
         np.asarray(model(batch[0]))
@@ -310,6 +322,7 @@ def test_the_error_of_a_metric_is_its_own():
         task(metrics, table(20))
 
 
+@pytest.mark.slow
 def test_a_metric_that_fails_on_a_batch_gets_all_cases():
     def metrics(model, batch):
         return {"sensitivity": float((model(batch[0])[batch[1] > 0] > 0).sum()) / int(batch[1].sum())}
@@ -327,6 +340,7 @@ def test_a_model_with_metrics_needs_no_loss_on_test_data():
     assert values(task(lambda outputs, targets: {"mae": outputs.abs().mean()}, table(20), loss=loss)).keys() == {"mae"}
 
 
+@pytest.mark.slow
 def test_user_code_changes_no_weight_no_buffer_and_no_random_stream():
     own = np.random.default_rng(0)
 
@@ -352,6 +366,7 @@ def test_user_code_changes_no_weight_no_buffer_and_no_random_stream():
     assert network[1].bias.data_ptr() == setup.learner.modules["classifier"][1].bias.data_ptr()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "better", "is_assumed"),
     [

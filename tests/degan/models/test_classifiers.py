@@ -43,6 +43,7 @@ def test_the_cnn_has_the_published_sizes():
     assert built(Cnn(image_size=5), (3, 5, 5), 4)(torch.zeros(2, 3, 5, 5)).shape == (2, 4)
 
 
+@pytest.mark.slow
 def test_resnet_18_is_that_of_the_paper_behind_a_small_convolution():
     network = built(Resnet(depth=18, width=64, norm="batch"), (3, 32, 32))
     # torchvision's has 11,689,512 values, with a 7 x 7 convolution and 1,000 classes.

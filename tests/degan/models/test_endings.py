@@ -152,6 +152,7 @@ def test_probabilities_in_another_spelling_are_named(role, last, is_named, caplo
     assert (f"your {role} ends with" in caplog.text) == is_named
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("last", "loss", "said"),
     [

@@ -127,6 +127,7 @@ def test_optional_labels_keep_the_tensors_of_stored_runs_and_are_named(caplog):
     assert "places.weight" in generator.state_dict() and "gets no `labels`" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("generator", "discriminator", "inputs"),
     [

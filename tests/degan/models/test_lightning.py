@@ -121,6 +121,7 @@ SCHEDULES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("schedule", "every"), SCHEDULES)
 def test_a_scheduler_runs_as_in_the_plain_loop_also_after_a_checkpoint_or_a_join(schedule, every, tmp_path, caplog):
     first, resumed, joined = (set_up(scheduled(schedule, lambda self: Adam(self.parameters()))) for _ in range(3))
@@ -201,6 +202,7 @@ def test_such_a_classifier_trains_as_in_the_release_with_a_warning(methods, line
     assert line in caplog.text
 
 
+@pytest.mark.slow
 def test_a_run_that_has_passed_over_the_methods_resumes_with_them(tmp_path, caplog):
     def train(module, steps):
         settings = LOCAL | {"data": {"batch_size": 4}, "run": {"steps": steps}}

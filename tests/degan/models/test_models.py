@@ -30,6 +30,7 @@ def count(module):
     return sum(value.numel() for value in module.parameters() if value.requires_grad)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("settings", "shape"), PAIRS, ids=NAMES)
 def test_shapes_ranges_and_gradients(settings, shape):
     torch.manual_seed(0)
@@ -59,6 +60,7 @@ def test_a_seed_fixes_the_weights(settings, shape):
         assert any(not torch.equal(one[name], three[name]) for name in one)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("settings", "shape"), PAIRS, ids=NAMES)
 def test_evaluation_treats_every_sample_by_itself(settings, shape):
     torch.manual_seed(0)

@@ -143,6 +143,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_training", [False, True], ids=["evaluation", "training"])
 @pytest.mark.parametrize("case", CASES)
 def test_a_network_is_its_layers_written_out(case, is_training):

@@ -56,6 +56,7 @@ def batch_of(pair):
     return Batch(torch.rand(4, *pair.sample_shape, generator=torch.Generator().manual_seed(1)), torch.arange(4) % 3)
 
 
+@pytest.mark.slow
 def test_the_short_cuts_of_the_recipe_compute_the_plain_step():
     """The fused upsampling, and the one pass for reals and fakes, against the plain forms."""
     settings = experiment({"pixel_head": 2}, conditional=True, regularisation={"reconstruction": 1})
@@ -88,6 +89,7 @@ def test_the_class_gain_is_a_factor_on_the_rows_of_the_classes():
     assert torch.equal(plain(latents), gained(latents))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scales", [3, 4, 5])
 def test_the_features_are_those_of_torchvisions_resnet(weights, scales):
     network, images = weights[1], torch.rand(2, 3, 64, 64)
@@ -100,6 +102,7 @@ def test_the_features_are_those_of_torchvisions_resnet(weights, scales):
     torch.testing.assert_close(projection.maps(projection(2 * images - 1))[-1], expected, atol=1e-3, rtol=1e-3)
 
 
+@pytest.mark.slow
 def test_kept_and_shared_features_give_the_gradient_of_plain_passes(monkeypatch):
     quick, plain = (pair_of(experiment(conditional=True)) for _ in range(2))
     monkeypatch.setattr(plain, "_project", lambda real, fake: (real, fake))
@@ -109,6 +112,7 @@ def test_kept_and_shared_features_give_the_gradient_of_plain_passes(monkeypatch)
         assert one[: quick.generator.size].any() and np.array_equal(one, other)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "channels", "more"),
     [
@@ -127,6 +131,7 @@ def test_each_size_and_penalty_trains_both_networks(size, channels, more):
     assert pair.show(2).shape == (2, channels, size, size)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [32, 256])
 def test_every_weight_of_the_large_networks_trains(size):
     model = {"image_size": size, "noise": True, "min_width": 9, "depth": 2, "scales": 5}
@@ -188,6 +193,8 @@ def test_the_settings_shape_the_networks():
     assert {head.last.in_channels for head in pair.discriminator.module.heads} == {16}
 
 
+@pytest.mark.release(in_ci=3)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "mode",
     [
@@ -207,6 +214,7 @@ def test_a_run_of_each_mode_opens_without_the_frozen_weights(tmp_path, cache, mo
     assert degan.load(tmp_path / "run")(torch.randn(2, 4)).isfinite().all()
 
 
+@pytest.mark.slow
 def test_workers_with_other_weights_disagree(cache):
     first = pair_of(experiment()).facts
     random_resnet(cache, seed=2)

@@ -73,6 +73,7 @@ def test_the_vectors_of_the_ema_follow_its_weights(network, more):
         assert norms(learner.modules["ema"]) == [1, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_name", [False, True])
 @pytest.mark.parametrize("is_gan", [False, True])
 def test_an_average_of_workers_has_norm_one(network, is_gan, by_name):

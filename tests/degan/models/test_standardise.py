@@ -57,6 +57,7 @@ def assert_scales_as(layer, inputs):
     assert layer.count.tolist() == (~inputs.isnan()).sum(dim=0).tolist()
 
 
+@pytest.mark.slow
 def test_a_worker_has_its_own_statistics_and_then_those_of_the_total_which_training_leaves_alone():
     inputs = table()
     first, second = worker(inputs[:10]), worker(inputs[10:])
@@ -75,6 +76,7 @@ def test_a_worker_has_its_own_statistics_and_then_those_of_the_total_which_train
     assert_scales_as(layer_of(second), inputs)
 
 
+@pytest.mark.slow
 def test_the_channels_of_images():
     images = torch.randn(9, 2, 3, 3, generator=torch.Generator().manual_seed(1))
     network = nn.Sequential(degan.Standardise(2, dim=1), nn.Conv2d(2, 1, 1))
@@ -83,6 +85,7 @@ def test_the_channels_of_images():
     torch.testing.assert_close(layer(images).std(dim=(0, 2, 3), correction=0), torch.ones(2))
 
 
+@pytest.mark.slow
 def test_statistics_that_are_there_or_local_are_in_no_sum():
     inputs = table()
     again = worker(inputs[30:], model=_loaded(inputs[:30]))
@@ -113,6 +116,7 @@ def test_a_layer_in_the_wrong_place_is_refused(layers, said):
         worker(table()[:8], model=lambda: nn.Sequential(*layers()))
 
 
+@pytest.mark.slow
 def test_infinite_values_noise_and_a_loop_without_sums_are_refused():
     with pytest.raises(UsageError, match="feature 3 .* infinite"):
         worker(table().nan_to_num(torch.inf, torch.inf))

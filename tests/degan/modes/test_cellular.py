@@ -88,6 +88,7 @@ def test_of_equally_fit_individuals_the_old_one_stays_and_a_lone_cell_has_its_to
     assert any("mode.tournament: 2" in line for line in grid.lines[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["alternating", "parallel"])
 def test_mutation_keeps_only_what_lowers_the_loss(order):
     """Against a judge that stands still a generator gets better with each batch, or stays."""
@@ -107,6 +108,7 @@ def test_mutation_keeps_only_what_lowers_the_loss(order):
     assert len(noted) == 160 and sum(after < before for before, after in zip(tried[::2], tried[1::2], strict=True)) > 5
 
 
+@pytest.mark.slow
 def test_an_estimated_gradient_is_that_of_backpropagation():
     small = {"model": {"name": "mlp", "latent": 4, "hidden": 4}}
     settings = experiment(1, small, **PLAIN, training={"kind": "es", "sigma": 1e-3, "pairs": 500})
@@ -134,6 +136,7 @@ class Mine(Cellular):
         return "least_squares"
 
 
+@pytest.mark.slow
 def test_a_person_changes_a_line_of_the_algorithm():
     more = {"classifier": None, "model": {"name": "mlp", "latent": 4, "hidden": 12}, "data": {"name": "gaussian-ring"}}
     settings = experiment_of(Mine, 2, more, batches=3, fitness_samples=16, slack=0)
@@ -155,6 +158,7 @@ def test_the_neighbours_are_at_the_sides_of_a_cell():
     assert grid_of(experiment(16, radius=2)).degree(0) == 10
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize(
     "mode",
     [
@@ -175,6 +179,7 @@ def test_without_slack_runs_on_memory_and_over_a_real_redis_are_equal_to_the_bit
     assert len({row.tobytes() for row in one}) == 4, "the cells differ"
 
 
+@pytest.mark.slow
 def test_a_cell_takes_over_a_neighbours_gan_that_is_fitter():
     """All but cell 0 begin with a discriminator of zeros, which no training with tiny rates makes fit."""
     still = {"generator_lr": 1e-12, "discriminator_lr": 1e-12}
@@ -185,6 +190,7 @@ def test_a_cell_takes_over_a_neighbours_gan_that_is_fitter():
     assert np.allclose(found[:, border:], found[0, border:], atol=1e-6)
 
 
+@pytest.mark.slow
 def test_an_individual_travels_once_and_only_when_it_has_changed():
     grid = Grid(experiment(4, more={"model": LARGE}))
     for mode in grid.modes:
@@ -199,6 +205,7 @@ def test_an_individual_travels_once_and_only_when_it_has_changed():
         assert all(given["states"] == 5 for given in stats["neighbours"].values())
 
 
+@pytest.mark.slow
 def test_without_a_neighbourhood_nothing_travels_but_the_census():
     grid = Grid(experiment(4, neighbourhood="none", more={"model": LARGE}))
     grid.run(3)
@@ -208,6 +215,7 @@ def test_without_a_neighbourhood_nothing_travels_but_the_census():
 # --- ends and returns --------------------------------------------------------------------------
 
 
+@pytest.mark.release
 def test_a_resumed_grid_goes_on_as_if_nothing_had_happened():
     settings = experiment(4, population=2, replacement="plus")
     whole = Grid(settings).run(5)
@@ -241,6 +249,7 @@ def test_a_resumed_grid_goes_on_as_if_nothing_had_happened():
         close(second.modes)
 
 
+@pytest.mark.slow
 def test_a_dead_cell_leaves_its_individuals_and_the_others_end():
     settings = experiment(9, slack=None, more={"bus": {"lease_s": 4.0, "finish_timeout_s": 5}})
     grid, gone = Grid(settings), threading.Event()
@@ -265,6 +274,7 @@ def test_a_dead_cell_leaves_its_individuals_and_the_others_end():
         close([mode for worker, mode in enumerate(grid.modes) if worker != 4])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("poison", ["census", "not finite", "huge"])
 def test_no_neighbour_can_stop_a_cell(poison):
     settings = experiment(4, replacement="comma", tournament=1)

@@ -76,6 +76,7 @@ def test_one_worker_is_the_local_mode(kind, block):
     assert_same(exchanged, alone)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_synchronous_gradients_are_one_process_that_averages(kind):
     workers, steps = 3, 4
@@ -97,6 +98,7 @@ def test_synchronous_gradients_are_one_process_that_averages(kind):
         np.testing.assert_array_equal(learner.statistics(), statistics / np.float32(workers))
 
 
+@pytest.mark.slow
 def test_synchronous_parameters_are_one_process_that_averages_weights():
     workers, steps = 2, 4
     settings = experiment("gn_lenet", workers, RAW | {"exchange": "parameters"})
@@ -135,6 +137,7 @@ def test_a_federated_round_of_one_sgd_step_is_a_step_on_the_union(kind):
         np.testing.assert_allclose(mean, [found[name] for found in of_union], rtol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["keep", "reset", "average"])
 def test_federated_rounds_end_with_one_model_and_travelling_statistics(state):
     settings = experiment("resnet-batch", 3, FEDERATED | {"local_steps": 2, "optimiser_state": state})
@@ -154,6 +157,8 @@ def test_a_leader_that_does_not_train_shows_the_mean_of_the_members_losses():
     assert losses[0][0]["c_loss"] == pytest.approx((losses[1][0]["c_loss"] + losses[2][0]["c_loss"]) / 2)
 
 
+@pytest.mark.release(in_ci=3)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "mode",
     [
@@ -170,6 +175,7 @@ def test_a_run_that_is_resumed_ends_with_the_bits_of_the_undisturbed_one(tmp_pat
     check_resumed(tmp_path, kind, mode)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", ["topk", "random", "wavelet", "choco"])
 def test_a_resumed_run_knows_what_the_neighbours_know(tmp_path, share):
     check_resumed(tmp_path, "mlp", {"name": "gossip", "graph": {"kind": "ring"}, "share": {"kind": share}})

@@ -56,6 +56,7 @@ def test_one_local_sgd_step_on_equal_shards_is_a_step_on_the_union(request, back
     np.testing.assert_allclose(model_of(pairs[0]), model_of(reference), rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["generator_first", "discriminator_first"])
 @pytest.mark.parametrize("model", ["mlp", "dcgan"])
 def test_one_worker_trains_as_if_it_were_alone(order, model):
@@ -71,6 +72,8 @@ def test_one_worker_trains_as_if_it_were_alone(order, model):
     np.testing.assert_array_equal(model_of(pair, True), model_of(alone, True))
 
 
+@pytest.mark.release(in_ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["keep", "reset", "average"])
 @pytest.mark.parametrize("backend", ["memory", "redis"])
 def test_a_round_is_the_weighted_mean_of_what_the_workers_made_of_the_model(request, state, backend):
@@ -103,6 +106,7 @@ def test_a_round_is_the_weighted_mean_of_what_the_workers_made_of_the_model(requ
 # --- cohorts --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_only_the_cohort_trains_and_the_mean_is_over_it():
     settings = experiment(4, local_steps=2, cohort=2, leaders=1)
     drawn = [0] * 4
@@ -124,6 +128,7 @@ def test_only_the_cohort_trains_and_the_mean_is_over_it():
     assert fleet.stats[0]["void_rounds"] == 0
 
 
+@pytest.mark.slow
 def test_balanced_cohorts_follow_the_histograms_and_the_leaders_agree_on_the_counts(monkeypatch):
     keep_in_step(monkeypatch, 4)
     settings = experiment(4, local_steps=1, cohort=2, sampling="balanced", weighting="kl", leaders=2)
@@ -143,6 +148,7 @@ def test_weak_workers_take_fewer_steps():
     assert weak == stragglers(settings)
 
 
+@pytest.mark.slow
 def test_a_leader_that_does_not_train_still_leads():
     settings = experiment(3, local_steps=1, leader_trains=False, leaders=1)
     fleet = Fleet(settings, memory_buses(3))
@@ -153,6 +159,7 @@ def test_a_leader_that_does_not_train_still_leads():
 # --- cost -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize("backend", ["memory", pytest.param("redis", marks=pytest.mark.slow)])
 def test_predicted_bytes_are_the_measured_ones(request, backend):
     settings = experiment(4, "lsgan", local_steps=1, cohort=2, leaders=2, batch=2)
@@ -173,6 +180,7 @@ def test_predicted_bytes_are_the_measured_ones(request, backend):
 # --- missing workers ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_round_without_a_quorum_is_void_and_late_answers_are_counted():
     settings = experiment(3, local_steps=1, quorum=1.0, leaders=1, deadline={"floor_s": 0.1, "ceiling_s": 0.1})
     fleet = Fleet(settings, memory_buses(3))
@@ -200,6 +208,7 @@ def test_a_round_without_a_quorum_is_void_and_late_answers_are_counted():
     assert fleet.stats[0]["late"] == fleet.stats[0]["dropped"]["late"] >= 1
 
 
+@pytest.mark.slow
 def test_a_model_that_is_not_finite_is_left_out():
     settings = experiment(3, local_steps=1, leaders=1)
     fleet = Fleet(settings, memory_buses(3), attacks={2: Attack("nan")})
@@ -210,6 +219,7 @@ def test_a_model_that_is_not_finite_is_left_out():
     assert fleet.stats[0]["offences"] == {"2": 3}
 
 
+@pytest.mark.slow
 def test_a_step_whose_gradient_is_not_finite_is_skipped_where_it_is_taken():
     settings = experiment(3, local_steps=1, leaders=1)
     fleet = Fleet(settings, memory_buses(3))
@@ -228,6 +238,8 @@ def test_a_step_whose_gradient_is_not_finite_is_skipped_where_it_is_taken():
     assert fleet.stats[2]["dropped"] == {"own_not_finite": 3}
 
 
+@pytest.mark.release(in_ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["clipped_mean", "median", "trimmed_mean", "centered_clip"])
 def test_a_robust_rule_bears_a_byzantine_model(rule):
     """With the rule the model is nearer to that of a clean run than with the mean, and the same for all."""
@@ -242,6 +254,7 @@ def test_a_robust_rule_bears_a_byzantine_model(rule):
     assert away[rule] < 0.1 * away["mean"]
 
 
+@pytest.mark.slow
 def test_a_member_that_is_far_longer_than_usual_is_gated_and_then_banned():
     settings = experiment(4, local_steps=1, leaders=1)
     plain = config.dump(settings).replace("offences: 10", "offences: 2")
@@ -252,6 +265,7 @@ def test_a_member_that_is_far_longer_than_usual_is_gated_and_then_banned():
     assert stats["dropped"] == {"gated": 2, "banned": 3} and stats["banned"] == [3] and stats["answered"] == 3
 
 
+@pytest.mark.slow
 def test_a_member_that_leaves_saves_the_model_that_its_version_names():
     """The saved model is not that of its last local steps, or a run that is resumed together would have two models."""
     workers = 2

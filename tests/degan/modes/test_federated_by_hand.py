@@ -137,6 +137,7 @@ def by_size(answered):
 # --- the model of a round -------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("state", "order"),
     [("keep", "generator_first"), ("reset", "discriminator_first"), ("average", "generator_first")],
@@ -161,6 +162,7 @@ def test_rounds_are_the_weighted_mean_of_plain_adam_steps(state, order):
             assert [line["d_loss"], line["g_loss"]] == pytest.approx(hand.losses[step][worker], rel=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sign", ["divergent_less", "as_released"])
 @pytest.mark.parametrize("scheme", ["exp", "linear"])
 def test_answers_weigh_by_their_divergence_from_everybodys_histogram(scheme, sign):
@@ -173,6 +175,7 @@ def test_answers_weigh_by_their_divergence_from_everybodys_histogram(scheme, sig
     assert_like(fleet.pairs[1], hand)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("weighting", "weigh"), [("uniform", even), ("size", by_size)])
 def test_answers_weigh_the_same_or_by_their_samples(weighting, weigh):
     settings = experiment(3, local_steps=1, optimiser=FAST, weighting=weighting, leaders=1)
@@ -184,6 +187,7 @@ def test_answers_weigh_the_same_or_by_their_samples(weighting, weigh):
     assert_like(fleet.pairs[2], hand)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["keep", "average"])
 def test_a_worker_outside_the_cohort_goes_on_where_the_model_is(state):
     """The moments' steps are those of the model (`average`), or the worker's own (`keep`)."""
@@ -200,6 +204,7 @@ def test_a_worker_outside_the_cohort_goes_on_where_the_model_is(state):
     assert_like(fleet.pairs[0], hand)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rule", "byzantine", "by_rule"),
     [
@@ -217,6 +222,7 @@ def test_a_robust_rule_is_over_how_far_the_answers_are_away_from_the_model(rule,
     assert_like(fleet.pairs[4], hand)
 
 
+@pytest.mark.slow
 def test_a_leader_that_does_not_train_gives_the_mean_losses():
     settings = experiment(3, local_steps=3, optimiser=FAST, leader_trains=False, leaders=1, weighting="uniform")
     fleet = Fleet(settings, memory_buses(3), peer_info=peer_info)
@@ -233,6 +239,7 @@ def test_a_leader_that_does_not_train_gives_the_mean_losses():
     assert_like(fleet.pairs[0], hand)
 
 
+@pytest.mark.slow
 def test_weak_workers_take_their_own_number_of_steps():
     """The leader is weak and takes two of five steps; the model counts five steps all the same."""
     weak = {"fraction": 0.34}
@@ -262,6 +269,7 @@ def test_weak_workers_are_drawn_by_the_seed():
 # --- half precision -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("codec", "model"), [("float16", "wide"), ("bfloat16", "mlp")])
 def test_with_half_precision_the_rounds_are_nearly_those_of_float32(codec, model):
     """The wide model takes more than one chunk."""
@@ -277,6 +285,7 @@ def test_with_half_precision_the_rounds_are_nearly_those_of_float32(codec, model
     assert_like(fleet.pairs[1], hand, 0.02)
 
 
+@pytest.mark.slow
 def test_moments_that_travel_in_half_precision_keep_the_steps_as_long_as_they_are():
     """Adam divides by the root of the second moment: a codec that rounds it to zero makes infinite steps."""
     settings = experiment(2, local_steps=2, optimiser=FAST, codec="bfloat16", optimiser_state="average", leaders=1)
@@ -291,6 +300,7 @@ def test_moments_that_travel_in_half_precision_keep_the_steps_as_long_as_they_ar
 # --- rounds that do not count ---------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["keep", "average"])
 def test_a_void_round_leaves_model_average_and_steps_as_they_were(state):
     """In the second of three rounds two of three answers are spoilt, more than the quorum allows."""
@@ -308,6 +318,7 @@ def test_a_void_round_leaves_model_average_and_steps_as_they_were(state):
     assert [stats["void_rounds"] for stats in fleet.stats[:1]] == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("spoilt", "quorum", "is_void"), [(2, 0.5, False), (3, 0.5, True), (1, 0.8, True)])
 def test_a_round_counts_from_its_quorum_on(spoilt, quorum, is_void):
     """The quorum is a share of the four asked workers, rounded up to whole answers."""
@@ -323,6 +334,7 @@ def test_a_round_counts_from_its_quorum_on(spoilt, quorum, is_void):
 # --- bytes ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("codec", "size_bytes"), [("raw", 4), ("float16", 2)])
 def test_predicted_bytes_worked_out_by_hand(codec, size_bytes):
     """There are three rounds of four workers, two of which may lead; sync points after the second and the last."""

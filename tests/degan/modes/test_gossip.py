@@ -24,6 +24,8 @@ SEEDED = {"std": 0.5, "seed": 3}
 # --- averages ----------------------------------------------------------------------------------
 
 
+@pytest.mark.release(in_ci=3)
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["raw", "float16", "bfloat16", "int8"])
 @pytest.mark.parametrize("graph", [RING, STAR, {"kind": "regular", "degree": 3, "dynamic": True}], ids=str)
 def test_the_mean_of_all_workers_stays_where_it_is(graph, codec):
@@ -49,6 +51,7 @@ def test_a_round_on_the_complete_graph_is_the_plain_average_of_all_trained_weigh
     assert not np.allclose(found[0], fleet.first.mean(axis=0), atol=1e-3), "the local step counts"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", [RING, STAR, {"kind": "exponential"}], ids=str)
 def test_chebyshev_is_the_polynomial_of_the_graphs_weights(graph):
     """T_K(W / rho) / T_K(1 / rho), by the eigenvalues of W; it contracts more than W^K."""
@@ -64,6 +67,7 @@ def test_chebyshev_is_the_polynomial_of_the_graphs_weights(graph):
     assert found.std(axis=0).mean() < plain.std(axis=0).mean()
 
 
+@pytest.mark.release(in_ci=2)
 @pytest.mark.parametrize(
     "mode",
     [
@@ -80,6 +84,7 @@ def test_without_slack_runs_on_memory_and_over_a_real_redis_are_equal_to_the_bit
     assert (one == other).all()
 
 
+@pytest.mark.slow
 def test_a_worker_with_one_neighbour_takes_its_state_in_every_round():
     """The first round of a step finds the workers further apart than the last one, by far."""
     mode = {"graph": STAR, "averaging_rounds": 10, "gossip": "chebyshev"}
@@ -88,6 +93,7 @@ def test_a_worker_with_one_neighbour_takes_its_state_in_every_round():
     assert [mode.stats()["offences"] for mode in fleet.modes] == [{}] * 4
 
 
+@pytest.mark.slow
 def test_running_statistics_are_averaged_with_the_weights():
     fleet = Fleet(settings_of(3, "resnet-batch", graph={"kind": "complete"}))
     fleet.run(2)
@@ -98,6 +104,7 @@ def test_running_statistics_are_averaged_with_the_weights():
 # --- noise -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_noise_of_muffliato_is_averaged_away_and_that_of_zip_cancels():
     workers, std = 6, 0.5
     moved = {}
@@ -149,6 +156,7 @@ def test_a_step_is_clipped_to_the_norm():
 # --- who is missing ----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_workers_that_sit_a_step_out_keep_their_weights_and_the_mean():
     fleet = Fleet(settings_of(5, optimiser=STILL, graph=RING, dropout={"rate": 0.4}))
     fleet.run(6)
@@ -161,6 +169,7 @@ def test_workers_that_sit_a_step_out_keep_their_weights_and_the_mean():
     assert 5 <= kept <= 25
 
 
+@pytest.mark.slow
 def test_the_others_go_on_when_a_worker_dies():
     fleet = Fleet(settings_of(5, optimiser=STILL, graph=RING))
 
@@ -196,6 +205,8 @@ def test_every_setting_of_a_graph_makes_the_graph(path, tmp_path, monkeypatch):
     assert usual != changed
 
 
+@pytest.mark.release(in_ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["gaussian", "muffliato", "zip", "anticorrelated"])
 def test_every_setting_of_a_noise_makes_the_noise(kind):
     def trained(**noise):
@@ -207,6 +218,8 @@ def test_every_setting_of_a_noise_makes_the_noise(kind):
         assert not (usual == trained(**change)).all(), change
 
 
+@pytest.mark.release(in_ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("path", [path for path in leaves() if path.startswith("mode[gossip].share")])
 def test_every_setting_of_a_share_changes_what_travels(path):
     kind, key = path.removeprefix("mode[gossip].share[").split("].")
@@ -219,6 +232,8 @@ def test_every_setting_of_a_share_changes_what_travels(path):
     assert not (usual == trained(**{key: [0.5, 1.0] if key == "fractions" else 0.9})).all()
 
 
+@pytest.mark.release(in_ci=3)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["topk", "random", "wavelet", "choco"])
 def test_a_share_of_all_weights_is_the_average_of_all_weights(kind):
     share = {"kind": kind} | ({"fractions": [1.0]} if kind == "wavelet" else {"fraction": 1.0})

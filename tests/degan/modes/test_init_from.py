@@ -23,6 +23,8 @@ def distance(one, other, network=""):
     return max(float((one[name] - other[name]).abs().max()) for name in names)
 
 
+@pytest.mark.release(in_ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "networks"),
     [
@@ -42,6 +44,7 @@ def test_every_mode_starts_from_the_earlier_weights(mode, networks, tmp_path):
         assert distance(first, weights) < 0.01
 
 
+@pytest.mark.slow
 def test_local_tensors_come_from_the_same_worker(tmp_path):
     networks, mode = GAN | {"keep_local": ["discriminator"]}, {"name": "gossip"}
     before = trained(tmp_path / "first", mode, networks, optimiser={"discriminator_lr": 0.1})

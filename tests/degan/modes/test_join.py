@@ -106,6 +106,7 @@ def test_a_joiner_does_not_go_on_from_an_older_term_than_that_of_the_leases(pair
     later.join()
 
 
+@pytest.mark.slow
 def test_where_the_furthest_is_gone_an_older_round_will_do(pair):
     first, second = pair
     announce(first, [7])

@@ -99,6 +99,8 @@ def named(mode):
     return "-".join(str(mode[key]) for key in ("name", "exchange") if key in mode)
 
 
+@pytest.mark.release(in_ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", AVERAGING, ids=named)
 def test_local_tensors_differ_between_workers_and_the_arena_has_the_same(mode, tmp_path):
     settings = experiment(mode, PRIVATE, checkpoint_every=3)
@@ -113,6 +115,8 @@ def test_local_tensors_differ_between_workers_and_the_arena_has_the_same(mode, t
     assert_equal_bits(simulated(settings), tmp_path)
 
 
+@pytest.mark.release(in_ci=["partial_exchange-local", "federated-local", "gossip-shared"])
+@pytest.mark.slow
 @pytest.mark.parametrize("networks", [GAN, PRIVATE], ids=["shared", "local"])
 @pytest.mark.parametrize("mode", AVERAGING, ids=named)
 def test_drawing_and_checkpointing_change_nothing(mode, networks, tmp_path):
@@ -120,6 +124,8 @@ def test_drawing_and_checkpointing_change_nothing(mode, networks, tmp_path):
     assert_sync_points_change_nothing(experiment(mode, networks), busy, tmp_path)
 
 
+@pytest.mark.release(in_ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("pattern", ["generator", "*.running_*"])
 @pytest.mark.parametrize("mode", [PARAMETERS, FEDERATED, GOSSIP, {"name": "parallel_sgd"}], ids=named)
 def test_a_whole_generator_or_only_statistics_may_be_local(mode, pattern):
@@ -136,6 +142,8 @@ def test_a_whole_generator_or_only_statistics_may_be_local(mode, pattern):
     assert torch.allclose(states[0]["discriminator.body.3.weight"], states[1]["discriminator.body.3.weight"])
 
 
+@pytest.mark.release(in_ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("leaders", [1, 3])
 def test_evaluating_leaves_the_personal_layers_of_a_users_algorithm(leaders, tmp_path):
     (tmp_path / "my.py").write_text(PERSONAL)

@@ -91,6 +91,7 @@ def test_the_claims_of_a_peer_are_checked_before_they_count():
 # --- cohorts and terms ----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("block", "expected"), [({"cohort": 3}, [3, 2, 2, 3]), ({"fraction": 0.7}, [2, 1, 1, 2])])
 def test_a_worker_that_catches_up_is_not_asked_and_its_new_incarnation_claims_anew_what_it_holds(block, expected):
     """A cohort is a number, or a share of the workers that can be asked."""
@@ -176,6 +177,7 @@ def usurp(mode):
     leadership.claim(mode.bus.worker)
 
 
+@pytest.mark.slow
 def test_a_leader_that_is_overruled_in_its_round_gives_it_up():
     """Worker 1 leads in a higher term, so the answers that worker 0 has gathered do not become the model."""
     settings = experiment(2, local_steps=1, deadline={"floor_s": 1.0, "ceiling_s": 1.0})
@@ -238,6 +240,7 @@ def test_a_round_that_another_leads_once_more_is_followed_instead_of_its_end():
     assert [stats["answered"] for stats in fleet.stats] == [None, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("floor_s", "least_s"), [(2.0, 900.0), (1000.0, 1000.0)])
 def test_a_gather_waits_for_the_others_until_the_deadline_and_its_floor_at_least(floor_s, least_s):
     """The leader's own steps take some of the time until the deadline, and none of its floor."""
@@ -268,6 +271,7 @@ def lasting(steps, settings):
     return msgspec.structs.replace(settings, run=msgspec.structs.replace(settings.run, steps=steps))
 
 
+@pytest.mark.slow
 def test_the_next_leader_goes_on_from_the_model_that_was_announced_last():
     """The next leader was not in the cohort of the last round; only this round is lost."""
     # With a slow average a missed round of the former leader shows at the end.
@@ -331,6 +335,8 @@ def learned_after(fleet, steps, last, is_node_gone):
     return [[w for w in range(count) if len(fleet.drawn[w]) > s and fleet.drawn[w][s]] for s in range(steps)]
 
 
+@pytest.mark.release(in_ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("is_node_gone", [False, True], ids=["its node lives", "its node is gone"])
 @pytest.mark.parametrize("last", [3, 5])
 def test_a_successor_that_reads_no_models_gets_the_newest_one_when_it_begins_to_lead(last, is_node_gone):
@@ -355,6 +361,7 @@ def test_a_successor_that_reads_no_models_gets_the_newest_one_when_it_begins_to_
     assert "rounds of training are lost" not in text
 
 
+@pytest.mark.slow
 def test_a_model_of_another_digest_is_not_taken_and_the_loss_is_said():
     """A byzantine member may give anything; then the successor goes on from the model that it has."""
     settings = lasting(8, experiment(4, "mlp", FAST, local_steps=1, cohort=1, leaders=2, weighting="uniform"))
@@ -370,6 +377,7 @@ def test_a_model_of_another_digest_is_not_taken_and_the_loss_is_said():
     assert np.abs(vectors_of(fleet.pairs[1])["generator"]).max() < 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("standby", "reads"), [("on_demand", 0), (1, 7), (3, 2)])
 def test_a_worker_that_may_lead_reads_the_models_that_standby_names(standby, reads, monkeypatch):
     """Beside those of its own rounds: the second leader's bytes, and so the bytes of the whole fleet."""
@@ -396,6 +404,7 @@ def test_a_worker_that_may_lead_reads_the_models_that_standby_names(standby, rea
         assert sum(received) <= 1.02 * 15 * model_bytes
 
 
+@pytest.mark.slow
 def test_models_are_kept_as_long_as_somebody_may_read_them():
     """Those of the round and of the one before, and the model and the average of the newest sync point."""
     settings = experiment(2, local_steps=1, leaders=1)
@@ -421,6 +430,7 @@ def test_models_are_kept_as_long_as_somebody_may_read_them():
     assert [len(fleet.buses[0]._hub.boards[0, "life-0", kind][6]) for kind in ("round_start", "round_end")] == [1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "copies"), [({}, 1), ({"cohort": 2, "leaders": 1}, 3), ({"name": "diloco"}, 4), ({"codec": "float16"}, 1)]
 )
@@ -446,6 +456,7 @@ def test_of_a_large_model_the_boards_keep_only_what_a_reader_may_lack(monkeypatc
 # --- stops and statistics -------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asking", [0, 2])
 def test_all_stop_after_the_same_round_whoever_was_asked_to(asking):
     fleet = Fleet(experiment(3, local_steps=1, leaders=1), memory_buses(3))
@@ -503,6 +514,7 @@ def test_deadlines_and_void_rounds_are_shared_and_each_step_names_its_leader():
 # --- resumed runs ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_run_that_is_resumed_goes_on_as_if_nothing_had_been():
     """The reference takes three rounds at once; the counts of balanced sampling and the moments' steps go on too."""
     settings = experiment(

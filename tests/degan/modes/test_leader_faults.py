@@ -58,7 +58,7 @@ def test_when_the_leader_is_killed_the_next_one_goes_on(make):
     assert "worker 0 is gone" in incarnations[1].text
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_leader_killed_in_the_middle_of_a_round_costs_that_round_only(make, tmp_path):
     run = make(SLOWLY)
     # The leader must not finish before it is killed.
@@ -109,6 +109,7 @@ def test_a_leader_that_returns_follows_the_one_that_leads(make, tmp_path):
     assert last(run, 0)["leader"] == 1
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("killed_after", [7, STEPS - 1])
 def test_the_only_leader_returns_and_leads_on(make, killed_after):
@@ -126,6 +127,7 @@ def test_the_only_leader_returns_and_leads_on(make, killed_after):
     ], "its own checkpoints are still there"
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "extra",
@@ -184,6 +186,7 @@ def test_every_worker_measures_and_draws_the_same_model(make):
     assert drawn == [Path(f"w{worker}") / f"fakes-{step:06d}.png" for worker in range(3) for step in (0, 6, 12)]
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ["fake_url", "redis_url"])
 def test_either_server_will_do(tmp_path, request, server):

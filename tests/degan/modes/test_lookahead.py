@@ -69,6 +69,7 @@ def gradients_of_fleet(monkeypatch, settings):
     return np.stack([seen[pair] for pair in pairs], axis=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("parts", "slack"), [(4, 2), (3, 0), (1, 1)])
 def test_each_gradient_is_taken_after_a_trial_step_with_the_pending_ones(monkeypatch, parts, slack):
     ahead, delayed = (
@@ -79,6 +80,7 @@ def test_each_gradient_is_taken_after_a_trial_step_with_the_pending_ones(monkeyp
     assert error < 0.01 * without
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "block",
     [
@@ -94,6 +96,7 @@ def test_the_replicas_stay_bitwise_equal(block):
         assert_equal(final(pair), final(first))
 
 
+@pytest.mark.slow
 def test_with_nothing_pending_it_is_the_full_exchange():
     ahead, full = (
         train_fleet(experiment(WORKERS, own=own, parts=1, slack=0, codec="raw"), memory_buses(WORKERS), STEPS)
@@ -105,6 +108,7 @@ def test_with_nothing_pending_it_is_the_full_exchange():
 ALTERNATING = {"own": "lookahead", "parts": 1, "slack": 0, "codec": "raw"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [
@@ -130,6 +134,7 @@ def test_alternating_updates_of_one_worker_are_those_of_the_local_mode(changes):
     assert_equal(final(pair), final(alone), but=("._u", "._v"))
 
 
+@pytest.mark.slow
 def test_each_generator_answers_the_discriminator_after_the_step_with_its_own_workers_gradient():
     settings = experiment(WORKERS, "alternating", **ALTERNATING)
     pairs = [GanPair(settings, SHAPE, worker, torch.device("cpu")) for worker in range(WORKERS)]

@@ -76,6 +76,7 @@ def gradient(pair: GanPair) -> np.ndarray:
     return pair.generator.gradient.numpy()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "workers", "batches"), [("mlp", 3, 1), ("dcgan", 4, 2), ("mlp", 5, 3)])
 def test_the_generator_follows_the_mean_of_the_discriminators_losses(buses, model, workers, batches):
     """Plain descent steps by the gradient itself; each worker's own losses and discriminator are compared too."""
@@ -90,6 +91,7 @@ def test_the_generator_follows_the_mean_of_the_discriminators_losses(buses, mode
         assert_same(pair, fleet.pairs[0], ("generator", "ema"))
 
 
+@pytest.mark.slow
 def test_equal_discriminators_are_one(buses):
     """Workers with the same data hold the same discriminator, and the mean of equal losses is any of them."""
     several = Fleet(experiment(3, "dcgan"), buses(3), seeds=[100] * 3)
@@ -101,6 +103,7 @@ def test_equal_discriminators_are_one(buses):
         assert_same(pair, alone.pairs[0], ("discriminator",))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [2, 4])
 def test_rounds_with_swaps_are_one_process(buses, workers):
     """There are six rounds with Adam; after every second one the discriminators change hands, with their moments."""
@@ -114,6 +117,7 @@ def test_rounds_with_swaps_are_one_process(buses, workers):
         assert fleet.modes[worker].stats()["swaps"] == 3
 
 
+@pytest.mark.slow
 def test_all_hold_the_same_generator_at_a_sync_point(buses):
     """The leaders hold its moments as well."""
     fleet = Fleet(experiment(4, "dcgan", codec="int8", feedback_codec="float16", state_every=2), buses(4))
@@ -126,6 +130,7 @@ def test_all_hold_the_same_generator_at_a_sync_point(buses):
     assert len({network_of(pair, "discriminator").tobytes() for pair in fleet.pairs}) == 4, "each keeps its own D"
 
 
+@pytest.mark.slow
 def test_a_leader_that_does_not_train_gives_the_mean_losses(buses):
     fleet = Fleet(experiment(3, leader_trains=False), buses(3))
     found = fleet.train(3)
@@ -155,6 +160,7 @@ def spy_on_swaps(sent):
     return change
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_moments", [True, False])
 def test_a_swap_moves_every_discriminator(buses, has_moments):
     workers, sent = 4, {}
@@ -172,6 +178,7 @@ def test_a_swap_moves_every_discriminator(buses, has_moments):
     assert [mode.stats()["swaps"] for mode in fleet.modes] == [1] * workers
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize("silent", [0, 1])
 def test_a_worker_that_gets_none_keeps_its_own_and_the_run_goes_on(buses, silent):
     """Worker `silent` sends no discriminator: its taker misses a swap, and no round."""
@@ -246,6 +253,7 @@ def spoil(worker, at_step):
     return change
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("worker", [0, 2])
 def test_a_feedback_that_is_not_finite_is_left_out(buses, worker):
     fleet = Fleet(experiment(3), buses(3), change=spoil(worker, 2))
@@ -269,6 +277,7 @@ def test_under_the_quorum_a_round_is_void(buses):
 # --- bytes -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_bytes_are_those_of_the_formula(buses):
     """With swaps, states and a sync point, headers are less than a fiftieth."""
     settings = experiment(3, "dcgan", batch=64, codec="float16", feedback_codec="float16", swap_every=2, state_every=3)
@@ -280,6 +289,7 @@ def test_bytes_are_those_of_the_formula(buses):
             assert stats[f"predicted_{way}_bytes"] <= measured <= 1.02 * stats[f"predicted_{way}_bytes"], way
 
 
+@pytest.mark.slow
 def test_the_bytes_of_a_round_are_those_of_the_specification(buses):
     """Without sync points, states and swaps: down k b d, up b d, of two bytes a value; the leader gets (n - 1) b d."""
     rounds, values = 3, 64 * 32 * 32
@@ -297,6 +307,8 @@ def test_the_bytes_of_a_round_are_those_of_the_specification(buses):
         assert line["predicted_received_bytes"] <= bus.received_bytes <= 1.02 * line["predicted_received_bytes"]
 
 
+@pytest.mark.release(in_ci=8)
+@pytest.mark.slow
 @pytest.mark.parametrize("power", [0, -45, 40])
 @pytest.mark.parametrize(("codec", "tolerance"), [("float16", 2**-10), ("bfloat16", 2**-7), ("int8", 0.02)])
 def test_a_lossy_feedback_comes_close_wherever_its_values_lie(codec, tolerance, power):
@@ -323,6 +335,7 @@ def test_a_lossy_feedback_comes_close_wherever_its_values_lie(codec, tolerance, 
 # --- slow workers ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_worker_that_is_behind_goes_on_with_the_newest_round(buses):
     """Worker 2 answers round 2 only when round 4 has begun: it is too late, leaves round 3 out, and is back for 4."""
     settings, is_held = experiment(3, deadline={"floor_s": 0.1, "ceiling_s": 0.1}), threading.Event()
@@ -346,6 +359,8 @@ def test_a_worker_that_is_behind_goes_on_with_the_newest_round(buses):
     assert_same(fleet.pairs[2], fleet.pairs[0], ("generator", "ema"))
 
 
+@pytest.mark.release(in_ci=1)
+@pytest.mark.slow
 def test_a_slow_swap_is_taken_between_two_later_rounds(buses):
     """Worker 1's discriminator of round 2 leaves only when its taker has begun round 3 with its own."""
     settings = experiment(3, swap_every=2, deadline={"floor_s": 4.0, "ceiling_s": 4.0})

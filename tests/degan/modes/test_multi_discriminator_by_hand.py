@@ -40,6 +40,8 @@ def train(fleet, live):
 # --- answers --------------------------------------------------------------------------------------
 
 
+@pytest.mark.release(in_ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize(("spoilt", "batches"), [(1, 1), (0, 2), (3, 2)])
 def test_the_generator_follows_the_mean_over_those_that_answered(spoilt, batches):
     """Each worker answers to the fakes of its place among the asked workers."""
@@ -66,6 +68,8 @@ def clipped(rows):
     return (factors.view(-1, 1, 1, 1, 1) * rows).mean(0)
 
 
+@pytest.mark.release(in_ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("workers", "batches", "rule", "byzantine", "by_rule"),
     [
@@ -85,6 +89,7 @@ def test_a_robust_rule_stands_for_the_mean_over_the_feedbacks_to_one_batch(worke
     assert_like(fleet.pairs[0], hand.first, hand.first, begin_of(settings))
 
 
+@pytest.mark.slow
 def test_a_step_that_is_no_number_leaves_the_discriminator_and_its_statistics_as_they_were():
     """In round 2 the reals of worker 1 are no numbers, in round 3 its feedback is none and counts as zeros."""
     settings = experiment(2, "dcgan", optimiser=SGD)
@@ -132,6 +137,7 @@ def test_a_gradient_of_the_generator_that_is_no_number_is_not_applied():
 # --- swaps ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_discriminators_change_hands_every_so_many_epochs_of_the_mean_shard():
     """Shards have 40, 80 and 60 samples in batches of 8: an epoch is 7.5 rounds, and half of it 4."""
     rounds = []
@@ -153,6 +159,7 @@ def test_discriminators_change_hands_every_so_many_epochs_of_the_mean_shard():
 # --- another leader, another incarnation ----------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_next_leader_goes_on_from_the_newest_state_of_the_generator():
     """G's later steps are lost, its moments and average are those of the state, and no discriminator is lost."""
     settings = experiment(3, state_every=2, batches=2, discriminator_steps=2, optimiser=FAST, leaders=3)
@@ -189,6 +196,7 @@ def test_the_next_leader_goes_on_from_the_newest_state_of_the_generator():
     assert counters_of(fleet.pairs[2], "generator")["generator"] == 4
 
 
+@pytest.mark.slow
 def test_states_of_the_generator_are_kept_as_long_as_somebody_may_read_them():
     """The two newest states are kept, and that of the newest sync point, here after the second round."""
     fleet, seen = Fleet(experiment(2, state_every=1), memory_buses(2)), []
@@ -211,6 +219,7 @@ def test_states_of_the_generator_are_kept_as_long_as_somebody_may_read_them():
     assert seen == [[[1], []], [[1, 2], [2]], [[2, 3], [2]], [[3, 4], [2]], [[4, 5], [2]]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leader_trains", [True, False])
 def test_a_joiner_begins_with_the_discriminator_of_one_that_trains(leader_trains):
     """The discriminator is that after the step before; the joiner has the newest state of the generator, too."""

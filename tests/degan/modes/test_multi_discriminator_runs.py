@@ -105,7 +105,7 @@ def test_when_the_leader_is_killed_the_next_one_leads(make):
         assert lines[-1]["leader"] == 1 and lines[-1]["cohort"] == 2
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("victim", [0, 1])
 def test_a_worker_that_returns_takes_part_again(make, tmp_path, victim):
     """The worker, the leader or another, gets the newest generator and the discriminator of one that went on."""

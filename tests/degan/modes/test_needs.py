@@ -80,6 +80,7 @@ def kept(url: str, settings: config.Experiment, worker: int) -> tuple[int, int]:
     return streams, states
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[] if name in QUICK else pytest.mark.slow) for name in MODES]
 )
@@ -93,6 +94,7 @@ def test_a_redis_holds_no_more_than_the_stated_needs(redis_url, name):
         assert states <= needs.state_bytes + 4096
 
 
+@pytest.mark.release(in_ci=2)
 @pytest.mark.parametrize("name", ["gradients", "federated", "gossip"])
 def test_the_stated_needs_are_no_more_than_a_run_comes_to(redis_url, name):
     """The bound is tight: a run that has filled its streams uses most of it."""

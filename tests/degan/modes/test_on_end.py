@@ -66,6 +66,7 @@ def trained_alone(workers, learner):
     return found, samples
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("learner", LEARNERS)
 def test_parallel_sgd_is_the_mean_of_workers_that_trained_alone(learner, tmp_path):
     settings = experiment(2, {"name": "parallel_sgd", "codec": "raw"}, learner)
@@ -95,12 +96,14 @@ def test_an_attack_finds_the_networks_in_a_bundle(network, tmp_path):
     assert statistics.size and np.array_equal(statistics, learner.statistics())
 
 
+@pytest.mark.slow
 def test_a_mixture_takes_samples_that_are_no_images(tmp_path):
     points = {"data": {"name": "gaussian-ring"}, "model": {"name": "mlp", "latent": 4, "hidden": 8}}
     settings = config.build(config.parse(config.dump(experiment(2, {"name": "mixture"}, "gan"))) | points)
     assert [mode.bundles.workers for mode in live(settings, tmp_path).values()] == [[0, 1]] * 2
 
 
+@pytest.mark.slow
 def test_a_site_that_is_stopped_before_the_bundles_come_has_not_finished(tmp_path):
     mode = {"name": "mixture", "quorum": 1, "deadline_s": 1}
     settings = config.changed(experiment(2, mode, "gan"), security={"study": "study-0123"})
@@ -128,6 +131,7 @@ def test_a_site_that_is_stopped_before_the_bundles_come_has_not_finished(tmp_pat
     assert live(settings, tmp_path, [1], hub=hub)[1].bundles.workers == [0, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "lr", "is_raw"), [("float16", 1e-6, True), ("int8", 1e-4, True), ("int8", 0.01, False)]
 )
@@ -201,6 +205,7 @@ def tail():
     user_code.give({})
 
 
+@pytest.mark.slow
 def test_a_killed_worker_finds_what_was_given_and_ends_as_if_nothing_had_been(tail, tmp_path, monkeypatch):
     settings = tail(Tail)
     whole = [networks(mode.context.learner) for mode in live(settings, tmp_path / "whole").values()]
@@ -223,6 +228,7 @@ def test_a_killed_worker_finds_what_was_given_and_ends_as_if_nothing_had_been(ta
     assert [line["step"] for line in read_lines(tmp_path / "killed/w1/stats.jsonl")][-1] == 6
 
 
+@pytest.mark.slow
 def test_what_an_algorithm_gives_decides_what_it_needs(tail):
     settings = tail(Tail, codec="raw")
     learner = build_setup(settings, 0).learner
@@ -230,6 +236,7 @@ def test_what_an_algorithm_gives_decides_what_it_needs(tail):
     assert noise_of(settings) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "problem"),
     [

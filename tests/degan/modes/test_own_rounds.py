@@ -70,6 +70,7 @@ def live(fleet, steps, last_of_leader=None):
     return [(network_of(pair, "generator"), network_of(pair, "discriminator")) for pair in fleet.pairs]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("last_of_leader", [None, 3])
 def test_md_gan_as_a_persons_own_algorithm_is_the_built_in_one(last_of_leader):
     """When the leader goes after the third round, both continue from the state after the second one."""
@@ -88,6 +89,7 @@ def test_md_gan_as_a_persons_own_algorithm_is_the_built_in_one(last_of_leader):
             np.testing.assert_array_equal(one, other)
 
 
+@pytest.mark.slow
 def test_a_swapped_network_that_does_not_exist_is_named():
     settings = own(Misspelt)
     pair = new_pair(settings, 0)

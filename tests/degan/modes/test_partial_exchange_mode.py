@@ -116,6 +116,7 @@ class Averages:
         self.values[worker] = decay * self.values[worker] + (1 - decay) * weights
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("updates", "spoils"), [("simultaneous", 3), ("alternating", 5), ("alternating", 6)])
 def test_parameters_step_by_step(updates, spoils):
     """There are two parts and one step of delay: a worker's own Adam step, then the mean of part t in step t + 1.
@@ -162,6 +163,7 @@ def test_parameters_step_by_step(updates, spoils):
         assert dropped == ({"own_not_finite": 1} if worker == WORKERS - 1 else {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("own", "slack", "spoils"), [("immediate", 0, 3), ("delayed", 0, 3), ("delayed", 1, 1)])
 def test_gradients_step_by_step(own, slack, spoils):
     """There are two parts: Adam steps on the exchange's mean of all, and after the last step on the remainder.

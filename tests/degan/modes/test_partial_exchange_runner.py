@@ -109,6 +109,7 @@ def test_a_restarted_worker_loads_its_checkpoint_and_replays_its_peer_from_there
     assert loaded == [1] and "replays at step 1 with worker 0" in run.lines
 
 
+@pytest.mark.slow
 def test_every_header_has_the_fingerprint_of_the_agreed_settings(run_of):
     marks = []
     for slack in (1, 1, 2):
@@ -155,6 +156,7 @@ def test_a_joiner_stands_at_the_step_of_its_helper_with_its_state(run_of, update
     assert (run.lease(1).phase, run.lease(1).step) == ("training", 2)
 
 
+@pytest.mark.slow
 def test_a_step_gives_the_state_to_a_joiner(run_of):
     run = run_of(slack=None)
     helper, joiner, joined = helper_after_two_steps(run), run.new(1), []

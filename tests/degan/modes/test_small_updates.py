@@ -50,6 +50,7 @@ def final(run, worker):
     return joined(load_file(run / f"w{worker}/checkpoints/{STEPS:06d}/model.safetensors"))
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", MODES)
 def test_the_weights_move_as_without_the_codec_and_a_resumed_run_ends_alike(name, tmp_path):

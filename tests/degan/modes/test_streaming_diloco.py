@@ -43,6 +43,7 @@ def test_one_part_without_slack_equals_diloco(networks, route, tmp_path):
             np.testing.assert_allclose(stream[name], rounds[name], rtol=0, atol=tolerance, err_msg=name)
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.slow
 @ROUTES
 def test_all_workers_end_alike_and_a_resumed_run_too(route, tmp_path):

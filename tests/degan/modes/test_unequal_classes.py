@@ -146,6 +146,8 @@ def test_the_latents_of_a_class_are_standard_normal(images, shape):
     assert latents.mean(0).abs().max() < 0.05 and (latents.T.cov() - torch.eye(6)).abs().max() < 0.05
 
 
+@pytest.mark.release(in_ci=["gossip"])
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "mode",
     [
@@ -171,6 +173,7 @@ def test_every_site_ends_with_a_generator_of_all_classes(mode, tmp_path):
         assert all(mix[group[0]].nonzero().flatten().tolist() == group for group in GROUPS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("updates", ["simultaneous", "alternating"])
 def test_the_warm_start_leaves_the_discriminator_out_and_a_resume_does_not_repeat_it(updates):
     settings = experiment({"name": "local"}, **RECIPE)
@@ -185,6 +188,7 @@ def test_the_warm_start_leaves_the_discriminator_out_and_a_resume_does_not_repea
     assert [losses(resumed), losses(resumed)] == [{"r_loss"}, {"r_loss", "d_loss", "g_loss"}]
 
 
+@pytest.mark.slow
 def test_reconstruction_teaches_the_classes_in_a_few_batches():
     def error(**more):
         optimiser = {"generator_lr": 5e-3, "ema_decay": 0.5}
@@ -198,6 +202,7 @@ def test_reconstruction_teaches_the_classes_in_a_few_batches():
     assert error(**RECIPE) < error() / 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("classes_fit_a_batch", [True, False])
 def test_with_own_classes_a_site_judges_only_what_it_holds(classes_fit_a_batch, monkeypatch):
     judged, made = [], []
@@ -229,13 +234,14 @@ def test_with_own_classes_a_site_judges_only_what_it_holds(classes_fit_a_batch, 
         assert directions.any(dim=1).nonzero().flatten().tolist() == group
 
 
+@pytest.mark.slow
 def test_own_classes_over_a_bus_equals_its_simulation(tmp_path):
     settings = experiment({"name": "multi_discriminator", "own_classes": True}, keep_local=["discriminator"])
     live(settings, tmp_path)
     assert_equal_bits(simulated(settings), tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_mixture_is_the_runs_generator_and_exports(tmp_path):
     settings, run = experiment({"name": "mixture", "codec": "raw"}), tmp_path / "run"
     (tmp_path / "experiment.yaml").write_text(config.dump(settings))
@@ -272,6 +278,7 @@ def discriminator():
 """
 
 
+@pytest.mark.slow
 def test_drawing_from_a_custom_generator_with_noise_changes_no_weight(tmp_path):
     def weights(every):
         run = {"steps": 3, "evaluate_every": 0, "snapshot_every": every}

@@ -74,11 +74,13 @@ def evaluated(capsys, model: Path, root: Path, *settings: str) -> tuple[float | 
     return values[0] if values else None, err
 
 
+@pytest.mark.slow
 def test_the_names_stay_at_the_sites(organiser):
     for file in filter(Path.is_file, organiser.rglob("*")):
         assert b"tumour" not in file.read_bytes(), file
 
 
+@pytest.mark.slow
 def test_the_same_classes_are_recognised_and_others_refused(model, tmp_path, capsys):
     accuracy, said = evaluated(capsys, model, images(tmp_path / "same", SHADES, 100))
     assert accuracy == 1 and "in this order" not in said
@@ -97,12 +99,14 @@ def test_the_same_classes_are_recognised_and_others_refused(model, tmp_path, cap
     assert evaluated(capsys, model, other, "data.classes=[cyst,normal,tumour]")[0] == 1
 
 
+@pytest.mark.slow
 def test_without_a_digest_the_assumed_order_is_named(organiser, tmp_path, capsys):
     sites.write(run := shutil.copytree(organiser, tmp_path / "run"), sites.Study([]))
     accuracy, said = evaluated(capsys, run, images(tmp_path / "same", SHADES, 100))
     assert accuracy == 1 and "cyst, normal" in said and "data.classes" in said
 
 
+@pytest.mark.slow
 def test_numbered_labels_are_named_as_the_models_classes(tmp_path, capsys):
     run = trained(tmp_path / "run", images(tmp_path / "data", SHADES))
     np.savez(tmp_path / "new.npz", images=noise(0, 12, 8, 8), labels=np.arange(12) % 3)
@@ -140,6 +144,7 @@ def test_a_given_model_is_refused_for_other_classes(model, started, tmp_path):
         started(model, images(tmp_path / "other", {"a": 0, "b": 50, "c": 100}), {"evaluate_only": True})
 
 
+@pytest.mark.slow
 def test_a_given_model_names_another_format_and_plane(started, tmp_path):
     run = trained(tmp_path / "run", write(tmp_path / "data", "nifti", range(8)))
     for seed in range(20, 24):

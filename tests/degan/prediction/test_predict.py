@@ -52,6 +52,7 @@ def dataset(root: Path, write) -> Path:
     return root
 
 
+@pytest.mark.slow
 def test_images_of_any_size_and_mode_have_the_probabilities_of_training(run, photos, predicted):
     source, expected = as_in_training(run)
     found = predicted(run, photos / "test")
@@ -62,6 +63,8 @@ def test_images_of_any_size_and_mode_have_the_probabilities_of_training(run, pho
     assert "dark/2.png and 1 more: grey" in found.said
 
 
+@pytest.mark.release(in_ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("write", [write_tiff, write_ct, write_volume])
 def test_one_file_alone_is_scaled_and_turned_as_in_training(write, predicted, tmp_path):
     run = trained(tmp_path / "run", root := dataset(tmp_path / "data", write))
@@ -73,6 +76,7 @@ def test_one_file_alone_is_scaled_and_turned_as_in_training(write, predicted, tm
         assert len(found.rows) == (1 if write is write_tiff else 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "dtype", "order"),
     [((11, 9), np.uint8, "F"), ((8, 8, 3), ">u2", "C"), ((3, 12, 12), np.float32, "C"), ((2, 9, 9), np.int16, "C")],
@@ -105,6 +109,7 @@ def test_a_built_in_dataset_resizes_in_its_own_way_also_for_a_stored_run(predict
     np.testing.assert_allclose(found.probabilities["wide.png"], expected, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_a_range_that_the_model_does_not_have_is_asked_for(run, predicted, tmp_path):
     values = noise(0, 8, 8)
     save(tmp_path / "narrow.png", values)
@@ -165,6 +170,7 @@ def test_arrays_that_are_no_images_are_refused(shape, run, predicted, tmp_path):
     assert "x.npy" in predicted(run, tmp_path / "x.npy").refusal
 
 
+@pytest.mark.slow
 def test_bad_requests_write_nothing(run, photos, predicted, tmp_path):
     (tmp_path / "empty").mkdir()
     assert "has no images" in predicted(run, tmp_path / "empty").refusal
@@ -180,11 +186,13 @@ def test_bad_requests_write_nothing(run, photos, predicted, tmp_path):
         degan.Run(run).predict(file, out=file)
 
 
+@pytest.mark.slow
 def test_a_model_says_which_classes_it_has_never_seen(photos, predicted, tmp_path):
     run = trained(tmp_path / "run", photos, classes=[*CLASSES, "rare"], split={"kind": "own"})
     assert "without any rare" in predicted(run, photos / "test").said
 
 
+@pytest.mark.slow
 def test_cells_stay_text(predicted, tmp_path):
     kept = ["cat", "3", "-1", "may", "1.png", "T-shirt/top", "HER2+", "ödem", "a b"]
     marked = ["=1+1", "+", "-ve", "@A1", "007", "1e3", "1.50", "1-2", "3/4", "10%", "TRUE", "MARCH1", "'a", " =A1"]
@@ -199,6 +207,7 @@ def test_cells_stay_text(predicted, tmp_path):
     assert list(found.rows) == ["'=cmd().png", "two\\nlines.png"]
 
 
+@pytest.mark.slow
 def test_python_and_npz_have_the_same_answers(run, photos, predicted, tmp_path):
     table, result = predicted(run, photos / "test"), degan.Run(run).predict(photos / "test", tmp_path / "a.npz")
     assert result.files == list(table.rows) and result.predictions == [row[0] for row in table.rows.values()]

@@ -125,6 +125,7 @@ def test_a_worker_that_came_back_goes_on_counting(tmp_path):
 # --- a mode with rounds -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_one_worker_measures_for_all_and_formulas_stand_beside(tmp_path, two):
     run = make_leader_based_run(tmp_path / "rounds", "data.split.kind=dirichlet", "data.name=mnist")
     row = row_of(run, *two)
@@ -137,6 +138,7 @@ def test_one_worker_measures_for_all_and_formulas_stand_beside(tmp_path, two):
     assert "Classifier distance over steps and rounds" in page.text and "Only federated has: " in page.text
 
 
+@pytest.mark.slow
 def test_a_prediction_that_only_some_know_is_none(tmp_path, two):
     run = make_leader_based_run(tmp_path / "rounds")
     line = round_line(1, 100)
@@ -145,6 +147,7 @@ def test_a_prediction_that_only_some_know_is_none(tmp_path, two):
     assert row_of(run, *two).get("predicted", "–") == "–"
 
 
+@pytest.mark.slow
 def test_time_goes_on_when_the_one_that_measures_dies(tmp_path, two):
     run = make_leader_based_run(tmp_path / "rounds")
     write_lines(run / "w0" / "stats.jsonl", [round_line(0, step) for step in (10, 20, 30)])
@@ -159,6 +162,7 @@ def test_time_goes_on_when_the_one_that_measures_dies(tmp_path, two):
 # --- repeats and differences ------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_other_seeds_of_a_setting_are_one_group(tmp_path):
     runs = [make_run(tmp_path / f"s{seed}", "mode.parts=2", f"seed={seed}", f"name=n{seed}") for seed in (1, 2, 3)]
     runs.append(make_run(tmp_path / "other", "mode.parts=8"))
@@ -210,6 +214,7 @@ def test_settings_that_could_not_be_read_repeat_nobody(tmp_path, two):
     assert [group.label for group in groups(read(two))] == ["a", "b"]
 
 
+@pytest.mark.slow
 def test_settings_of_another_degan_are_taken_as_they_are(tmp_path, two):
     text = (two[0] / "experiment.yaml").read_text()
     (two[0] / "experiment.yaml").write_text(text.replace("name: partial_exchange", "name: telepathy, strength: 3"))
@@ -272,6 +277,7 @@ def test_a_password_stays_at_home(two, tmp_path):
     assert "s3cret" not in (tmp_path / "c.html").read_text() + "".join(printed)
 
 
+@pytest.mark.slow
 def test_runs_that_sent_nothing_or_very_much_share_a_chart(tmp_path):
     runs = [make_run(tmp_path / name) for name in ("much", "little", "none")]
     for run, factor in zip(runs, (100, 1, 0), strict=True):
@@ -286,6 +292,8 @@ def test_runs_that_sent_nothing_or_very_much_share_a_chart(tmp_path):
 # --- runs that died, or have hardly begun -----------------------------------------------------------
 
 
+@pytest.mark.release(in_ci=3)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "lost", ["experiment.yaml", "metrics.jsonl", "w0/stats.jsonl", "w1/stats.jsonl", "fakes-001000.png"]
 )
@@ -308,6 +316,7 @@ def test_nothing_measured_yet(two, tmp_path):
 # --- the command ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_command_prints_the_page_or_the_tables_or_the_data(two, tmp_path, call, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert call(*two) == (0, "compare.html\n", "") and Path("compare.html").is_file()
@@ -361,6 +370,7 @@ def curves_by_data(runs, out) -> dict[str, set[int]]:
     return {name: {chart.count('<path class="line') for chart in some} for name, some in charts.items()}
 
 
+@pytest.mark.slow
 def test_runs_on_different_data_share_no_axis(two, tmp_path):
     runs = [*two, make_run(tmp_path / "c", "data.name=fashion-mnist")]
     for name, digest in (("d", "aa"), ("e", "bb"), ("f", "aa")):
@@ -371,6 +381,7 @@ def test_runs_on_different_data_share_no_axis(two, tmp_path):
     assert row_of(*runs)["data"] == "mnist" and "data" not in row_of(*two)
 
 
+@pytest.mark.slow
 def test_of_many_runs_the_best_are_drawn_and_all_are_in_the_table(tmp_path, monkeypatch):
     first = make_run(tmp_path / "first")
     runs = [shutil.copytree(first, tmp_path / f"r{number}") for number in range(30)]

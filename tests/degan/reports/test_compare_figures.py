@@ -122,6 +122,7 @@ def test_coverage_is_the_lowest_at_the_newest_step(tmp_path, other):
     assert row_of(write_run(tmp_path / "run", metrics=values), other)["coverage"] == "7"
 
 
+@pytest.mark.slow
 def test_the_distance_that_most_runs_have_is_the_rows(tmp_path, other):
     values = [*METRICS, metric(40, 0, "fid99_inception", 7.0), metric(40, 0, "fid99_classifier", 8.0)]
     entries = read([write_run(tmp_path / "a", metrics=values), other])
@@ -157,6 +158,7 @@ def test_a_worker_that_came_in_the_middle_counts_from_a_lines_distance_before():
 # --- mishaps and medians ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_mishaps_of_a_run(tmp_path, other):
     first = [line_of(0, step, dropped={"stale": 4}) for step in (10, 20)]
     again = [line_of(0, step, dropped={"stale": 1, "late": 2}) for step in (20, 30, 40)]
@@ -271,6 +273,7 @@ def test_a_round_in_the_leaders_words(tmp_path):
     assert 80 not in {step for step, _, _ in leader_series(read_run(run), "answered", by_others=False)}
 
 
+@pytest.mark.slow
 def test_bytes_beside_the_formula(tmp_path):
     run = make_leader_based_run(tmp_path / "run")
     for worker, images in ((0, 0), (1, 300), (2, 5000)):

@@ -175,6 +175,7 @@ def findings(*runs):
     return json.loads(as_json(entries, groups(entries))).get("data")
 
 
+@pytest.mark.slow
 def test_runs_on_two_custom_datasets_of_equal_size_are_told_apart(tmp_path, capsys):
     runs = [train(tmp_path, "a"), train(tmp_path, "b"), train(tmp_path, "c", test_seed=1)]
     assert findings(*runs[:2]) is None
@@ -188,6 +189,7 @@ def test_runs_on_two_custom_datasets_of_equal_size_are_told_apart(tmp_path, caps
     assert all(findings(*runs)["notes"][0] in text for text in [*texts, "".join(capsys.readouterr())])
 
 
+@pytest.mark.slow
 def test_a_run_keeps_the_digests_of_the_data_that_it_trained_on(tmp_path):
     first, second = train(tmp_path, "a"), train(tmp_path, "b")
     train(tmp_path, "b", train_seed=1)
@@ -196,6 +198,7 @@ def test_a_run_keeps_the_digests_of_the_data_that_it_trained_on(tmp_path):
     assert findings(first, second)["changed_during"] == {"0": ["b"]}
 
 
+@pytest.mark.slow
 def test_a_run_without_content_digests_is_unknown_and_resumes_as_unchanged(tmp_path):
     first, second = train(tmp_path, "a"), train(tmp_path, "b")
     (second / "w0" / content_digests.FILE).unlink()
@@ -235,6 +238,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 def test_every_format_of_a_study_names_the_site_and_what_changed(tmp_path, change):
     apply, expected = CHANGES[change]
@@ -256,6 +260,7 @@ def test_every_format_of_a_study_names_the_site_and_what_changed(tmp_path, chang
     assert len(notes) == bool(expected) and all(note in text for note in notes for text in texts)
 
 
+@pytest.mark.slow
 def test_other_sites_earlier_versions_and_a_lost_key_are_named(tmp_path):
     digests = custom(KINDS["classes"][0](1)).contents
     tags = tags_of(tmp_path / "w", digests)
@@ -290,6 +295,7 @@ def test_the_methods_name_only_the_sites_that_have_evaluated_and_compared(tmp_pa
     assert "berlin and paris evaluated" in methods and "The site berlin compared" in methods
 
 
+@pytest.mark.slow
 def test_folds_on_changed_data_of_equal_size_are_incomplete(tmp_path):
     def fold_of(fold, seeds):
         digests = [custom(KINDS["classes"][0](seed), folds=3, fold=fold).contents for seed in seeds]

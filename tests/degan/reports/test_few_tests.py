@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from degan.cli.compare import main as compare
 from degan.reports.pages.run_page import render_sections
 from degan.storage.runs.folder import read_run
@@ -23,12 +25,14 @@ def runs(tmp_path):
     return many, few
 
 
+@pytest.mark.slow
 def test_a_report_has_it_in_each_section_with_the_distance(tmp_path):
     many, few = map(read_run, runs(tmp_path))
     assert [name for name, html in render_sections(few).items() if REMARK in html] == ["quality", "workers"]
     assert not any(REMARK in html for html in render_sections(many).values())
 
 
+@pytest.mark.slow
 def test_a_comparison_names_the_run(tmp_path, capsys):
     folders = runs(tmp_path)
     assert compare([*map(str, folders), "--out", str(tmp_path / "page.html")]) == 0

@@ -58,6 +58,7 @@ def halfway(tmp_path):
     return folder
 
 
+@pytest.mark.slow
 def test_a_running_run_has_its_progress_and_its_time_left(halfway):
     with hold(halfway / "w0" / "pid"), hold(halfway / "w1" / "pid"):
         assert "Running 500 of 1,000 steps about 2 min left still improving Step 0" in text_of(halfway)
@@ -77,6 +78,7 @@ def test_a_symptom_is_the_assessment(tmp_path):
     assert '<b class="assessment bad">the discriminator has won</b>' in html_of(folder)
 
 
+@pytest.mark.slow
 def test_a_lost_worker_unfolds_the_network_and_a_slow_one_does_not(halfway):
     assert FOLDED in html_of(halfway) and "#faults" not in html_of(halfway).partition("<body")[2]
     write_lines(halfway / "w1" / "stats.jsonl", [stats_line(1, 10)])
@@ -95,6 +97,7 @@ def test_a_figure_that_the_algorithm_notes_has_its_curve(halfway):
     assert "speed w0 2.5" in text_of(halfway)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stored", [*RELEASED, *sorted(FOLDERS.iterdir())], ids=lambda path: path.name)
 def test_a_stored_run_begins_with_its_state_and_its_quality(stored, tmp_path):
     first, _, rest = html_of(shutil.copytree(stored, tmp_path / "run")).partition('<section id="workers">')

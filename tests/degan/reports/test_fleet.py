@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from degan.reports.sections import faults
 from degan.storage.runs import facts
 from degan.storage.runs.folder import read_run
@@ -11,6 +13,7 @@ from tests.degan.reports.reading import fields_of, text_of
 from tests.support.run_folders import make_leader_based_run, make_run, round_line, stats_line, write_lines
 
 
+@pytest.mark.slow
 def test_who_was_behind(tmp_path):
     folder = make_run(tmp_path / "run", workers=3, steps=20)
     assert "Lag between workers" not in text_of(folder), "an older run has no such numbers"
@@ -30,6 +33,7 @@ def test_where_discriminators_went(tmp_path):
     assert fields_of(folder, "Discriminator swaps") == {"w3, w1: 2": 1.0, "w3, w2: 1": 0.5}
 
 
+@pytest.mark.slow
 def test_what_happened_to_the_workers_is_on_a_time_line(tmp_path):
     folder = make_run(tmp_path / "run", workers=3, steps=100)
     assert facts.events(read_run(folder)) == [] and "Events" not in text_of(folder)
@@ -50,6 +54,7 @@ def test_what_happened_to_the_workers_is_on_a_time_line(tmp_path):
     assert list(fields_of(folder, "Events").values()) == [0.5, 0.5, 1.0, 0.5]
 
 
+@pytest.mark.slow
 def test_many_events_and_faults_are_counted_not_listed(tmp_path):
     folder = make_run(tmp_path / "run", steps=5001)
     lines = [

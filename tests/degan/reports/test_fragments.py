@@ -82,6 +82,7 @@ def test_the_only_worker_here_that_ended_early_speaks_for_itself(fragment):
     assert "500 of 1,000 steps" in text_of(fragment)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lost_at", "is_told"),
     [(500, True), (990, False), (None, False)],
@@ -96,6 +97,7 @@ def test_a_peer_of_another_host_that_was_lost_is_told(fragment, lost_at, is_told
         assert "None: no message dropped" in text_of(fragment)
 
 
+@pytest.mark.slow
 def test_the_comparison_tells_what_it_has_seen(fragment, tmp_path):
     whole = make_run(tmp_path / "whole", PEERS)
     row, other = row_of(fragment, whole), row_of(whole, fragment)
@@ -138,6 +140,7 @@ def test_steps_that_the_run_has_no_picture_of_are_shown_by_the_first_worker_here
     assert found == [(0, "worker 1"), (500, ""), (1000, "")]
 
 
+@pytest.mark.slow
 def test_the_records_of_the_hosts_stand_beside_each_other(fragment):
     for number, host in ((0, "alpha"), (1, "beta")):
         (fragment / f"w{number}").mkdir(exist_ok=True)
@@ -174,6 +177,7 @@ def test_the_address_of_an_absent_worker(tmp_path, url, shown):
     assert "worker 0 not in this folder" in text and "secret" not in text and shown in text
 
 
+@pytest.mark.slow
 def test_shards_of_workers_with_their_own_data_that_share_a_folder(tmp_path):
     """Only the first of them writes shards.json."""
     folder = make_run(tmp_path / "run", "data.split={kind: own}", workers=3)

@@ -71,6 +71,7 @@ def test_a_whole_search_without_copies_has_no_remark(tmp_path):
     assert "Nearest training images" in text and "searched" not in text and "do not publish" not in text
 
 
+@pytest.mark.slow
 def test_the_live_page_follows_early_pictures_and_pairs(tmp_path, monkeypatch):
     monkeypatch.setattr(run_cache, "LOOK_S", 0.0)
     folder = make_run(tmp_path / "run")

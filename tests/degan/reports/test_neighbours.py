@@ -60,6 +60,7 @@ def test_the_bound_is_never_below_the_distance_to_the_mean(run, kind):
         assert most == pytest.approx(distance)
 
 
+@pytest.mark.slow
 def test_the_page_shows_each_edge_with_its_bytes_and_the_age_of_its_states(run):
     folder, _ = run(graph.build("ring", WORKERS))
     html = report.write_report(folder).read_text(encoding="utf-8")
@@ -70,6 +71,7 @@ def test_the_page_shows_each_edge_with_its_bytes_and_the_age_of_its_states(run):
     assert "at most" in Page(html).text
 
 
+@pytest.mark.slow
 def test_a_damaged_record_shows_what_is_left(run):
     folder, _ = run(graph.build("ring", WORKERS))
     for worker, damaged in enumerate(

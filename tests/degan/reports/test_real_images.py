@@ -27,6 +27,7 @@ def with_images(folder, *overrides):
     return folder, [base64.b64encode(path.read_bytes()).decode() for path in reals]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("networks", [(), CLASSIFIER], ids=["gan", "classifier"])
 def test_a_report_has_the_users_images_only_on_request(tmp_path, networks):
     run, reals = with_images(tmp_path / "run", *OWN, *networks)
@@ -39,6 +40,7 @@ def test_a_report_has_the_users_images_only_on_request(tmp_path, networks):
     assert all(image in (run / "report.html").read_text(encoding="utf-8") for image in reals)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("data", "is_shown"), [(OWN, False), ((), True)], ids=["own", "public"])
 def test_only_a_public_dataset_is_shown_unasked(tmp_path, data, is_shown):
     (one, reals), (other, _) = (with_images(tmp_path / name, *data) for name in ("one", "other"))

@@ -49,6 +49,7 @@ def page_of(folder):
     return Page(path.read_text(encoding="utf-8"))
 
 
+@pytest.mark.slow
 def test_a_whole_run(run):
     page = page_of(run)
     for shown in (
@@ -110,6 +111,7 @@ def test_every_curve_is_drawn_over_steps_and_over_time(run):
     assert figures[0].count('class="floor"') == 2 + 1  # Both charts and the legend.
 
 
+@pytest.mark.slow
 def test_a_metric_that_a_person_added_is_shown_after_the_known_ones(run):
     with open(run / "metrics.jsonl", "a") as file:
         file.write(json.dumps({"step": 1000, "worker": 0, "metric": "a_recall", "value": 1.0}) + "\n")
@@ -128,6 +130,8 @@ def test_only_the_run_folder_is_written(run):
     assert all(after[path] == before[path] for path in before)
 
 
+@pytest.mark.release(in_ci=5)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "lost",
     [
@@ -154,6 +158,7 @@ def test_a_folder_with_only_its_settings_or_only_its_metrics(run, tmp_path):
         assert "worker 1" in page_of(folder).text
 
 
+@pytest.mark.slow
 def test_a_half_written_line_is_skipped_and_reported(run):
     with open(run / "w1" / "stats.jsonl", "a") as file:
         file.write('{"step": 1010, "time_s": 10')
@@ -181,6 +186,7 @@ def test_a_death_as_the_others_saw_it(run):
     assert "worker 1 dropped 2 messages: stale." in page.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("offences", "banned"), [("offences", "banned"), ("strikes", "muted")], ids=["now", "before"])
 def test_offences_and_bans(run, offences, banned):
     """A run folder of an older release has other words; the page has today's."""
@@ -235,6 +241,7 @@ def test_the_last_line_of_a_metric_wins(run):
     assert "17.5" in page_of(run).text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", ["null", "NaN", "-Infinity", "1e999", '"7"', "true", "[]", "1" + "0" * 400])
 def test_losses_that_are_no_numbers_leave_a_gap(run, value):
     lines = [

@@ -270,6 +270,7 @@ def test_many_classes_have_their_numbers_under_the_pointer(run):
     assert fields == {"w0 (250), c3: 200": 1.0, "w0 (250), c4: 50": 0.25, "w1 (100), c49: 100": 0.5}
 
 
+@pytest.mark.slow
 def test_own_shards_are_known_on_their_own_host(run):
     (run / "shards.json").write_text(json.dumps({"classes": ["cat", "dog"], "counts": [[5, 6], []]}))
     html = html_of(run)

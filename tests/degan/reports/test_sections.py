@@ -71,6 +71,7 @@ def test_the_page_of_a_classifier(tmp_path):
     assert re.findall('<section id="(.*?)"', html)[:4] == ["state", "classes", "quality", "workers"]
 
 
+@pytest.mark.slow
 def test_each_class_of_each_worker(tmp_path):
     run = make_classifier_run(tmp_path / "run")
     html, text = page_of(run)
@@ -122,6 +123,7 @@ def test_classifiers_are_compared_by_their_accuracy(tmp_path):
     assert "1 value not finite: the curve has a gap." in text and "FID" not in text and "lassifier distance" not in text
 
 
+@pytest.mark.slow
 def test_runs_of_both_kinds_share_a_page(tmp_path):
     runs = [make_classifier_run(tmp_path / "a"), make_run(tmp_path / "b", experiment="smoke")]
     named, rows = runs_table(read(runs))
@@ -177,6 +179,7 @@ RECORD = {
 }
 
 
+@pytest.mark.slow
 def test_the_data_is_shown_as_its_workers_found_it(tmp_path):
     run = make_run(tmp_path / "run", workers=3)
     for worker, root in enumerate(("/data/mine", "/a/copy")):

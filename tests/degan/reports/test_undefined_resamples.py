@@ -39,6 +39,8 @@ def share_in(doubt):
     return int(match[1]) / 100 if (match := re.search(r"undefined in (\d+)%", doubt)) else 0.0
 
 
+@pytest.mark.release(in_ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("events", "patients"), [(1, 2), (1, 5), (1, 40), (3, 40), (12, 40)])
 def test_the_stated_share_is_the_chance_of_a_resample_with_one_class(events, patients):
     expected = (1 - events / patients) ** patients + (events / patients) ** patients

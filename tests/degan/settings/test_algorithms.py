@@ -81,6 +81,7 @@ def test_what_an_algorithm_exchanges_with_all_follows_from_its_method(settings_o
         settings_of(text, exchange="parameters")
 
 
+@pytest.mark.slow
 def test_the_chain_of_bases_goes_through_other_files(settings_of, tmp_path):
     (tmp_path / "others.py").write_text(f"{HEAD}class Base(OnRounds):\n    beta: Fraction = 0.1\n    local_steps = 7")
     (tmp_path / "all_of_it.py").write_text("from others import *")
@@ -210,6 +211,7 @@ def test_there_are_no_false_alarms(text, settings_of):
     assert settings_of(HEAD + text).algorithm == "Mine"
 
 
+@pytest.mark.slow
 def test_an_algorithm_passes_through_the_settings(tmp_path):
     code = tmp_path / "my.py"
     code.write_text(f"{HEAD}class MyOwn(OnGraph):\n    beta: Fraction = 0.9\nclass Other(OnRounds): ...")
@@ -226,6 +228,7 @@ def test_an_algorithm_passes_through_the_settings(tmp_path):
         config.load("digits-gossip", ["mode.name=myown2"], code=str(code))
 
 
+@pytest.mark.slow
 def test_settings_are_read_again_without_the_code(tmp_path):
     code = tmp_path / "my.py"
     code.write_text(f"{HEAD}class Mine(OnGraph):\n    beta: Fraction = 0.9\n    sizes: list[int] = [1, 2]")
@@ -265,6 +268,7 @@ def test_an_algorithm_that_takes_the_place_of_a_mode_has_its_own_defaults(tmp_pa
     assert (own.mode.graph.__struct_config__.tag, own.mode.local_steps) == ("ring", 7)
 
 
+@pytest.mark.slow
 def test_the_settings_of_a_class_of_this_process():
     class Mine(OnGraph):
         beta: Fraction = 0.5

@@ -69,6 +69,7 @@ def test_a_script_reads_the_file_in_its_folder(folder, capsys):
     assert degan.settings.file_for(None, {"DEGAN_CONFIG": "other.yaml"}, "train.py:script") == "other.yaml"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [

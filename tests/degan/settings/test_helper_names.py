@@ -50,6 +50,7 @@ def trained(settings):
     return tasks.weights(setup).tolist(), [one.name for one in setup.learner.measure(setup.evaluator.evaluate)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plain", "more", "named"),
     [
@@ -83,6 +84,7 @@ def test_a_helper_changes_nothing_and_is_named_once(plain, more, named, use, cap
     assert [line.split()[1] for line in caplog.messages if " is not used" in line] == named.split()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [
@@ -176,6 +178,7 @@ def test_a_classifier_whose_validation_step_needs_a_trainer_keeps_the_built_in_m
     assert "accuracy" in trained(use(text))[1] and "validation_step fails" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_run_that_has_passed_over_the_loss_resumes_with_its_one_hot_labels_as_classes(use):
     def train(steps, **more):
         settings = {"peers": 1, "mode": {"name": "local"}, "run": {"steps": steps}}

@@ -48,6 +48,7 @@ def refused(path, *overrides: str) -> str:
 # --- bundled experiments -----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BUNDLED)
 def test_a_bundled_experiment_loads_and_round_trips(name, write):
     experiment = config.load(BUNDLED[name])
@@ -58,6 +59,7 @@ def test_a_bundled_experiment_loads_and_round_trips(name, write):
     assert config.load(write(config.dump(experiment))) == experiment
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", BUNDLED.values(), ids=BUNDLED)
 def test_a_bundled_experiment_takes_what_the_launcher_adds(path, tmp_path):
     has_slack = hasattr(config.load(path).mode, "slack")
@@ -198,6 +200,7 @@ NO_EXPERIMENT = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", NO_EXPERIMENT)
 def test_a_file_that_is_no_experiment(write, kind):
     text, message = NO_EXPERIMENT[kind]
@@ -315,17 +318,20 @@ def test_any_bytes_are_an_experiment_or_a_line(tmp_path_factory, text):
     loads_or_refuses(text, tmp_path_factory.getbasetemp())
 
 
+@pytest.mark.slow
 @given(st.text(alphabet=string.printable + "é\x85\u2028\ufeff", max_size=120))
 def test_any_text_is_an_experiment_or_a_line(tmp_path_factory, text):
     loads_or_refuses(text, tmp_path_factory.getbasetemp())
 
 
+@pytest.mark.slow
 @given(st.dictionaries(KEYS, VALUES))
 def test_any_values_are_an_experiment_or_a_line(tmp_path_factory, values):
     data = {"name": "any", "data": {"name": "digits"}, "model": {"name": "mlp"}, **values}
     loads_or_refuses(yaml.safe_dump(data), tmp_path_factory.getbasetemp())
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(KEYS, st.text(max_size=6), st.text(max_size=10)), max_size=3))
 def test_any_overrides_are_taken_or_refused(overrides):
     try:
@@ -334,6 +340,7 @@ def test_any_overrides_are_taken_or_refused(overrides):
         assert str(error).isprintable()
 
 
+@pytest.mark.slow
 @given(st.from_regex(r"[A-Za-z0-9][A-Za-z0-9._-]{0,12}", fullmatch=True))
 def test_any_name_survives_being_written_down(name):
     experiment = config.build({"name": name, "data": {"name": "digits"}, "model": {"name": "mlp"}})

@@ -4,6 +4,7 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
 import redis
 
 import peers
@@ -53,6 +54,7 @@ def test_each_fix_of_a_site_is_for_a_code_that_exists():
     }
 
 
+@pytest.mark.slow
 def test_each_argument_in_a_message_has_a_setting_and_none_is_spelled_out():
     """But in the modules that only the users of `peers.averaging` reach."""
     asked, spelled = set(), []

@@ -46,6 +46,7 @@ def rule(settings):
     return settings.optimiser.lr_scale, settings.mode.exchange, settings.mode.updates
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("overrides", "expected"),
     [
@@ -67,6 +68,7 @@ def test_the_fit_follows_the_overrides_of_a_file_and_of_a_stored_run(tmp_path, o
     assert rule(degan.settings.load(file, overrides)) == rule(degan.settings.load(run, overrides)) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["drawings", "photos"])
 @pytest.mark.parametrize("has_classes", [False, True])
 def test_overrides_that_the_file_takes_without_its_recipe_are_taken_and_win(tmp_path, kind, has_classes):

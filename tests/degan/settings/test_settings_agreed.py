@@ -89,6 +89,7 @@ def test_settings_that_do_not_load_are_shared_without_what_is_private():
     assert Run(plain=blocks).shared_settings == {"seed": 7, "mode.slack": 2, "peers (how many)": 4}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["partial_exchange", "federated", "multi_discriminator", "gossip", "cellular"])
 def test_two_workers_that_differ_in_a_codec_refuse_each_other_by_its_key(mode, monkeypatch):
     monkeypatch.setattr("peers.session.rendezvous.SEEN_S", 0.0)

@@ -462,6 +462,7 @@ def test_every_row_has_its_setting():
     assert {f"{block}[{kind}]" for block, kinds in KINDS.items() for kind in kinds} >= tags()
 
 
+@pytest.mark.slow
 def test_every_default_is_as_written_here():
     found = {}
     for path in TABLE:
@@ -474,6 +475,7 @@ def test_every_default_is_as_written_here():
     assert wrong == {}
 
 
+@pytest.mark.slow
 def test_a_value_at_the_border_is_taken_as_it_is():
     wrong = {}
     for path, value in ((path, value) for path, row in TABLE.items() for value in row.good):
@@ -486,6 +488,7 @@ def test_a_value_at_the_border_is_taken_as_it_is():
     assert wrong == {}
 
 
+@pytest.mark.slow
 def test_a_value_beyond_the_border_is_refused_by_its_key():
     wrong = {}
     for path, value in ((path, value) for path, row in TABLE.items() for value in row.bad):

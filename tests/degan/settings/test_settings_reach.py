@@ -559,6 +559,7 @@ def experiment(mode: str, name: str) -> dict[str, Any]:
 CASES = [pytest.param(*one, id="-".join(one), marks=() if one[1] == "all" else pytest.mark.slow) for one in WORLDS]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mode", "name"), CASES)
 def test_every_setting_arrives(tmp_path, mode, name):
     world = World(experiment(mode, name), tmp_path)
@@ -613,6 +614,7 @@ def test_every_setting_of_a_mode_has_its_row(mode):
     assert not rows & UNUSED.get(mode, {}).keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("absent", ["keep", "drop"])
 def test_the_networks_of_a_neighbour_that_is_gone_stay_or_go(absent):
     grid = Grid(cells(2, absent=absent))

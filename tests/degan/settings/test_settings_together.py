@@ -374,6 +374,7 @@ TOGETHER: list[tuple[Words, str, tuple[Words, ...]]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("refused", "message", "taken"), TOGETHER, ids=[row[1].partition(" ")[0] for row in TOGETHER])
 def test_settings_that_do_not_fit_together(refused, message, taken):
     with pytest.raises(SettingsError) as caught:
@@ -414,6 +415,7 @@ def test_the_places_of_an_experiment(tmp_path, monkeypatch):
         config.load("empty")
 
 
+@pytest.mark.slow
 def test_a_file_of_the_largest_size_is_read(tmp_path):
     path, text = tmp_path / "large.yaml", config.dump(config.load("smoke"))
     path.write_text(text + "#" * (MAX_BYTES - len(text)))

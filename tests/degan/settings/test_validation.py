@@ -85,6 +85,7 @@ def test_every_setting_in_another_block_is_named_with_its_place():
         assert "unknown key; it is " in message and leaf.key in message, message
 
 
+@pytest.mark.slow
 def test_every_wrong_type_is_told_in_the_words_of_a_file():
     """No message has a word of Python or of msgspec."""
     for path in leaves():

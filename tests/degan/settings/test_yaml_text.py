@@ -140,6 +140,7 @@ TEXTS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(
     st.recursive(TEXTS | st.integers() | st.booleans() | st.none() | st.floats(allow_nan=False), st.lists, max_leaves=5)
 )

@@ -342,6 +342,7 @@ def test_changed_copies_are_found_and_new_images_are_not(shape, duplicates):
     assert not check.flag(Batch(torch.full((1, *shape), torch.nan), torch.ones(1))).any()
 
 
+@pytest.mark.slow
 def test_noisy_copies_are_found_in_classes_of_four_images():
     def cells(count: int, seed: int) -> Batch:
         labels = torch.arange(count) % 4
@@ -363,6 +364,7 @@ def test_poor_copies_are_flagged_in_a_class_that_is_mostly_copied():
     assert len(poor) > 2 and is_copy[: len(poor)].sum() > len(poor) / 2 and check.memorised == {0}
 
 
+@pytest.mark.slow
 def test_a_class_that_is_drawn_well_does_not_pass_for_membership():
     def images(faint: int, strong: int, seed: int) -> Batch:
         some = noise(faint, seed, (1, 4, 4))

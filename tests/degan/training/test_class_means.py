@@ -82,6 +82,7 @@ def test_the_same_images_have_the_same_noise_unless_their_patients_differ():
     assert float((12 * plain - 11 * merged - SMALL[:2].mean(dim=0)).std()) > 1
 
 
+@pytest.mark.slow
 def test_all_messages_of_a_class_are_multiples_of_one_mean_also_after_a_resume_with_more_data():
     shard = shard_of(range(21), np.repeat([0, 1], [12, 9]))
     pair = pair_on(shard)

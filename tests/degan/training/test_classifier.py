@@ -33,6 +33,7 @@ from tests.support.learner_views import counters_of, model_of, tensors_of, vecto
 ADAM, SGD = {"algorithm": "adam"}, {"algorithm": "sgd", "lr": 0.3}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimiser", [ADAM, SGD], ids=["adam", "sgd"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_training_is_that_of_plain_torch(kind, optimiser):

@@ -50,6 +50,7 @@ def assert_same(first, second):
         np.testing.assert_array_equal(values, second[1][name], err_msg=name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("updates", ["simultaneous", "alternating"])
 def test_a_gan_far_away_trains_to_the_same_bits(move_away, updates):
     settings = experiment(model="dcgan", mode={"updates": updates}, clip=0.5)
@@ -97,6 +98,7 @@ def test_a_classifier_far_away_trains_to_the_same_bits(move_away):
     assert_same(trained(new_classifier(settings), settings, stream(0)), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchange", ["gradients", "parameters"])
 def test_workers_far_away_exchange_the_same_values(move_away, exchange):
     settings = oracles.experiment(2, exchange=exchange, parts=2, slack=0, codec="raw")
@@ -116,6 +118,7 @@ class Waits(TorchDispatchMode):
         return function(*arguments, **(named or {}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["non_saturating", "wasserstein_gp"])
 def test_a_step_waits_for_nothing_but_its_figures(move_away, monkeypatch, loss):
     move_away()

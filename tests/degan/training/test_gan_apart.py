@@ -28,6 +28,7 @@ def spoilt(batch):
     return unlabelled(batch.samples * float("nan"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batches", [1, 2])
 def test_steps_of_each_network_are_plain_alternating_gan_steps(batches):
     """The reference has autograd through both networks at once."""
@@ -82,6 +83,7 @@ def test_a_classifier_has_no_networks_apart():
         _ = algorithm_of(settings, classifiers.new_classifier(settings)).gan
 
 
+@pytest.mark.slow
 def test_dropout_in_the_networks_of_others_draws_from_the_generator_of_its_worker():
     """Workers that are threads of one process share torch's generator."""
     settings = experiment(1, "lsgan")

@@ -426,6 +426,7 @@ def pairs():
     return inputs, inputs[:, :1] - inputs[:, 1:]
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "mode",
@@ -468,6 +469,7 @@ def test_a_paired_run_with_local_discriminators_has_a_lone_and_a_personal_model(
     assert not torch.equal(joint, alone) and personal.shape == joint.shape
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("parts", [{"discriminator": Scales}, {"discriminator": patches, **from_docs(0)}])
 def test_md_gan_trains_and_its_generator_loads_without_the_losses(tmp_path, parts):

@@ -26,6 +26,7 @@ def cells():
     return [algorithm_of(pair) for pair in pairs]
 
 
+@pytest.mark.slow
 def test_a_network_gets_better_against_its_opponent_and_no_other_network_changes(cells):
     own, other = cells
     real, latents = Stream(0)(), np.random.default_rng(0).standard_normal((BATCH, own.gan.latent), dtype=np.float32)

@@ -69,6 +69,7 @@ def test_a_usable_value_is_finite_and_so_is_its_square(values, found):
     assert is_usable(np.array(values, np.float32)) is found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [np.nan, np.inf, 1e30])
 def test_a_step_whose_gradient_is_not_finite_leaves_everything_as_it_was(value):
     settings, pair = local()
@@ -104,6 +105,7 @@ def test_a_training_that_has_diverged_stops_with_a_line():
         guard.allows(broken)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["sgd", "adam"])
 def test_weights_stay_finite_at_any_rate(algorithm):
     settings, pair = local(algorithm=algorithm, generator_lr=1e6, discriminator_lr=1e6)
@@ -113,6 +115,7 @@ def test_weights_stay_finite_at_any_rate(algorithm):
     assert all(np.isfinite(array).all() for array in final(pair).values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "block",
     [
@@ -146,6 +149,7 @@ def test_nothing_that_is_not_finite_leaves_a_worker(monkeypatch, block):
     assert all(stats["offences"] == {} for _, stats in made)
 
 
+@pytest.mark.slow
 def test_a_peer_that_sends_no_numbers_is_left_out(monkeypatch):
     monkeypatch.setenv("DEGAN_FAULTS", "w2:attack:nan")
     settings = experiment(3, exchange="parameters", parts=2, slack=1, codec="float16", reduce="median")
@@ -168,6 +172,7 @@ def gated_fleet(monkeypatch, gate, attack=""):
     return [pair.parameters((0, pair.size)).copy() for pair in pairs], found
 
 
+@pytest.mark.slow
 def test_the_gate_changes_nothing_without_an_attacker_and_leaves_an_attacker_out(monkeypatch):
     free, gated = (gated_fleet(monkeypatch, gate) for gate in (0.0, 10.0))
     assert free[1] == gated[1] == [({}, {})] * 3
@@ -197,6 +202,7 @@ def test_a_byzantine_worker_logs_its_attack(monkeypatch):
 # --- multi-discriminator ------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_discriminator_whose_gradient_is_not_finite_stays_and_sends_what_can_be_used():
     def change(mode):
         if mode.bus.worker == 1:
@@ -218,6 +224,7 @@ def test_a_discriminator_whose_gradient_is_not_finite_stays_and_sends_what_can_b
     assert np.isfinite(network_of(fleet.pairs[0], "generator")).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", ["scale", "sign_flip"])
 def test_a_robust_rule_bears_a_byzantine_feedback(attack):
     """With the rule the generator's step is nearer to the clean one than with the mean."""

@@ -63,6 +63,7 @@ def by_layers(model, batch):
 # --- precision ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["bfloat16", "float16"])
 def test_mixed_precision_is_autocast_and_a_grad_scaler_around_the_whole_loss(name):
     setup = set_up({"mixed_precision": name}, loss=by_layers)
@@ -73,6 +74,7 @@ def test_mixed_precision_is_autocast_and_a_grad_scaler_around_the_whole_loss(nam
         assert setup.learner.passes.state()["loss_scale.classifier"][0] == scale < 2**16
 
 
+@pytest.mark.slow
 def test_a_checkpoint_has_the_loss_scale():
     first, second = (set_up({"mixed_precision": "float16"}) for _ in range(2))
     trained(first, 8)
@@ -89,6 +91,7 @@ def test_the_scale_doubles_after_its_interval_and_stays_at_least_one():
     assert found == [4, 8, 4, 2, 1, 1, 1]
 
 
+@pytest.mark.slow
 def test_a_frozen_base_in_16_bits_is_evaluated_under_autocast():
     def model():
         return nn.Sequential(nn.Linear(4, 8).bfloat16().requires_grad_(False), nn.Linear(8, 1), nn.Flatten(0))
@@ -97,6 +100,7 @@ def test_a_frozen_base_in_16_bits_is_evaluated_under_autocast():
     assert 0 < setup.learner.measure(setup.evaluator.evaluate)[0].value < 20
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:The .grad attribute")
 @pytest.mark.parametrize("is_in_place", [False, True])
@@ -133,6 +137,8 @@ def zeroing(model, batch):
     return tasks.loss(model, batch)
 
 
+@pytest.mark.release(in_ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", [tasks.loss, zeroing])
 @pytest.mark.parametrize("more", [{}, {"clip": 0.5}])
 def test_accumulated_batches_are_one_large_batch(loss, more):
@@ -257,6 +263,8 @@ def retained_now_and_then(model, batch):
     return (retained if batch[1][0] > batch[1][1] else tasks.loss)(model, batch)
 
 
+@pytest.mark.release(in_ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("loss", "same_as", "dtype"),
     [
@@ -273,6 +281,7 @@ def test_a_backward_pass_on_a_value_that_the_loss_returns_counts_once(loss, same
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-7)
 
 
+@pytest.mark.slow
 def test_zero_grad_within_the_loss_keeps_the_accumulated_batches():
     found, expected = (trained(set_up({"accumulate": 2}, loss=one), 3) for one in (looking, tasks.loss))
     assert torch.equal(found, expected)
@@ -306,6 +315,7 @@ def test_an_optimiser_with_a_closure_is_refused_with_loss_scaling():
 # --- channels-last --------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_channels_last_weights_stay_so_in_every_pass_and_row_major_in_the_vector():
     def model():
         return nn.Sequential(nn.Conv2d(3, 4, 3), nn.Conv2d(4, 2, 1)).to(memory_format=torch.channels_last)

@@ -85,6 +85,8 @@ NETWORKS: dict[str, tuple[Any, Callable[[GanPair], Any], Any]] = {
 }
 
 
+@pytest.mark.release(in_ci=9)
+@pytest.mark.slow
 @pytest.mark.parametrize("path", NETWORKS)
 def test_each_setting_of_the_networks_has_its_effect(path):
     value, found, expected = NETWORKS[path]
@@ -190,6 +192,7 @@ def test_a_lazy_penalty_comes_seldom_and_weighs_as_much_on_the_whole():
     assert set(weights) == {0.0, 2.0} and np.mean(weights) == pytest.approx(0.5, abs=0.06)
 
 
+@pytest.mark.slow
 def test_the_spectral_norm_of_each_layer_of_the_discriminator_is_one():
     pair = pair_of("regularisation.spectral_norm", True, model=TINY)
     for _ in range(50):

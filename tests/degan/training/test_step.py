@@ -110,6 +110,7 @@ CASES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("loss", "updates", "model", "algorithm", "r1", "gp"), CASES)
 def test_training_is_that_of_plain_torch(loss, updates, model, algorithm, r1, gp):
     settings = experiment(loss, model, r1, gp, mode={"updates": updates}, **(DESCENT if algorithm == "sgd" else {}))
@@ -245,6 +246,7 @@ def test_the_average_takes_what_its_decay_leaves_of_a_step(decay):
 # --- a step whose two networks are on different workers --------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", LOSSES)
 def test_a_step_in_pieces_is_that_of_plain_torch(loss):
     settings = experiment(loss, "dcgan", r1=0.7)
@@ -332,6 +334,7 @@ def mean_of(gradients):
     return [[sum(values) / len(gradients) for values in zip(*gradients, strict=True)]] * len(gradients)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("exchange", "updates"),
     [("gradients", "simultaneous"), ("parameters", "simultaneous"), ("parameters", "alternating")],
@@ -379,6 +382,7 @@ def test_a_synchronous_exchange_is_plain_torch_on_the_mean(exchange, updates):
         assert_follows(of_pair(pair), tensors(plains[0].networks()), began)
 
 
+@pytest.mark.slow
 def test_a_federated_round_is_the_weighted_mean_of_plain_trainings():
     """Weights and running statistics are averaged alike; the average takes a round as its two local steps."""
     workers, rounds, local_steps, samples = 2, 2, 2, (30, 10)

@@ -65,6 +65,8 @@ def measured(setup):
 # --- optimisers -------------------------------------------------------------------------------------
 
 
+@pytest.mark.release(in_ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMISERS)
 def test_any_optimiser_gives_the_weights_of_the_plain_loop_also_across_a_checkpoint(name, tmp_path):
     first, resumed = (set_up(optimiser=OPTIMISERS[name]) for _ in range(2))
@@ -73,6 +75,8 @@ def test_any_optimiser_gives_the_weights_of_the_plain_loop_also_across_a_checkpo
     assert torch.equal(weights(train(resumed, 4)), expected)
 
 
+@pytest.mark.release(in_ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["AdamW", "Adagrad", "Rprop", "NAdam"])
 def test_a_worker_that_joins_gets_the_state_of_the_optimiser(name):
     giver, taker = train(set_up(optimiser=OPTIMISERS[name]), 3), set_up(optimiser=OPTIMISERS[name])
@@ -86,6 +90,8 @@ def test_a_worker_that_joins_gets_the_state_of_the_optimiser(name):
     assert torch.equal(weights(train(taker, 5)), weights(giver))
 
 
+@pytest.mark.release(in_ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("block", "make"),
     [
@@ -103,6 +109,7 @@ def test_the_optimisers_of_the_settings_are_those_of_torch(block, make, tmp_path
     torch.testing.assert_close(weights(train(resumed, 4)), expected, rtol=1e-6, atol=1e-7)
 
 
+@pytest.mark.slow
 def test_a_schedule_scales_the_rate_of_each_group():
     def optimiser(model, share=1.0):
         groups = [{"params": model[0].parameters(), "lr": 0.02 * share}, {"params": model[2].parameters()}]
@@ -114,6 +121,7 @@ def test_a_schedule_scales_the_rate_of_each_group():
     assert torch.equal(weights(train(scaled, 3)), weights(expected))
 
 
+@pytest.mark.slow
 def test_local_tensors_learn_by_the_custom_optimiser_and_their_state_is_not_sent():
     whole = set_up(optimiser=OPTIMISERS["AdamW"])
     local = set_up({"keep_local": ["model.2"]}, optimiser=OPTIMISERS["AdamW"])
@@ -121,6 +129,7 @@ def test_local_tensors_learn_by_the_custom_optimiser_and_their_state_is_not_sent
     assert local.learner.sizes["classifier.optimiser_state"] == 1 + 2 * (4 * 8 + 8) + 2
 
 
+@pytest.mark.slow
 def test_workers_that_share_a_learner_keep_their_own_optimiser_state():
     setup, expected = (train(set_up(optimiser=OPTIMISERS["RMSprop"]), 2) for _ in range(2))
     bring_back, position = setup.learner.stash_state(), setup.shard.state()
@@ -131,6 +140,7 @@ def test_workers_that_share_a_learner_keep_their_own_optimiser_state():
     assert torch.equal(weights(train(setup, 2)), weights(train(expected, 2)))
 
 
+@pytest.mark.slow
 def test_sparse_adam_changes_only_the_rows_of_the_batch():
     setup = set_up(
         model=lambda: nn.Embedding(10, 2, sparse=True),
@@ -142,6 +152,7 @@ def test_sparse_adam_changes_only_the_rows_of_the_batch():
     assert (weights(train(setup, 3)) != before).tolist() == [True] * 6 + [False] * 14
 
 
+@pytest.mark.slow
 def test_a_scheduler_that_nobody_steps_is_named_and_leaves_the_rate(caplog):
     def optimiser(parameters):
         return torch.optim.lr_scheduler.LambdaLR(OPTIMISERS["SGD"](parameters), lambda step: step / 9).optimizer
@@ -150,6 +161,7 @@ def test_a_scheduler_that_nobody_steps_is_named_and_leaves_the_rate(caplog):
     assert torch.equal(found, weights(train(set_up(optimiser=OPTIMISERS["SGD"]), 2))) and "scheduler" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_checkpoint_of_another_optimiser_is_refused(tmp_path):
     checkpoint = saved_and_read(train(set_up(optimiser=OPTIMISERS["AdamW"]), 3), tmp_path)
     for other in (OPTIMISERS["SGD"], None):
@@ -166,6 +178,8 @@ ITEMS = [
 ]
 
 
+@pytest.mark.release(in_ci=6)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "dataset"),
     [
@@ -213,6 +227,7 @@ def test_collate_fn_makes_the_batches_of_training_and_evaluation():
     assert measured(setup) == {"loss": 5}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "loss", [F.cross_entropy, nn.CrossEntropyLoss(), lambda m, batch: F.cross_entropy(m(batch[0]), batch[1])]
 )
@@ -228,6 +243,7 @@ def test_cross_entropy_as_a_custom_loss_is_the_built_in_classifier(loss):
     assert measured(custom)["loss"] == pytest.approx(expected["loss"])
 
 
+@pytest.mark.slow
 def test_the_short_form_takes_any_targets_beside_model_and_classifier():
     expected = weights(train(set_up(), 3))
     beside_classifier = set_up(
@@ -246,6 +262,7 @@ class Weighted(nn.Module):
         return self.weight * F.mse_loss(a, b)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("loss", "warning"),
     [
@@ -261,6 +278,7 @@ def test_other_spellings_of_a_loss_train_alike_and_name_what_is_left_out(loss, w
     assert warning in caplog.text and bool(warning) == bool(caplog.text)
 
 
+@pytest.mark.slow
 def test_a_custom_loss_gets_the_outputs_of_a_classifier_as_they_are():
     seen = []
     parts = {"model": None, "dataset": (INPUTS, (TARGETS > 0).long())}
@@ -286,6 +304,7 @@ def test_a_split_by_classes_reads_the_labels_of_the_items():
 # --- metrics ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_metrics_are_means_over_the_test_samples_in_evaluation_mode():
     def model():
         return nn.Sequential(nn.Dropout(0.5), tasks.model())
@@ -296,11 +315,13 @@ def test_metrics_are_means_over_the_test_samples_in_evaluation_mode():
     assert found == pytest.approx({"mae": float(errors.abs().mean()), "loss": float(errors.square().mean())})
 
 
+@pytest.mark.slow
 def test_a_metric_that_is_nan_for_some_cases_is_named(caplog):
     set_up(metrics=lambda model, batch: {"dice": torch.where(batch[1] == TARGETS[96], torch.nan, 1.0)})
     assert "dice is NaN for some cases" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_loss_that_draws_noise_or_differentiates_is_measured_alike_each_time():
     def loss(model, batch):
         points = torch.randn(8, 4, requires_grad=True)
@@ -310,6 +331,8 @@ def test_a_loss_that_draws_noise_or_differentiates_is_measured_alike_each_time()
     assert measured(setup) == measured(setup)
 
 
+@pytest.mark.release(in_ci=6)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "stated", "better"),
     [
@@ -352,6 +375,7 @@ def other_base():
     return network
 
 
+@pytest.mark.slow
 def test_frozen_parameters_are_in_no_vector_and_no_checkpoint(tmp_path):
     first, resumed = set_up(model=Adapted), set_up(model=Adapted)
     checkpoint = saved_and_read(train(first, 3), tmp_path)
@@ -366,6 +390,7 @@ def test_frozen_parameters_are_in_no_vector_and_no_checkpoint(tmp_path):
         other.restore(checkpoint)
 
 
+@pytest.mark.slow
 def test_the_base_of_a_module_object_is_saved_once(tmp_path):
     first = train(set_up(model=Adapted()), 3)
     checkpoint, other = saved_and_read(first, tmp_path), set_up(model=other_base)
@@ -373,6 +398,7 @@ def test_the_base_of_a_module_object_is_saved_once(tmp_path):
     assert "classifier.base.weight" not in checkpoint.model and torch.equal(weights(other), weights(first))
 
 
+@pytest.mark.slow
 def test_a_frozen_parameter_that_the_loss_changes_is_in_the_checkpoint(tmp_path):
     def loss(model, batch):
         model.base.weight.data.mul_(0.9)
@@ -393,6 +419,7 @@ def changing_keys(model, batch):
     return {f"mae{len(batch[0])}": 1.0}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("parts", "words"),
     [
@@ -446,6 +473,7 @@ def test_settings_that_cannot_work_are_named(settings, key):
         set_up({"peers": 2} | settings, optimiser=OPTIMISERS["LBFGS"])
 
 
+@pytest.mark.slow
 def test_the_trial_leaves_no_trace():
     setup = set_up(model=lambda: nn.Sequential(nn.BatchNorm1d(4), tasks.model()), optimiser=OPTIMISERS["AdamW"])
     norm = setup.learner.modules["classifier"][0]

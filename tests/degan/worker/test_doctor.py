@@ -102,6 +102,7 @@ def test_a_node_that_has_to_be_fixed_and_then_is(call):
         assert call([url])[0] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(60)
 def test_nodes_are_looked_at_together(call):
     """Twenty silent nodes, one after the other, would take longer than the timeout of this test."""
@@ -157,6 +158,7 @@ def test_a_data_set_that_is_not_here(call, tmp_path):
     assert outcome[0] == 0 and host(outcome, "data")[0] == "warn" and not (tmp_path / "MNIST").exists()
 
 
+@pytest.mark.slow
 def test_a_folder_of_pictures(call, tmp_path, monkeypatch):
     monkeypatch.setenv("DEGAN_CACHE", str(tmp_path / "cache"))
     root = make(tmp_path / "mine", *[f"Training/{name}/{n}.png" for name in "ab" for n in range(16)], "valid/a/1.png")
@@ -185,6 +187,7 @@ def test_a_gpu_that_is_not_here(call):
     assert host(outcome, "device")[0] == "ok" and f"auto: {expected} would be used" in host(outcome, "device")[1]
 
 
+@pytest.mark.slow
 def test_where_the_run_folder_will_be(call, tmp_path):
     (tmp_path / "file").touch()
     outcome = call(1, "--json", "--out", str(tmp_path / "file"))
@@ -193,12 +196,14 @@ def test_where_the_run_folder_will_be(call, tmp_path):
     assert state == "ok" and str(tmp_path) in seen and not (tmp_path / "new").exists()
 
 
+@pytest.mark.slow
 def test_a_disk_that_is_too_small(call):
     outcome = call(1, "--json", "--set", f"run.keep_checkpoints={2**50}")
     assert outcome[0] == 2 and "free in" in host(outcome, "disk")[1] and host(outcome, "disk")[0] == "fail"
     assert host(call(1, "--json", "--set", "run.checkpoint_every=0"), "disk")[0] == "ok"
 
 
+@pytest.mark.slow
 def test_memory_that_is_too_small(call):
     """The backlog of these settings is larger than the memory of any host."""
     huge = ["--set", "bus.unbounded_backlog=1000000000000", "--set", "mode.slack=null"]
@@ -261,6 +266,7 @@ def test_a_password_is_nowhere(call, server):
     assert code == 2 and "heim" not in table + text
 
 
+@pytest.mark.slow
 def test_the_redis_that_the_launcher_would_start(call, monkeypatch, capsys, tmp_path):
     for kind in launch_servers.KINDS:
         described = launch_servers.find(kind).about()
@@ -283,6 +289,7 @@ def test_by_its_own_command(tmp_path, capsys):
     assert {row["check"] for row in found} == {"settings", "data", "networks", "device", "redis", "memory", "disk"}
 
 
+@pytest.mark.slow
 def test_every_experiment_that_comes_along_can_be_checked():
     """The networks, and with them the needs of a node, follow from the settings alone."""
     for path in sorted(Path(EXPERIMENTS).glob("*.yaml")):

@@ -35,6 +35,7 @@ def ends(code: int):
     return lambda own, log, process: log.write(f"ends with {code}\n") and code
 
 
+@pytest.mark.slow
 def test_each_worker_has_its_log_and_its_exit_code(told):
     codes, logs = told(a=ends(0), b=ends(3))
     assert codes == {"a": [0], "b": [3]}

@@ -80,6 +80,7 @@ def open_site(processes, tmp_path):
             worker.kill()
 
 
+@pytest.mark.release(in_ci=["direct", "leader", "diloco"])
 @pytest.mark.parametrize("name", MODES)
 def test_a_newcomer_trains_with_the_others_and_resumes_with_those_who_are_there(open_site, name):
     site = open_site(*MODES[name])

@@ -54,6 +54,7 @@ def make(tmp_path):
         yield new
 
 
+@pytest.mark.release(in_ci=["partial_exchange", "federated", "gossip", "multi_discriminator"])
 @pytest.mark.parametrize("mode", MODES)
 def test_two_of_three_begin_and_the_third_joins(make, mode):
     """The run has no end of its own, or the first two could finish before the third is there."""
@@ -77,6 +78,7 @@ def test_two_of_three_begin_and_the_third_joins(make, mode):
     assert codes == [0, 0, 0], "\n".join(worker.text for worker in run.started)
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize("mode", ["partial_exchange", "federated"])
 def test_a_seat_is_added_between_two_runs(make, mode):
     run, open_node = make(mode)

@@ -160,6 +160,7 @@ def test_the_experiment_of_this_folder_or_of_the_variable(run, tmp_path, monkeyp
     assert code == 0 and f"the experiment is that of {tmp_path / 'named.yaml'}" in text
 
 
+@pytest.mark.slow
 def test_a_whole_run_with_no_option(run, tmp_path, monkeypatch):
     monkeypatch.delenv("DEGAN_CONFIG", raising=False)
     experiment(tmp_path, "experiment", mode="local")
@@ -172,6 +173,7 @@ def test_a_whole_run_with_no_option(run, tmp_path, monkeypatch):
     assert (tmp_path / "runs" / "experiment" / "w0" / "log.txt").read_text() == text
 
 
+@pytest.mark.slow
 def test_quiet_and_json(run, tmp_path):
     code, text = run(*local(tmp_path), "--out", tmp_path / "quiet", "--quiet")
     assert code == 0 and "starting" not in text and "finished after 4 steps" in text
@@ -237,6 +239,7 @@ def test_a_folder_whose_name_is_no_utf8(run, tmp_path):
     assert "is not valid UTF-8; choose another --out" in text
 
 
+@pytest.mark.slow
 def test_a_file_in_the_place_of_a_folder_or_the_other_way_round(run, tmp_path):
     (tmp_path / "out" / "w0" / "pid").mkdir(parents=True)
     text = refused(run(*local(tmp_path), "--out", tmp_path / "out"))
@@ -266,6 +269,7 @@ def test_a_dry_run_writes_nothing(run, tmp_path):
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.slow
 def test_a_dry_run_tells_what_is_in_the_data(run, tmp_path, monkeypatch):
     monkeypatch.setenv("DEGAN_CACHE", str(tmp_path / "cache"))
     root = make(tmp_path / "mine", *[f"{name}/{number}.png" for name in "ab" for number in range(20)])
@@ -278,6 +282,7 @@ def test_a_dry_run_tells_what_is_in_the_data(run, tmp_path, monkeypatch):
     assert f"{root}/b/3.png is not a readable image" in refused(run(*local(tmp_path), *words))
 
 
+@pytest.mark.slow
 def test_a_run_and_what_it_leaves(run, tmp_path):
     out = tmp_path / "out"
     code, text = run(*local(tmp_path, "run.snapshot_every=2"), "--out", out)
@@ -302,6 +307,7 @@ def test_a_run_and_what_it_leaves(run, tmp_path):
     assert code == 0 and "skipping a damaged checkpoint" in text and "after 6 steps" in text
 
 
+@pytest.mark.slow
 def test_local_training_goes_on_as_if_it_had_never_stopped(run, tmp_path):
     for updates in ("simultaneous", "alternating"):
         words = local(tmp_path, f"mode.updates={updates}", "run.checkpoint_every=2", "data.batch_size=400")
@@ -318,6 +324,7 @@ def test_local_training_goes_on_as_if_it_had_never_stopped(run, tmp_path):
 # --- the others --------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_redis_that_cannot_be_reached(run, tmp_path):
     port, out = free_port(), tmp_path / "out"
     file = experiment(tmp_path, "unreachable", [f"redis://:secret@127.0.0.1:{port}", "redis://127.0.0.1:1"])
@@ -336,6 +343,7 @@ def test_a_peer_that_does_not_come(run, tmp_path, redis_url):
     refused(run(1, "--config", file, "--out", tmp_path / "out", "--set", "connect_timeout_s=1"))
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize(
     "same_folder",
     [pytest.param(True, id="same folder"), pytest.param(False, id="another folder", marks=pytest.mark.slow)],
@@ -360,6 +368,7 @@ def test_a_folder_in_use_names_the_host_of_the_worker_there(tmp_path):
             home.lock(tmp_path, 0)
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize(
     ("same_folder", "is_frozen"),
     [
@@ -389,6 +398,7 @@ def test_a_number_is_taken_over(tmp_path, workers, redis_url, same_folder, is_fr
     assert (second.end(), other.end()) == (0, 0), second.text + other.text
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize(
     ("override", "key"),
     [
@@ -408,6 +418,7 @@ def test_workers_with_different_settings(tmp_path, workers, redis_url, override,
     assert not (tmp_path / "out" / "experiment.yaml").exists()
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize(
     "number",
     [

@@ -93,6 +93,7 @@ def test_a_name_that_compose_does_not_take():
     assert found["name"] == "my-run" and found["services"]["worker-0"]["image"] == "degan-my-run"
 
 
+@pytest.mark.slow
 def test_names_and_paths_that_yaml_would_read_as_something_else(tmp_path):
     assert [content_of(f"name='{name}'")["name"] for name in ("no", "007", "1e3")] == ["no", "007", "1e3"]
     assert write(tmp_path / "run", mounts=["/my #1 {pictures}:/data, all"]) == 0

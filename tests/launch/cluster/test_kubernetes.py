@@ -18,6 +18,7 @@ def write(out, name: str = "eight", mounts=(), gpus: int = 0, workers: int = 8, 
     return kubernetes.run("smoke", "me/degan:1", str(out), workers, [f"name={name}"], mounts, gpus, code)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", ["1.29", kubernetes_validate.latest_version().rpartition(".")[0]])
 def test_eight_workers_by_the_schemas(tmp_path, capsys, version):
     out = tmp_path / "eight.yaml"

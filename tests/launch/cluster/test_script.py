@@ -30,6 +30,7 @@ def test_slurm(capsys):
     assert Path("run/project/models/net.py").exists() and "models/net.py" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_compose():
     assert main(["compose", "--out", "run", *SCRIPT]) == 0
     worker = yaml.safe_load(Path("run/compose.yaml").read_text())["services"]["worker-1"]

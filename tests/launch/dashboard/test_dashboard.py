@@ -56,6 +56,7 @@ def append(folder: Path, step: int) -> None:
         file.write(json.dumps(stats_line(0, step)) + "\n")
 
 
+@pytest.mark.slow
 def test_all_runs_and_each_of_them(client, runs):
     answer = client.get("/")
     page = Page(answer.text)
@@ -78,6 +79,7 @@ def test_all_runs_and_each_of_them(client, runs):
     assert "EventSource" in client.get("/live.js").text
 
 
+@pytest.mark.slow
 def test_a_folder_that_is_deleted_has_no_runs(client, runs):
     shutil.rmtree(runs)
     assert client.get("/").status_code == 200 and client.get("/runs/one/").status_code == 404
@@ -95,6 +97,7 @@ def test_a_follower_that_is_closed_writes_nothing_more(tmp_path, monkeypatch):
     assert not follower.folder.exists()
 
 
+@pytest.mark.slow
 def test_ticked_runs_are_compared(client):
     assert "Settings that differ" in client.get("/compare?run=one&run=three").text
     assert client.get("/compare?run=one").status_code == client.get("/compare?run=one&run=one").status_code == 400
@@ -126,6 +129,7 @@ def test_changes_arrive_and_a_run_may_be_deleted_while_it_is_watched(address, ru
         assert next(line for line in lines if line.startswith(b"event")) == b"event: gone\n"
 
 
+@pytest.mark.slow
 def test_many_watchers_cost_one_reading(runs, monkeypatch):
     found, read, seen = RunCache([runs]), run_cache.RunReader.read, []
     monkeypatch.setattr(run_cache, "LOOK_S", 60.0)
@@ -139,6 +143,7 @@ def test_many_watchers_cost_one_reading(runs, monkeypatch):
     assert found.page("two") is two and found.page("one") is not one
 
 
+@pytest.mark.slow
 def test_a_page_that_is_slow_to_draw_has_its_state_at_once_and_its_charts_later(runs, monkeypatch):
     clock = [0.0]
     costs = itertools.count(step=10 * run_cache.RENDER_BUDGET_S)
@@ -154,6 +159,7 @@ def test_a_page_that_is_slow_to_draw_has_its_state_at_once_and_its_charts_later(
     assert "1,010" in page.parts()["workers"].html
 
 
+@pytest.mark.slow
 def test_the_list_has_its_rows_as_they_are_read_and_the_newest_run_first(runs, monkeypatch):
     clock, glance, read = [0.0], run_cache.read_latest, []
 
@@ -175,6 +181,7 @@ def test_the_list_has_its_rows_as_they_are_read_and_the_newest_run_first(runs, m
     assert later["run-two"] == first["run-two"] and later["count"].html == "2 runs" and not later["run-one"].html
 
 
+@pytest.mark.slow
 def test_a_run_whose_workers_are_killed_is_no_longer_running(runs):
     """No file changes."""
     append(runs / "one", 500)
@@ -185,6 +192,7 @@ def test_a_run_whose_workers_are_killed_is_no_longer_running(runs):
     assert "Running" not in found.overview()["run-one"].html + found.page("one").parts()["state"].html
 
 
+@pytest.mark.slow
 def test_a_run_without_samples_has_its_curve_and_any_name_has_its_page(client, runs):
     folder = make_run(runs / os.fsdecode(b"r\xff #?"))
     for path in folder.glob("*.png"):
@@ -197,6 +205,7 @@ def test_a_run_without_samples_has_its_curve_and_any_name_has_its_page(client, r
 # --- refused requests -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_no_path_leads_out_of_the_runs(client, runs, tmp_path):
     (tmp_path / "secret").write_text("secret")
     (runs / "one" / "notes.txt").write_text("secret")
@@ -223,6 +232,7 @@ def test_no_path_leads_out_of_the_runs(client, runs, tmp_path):
     assert client.get(f"/compare?{'run=x&' * 9_000}").status_code in (400, 404)
 
 
+@pytest.mark.slow
 def test_texts_of_a_run_are_no_markup(client, runs):
     folder = runs / MARKUP.replace("/", "")
     make_run(folder)
@@ -235,6 +245,7 @@ def test_texts_of_a_run_are_no_markup(client, runs):
     assert "10:00:00 &lt;img" in answer.text and "secret" not in answer.text
 
 
+@pytest.mark.slow
 def test_beyond_this_machine_a_token_is_needed(runs):
     with TestClient(server.build(RunCache([runs]), token="right")) as client:
         for path in ("/", "/runs/one/", "/events", "/live.js", "/?token=wrong", "/?token=", "/?token=%C3%A4"):
@@ -254,6 +265,7 @@ def test_the_address_for_others_names_this_machine(runs, monkeypatch, capsys):
     assert re.match(rf"http://{socket.gethostname()}:\d+/\?token=.{{20}}", capsys.readouterr().out)
 
 
+@pytest.mark.slow
 def test_two_pages_on_two_ports_of_a_host_keep_their_tokens(runs):
     """A browser gives the cookies of a host to all of its ports; two tunnels of ssh end at one host, too."""
     first, second = (
@@ -270,6 +282,7 @@ def test_two_pages_on_two_ports_of_a_host_keep_their_tokens(runs):
     assert first.get("/").status_code == second.get("/").status_code == 200
 
 
+@pytest.mark.slow
 def test_a_page_of_another_site_cannot_read_by_a_name_of_its_own(runs):
     with TestClient(server.build(RunCache([runs]), hosts=["127.0.0.1"]), base_url="http://127.0.0.1") as client:
         assert client.get("/").status_code == 200
@@ -289,7 +302,7 @@ def test_a_folder_that_is_not_there_and_a_port_that_is_taken(runs):
 # --- in a browser -----------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium")
 def test_a_run_is_watched_in_a_browser_while_it_trains(tmp_path):
     """The page follows a run without being loaded again; the slider, the choice and the keys work."""

@@ -202,6 +202,7 @@ def test_the_hosts_are_copied_at_once(tmp_path):
     places.fetch(tmp_path, [Slow("a", "a"), Slow("b", "b")], {"a": "there", "b": "there"}, parts, Output())
 
 
+@pytest.mark.slow
 def test_a_run_in_the_folder_where_a_person_stands_is_gathered_there(tmp_path, monkeypatch):
     run, here = make_run(tmp_path / "there"), tmp_path / "here"
     here.mkdir()
@@ -335,7 +336,7 @@ def test_a_script_on_hosts_keeps_its_output_and_its_files(sshds, tmp_path):
     shutil.rmtree(sshds.home / ".degan")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @needs_sshd
 def test_ctrl_c_saves_and_the_run_goes_on_where_it_was(sshds, tmp_path):
     words = ("--set", "name=hosts-b", "--set", "run.steps=800", "--set", "run.evaluate_every=0")
@@ -376,7 +377,7 @@ def test_a_host_that_refuses_is_one_line(sshds, tmp_path):
     assert "host0: " in refused("--ssh", f"ssh -F {sshds.config} -o Port=1")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @needs_sshd
 def test_own_networks_on_two_hosts_and_those_that_do_not_fit(sshds, tmp_path):
     settings = ("name=hosts-c", "run.steps=20", "run.evaluate_every=0", "run.snapshot_every=0")
@@ -395,7 +396,7 @@ def test_own_networks_on_two_hosts_and_those_that_do_not_fit(sshds, tmp_path):
     assert not list((sshds.home / ".degan").glob("packages-*"))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @needs_sshd
 def test_a_run_on_hosts_is_stopped_and_collected_by_its_folder_here(sshds, tmp_path):
     words = ("--set", "name=hosts-d", "--set", "run.steps=100000", "--set", "run.evaluate_every=0")

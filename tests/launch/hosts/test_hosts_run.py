@@ -143,6 +143,7 @@ def test_the_reason_of_a_worker_comes_before_its_folder_goes(launch):
     assert launch.left == []
 
 
+@pytest.mark.release
 def test_a_run_that_is_stopped_goes_on_with_the_project_as_it_is_then(launch):
     (launch.folder / "mine.py").write_text("import nets\ndef at_sync(point): pass\n")
     (launch.folder / "nets").mkdir()

@@ -88,6 +88,7 @@ def test_a_newcomer_joins_a_secured_run_on_a_members_redis(processes, tmp_path, 
                 one.kill()
 
 
+@pytest.mark.release(in_ci=["tls"])
 @pytest.mark.parametrize("encryption", [pytest.param("tls", marks=needs_tls), "key", "off"])
 @pytest.mark.slow
 def test_a_newcomer_joins_a_run_on_hosts_and_ends_with_it(tmp_path, encryption):

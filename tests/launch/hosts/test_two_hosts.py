@@ -71,7 +71,7 @@ def page_of(folder: Path) -> str:
     return Page(report.write_report(folder).read_text(encoding="utf-8")).text
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.skipif(not CAN_MAKE_HOSTS, reason="network namespaces need Linux, root and iproute2")
 def test_two_hosts_leave_two_folders_that_become_one_run(hosts, tmp_path, capsys):
     peers = [f"redis://:secret@{hosts.address(k)}:6379" for k in (0, 1)]

@@ -10,6 +10,7 @@ import redis
 from launch.local.fake import serving
 
 
+@pytest.mark.slow
 def test_a_large_payload_reaches_fakeredis_in_one_piece_and_comes_back(monkeypatch):
     # fakeredis copies all that it has for each piece, so many pieces take quadratic time.
     kind = type(fakeredis.FakeRedis().connection_pool.make_connection()._connect())

@@ -272,6 +272,7 @@ def test_kill_9_of_the_launcher_leaves_no_child_and_no_socket(launch, tmp_path, 
     assert not folder.exists()
 
 
+@pytest.mark.release(in_ci=3)
 @linux
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGHUP, 129)])
 def test_workers_stop_together_when_asked(launch, tmp_path, way, number, code):
@@ -351,6 +352,7 @@ def test_servers_stay_up_for_a_worker_restarted_by_hand(launch, tmp_path):
             restarted.kill()
 
 
+@pytest.mark.release(in_ci=2)
 @pytest.mark.parametrize("code", [1, 2])
 def test_a_failing_worker_stops_all_and_is_shown_last(launch, tmp_path, code):
     run = launch(todo={"0": "wait", "1": f"exit {code}"})
@@ -393,6 +395,7 @@ def test_with_log_json_each_line_is_an_object_and_the_log_is_text(launch, tmp_pa
 # --- two starts of one folder -------------------------------------------------------------------
 
 
+@pytest.mark.release(in_ci=1)
 @linux
 def test_a_second_start_is_refused_and_leaves_the_first_alone(launch, tmp_path):
     first = launch(todo={"0": "wait"})
@@ -406,6 +409,7 @@ def test_a_second_start_is_refused_and_leaves_the_first_alone(launch, tmp_path):
     assert "w0 finished" in words_of(first) and "w1 finished" in words_of(first)
 
 
+@pytest.mark.release(in_ci=1)
 @linux
 def test_the_folder_of_a_killed_launcher_is_free_at_once(launch):
     first = launch(todo={"0": "wait", "1": "deaf"})
@@ -415,6 +419,7 @@ def test_the_folder_of_a_killed_launcher_is_free_at_once(launch):
     assert second.end() == 0, second.text
 
 
+@pytest.mark.release(in_ci=1)
 def test_of_two_starts_at_once_one_trains(launch):
     both = [launch(), launch()]
     assert sorted(one.end() for one in both) == [0, 2], "".join(one.text for one in both)
@@ -440,6 +445,7 @@ def test_missing_data_leaves_a_folder_as_it_was(launch, tmp_path):
     assert [file.name for file in (tmp_path / "run").iterdir()] == ["notes.txt"]
 
 
+@pytest.mark.release(in_ci=1)
 def test_refusals(launch, tmp_path):
     refused(launch("--set", "mode.slak=2"), "did you mean 'slack'?")
     refused(launch("--port", "65535"), "expected 2 ports between 1 and 65535")
@@ -451,6 +457,7 @@ def test_refusals(launch, tmp_path):
     refused(launch(), "cannot write to run: not a folder; choose another --out")
 
 
+@pytest.mark.release(in_ci=["isolated"])
 def test_an_existing_run_is_refused_and_resumed(launch, tmp_path):
     assert launch().end() == 0
     before = (tmp_path / "run/experiment.yaml").read_bytes()

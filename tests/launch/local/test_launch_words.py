@@ -79,6 +79,7 @@ def test_a_run_on_hosts_holds_its_folder(monkeypatch, tmp_path, capsys):
     assert capsys.readouterr().err.count("run is in use by process") == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "file", "written"),
     [

@@ -163,6 +163,7 @@ def go_on(folder: Path, *words: str, resume: bool = True) -> LocalPlan:
     return plan.make("smoke", str(folder), overrides=["run.steps=40", *words], resume=resume)
 
 
+@pytest.mark.slow
 def test_a_run_goes_on_with_its_own_settings(run, no_search):
     assert go_on(run).resume and go_on(run, "run.steps=41").experiment.run.steps == 41
     for words, said in (

@@ -43,7 +43,7 @@ def weights_after(folder: Path, *options: str) -> list[bytes]:
     return [(folder / f"w{number}/checkpoints/000006/model.safetensors").read_bytes() for number in range(3)]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_workers_learn_the_same_in_any_kind_of_process(tmp_path):
     apart = weights_after(tmp_path / "isolated", "--isolated")
     assert weights_after(tmp_path / "forks") == apart

@@ -30,6 +30,7 @@ def states(folder, capsys) -> dict[int, str]:
     return {one["worker"]: one["state"] for one in json.loads(capsys.readouterr().out)["workers"]}
 
 
+@pytest.mark.slow
 def test_how_far_each_worker_is(run, capsys):
     assert states(run, capsys) == {0: "finished", 1: "stopped"}
     with lock.held(run, print):

@@ -124,6 +124,7 @@ def refuse(*words):
     raise UsageError("the disk is full")
 
 
+@pytest.mark.release(in_ci=3)
 @pytest.mark.parametrize(
     ("compared", "why"),
     [
@@ -170,7 +171,7 @@ def test_the_runs_of_a_sweep_on_hosts_and_as_jobs(commands, tmp_path, capsys):
     assert (out / "seed=1" / "words").read_text().endswith(" --resume")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_sweep_that_is_killed_goes_on_with_what_is_missing(commands, tmp_path):
     out, code = (
         tmp_path / "sweep",
@@ -298,7 +299,7 @@ def test_a_folder_of_something_else(commands, tmp_path):
     assert not (tmp_path / "new").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_sweep_of_real_runs(tmp_path):
     words = ["sweep", "smoke", "--grid", "mode.parts=1,4", "--set", "run.steps=20", "--out", str(tmp_path / "sweep")]
     command = [sys.executable, "-m", "launch", *words]
@@ -307,6 +308,7 @@ def test_a_sweep_of_real_runs(tmp_path):
     assert "parts=4" in ended.stdout and (tmp_path / "sweep" / "parts=1" / "report.html").is_file()
 
 
+@pytest.mark.slow
 def test_a_sweep_over_algorithms_and_their_settings(tmp_path):
     code = tmp_path / "my.py"
     base = "from degan.algorithms import *\nclass A(OnGraph):\n    beta: Fraction = 0.5\n"

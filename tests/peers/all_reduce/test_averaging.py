@@ -79,6 +79,7 @@ def test_a_variance_stays_positive(open_mean, codec, slack):
     for_all(2, work)
 
 
+@pytest.mark.release(in_ci=2)
 @pytest.mark.slow
 @pytest.mark.parametrize(("codec", "slack"), [("raw", 0), ("bfloat16", 0), ("raw", 1), ("bfloat16", 2)])
 def test_a_worker_that_starts_again_gets_the_values_and_contributes(open_mean, codec, slack):

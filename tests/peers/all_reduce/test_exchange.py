@@ -64,6 +64,7 @@ def test_a_part_moves_by_its_mean_minus_what_was_sent_slack_rounds_later(parts, 
     np.testing.assert_allclose(found[0][1], INITIAL + total / SEATS, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("parts", "slack"), [(1, 0), (1, 2), (2, 1)])
 @pytest.mark.parametrize("codec", ["bfloat16", "float16", "int8"])
 def test_a_lossy_codec_keeps_updates_far_below_its_rounding_of_a_weight(codec, parts, slack):
@@ -97,6 +98,7 @@ def test_a_single_worker_applies_its_own_gradients_exactly():
     assert not applied[STEPS].any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reduce", ["mean", "sum"])
 @pytest.mark.parametrize("own", ["immediate", "delayed"])
 @pytest.mark.parametrize(("parts", "slack"), [(1, 2), (4, 0), (4, 2)])
@@ -127,6 +129,7 @@ def test_the_pending_gradients_are_those_that_are_not_applied_yet(codec):
     cluster.run(job, make=make)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchanged", ["parameters", "gradients"])
 @pytest.mark.parametrize("codec", ["raw", "int8"])
 def test_a_run_that_is_resumed_with_rounds_in_flight_continues_bitwise(exchanged, codec):

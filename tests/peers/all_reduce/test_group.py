@@ -72,6 +72,7 @@ def test_the_size_of_the_pool_changes_no_bit():
         POOL.resize(1)
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize("seats", [4, pytest.param(16, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("run_key", [None, os.urandom(32)], ids=["plain", "encrypted"])
 def test_a_worker_receives_two_models_less_its_share(redis_url, seats, run_key):
@@ -154,6 +155,7 @@ def test_what_a_codec_drops_stays_with_the_sender_or_the_owner(codec):
 WRITES = 11
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loses_node", [False, True])
 @pytest.mark.parametrize("write", range(WRITES + 1))
 def test_the_survivors_of_a_death_at_any_write_get_equal_results(write, loses_node):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 
+import pytest
 import redis
 from hypothesis import given
 from hypothesis import strategies as st
@@ -18,6 +19,7 @@ blobs = st.binary(max_size=40)
 places = st.tuples(st.sampled_from([KEY, OTHER]), names, st.integers(0, 2**64 - 1))
 
 
+@pytest.mark.slow
 @given(places, places, blobs, blobs, st.data())
 def test_an_entry_opens_in_its_own_place_only(one, other, header, payload, data):
     key, name, number = one
@@ -31,6 +33,7 @@ def test_an_entry_opens_in_its_own_place_only(one, other, header, payload, data)
     assert (cipher.open_entry(number, *mixed) is not None) == (tuple(mixed) in (encrypted, again))
 
 
+@pytest.mark.slow
 @given(names, names, blobs, st.data())
 def test_a_field_opens_whole_and_under_its_own_name(name, other, value, data):
     cipher = Cipher(KEY, "degan:r:0:a:state")

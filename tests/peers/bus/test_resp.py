@@ -64,6 +64,7 @@ class Pieces:
         return size
 
 
+@pytest.mark.slow
 @given(st.lists(values, min_size=1, max_size=5), st.lists(st.integers(1, 90), max_size=200), st.integers(1, 512))
 def test_any_split_of_the_stream_and_any_buffer_give_the_same_and_keep_it(said, sizes, buffer_bytes):
     pieces = Pieces(b"".join(map(written, said)), sizes)
@@ -73,6 +74,7 @@ def test_any_split_of_the_stream_and_any_buffer_give_the_same_and_keep_it(said, 
     assert [plain(value) for value in heard] == said
 
 
+@pytest.mark.slow
 @given(st.lists(streams, min_size=1, max_size=3), st.lists(st.integers(1, 200), max_size=100), st.integers(1, 2048))
 def test_entries_read_the_same_at_once_and_piece_by_piece(said, sizes, buffer_bytes):
     stream = b"".join(map(written, said))
@@ -91,6 +93,7 @@ def byte_by_byte(stream):
     return in_pieces(stream, [1] * len(stream))
 
 
+@pytest.mark.slow
 def test_a_damaged_answer_is_the_same_at_once_and_byte_by_byte(monkeypatch):
     """Each byte of an answer with entries is another one or is missing, and each limit is just too low."""
     items = [[b"1-0", [b"h", b"x" * 9, b"d", b"y" * 12]], [b"2-0", [b"h", b"", b"s", b"mac", b"d", b"z"]]]
@@ -343,6 +346,7 @@ def test_large_pieces_over_a_real_socket():
         receiver.close()
 
 
+@pytest.mark.slow
 def test_a_timeout_is_kept_by_the_kernel_and_is_an_error():
     waits_s = []
     for said in (b"", b":7", *[b"$20000\r\n" + bytes(300)] * 3):

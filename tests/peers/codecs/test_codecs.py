@@ -79,6 +79,7 @@ def allowed_error(name, codec, values):
     raise AssertionError(name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", VARIANTS)
 @given(values=vectors())
 def test_codecs_state_their_size_and_stay_close(name, values):
@@ -131,6 +132,7 @@ def test_a_non_finite_value_stays_visible(name, bad):
     assert np.isfinite(out).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOSSY)
 @given(values=vectors(max_size=200, elements=st.floats(width=32)))
 def test_a_non_finite_value_is_sent_and_not_kept(name, values):
@@ -154,6 +156,7 @@ def test_many_non_finite_values_do_not_poison_the_error_feedback(name, bad):
     assert np.isfinite(lossy.state()).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", VARIANTS)
 @given(steps=st.lists(vectors(max_size=200, elements=st.floats(-(2.0**99), 2.0**99, width=32)), min_size=1, max_size=8))
 def test_error_feedback_loses_nothing(name, steps):
@@ -209,6 +212,7 @@ def test_any_payload_of_the_right_size_is_read_or_refused(name, count, seed, one
         assert out.shape == (count,)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["float16", "bfloat16"])
 @given(st.lists(st.integers(0, 2**32 - 1), max_size=100), st.integers(0, 2**32), st.integers(0, 2500))
 def test_the_cast_changes_nothing_but_the_time(name, bits, seed, count):

@@ -64,6 +64,7 @@ def test_the_strongest_part_of_a_matrix_travels(rank):
     assert best <= np.linalg.norm(matrix - out) <= 1.15 * best
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32), st.sampled_from(RANKS), st.floats(-30, 30))
 def test_error_feedback_loses_nothing(seed, rank, size):
     lossy, produced, delivered = WithFeedback(LowRank(SHAPES, rank), SIZE), np.zeros(SIZE), np.zeros(SIZE)

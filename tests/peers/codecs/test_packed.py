@@ -61,6 +61,7 @@ def test_a_chunk_that_packs_to_its_own_length_is_read_as_it_is():
     np.testing.assert_array_equal(read[0], read[1])
 
 
+@pytest.mark.slow
 def test_workers_that_pack_agree_on_the_same_values_and_send_less():
     agreed, sent = [], []
     for codec in (PLAIN, CODEC):

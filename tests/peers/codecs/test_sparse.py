@@ -14,6 +14,7 @@ from peers.types import Slice
 from tests.support.feedback import WithFeedback
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(st.lists(st.integers(-4, 4).filter(bool), min_size=1, max_size=20), st.sampled_from([0.01, 0.2, 0.5, 1.0]))
 def test_topk_sends_every_position_in_the_end(gradient, fraction):

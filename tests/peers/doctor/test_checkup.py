@@ -308,6 +308,7 @@ def test_a_silent_server():
         assert "TLS handshake" in unreachable(f"rediss://127.0.0.1:{port}")[0]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(40)
 def test_a_server_that_stops_answering_is_not_asked_again():
     """All remaining questions share one time-out: fifteen would exceed the time-out of this test."""

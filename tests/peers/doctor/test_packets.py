@@ -13,6 +13,7 @@ from peers.doctor.node import InspectedNode
 from tests.support.checkups import findings, listener, only_pong, visit
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("answer", "state"),
     [

@@ -165,12 +165,13 @@ def test_every_round_of_a_draw_equals_the_reference(seed, monkeypatch):
     check(seed, monkeypatch)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("seed", LONG)
 def test_more_draws(seed, monkeypatch):
     check(seed, monkeypatch)
 
 
+@pytest.mark.release(in_ci=4)
 @pytest.mark.parametrize("seed", ON_REDIS)
 def test_draws_on_redis(seed, monkeypatch, redis_url):
     check(seed, monkeypatch, redis_url)

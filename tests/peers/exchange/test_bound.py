@@ -45,6 +45,7 @@ def test_a_wait_ends_when_the_last_clock_arrives():
     assert waiter_result == [(1, 2)]
 
 
+@pytest.mark.slow
 def test_waiting_is_logged_and_has_a_deadline():
     bound, roster, lines = begin(now=Time(12.0))
     roster.note(2, 1)
@@ -183,6 +184,7 @@ def test_a_clock_never_goes_back_within_a_membership():
     assert roster.peers[1].clock == 5
 
 
+@pytest.mark.slow
 @given(
     workers=st.integers(2, 5),
     slack=st.integers(0, 4),

@@ -87,6 +87,7 @@ def test_one_byzantine_worker_of_five_costs_at_most_a_quarter(exchange, rule):
         assert set(offenders) <= {"4"} and (attack != "nan" or offenders == {"4": 10}), attack
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchange", ["parameters", "gradients"])
 def test_the_mean_without_a_gate_bears_no_long_one(exchange):
     _, clean, _ = learn(exchange=exchange, norm_gate=0.0)
@@ -100,6 +101,7 @@ def test_the_mean_without_a_gate_bears_no_long_one(exchange):
     assert fleet.exchanges[0].stats()["dropped"]["gated"] == 10
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize("slack", [pytest.param(0, marks=pytest.mark.slow), 2])
 @pytest.mark.parametrize("rule", ["mean", *(pytest.param(rule, marks=pytest.mark.slow) for rule in robust.RULES)])
 def test_all_end_with_the_same_weights(rule, slack):
@@ -113,6 +115,7 @@ def test_all_end_with_the_same_weights(rule, slack):
             assert all("diverged" not in stats["dropped"] for stats in seen), codec
 
 
+@pytest.mark.slow
 @rules
 @pytest.mark.parametrize("codec", ["raw", "int8"])
 def test_replicas_that_exchange_gradients_stay_alike(rule, codec):
@@ -122,6 +125,8 @@ def test_replicas_that_exchange_gradients_stay_alike(rule, codec):
         np.testing.assert_array_equal(one, values[0])
 
 
+@pytest.mark.release(in_ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("exchange", ["parameters", "gradients"])
 @pytest.mark.parametrize(("codec", "parts", "slack"), [("raw", 1, 0), ("int8", 4, 2), ("topk", 2, 1)])
 def test_a_clean_run_is_the_same_with_the_gate_bit_by_bit(exchange, codec, parts, slack):

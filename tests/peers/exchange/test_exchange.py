@@ -70,6 +70,7 @@ def check_conserved(produced, delivered, kept, exact, own="immediate"):
             np.testing.assert_allclose(delivered[worker], expected, rtol=1e-5, atol=2e-3)
 
 
+@pytest.mark.slow
 @FLEETS
 @given(
     workers=st.integers(1, 4),
@@ -141,6 +142,7 @@ def agree(buses, size, steps, delays, parts=1, slack=0, codec="raw"):
     return [mine for mine, _ in results], alone.mean(axis=0)
 
 
+@pytest.mark.slow
 @FLEETS
 @given(
     workers=st.integers(1, 4),
@@ -161,6 +163,8 @@ def test_parameters_end_alike_and_at_the_mean(workers, size, parts, slack, codec
         np.testing.assert_allclose(mine[0], mean, rtol=1e-4, atol=1e-4)
 
 
+@pytest.mark.release(in_ci=9)
+@pytest.mark.slow
 @pytest.mark.parametrize("slack", [0, 2])
 @pytest.mark.parametrize("codec", ["raw", "float16", "int8", "topk", "sign"])
 def test_parameters_repeat_bit_by_bit_under_any_bound(slack, codec):
@@ -168,6 +172,7 @@ def test_parameters_repeat_bit_by_bit_under_any_bound(slack, codec):
     np.testing.assert_array_equal(*runs)
 
 
+@pytest.mark.release(in_ci=4)
 @pytest.mark.parametrize("server", ["fake_url", "redis_url"])
 @pytest.mark.parametrize(("parts", "slack", "codec"), [(1, 0, "raw"), (4, 2, "int8"), ("auto", 1, "topk")])
 def test_parameters_agree_on_redis(request, server, parts, slack, codec):
@@ -178,6 +183,7 @@ def test_parameters_agree_on_redis(request, server, parts, slack, codec):
     np.testing.assert_allclose(mine[0], mean, rtol=1e-4, atol=1e-4)
 
 
+@pytest.mark.release(in_ci=5)
 @pytest.mark.parametrize("server", ["fake_url", "redis_url"])
 @pytest.mark.parametrize(
     ("parts", "slack", "codec"),
@@ -244,6 +250,7 @@ def test_no_worker_leads_a_slow_one_by_more_than_the_bound():
     assert slack <= max(worst) <= slack + 1
 
 
+@pytest.mark.slow
 def test_a_worker_that_goes_silent_is_dropped_and_the_others_finish():
     rules = Options(slack=0, reduce="mean", lease_s=3.0, stall_timeout_s=3600.0)
     fleet = Fleet(memory_buses(3), make_layout(10), 10, rules)
@@ -309,6 +316,8 @@ def test_schedule_covers_everything_once_in_parts_rounds():
     )
 
 
+@pytest.mark.release(in_ci=9)
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["raw", "float16", "int8"])
 @pytest.mark.parametrize(("parts", "slack"), [(1, 0), (1, 2), (2, 5), (4, 2), (4, 8)])
 def test_a_difference_is_corrected_once_however_late(codec, parts, slack):

@@ -144,6 +144,7 @@ def test_parts_kept_encoded_and_a_flush_in_batches_change_no_bit_and_leave_an_em
     assert fleet.dropped() == [{}] * WORKERS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "slack"),
     [*((name, 2) for name in ("float16", "bfloat16", "int8", "topk", "sign")), ("float16", None), ("bfloat16", None)],

@@ -79,6 +79,7 @@ def train(monkeypatch, settings, layout, hand, steps=11, cut=7, workers=WORKERS)
     return fleet, weights
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "slack", "parts"),
     [
@@ -101,6 +102,7 @@ def test_the_weights_are_the_last_average_and_the_own_changes_since(monkeypatch,
     assert fleet.dropped() == [{}] * WORKERS
 
 
+@pytest.mark.slow
 def test_an_applied_round_takes_no_memory():
     layout, mine, taken_bytes = make_layout(SIZE, 2, "int8", may_be_whole=True), np.zeros(SIZE, np.float32), []
     rule = ParameterRule(0, layout, mine, 3)

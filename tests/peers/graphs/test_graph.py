@@ -48,6 +48,7 @@ def seen(graph, round=0):
 # --- edges -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(graphs(), st.integers(0, 50))
 def test_an_undirected_graph_is_symmetric_and_connected_in_every_round(graph, round):
     for worker in range(graph.workers):
@@ -66,6 +67,7 @@ def test_a_regular_graph_is_regular(workers, degree, seed, is_dynamic):
     assert {graph.degree(worker, seed) for worker in range(workers)} == {degree}
 
 
+@pytest.mark.slow
 def test_regular_graphs_prefer_no_edge():
     """Each of the pairs is an edge in `degree / (workers - 1)` of the graphs, up to five deviations."""
     for workers, degree in ((7, 2), (8, 3), (8, 5)):
@@ -153,6 +155,7 @@ def test_one_peer_a_round_at_growing_distances():
 # --- the same on every host ------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @settings(max_examples=12, deadline=None)
 @given(st.integers(0, 99), st.sampled_from([*RANDOM_KINDS, "epidemic"]))
 def test_every_worker_computes_the_same_rounds_in_any_order(seed, kind):
@@ -190,6 +193,7 @@ def test_threads_share_a_graph():
 # --- weights ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(graphs(), st.randoms(use_true_random=False), st.floats(0, 1))
 def test_where_two_workers_miss_each_other_the_sum_over_all_stays(graph, random, share):
     lost = {frozenset(edge) for edge in seen(graph, 2).edges if random.random() < share}
@@ -206,6 +210,7 @@ def test_where_two_workers_miss_each_other_the_sum_over_all_stays(graph, random,
         np.testing.assert_array_equal(weights, graph.matrix(2))
 
 
+@pytest.mark.slow
 @given(graphs(weights="uniform"), st.sets(st.integers(0, 23)))
 @example(build("star", 5, weights="uniform"), {0, 1})
 def test_uniform_weights_are_equal_but_for_those_that_are_absent(graph, present):
@@ -243,6 +248,7 @@ def test_the_figures_of_known_graphs(workers):
     assert (star.diameter, star.spectral_gap()) == (2, pytest.approx(1 / workers))
 
 
+@pytest.mark.slow
 @given(graphs(), st.integers(0, 20))
 def test_the_diameter_is_the_longest_way_of_a_message(graph, round):
     if graph.is_dynamic:
@@ -269,6 +275,7 @@ def test_the_diameter_of_more_workers_than_a_word_has_bits():
     assert build("one_peer_exponential", 128).diameter == 7
 
 
+@pytest.mark.slow
 @given(graphs(), st.integers(0, 99))
 def test_a_round_takes_the_share_of_the_gap_away(graph, seed):
     states = np.random.default_rng(seed).standard_normal((graph.workers, 3))
@@ -307,6 +314,8 @@ def test_symmetric_weights_are_told_without_the_matrix(graph):
     assert graph.is_symmetric == (not graph.is_dynamic and np.allclose(graph.matrix(), graph.matrix().T))
 
 
+@pytest.mark.release(in_ci=5)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [kind for kind in UNDIRECTED if kind != "complete"])
 def test_a_large_graph_takes_memory_by_its_edges(kind):
     """A matrix of its workers has 16 MiB at one byte a pair."""
@@ -325,6 +334,7 @@ def test_a_large_graph_takes_memory_by_its_edges(kind):
     assert peak_bytes < workers**2
 
 
+@pytest.mark.slow
 @given(graphs())
 def test_the_diameter_of_a_large_graph_is_a_bound(graph):
     with mock.patch("peers.graphs.graph.LARGE", 3):
@@ -366,6 +376,7 @@ def edges_in(text: str, workers: int):
     return parse_edges([(number, words) for number, words in lines if words], workers, "FILE")
 
 
+@pytest.mark.slow
 @given(graphs())
 def test_a_file_of_networkx_is_the_same_graph(tmp_path_factory, graph):
     path = tmp_path_factory.mktemp("graph") / "graph.txt"

@@ -37,6 +37,7 @@ GRAPHS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", GRAPHS)
 def test_each_round_is_a_product_with_the_weights_of_the_graph(name):
     graph = GRAPHS[name]
@@ -68,6 +69,7 @@ def test_a_complete_graph_gives_everybody_the_same_mean_to_the_bit():
     assert np.allclose(found[0], first(4).mean(axis=0), atol=1e-6)
 
 
+@pytest.mark.slow
 def test_two_runs_without_slack_are_equal_to_the_bit():
     graph = GRAPHS["drawn anew in each round"]
     assert (run(fleet(graph), ROUNDS) == run(fleet(graph), ROUNDS)).all()
@@ -127,6 +129,7 @@ def test_a_posted_state_is_that_of_its_round_although_the_values_change_before_i
         in_threads([member.close for member in members])
 
 
+@pytest.mark.slow
 def test_the_weight_of_a_worker_that_is_gone_goes_to_its_neighbours_own_states():
     """It leaves without a goodbye after round 3; the sum over the others moves by nothing that is not counted."""
     graph = build("ring", 5)
@@ -154,6 +157,7 @@ def test_the_weight_of_a_worker_that_is_gone_goes_to_its_neighbours_own_states()
     in_threads([member.close for member in members[:2] + members[3:]])
 
 
+@pytest.mark.slow
 def test_workers_die_on_a_graph_that_changes_and_the_mean_of_the_others_stays():
     """Some of the others meet a dead one only later; its weight goes to their own states."""
     graph, dead = build("regular", 12, degree=4, is_dynamic=True), 2
@@ -174,6 +178,7 @@ def test_workers_die_on_a_graph_that_changes_and_the_mean_of_the_others_stays():
     in_threads([lambda m=m: (m.end(), m.close()) for m in rest])
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize("min_peers", [0, pytest.param(2, marks=pytest.mark.slow)])
 def test_a_worker_that_comes_back_takes_a_neighbours_state_and_is_awaited_again(min_peers):
     """Also where its neighbours wait until they are no minority."""
@@ -266,6 +271,7 @@ def test_a_worker_that_nobody_has_heard_of_is_named_with_this_side():
     in_threads([member.close for member in members])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [4, 12])
 def test_bytes_and_memory_depend_on_the_neighbours_alone(workers):
     graph, hub = build("ring", workers), MemoryHub()

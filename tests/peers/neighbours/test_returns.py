@@ -41,6 +41,7 @@ def progress(worker: int, round: int) -> np.ndarray:
     return np.random.default_rng((worker, round)).normal(1.0 if worker < 3 else -1.0, 0.3, SIZE)
 
 
+@pytest.mark.slow
 def test_two_halves_that_were_cut_apart_come_together_again():
     def absent(worker: int, round: int) -> tuple[int, ...]:
         return HALVES[worker < 3] if round in APART else ()
@@ -53,6 +54,8 @@ def test_two_halves_that_were_cut_apart_come_together_again():
     assert np.allclose(*spread, atol=1.0), "the workers are as close together as without the cut"
 
 
+@pytest.mark.release(in_ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("rounds_per_step", [1, 8])
 @pytest.mark.parametrize("is_away", [False, True])
 def test_a_neighbour_whose_state_is_far_too_far_away_is_banned(rounds_per_step, is_away):

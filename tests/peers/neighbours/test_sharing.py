@@ -69,23 +69,27 @@ def spread(values: np.ndarray) -> np.ndarray:
     return np.linalg.norm(values - values.mean(axis=1, keepdims=True), axis=(1, 2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["topk", "random", "wavelet", "choco"])
 def test_with_all_values_the_averages_are_those_of_the_whole_weights(kind):
     assert np.allclose(average(kind, 1.0, 6), average("full", 1.0, 6), atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["topk", "random", "wavelet", "choco"])
 def test_with_a_part_of_the_values_the_workers_come_together(kind):
     distance = spread(average(kind, 0.25, 60))
     assert distance[-1] < 0.35 * distance[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["raw", "float16"])
 def test_choco_never_moves_the_mean(codec):
     means = average("choco", 0.1, 30, build(codec)).mean(axis=1)
     assert np.abs(means - means[0]).max() < 1e-5
 
 
+@pytest.mark.slow
 def test_a_neighbour_that_has_missed_a_round_of_choco_gets_the_whole_weights():
     found = average("choco", 0.1, 60, lost=lambda worker, round: worker == 2 and round in (10, 11))
     distance = spread(found)

@@ -145,6 +145,7 @@ def test_a_gather_is_over_when_too_few_answers_can_still_come(make):
     assert not gather(first, 1, [1, 2], LONG_S, least=2) and first.roster.wait_s < LONG_S / 2
 
 
+@pytest.mark.slow
 def test_a_message_that_does_not_fit_is_an_offence(make, buses):
     first, second = make(2)
     other = RoundLayout(b"otherrun", LAYOUT.kinds)

@@ -117,6 +117,7 @@ def test_a_stranger_or_an_older_term_is_not_followed():
     assert not leadership.note(1, 3)
 
 
+@pytest.mark.slow
 @given(st.permutations([0, 1, 2, 3]), st.data())
 def test_workers_that_have_heard_all_claims_follow_the_same_leader(leaders, data):
     """The order of the claims and the number of leaders make no difference."""

@@ -65,6 +65,7 @@ def blobs(genuine: dict):
     return st.one_of(changed, less, cut, flipped, st.binary(max_size=60), plain.map(msgpack.packb))
 
 
+@pytest.mark.slow
 @given(blobs({"token": "x", "worker": 1, "list": [1, {"a": 2.5}]}))
 def test_a_map_is_a_map_or_refused(blob):
     try:
@@ -86,6 +87,7 @@ LEASE = {
 }
 
 
+@pytest.mark.slow
 @given(blobs({key: value for key, value in LEASE.items() if key != "seen"}), st.booleans())
 def test_a_lease_is_one_that_can_be_used_or_none(blob, has_mac):
     guard = Authenticator(bytes(32) if has_mac else None, Keys("fuzz"), quiet)
@@ -126,6 +128,7 @@ ANSWER_TO_A_HELLO = r"which did not come|have different experiments|worker 1 of 
 incarnations = (f"a{k}" for k in itertools.count())
 
 
+@pytest.mark.slow
 @given(blobs(HELLO))
 @example(msgpack.packb({**HELLO, "checkpoints": ["5"]}))
 def test_a_hello_agrees_or_does_not(blob):
@@ -179,6 +182,7 @@ def same_norm(blob: bytes):
     return st.one_of(places.map(change), st.binary(min_size=len(blob), max_size=len(blob)), st.just(bytes(len(blob))))
 
 
+@pytest.mark.slow
 @given(st.sampled_from(range(len(STATE))), st.data())
 def test_a_payload_of_the_right_length_and_other_bytes_is_refused_by_its_checksum(number, data):
     genuine = STATE[number]
@@ -190,6 +194,7 @@ def test_a_payload_of_the_right_length_and_other_bytes_is_refused_by_its_checksu
     assert caught.value.reason == "checksum"
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_a_spoiled_state_is_refused(data):
     """Any entry may be the spoiled one, in its header or in its payload; or it is gone, or there twice."""
@@ -240,6 +245,7 @@ entry = st.tuples(st.sampled_from([b"1-0", b"2-0", b"2-1", b"x", b"-", b"9" * 30
 streams = st.lists(st.tuples(st.sampled_from([b"out", b"to", b"?"]), st.lists(entry, max_size=4)).map(list), max_size=3)
 
 
+@pytest.mark.slow
 @given(st.one_of(streams, answers), st.booleans())
 @example([[b"out", [[2**31, [b"h", b"", b"d", b""]]]]], True)
 @example([[b"out", [[b"1-0", [b"h", b"", b"d", 2**31]]]]], False)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgpack
 import numpy as np
+import pytest
 from xxhash import xxh3_64_intdigest
 
 from peers.bus.busy import BusyTimer
@@ -183,6 +184,7 @@ def test_a_helper_publishes_admit_and_gives_its_state():
     assert ratios[0]["k"] == "rule.norm_ratios" and len(ratios[1]) == 256
 
 
+@pytest.mark.slow
 def test_a_joiner_publishes_a_greeting_and_asks_its_helper():
     layout, hub = make_layout(4), MemoryHub()
     helper, joiner = (hub.bus(w, (1 - w,), f"life-{w}") for w in range(2))

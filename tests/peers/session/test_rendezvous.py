@@ -87,6 +87,7 @@ def test_all_resume_from_the_newest_step_that_all_have(town):
     assert [start.step for start in starts] == [40, 40]
 
 
+@pytest.mark.slow
 def test_a_step_that_not_all_have_is_refused(town):
     first, second = town.worker(0), town.worker(1)
 
@@ -97,6 +98,7 @@ def test_a_step_that_not_all_have_is_refused(town):
     in_threads([lambda: refused(first, [60]), lambda: refused(second, [])])
 
 
+@pytest.mark.slow
 def test_workers_that_train_something_else_name_the_key(town):
     meetings = [town.worker(w, agreed={"seed": 1, "mode.slack": w}) for w in range(2)]
 
@@ -125,6 +127,7 @@ def test_a_dead_process_on_this_host_gives_its_number_up_at_once(town):
     assert town.hub.leases[0][0].incarnation == "a0"
 
 
+@pytest.mark.slow
 def test_a_lease_of_another_host_is_waited_for(town):
     bus = town.hub.bus(0, (1,), "far0")
     bus.claim(Lease(0, "far0", "elsewhere", 1, ""), 1.0, lambda old: False)
@@ -158,6 +161,7 @@ def test_a_late_worker_joins_the_most_advanced(town):
     assert start.incarnations == {0: "old0", 1: "old1"}
 
 
+@pytest.mark.slow
 def test_the_steps_of_the_peers_are_asked_anew_when_nobody_leads(town):
     """A lease has the step of its worker at the last renewal, and rounds are shorter than the renewal period."""
     town.workers = 3
@@ -203,6 +207,7 @@ def test_a_worker_that_comes_when_the_run_is_ending_is_told(town):
         come(town.worker(1, timeout_s=0.3))
 
 
+@pytest.mark.slow
 def test_a_dead_lease_of_another_host_is_nobody_to_join(town):
     """Both hosts died and start again at once. Each sees the other's old lease, which nobody renews."""
     ghost = town.hub.bus(1, (0,), "ghost1")
@@ -255,6 +260,7 @@ def test_processes_are_told_apart():
     assert is_dead(msgspec.structs.replace(mine, birth="1")), "the pid has been used again"
 
 
+@pytest.mark.slow
 def test_the_signs_of_another_list_of_peers_are_in_the_line_and_in_the_error(town, monkeypatch):
     # The line is due at 3 s and the error at 3.5 s: only the worker's own pauses advance this clock.
     pauses = []

@@ -73,6 +73,7 @@ def test_when_all_are_here_nobody_waits(make):
     assert [set(start.incarnations) for start in starts] == [{1, 2}, {0, 2}, {0, 1}]
 
 
+@pytest.mark.slow
 def test_too_few_wait_for_as_long_as_it_takes(make):
     town, found = make(3, 2, timeout_s=0.05), []
     first = threading.Thread(target=lambda: found.append(town.come(2)))
@@ -115,6 +116,7 @@ def test_on_a_graph_those_that_have_heard_of_enough_begin(make):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("last", [1, 2])
 def test_a_worker_that_trains_something_else_is_left_out_and_told(make, monkeypatch, last):
     """It names the lowest worker that differs, whichever came last."""
@@ -169,6 +171,7 @@ def test_wrong_workers_do_not_end_a_right_one_that_waits(make, monkeypatch, wron
     assert found == [{4}, {3}, *[None] * len(wrong)]
 
 
+@pytest.mark.slow
 def test_of_two_equal_groups_only_one_begins(make, monkeypatch):
     monkeypatch.setattr(rendezvous, "SEEN_S", 0.0)
     town, barrier = make(4, 2), threading.Barrier(4, timeout=HANG_S)

@@ -76,6 +76,7 @@ def test_a_wait_may_have_a_deadline_of_its_own_and_ends_at_once_when_done():
     assert waited.now == 5.0
 
 
+@pytest.mark.slow
 def test_a_wait_without_news_looks_again_all_the_same(monkeypatch):
     monkeypatch.setattr(roster, "LOG_AFTER_S", 1000.0)
     looks = iter([False, True])

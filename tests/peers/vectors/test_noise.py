@@ -14,6 +14,7 @@ SIZE = 20_000
 WEIGHTS = st.dictionaries(st.integers(0, 99), st.floats(0.01, 1.0), min_size=2, max_size=8)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=50)
 @given(WEIGHTS, st.floats(0.01, 100.0), st.integers(0, 2**63 - 1))
 def test_the_noises_of_a_worker_cancel_in_the_mean_and_none_is_weaker_than_asked(weights, std, seed):

@@ -55,6 +55,7 @@ def test_a_pool_thread_has_the_callers_floating_point_rules_and_its_failure_is_r
         assert sorted(pool.map(work, range(2))) == [1, np.inf]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("threads", [1, 2, 5])
 def test_sums_over_slices_equal_those_of_whole_vectors_bitwise(threads, pooled):
     pooled(threads)

@@ -32,6 +32,7 @@ def reach(some):
     return stack.min(axis=0), stack.max(axis=0), 1e-5 * np.abs(stack).max() + 1e-30
 
 
+@pytest.mark.slow
 @given(vectors(FINITE), st.sampled_from(["mean", *robust.RULES]), st.integers(0, 4))
 def test_a_rule_stays_between_the_vectors_and_changes_none(some, rule, byzantine):
     before = [vector.copy() for vector in some]
@@ -46,6 +47,7 @@ def test_a_rule_stays_between_the_vectors_and_changes_none(some, rule, byzantine
     assert (found >= low - slip).all() and (found <= high + slip).all()
 
 
+@pytest.mark.slow
 @given(vectors(FINITE), st.sampled_from(["mean", *robust.RULES]), st.randoms(use_true_random=False))
 def test_the_order_matters_only_to_rounding(some, rule, random):
     first = robust.build(rule)(some)
@@ -69,6 +71,7 @@ def test_neutral_settings_are_the_mean_bit_by_bit(some):
     np.testing.assert_array_equal(robust.centered_clip(some, math.inf), expected)
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_fewer_than_half_bad_ones_stay_within_the_honest_values(data):
     honest = data.draw(vectors(FINITE, most=6))
@@ -82,6 +85,7 @@ def test_fewer_than_half_bad_ones_stay_within_the_honest_values(data):
         assert (found >= low - slip).all() and (found <= high + slip).all()
 
 
+@pytest.mark.slow
 @given(vectors(FINITE, most=7), st.integers(1, 4))
 def test_by_coordinate_it_is_the_same_in_any_parts(some, parts):
     whole = {rule: robust.build(rule)(some) for rule in ("median", "trimmed_mean")}

@@ -160,6 +160,7 @@ NORMS = st.one_of(st.floats(0, 1e3), st.sampled_from([1.0, 1.0, 1e9, math.nan, m
 ROUNDS = st.lists(st.tuples(st.integers(0, 3), st.lists(NORMS, min_size=4, max_size=4)), max_size=60)
 
 
+@pytest.mark.slow
 @given(ROUNDS, ROUNDS)
 def test_a_worker_that_takes_over_a_state_decides_as_its_giver(before, after):
     schedule = Schedule(16, 4)

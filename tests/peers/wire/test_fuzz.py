@@ -1,6 +1,6 @@
 """Any bytes of a peer: no exception but ours, bounded time and memory, and every refusal counted once.
 
-The quick tier has a sample; the long tier has 100,000 messages.
+The quick tier has a sample; `make release` has 100,000 messages.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ MOST_BYTES, MOST_S = 16e6, 0.050
 CODEC_NAMES = ("raw", "float16", "int8", "topk", "sign")
 QUICK, WHOLE = 300, 100_000 // (2 * len(CODEC_NAMES))
 
-counts = pytest.mark.parametrize("count", [QUICK, pytest.param(WHOLE, marks=pytest.mark.slow)])
+counts = pytest.mark.parametrize("count", [QUICK, pytest.param(WHOLE, marks=pytest.mark.release)])
 
 
 def quiet(_):
@@ -77,6 +77,7 @@ class LeaderBased:
         assert self.messages.get("result", 2) is None and not self.roster.live()
 
 
+@pytest.mark.slow
 @counts
 @pytest.mark.parametrize("codec", CODEC_NAMES)
 @pytest.mark.parametrize("receiver", [Partial, LeaderBased])

@@ -33,6 +33,7 @@ def test_parts_are_balanced_to_one_element(size, parts, offset):
     assert max(sizes) - min(sizes) <= 1
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=30)
 @given(
     size=st.sampled_from([1, 2, 32_767, 32_768, 32_769, RAW_CHUNK_BYTES // 4, RAW_CHUNK_BYTES // 4 + 1, 600_000]),
@@ -165,6 +166,7 @@ def test_our_own_message_is_read_back_as_the_others_read_it(codec):
     assert len(pairs) > 1 and np.array_equal(found, message.values)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["part", "hello"])
 def test_every_changed_byte_of_an_entry_is_refused(kind):
     """P7: the changed byte may be anywhere in the header or the payload, and become anything."""

@@ -103,6 +103,7 @@ def test_a_copy_that_is_kept_returned_or_given_to_degan_is_no_write(one):
     assert (one.model == 1).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writes", [False, True])
 def test_a_statement_that_reads_and_then_trains_keeps_the_training(writes):
     def trained(vector, algorithm):
@@ -164,12 +165,14 @@ class Derived(PartialExchange):
     pass
 
 
+@pytest.mark.slow
 def test_the_class_decides_about_copies_and_not_its_folder():
     assert keeps_its_gradients(settings_of("dpsgd")) == keeps_its_gradients(experiment_of(Idle)) == [True] * 3
     assert keeps_its_gradients(experiment()) == keeps_its_gradients(experiment_of(Hasty)) == [False] * 3
     assert keeps_its_gradients(experiment_of(Derived)) == [True] * 3
 
 
+@pytest.mark.slow
 def test_an_algorithm_of_the_library_may_change_what_it_is_asked(monkeypatch):
     def answer(self, asked):
         self.model = asked["model"]
@@ -215,6 +218,7 @@ VALUES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", VALUES, ids=repr)
 def test_state_is_exact_after_a_resume_whatever_start_has_put_there(value):
     settings = experiment_of(Keeping)
@@ -294,6 +298,7 @@ def test_a_variance_that_becomes_positive_again_is_only_logged():
     assert sum("running_var" in line and "self.trained" in line for line in lines) == 1
 
 
+@pytest.mark.slow
 def test_a_negative_variance_in_the_result_stops_the_run_with_its_cause():
     driver = driver_of(experiment_of(Overshooting, more=BATCH_NORM | {"run": {"steps": 1}}))
     driver.step(1, stream(0))

@@ -143,6 +143,8 @@ def settings_of(tmp_path):
     user_code.give({})
 
 
+@pytest.mark.release(in_ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["exchanging", "direct", "offering", "answering", "asking", "giving", "knowing", "earlier"]
 )
@@ -152,11 +154,13 @@ def test_real_and_simulated_workers_get_the_same_right_values(settings_of, tmp_p
     assert_equal_bits(simulated(settings), tmp_path / "run")
 
 
+@pytest.mark.slow
 def test_integers_take_their_own_bytes(settings_of):
     """39 bytes are 42 in threes, from each of the three neighbours in each of the four steps."""
     assert simulated(settings_of("direct")).moments()[-1].work.received_bytes == 4 * 3 * 42
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "said"),
     [(["direct", "mode.noise={kind: gaussian, std: 1}"], "mode.noise"), (["too_soon"], "no batch yet")]

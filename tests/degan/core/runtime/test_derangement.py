@@ -15,6 +15,7 @@ from peers.codecs.registry import CODECS
 from peers.codecs.scaling import exponent_for_float16, unscale
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**63 - 1), st.integers(0, 2**40), st.sets(st.integers(0, 500), max_size=12), st.randoms())
 def test_a_derangement_leaves_nobody_its_own(seed, round, workers, random):
     found = derangement(seed, round, workers)
@@ -31,6 +32,7 @@ def test_derangements_are_those_of_every_version():
     assert found == [{0: 2, 1: 5, 2: 0, 5: 1}, {0: 1, 1: 2, 2: 5, 5: 0}, {0: 2, 1: 0, 2: 5, 5: 1}]
 
 
+@pytest.mark.slow
 def test_every_derangement_is_equally_likely():
     """Four workers have nine derangements; 2,700 rounds give each about 300 times (five deviations are 82)."""
     seen = Counter(tuple(derangement(7, round, range(4)).values()) for round in range(2700))

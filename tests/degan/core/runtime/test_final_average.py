@@ -44,6 +44,7 @@ def equal_pairs(states) -> int:
     return sum(all(torch.equal(one[name], other[name]) for name in one) for one, other in pairs)
 
 
+@pytest.mark.release(in_ci=["parameters", "gradients"])
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 def test_all_workers_have_one_generator(mode, tmp_path):

@@ -151,6 +151,7 @@ def test_without_the_run_key_a_lease_shows_nothing():
 ALWAYS = {"hello", "lease", "digest"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "networks", "kinds"),
     [
@@ -195,6 +196,7 @@ def test_class_statistics_are_named_and_void_the_guarantee():
     assert "each class" in phrase and phrase in outgoing_of(settings).describe()
 
 
+@pytest.mark.slow
 def test_a_worker_whose_record_fails_ends_with_the_cause(tmp_path, monkeypatch):
     note = AuditLog.note
 

@@ -65,6 +65,7 @@ def test_the_rehearsal_does_not_take_the_time_of_a_round():
     assert program_of(settings).rehearse(TaskLearner(settings, (1, 4, 4), 2, torch.device("cpu"))).answer["work"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fednova", "fedavg"])
 def test_one_fast_site_among_slow_ones_is_not_left_out(name, monkeypatch):
     # The stragglers' steps stand in for the clock.

@@ -40,6 +40,8 @@ def run(tmp_path):
     user_code.give({})
 
 
+@pytest.mark.release(in_ci=9)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "told"),
     [
@@ -77,6 +79,7 @@ def test_a_mistake_is_one_line_before_the_workers_meet(text, told, run, capsys):
     assert error.count("\n") == 1 and re.search(told, error), error
 
 
+@pytest.mark.slow
 def test_an_algorithm_without_a_mistake_is_ready(run, capsys):
     """Its own constructor finds all that the other methods do, and may print."""
     text = f"{ON_GRAPH}    def __init__(self):\n        self.before = self.model\n        print('made')\n"

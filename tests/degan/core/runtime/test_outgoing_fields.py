@@ -201,6 +201,7 @@ def test_class_counts_leave_only_where_they_are_read(mode, is_sent):
     assert outgoing_of(config.build(plain(mode))).sends("histogram") == is_sent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shares", [True, False])
 def test_the_bundle_of_a_mixture_has_at_most_the_number_of_samples(tmp_path, shares):
     settings = config.build(plain({"name": "mixture", "share_histograms": shares}, **GAN))
@@ -211,6 +212,7 @@ def test_the_bundle_of_a_mixture_has_at_most_the_number_of_samples(tmp_path, sha
     assert modes[0].bundles.received().weights == modes[1].bundles.received().weights
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("hours", "words"), [(72, "on its own for 72 hours"), (3, "for 3 hours"), (0, "exits, but the r")]
 )

@@ -103,6 +103,7 @@ def test_a_model_that_only_this_worker_has_is_clipped():
     assert np.linalg.norm(moved, axis=1).max() <= CLIP * 1.01
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [Twice, Hidden])
 def test_a_joiner_gets_no_training_that_the_noise_has_not_hidden(algorithm):
     fleet, has_left, has_joined = Fleet(noisy(algorithm)), threading.Event(), threading.Event()

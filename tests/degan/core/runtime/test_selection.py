@@ -75,6 +75,7 @@ def test_a_uniform_cohort_is_a_function_of_seed_and_round(live, data, seed, numb
     assert uniform(data.draw(st.permutations(live)), size, seed, number) == cohort
 
 
+@pytest.mark.slow
 def test_uniform_cohorts_let_everyone_in_equally_often():
     rounds = 2000
     seen = np.zeros(5)
@@ -127,6 +128,7 @@ def test_a_dead_worker_is_passed_over_and_the_turn_goes_on():
     assert cohort == [0]
 
 
+@pytest.mark.slow
 @given(histograms=tables(), data=st.data())
 def test_balanced_cohorts(histograms, data):
     live = data.draw(st.lists(st.sampled_from(sorted(histograms)), min_size=1, unique=True))

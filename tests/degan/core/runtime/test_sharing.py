@@ -18,6 +18,7 @@ class Two(OnGraph):
         self.model = received.mean("double") / 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["full", "topk", "random", "wavelet", "choco"])
 def test_a_part_of_each_vector_travels(kind):
     classifier = {"name": "resnet", "image_size": 8, "width": 8, "norm": "batch"}

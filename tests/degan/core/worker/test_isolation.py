@@ -206,6 +206,7 @@ def two(tmp_path, redis_url):
         worker.kill()
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize(
     "mode",
     ["partial_exchange", "federated", "multi_discriminator"],
@@ -224,6 +225,7 @@ def test_a_worker_whose_only_peer_was_stopped_ends_with_0(two):
     assert code == 0 and "worker 1 left after round" in text and "alone" not in text, text
 
 
+@pytest.mark.release(in_ci=["partial_exchange"])
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["partial_exchange", "federated"])
 def test_a_lone_worker_stops_after_its_patience_and_both_go_on_together(two, tmp_path, redis_url, mode):

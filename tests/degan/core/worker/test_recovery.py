@@ -61,6 +61,7 @@ MODES = {
 }
 
 
+@pytest.mark.release(in_ci=1)
 @slow
 @pytest.mark.parametrize("victim", [0, 1])
 @pytest.mark.parametrize("mode", MODES)
@@ -90,6 +91,7 @@ def test_a_node_that_loses_everything_is_joined_again(nodes, tmp_path, mode, vic
         assert all((ends[0][key] == ends[1][key]).all() for key in trained)
 
 
+@pytest.mark.release(in_ci=1)
 @slow
 @pytest.mark.parametrize("mode", ["gradients", "federated"])
 def test_one_redis_of_all_that_loses_everything_sends_them_back_to_their_checkpoint(nodes, tmp_path, mode):

@@ -139,6 +139,7 @@ any_bound = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize(
     "settings",
     [kind("mlp", SIMULTANEOUS), kind("alternating", ALTERNATING), kind("dcgan", NORMALISED)],
@@ -168,6 +169,7 @@ def test_both_workers_end_alike_with_parameters(undisturbed, settings):
     assert same(networks(first), networks(second))
 
 
+@pytest.mark.release(in_ci=["simultaneous-0", "alternating-1"])
 @pytest.mark.parametrize("victim", [0, 1])
 @any_bound
 def test_a_killed_worker_goes_on_from_its_checkpoint(make, undisturbed, settings, victim):
@@ -199,7 +201,7 @@ def test_a_worker_killed_while_saving_goes_on_from_the_checkpoint_before(make, u
 SYNC_POINTS = (*NORMALISED, "run.snapshot_every=1", "run.checkpoint_every=8", "bus.stall_timeout_s=20")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_replay_past_many_sync_points(make):
     """The restarted worker reads the survivor's statistics of all sync points of the interval again."""
     run = make((*SYNC_POINTS, "run.steps=18"))
@@ -240,6 +242,7 @@ def test_a_worker_joins_at_a_sync_point(make, tmp_path):
     assert "nothing to resume" in again.text and "joins at step" in again.text
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize(
     "settings",
     [
@@ -331,6 +334,7 @@ def test_a_terminated_worker_saves_and_the_other_finishes(make):
     assert run.step(0) == STEPS and (run.out / "w0" / "checkpoints" / f"{STEPS:06d}").is_dir()
 
 
+@pytest.mark.release(in_ci=["simultaneous-both asked", "lossy-one asked", "published-one asked"])
 @pytest.mark.parametrize(
     "who", [pytest.param((0, 1), id="both asked", marks=pytest.mark.slow), pytest.param((1,), id="one asked")]
 )
@@ -346,6 +350,7 @@ def test_stopped_together_they_go_on_as_if_nothing_had_been(make, undisturbed, s
     check(run, undisturbed(settings))
 
 
+@pytest.mark.release(in_ci=2)
 @any_bound
 def test_a_run_that_was_killed_as_a_whole_goes_on_over_the_same_redis(make, undisturbed, settings):
     """One worker dies before it has saved step 8, the other perhaps later: they go on from a step that both have."""

@@ -30,6 +30,7 @@ def mine(folder):
     (folder / "mine.py").write_text(MINE)
 
 
+@pytest.mark.slow
 def test_equal_work_the_best_rate_and_only_changed_runs_again(folder, capsys):
     assert main(["mine.py", "A&B=fedavg:local_steps=5", *SMALL]) == 0
     rows = list(csv.DictReader((folder / "out/arena.csv").read_text().splitlines()))
@@ -45,7 +46,7 @@ def test_equal_work_the_best_rate_and_only_changed_runs_again(folder, capsys):
     assert "seeds: 4 runs, 2 of them finished before" in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_killed_comparison_goes_on_to_the_same_figures(folder):
     words = [*SMALL, "--steps", "60", "dpsgd", "fedavg"]
     command = [sys.executable, "-m", "degan", "arena", *words, "--at-once", "2"]
@@ -60,6 +61,7 @@ def test_a_killed_comparison_goes_on_to_the_same_figures(folder):
     assert (folder / "out/arena.csv").read_text() == (folder / "whole/arena.csv").read_text()
 
 
+@pytest.mark.slow
 def test_a_run_that_diverges_is_a_result(capsys):
     assert main(["local", *SMALL, "--steps", "300", "--rates", "1e9"]) == 0
     assert "local has diverged (seed 1, 2)" in capsys.readouterr().out
@@ -119,6 +121,7 @@ def test_a_worker_is_either_up_or_not(folder):
         read_trace(folder / "trace.csv", 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "said"),
     [

@@ -133,6 +133,7 @@ class Mine(Algorithm):
 """
 
 
+@pytest.mark.slow
 def test_each_worker_has_its_own_state_or_the_arena_names_it(folder, capsys):
     (folder / "mine.py").write_text(SHARING)
     (folder / "arena_helper.py").write_text("STEPS = []")
@@ -169,6 +170,7 @@ class ToAll(OnAll):
 """
 
 
+@pytest.mark.slow
 def test_messages_that_the_update_filter_left_out_are_reported(folder, capsys):
     (folder / "mine.py").write_text(LOUD)
     arena("mine.py local --set mode.local_steps=1 --steps 14")
@@ -178,12 +180,14 @@ def test_messages_that_the_update_filter_left_out_are_reported(folder, capsys):
     assert "local had" not in out
 
 
+@pytest.mark.slow
 def test_late_answers_are_reported(folder, capsys):
     (folder / "trace.csv").write_text("worker,delay\n3,1000000\n")
     arena("fedavg --trace trace.csv")
     assert "fedavg had 2 messages left out because they missed the deadline" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_a_client_smaller_than_a_batch_trains():
     assert ends("fedavg --set data.batch_size=512 --steps 10")["fedavg"]["batches"] == "10"
 
@@ -203,6 +207,7 @@ class Mine(Algorithm):
 """
 
 
+@pytest.mark.slow
 def test_a_stored_run_is_not_reused_after_a_change_of_what_it_has_read_late(folder, capsys):
     files = {"mine.py": READING, "arena_dynamic.py": "VALUE, CALLS = 1, []", "0 é.txt": "1", "1 é.txt": "1"}
     for name, text in files.items():
@@ -267,6 +272,7 @@ class Mine(Algorithm):
 """
 
 
+@pytest.mark.slow
 def test_state_behind_a_decorator_a_cache_a_method_or_an_inner_import_is_each_workers_own(folder):
     (folder / "mine.py").write_text(HIDDEN)
     (folder / "arena_inner.py").write_text("STEPS = []")
@@ -299,6 +305,7 @@ class ByFile(Algorithm):
 """
 
 
+@pytest.mark.slow
 def test_no_claim_holds_by_bytes_that_no_wire_has_carried(folder, capsys):
     (folder / "mine.py").write_text(SMUGGLING)
     arena("mine.py local --seeds 2 --by mean")
@@ -321,6 +328,7 @@ class Mine(Algorithm):
 """
 
 
+@pytest.mark.slow
 def test_the_baselines_depend_on_the_loss_of_an_algorithms_file(folder, capsys):
     losses = []
     for factor in ("1.0", "0.25"):

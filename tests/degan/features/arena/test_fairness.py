@@ -24,6 +24,7 @@ MODEL_BYTES = 4 * 1210
 QUICK = "dpsgd", "fedprox"
 
 
+@pytest.mark.slow
 def test_baselines_begin_as_in_their_papers():
     entries = parse_entries([], task_file("digits"), ["mode.graph.kind=torus"])
     modes = {entry.label: entry.settings.mode for entry in entries}
@@ -33,6 +34,8 @@ def test_baselines_begin_as_in_their_papers():
     assert parse_entries(["dpsgd"], task_file("digits"), ["mode.local_steps=7"])[0].settings.mode.local_steps == 7
 
 
+@pytest.mark.release(in_ci=["dpsgd", "fedavg", "scaffold"])
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [
@@ -65,6 +68,7 @@ class Novel(OnRounds):
 """
 
 
+@pytest.mark.slow
 def test_a_copy_with_its_own_loop_meets_a_control_with_as_many_steps(folder, capsys):
     (folder / "mine.py").write_text(LOOPING)
     assert ends("mine.py fedavg")["fedavg@novel"]["settings"] == "local_steps 2"
@@ -85,6 +89,7 @@ class Pulled(OnGraph):
 """
 
 
+@pytest.mark.slow
 def test_key_settings_are_tuned_unless_given_and_a_claim_names_its_terms(folder, capsys):
     (folder / "mine.py").write_text(AVERAGING)
     rows = ends("mine.py pulled given=pulled:pull=0.002 local --seeds 2 --trials 3 --by mean")
@@ -96,6 +101,7 @@ def test_key_settings_are_tuned_unless_given_and_a_claim_names_its_terms(folder,
     assert "Budget: 20 batches. Used: 20 batches, 194 kB" in claim and "pull 1 in pulled" in claim
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("space", "said"),
     [('{"pul": [1]}', "pul is not a setting"), ('{"pull": [-2]}', "mode.pull"), ('{"pull": 1}', "expected a list")],
@@ -139,6 +145,7 @@ class Sharp(OnGraph):
 """
 
 
+@pytest.mark.slow
 def test_the_batches_are_those_really_used(folder):
     (folder / "mine.py").write_text(GREEDY)
     rows = ends("mine.py half=fedavg:fraction=0.5")
@@ -146,6 +153,7 @@ def test_the_batches_are_those_really_used(folder):
     assert found == {"later": ("12", "20"), "sharp": ("10", "20"), "half": ("2", "10")}
 
 
+@pytest.mark.slow
 def test_a_budget_of_bytes_or_time_ends_a_run_and_its_schedule(capsys):
     cosine = "--set optimiser.schedule=cosine"
     rows = ends(f"dpsgd local parallel_sgd --bytes {11 * MODEL_BYTES} {cosine}")
@@ -205,6 +213,7 @@ def test_no_claim_holds_or_fails_by_the_gap_between_two_points(ours, theirs, out
     assert [claim.outcome for claim in evaluate_claims(Standings(rows, AVERAGED, 0.9))] == [outcome]
 
 
+@pytest.mark.slow
 def test_a_graph_algorithm_starts_with_the_baselines_local_steps_unless_the_task_is_the_users(folder):
     (folder / "mine.py").write_text(AVERAGING.replace("    local_steps = 1\n", ""))
     (folder / "task.yaml").write_text(task_file("digits").read_text())
@@ -212,6 +221,7 @@ def test_a_graph_algorithm_starts_with_the_baselines_local_steps_unless_the_task
         assert [entry.settings.mode.local_steps for entry in parse_entries(["mine.py", "dpsgd"], task, [])] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "base", "default"),
     [
@@ -237,12 +247,14 @@ class Tuned(OnEnd):
 """
 
 
+@pytest.mark.slow
 def test_the_batches_after_the_last_step_are_within_the_budget(folder):
     (folder / "mine.py").write_text(FINE_TUNING)
     row = ends("mine.py local --workers 2")["tuned"]
     assert (row["step"], row["batches"]) == ("12", "20")
 
 
+@pytest.mark.slow
 def test_a_step_that_is_larger_than_the_budget_is_named(capsys):
     arena("fedavg local --steps 3 --workers 2")
     out = capsys.readouterr().out

@@ -61,6 +61,7 @@ def fedavg(models, shards, batches):
 
 
 # CHOCO runs for less: sooner or later a rounding difference changes which values are the largest.
+@pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "batches"), [(dpsgd, 30), (choco, 10), (fedavg, 30)])
 def test_a_baseline_scores_as_an_independent_implementation(algorithm, batches):
     (entry,) = parse_entries(["local"], task_file("digits"), ["classifier.hidden=16"])
@@ -101,6 +102,7 @@ def test_own_test_data_has_the_workers_classes_or_people():
     assert own_test_samples(source([0, 0, 2, 1], [7, 7, 7, 8]), held, test, pool).tolist() == [0, 1]
 
 
+@pytest.mark.slow
 def test_a_personalised_method_wins_on_own_data_alone():
     rows = ends("fedper fedavg --steps 30 --workers 10 --by own")
     assert float(rows["fedper"]["own_data"]) > float(rows["fedavg"]["own_data"]) + 0.1
@@ -125,6 +127,7 @@ class InRounds(OnRounds):
 """
 
 
+@pytest.mark.slow
 def test_noted_figures_reach_the_csv_and_the_page(folder):
     (folder / "mine.py").write_text(NOTING)
     rows = ends("mine.py local")
@@ -182,6 +185,7 @@ class Mine(Algorithm):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("error::RuntimeWarning")
 def test_each_note_has_its_own_column_whatever_its_name(folder):
     (folder / "mine.py").write_text(ODD_NOTES)

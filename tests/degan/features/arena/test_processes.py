@@ -67,6 +67,7 @@ def test_macos_gets_the_same_results_without_a_fork(folder, monkeypatch):
     assert (folder / "apart/arena.csv").read_text() == (folder / "alone/arena.csv").read_text()
 
 
+@pytest.mark.slow
 def test_an_error_of_a_new_process_is_the_arenas():
     with pytest.raises(UsageError, match=r"missing\.py"):
         list(processes.run_in_new_processes(["missing.py"], [processes.Job(0, 1.0, 1, "cell.json")], 2))

@@ -75,6 +75,8 @@ SAME = [
 ]
 
 
+@pytest.mark.release(in_ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize(("mode", "networks"), SAME, ids=[mode["name"] for mode, _ in SAME])
 def test_the_weights_are_those_of_real_workers(tmp_path, mode, networks):
     settings = experiment(mode, networks)
@@ -106,6 +108,7 @@ class Offering(OnGraph):
 """
 
 
+@pytest.mark.release(in_ci=["twice"])
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["twice", "offering", "parallel_sgd", "diloco", "sparseloco", "push_sum", "fedper"])
 def test_four_processes_over_redis_equal_their_simulation(tmp_path, name):
@@ -141,6 +144,7 @@ def test_time_and_bytes_of_two_workers_by_hand(mode, step_s, models):
     assert (end.work.time_s, end.work.received_bytes) == pytest.approx((6 * step_s, 6 * models * MODEL_BYTES), rel=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["dpsgd", "partial_exchange"])
 def test_slack_hides_the_delay(name):
     far = INSTANT._replace(delay=Range(25, 25))
@@ -172,6 +176,8 @@ MORTAL = [
 ]
 
 
+@pytest.mark.release(in_ci=3)
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MORTAL, ids=lambda mode: mode["name"])
 @pytest.mark.parametrize(("away", "left"), [(1.0, 5), (0.2, 8)])
 def test_the_others_go_on_and_the_dead_return(mode, away, left):
@@ -182,6 +188,7 @@ def test_the_others_go_on_and_the_dead_return(mode, away, left):
         assert (played.moments()[-1].step, played.moments()[-1].workers) == (16, left)
 
 
+@pytest.mark.slow
 def test_a_worker_that_returns_ends_with_the_weights_of_the_others():
     played = simulated(experiment({"name": "partial_exchange"}, steps=20), UNEVEN._replace(deaths=0.3, away=0.2))
     weights = []

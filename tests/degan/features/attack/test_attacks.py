@@ -57,6 +57,8 @@ def is_chance(finding) -> bool:
 # --- a classifier without noise -----------------------------------------------------------------------
 
 
+@pytest.mark.release(in_ci=["series-all steps", "averaging-1 step"])
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind, case",
     [
@@ -71,15 +73,18 @@ def test_members_are_found_and_others_are_not(run, kind, case):
     assert found.low > 0.6 and is_chance(control)
 
 
+@pytest.mark.slow
 def test_the_control_of_the_threshold_is_at_chance(run):
     assert is_chance(measures(evidence_of(run), "threshold")[CONTROL, "auc"])
 
 
+@pytest.mark.slow
 def test_most_of_the_best_fitted_samples_are_members(run):
     found = measures(evidence_of(run), "precision")
     assert found["", "top_10"].value >= 0.65 and set(found) == {("", f"top_{top}") for top in (1, 5, 10)}
 
 
+@pytest.mark.slow
 def test_each_class_has_the_auc_of_its_own_samples(run):
     """The released attack scrambled the labels between batches; here they are compared with the data's."""
     evidence = evidence_of(run)
@@ -100,11 +105,13 @@ def test_each_class_has_the_auc_of_its_own_samples(run):
     assert found["3"] == auc(trials)
 
 
+@pytest.mark.slow
 def test_every_sender_is_attacked(run):
     senders = {one.sender for one in module_of("threshold").attack(evidence_of(run)) if one.measure == "auc"}
     assert senders == {None, 0, 1, 2, 3}
 
 
+@pytest.mark.slow
 def test_the_first_and_the_last_round_of_a_step(tmp_path):
     """With three rounds a step, those of step 100 are 298 to 300; the first and the last one are recorded."""
     settings = settings_of(averaging_rounds=3, noise={"kind": "muffliato", "std": 0.1})
@@ -115,6 +122,7 @@ def test_the_first_and_the_last_round_of_a_step(tmp_path):
     assert {one.step for one in found.values()} == {100}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["threshold", "precision", "linkability", "series"])
 def test_a_seed_repeats_all_findings(run, kind):
     first, again = (list(module_of(kind).attack(evidence_of(run, seed=4))) for _ in range(2))
@@ -165,6 +173,7 @@ def test_held_out_samples_of_other_people_are_refused(tmp_path):
 # --- linkability ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_owner_of_disjoint_classes_is_found(tmp_path):
     groups = {"kind": "classes", "groups": [[0, 1], [2, 3], [4, 5], [6, 7], [8, 9]]}
     run = make_run(tmp_path / "run", settings_of(workers=5, data={"split": groups}), senders=5, steps=[20])
@@ -187,6 +196,7 @@ def test_the_rank_of_a_shard():
 # --- noise ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_noise_of_many_steps_averages_out(noisy):
     found = measures(evidence_of(noisy), "averaging")
     assert {case for case, _ in found} == {"1 step", "2 steps", "5 steps", "10 steps", "20 steps"}
@@ -194,6 +204,7 @@ def test_noise_of_many_steps_averages_out(noisy):
     assert is_chance(measures(evidence_of(noisy, is_control=True), "averaging")["20 steps", "auc"])
 
 
+@pytest.mark.slow
 def test_all_neighbours_together_see_no_noise(noisy):
     """The noises of the two neighbours cancel, so that their mean is the vector without noise."""
     found = measures(evidence_of(noisy), "collusion")
@@ -201,6 +212,7 @@ def test_all_neighbours_together_see_no_noise(noisy):
     assert is_chance(measures(evidence_of(noisy, is_control=True), "collusion")["2 neighbours", "auc"])
 
 
+@pytest.mark.slow
 def test_the_vectors_of_all_recipients_are_attacked(run, noisy):
     """Without noise both neighbours have the same vector, which counts once."""
     assert [len(trial.scores) for trial in evidence_of(run).trials(200)] == [1] * 4
@@ -208,6 +220,7 @@ def test_the_vectors_of_all_recipients_are_attacked(run, noisy):
     assert {one.recipients for one in evidence_of(run).seen(200)[1]} == {(0, 2)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["threshold", "precision", "linkability", "series", "averaging"])
 def test_a_vector_that_diverged_is_told_and_breaks_nothing(run, tmp_path, kind):
     copy = shutil.copytree(run, tmp_path / "run")
@@ -223,11 +236,13 @@ def test_a_vector_that_diverged_is_told_and_breaks_nothing(run, tmp_path, kind):
 # --- GANs -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_discriminator_knows_its_members(gan):
     assert measures(evidence_of(gan), "threshold")["", "auc"].low > 0.55
     assert is_chance(measures(evidence_of(gan, is_control=True), "threshold")["", "auc"])
 
 
+@pytest.mark.slow
 def test_a_generator_that_copies_is_found(gan, monkeypatch):
     evidence = evidence_of(gan)
 
@@ -248,6 +263,7 @@ def test_a_generator_that_copies_is_found(gan, monkeypatch):
         assert found["", "copied"].value == pytest.approx(expected, abs=0.02)
 
 
+@pytest.mark.slow
 def test_generated_samples_are_those_of_the_vector(gan):
     evidence = evidence_of(gan)
     (one,), (other,) = (evidence.seen(300)[sender] for sender in (0, 1))

@@ -52,6 +52,7 @@ def change(run, *overrides: str) -> None:
 # --- results ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_row_for_each_case_and_the_page(run, call):
     code, out, text = call(run, "--kind", "threshold", "--kind", "linkability")
     rows = [row.split() for row in out.splitlines()]
@@ -60,6 +61,7 @@ def test_a_row_for_each_case_and_the_page(run, call):
     assert "<h2>Attacks</h2>" in (run / "report.html").read_text(encoding="utf-8")
 
 
+@pytest.mark.slow
 def test_json_lines_are_the_findings(run, call):
     code, out, _ = call(run, "--kind", "threshold", "--json", "--seed", 5)
     assert code == 0 and out == (run / FILE).read_text(encoding="utf-8")
@@ -67,6 +69,7 @@ def test_json_lines_are_the_findings(run, call):
     assert (first["attack"], first["measure"], first["step"]) == ("threshold", "auc", 60)
 
 
+@pytest.mark.slow
 def test_findings_are_replaced_by_their_kind(run, call):
     write_findings(run, "lira", [AttackFinding("lira", "", "auc", 0.75)])
     write_findings(run, "threshold", [AttackFinding("threshold", "old", "auc", 0.25)])

@@ -93,6 +93,7 @@ def test_scores_that_are_not_finite_are_lowest_and_are_told():
     assert "not_finite" not in found([normal_trial(1, 20)])
 
 
+@pytest.mark.slow
 def test_the_findings_of_normal_scores():
     """For a distance d the AUC is Phi(d / sqrt(2)), and the rate at FPR 0.1 is Phi(d - 1.2816)."""
     measures = found([normal_trial(1.0, 4000)])

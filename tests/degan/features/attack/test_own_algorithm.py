@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 import degan
 from degan.algorithms import OnGraph
 from degan.features.attack.command import main
@@ -22,6 +24,7 @@ class Masked(OnGraph):
             self.model = self.exchange(masked).mean("model")
 
 
+@pytest.mark.slow
 def test_each_finding_has_its_step_and_neighbours_put_their_vectors_together(tmp_path, capsys):
     settings = {
         "seed": 1,

@@ -84,6 +84,7 @@ def three(tmp_path):
     ]
 
 
+@pytest.mark.slow
 def test_utility_against_attack(three, tmp_path):
     compare.compare(three, tmp_path / "page.html")
     html = (tmp_path / "page.html").read_text(encoding="utf-8")
@@ -96,6 +97,7 @@ def test_utility_against_attack(three, tmp_path):
     ]
 
 
+@pytest.mark.slow
 def test_the_comparison_as_text(three):
     markdown, data = compare.compare(three, None, markdown=True, as_data=True)
     assert re.search(r"\| a \| .* \| 0\.8 \| 0\.75 to 0\.85 \| 50% \|", markdown)

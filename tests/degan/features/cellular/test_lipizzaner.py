@@ -41,6 +41,7 @@ def folder(tmp_path, generators):
     return folder
 
 
+@pytest.mark.slow
 def test_the_mixture_makes_the_same_samples(folder, generators, tmp_path, capsys):
     assert main([str(folder), "--lipizzaner", "--out", str(tmp_path / "out")]) == 0
     shown = capsys.readouterr().out
@@ -52,6 +53,7 @@ def test_the_mixture_makes_the_same_samples(folder, generators, tmp_path, capsys
         assert torch.equal(ours(latents), theirs(latents).view(9, 1, 28, 28))
 
 
+@pytest.mark.slow
 def test_generate_and_evaluate_take_the_folder(folder, tmp_path, capsys, monkeypatch):
     class Evaluator:
         count = 40
@@ -72,6 +74,7 @@ ONLY = "only the four_layer_perceptron for MNIST can be read"
 LINES = "mixture.yml: expected a line FILE.pkl: WEIGHT for each generator"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mixture", "problem"),
     [

@@ -44,6 +44,7 @@ def test_a_generation_that_is_trained_again_has_its_new_weights(run):
     assert [path.name for path in (run / "w1" / "mixture").iterdir()] == ["1-0-8.safetensors"]
 
 
+@pytest.mark.slow
 def test_the_best_cell_is_that_with_the_lowest_score(run):
     with pytest.raises(UsageError, match="mode.name: cellular"):
         best_cell(run)

@@ -19,6 +19,7 @@ def run(tmp_path, monkeypatch):
     return shutil.copytree(FOLDERS / "cellular", tmp_path / "run")
 
 
+@pytest.mark.slow
 def test_the_ensemble_is_at_least_as_good_as_the_best_cell(run, tmp_path, capsys):
     out = tmp_path / "out"
     assert main([str(run), "--size", "3", "--out", str(out)]) == 0

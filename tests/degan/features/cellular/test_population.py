@@ -39,6 +39,7 @@ def test_a_tournament_draws_among_the_fit_ones_and_takes_the_first_of_equals():
     assert {tournament(np.array([math.inf, math.inf]), 1, random) for _ in range(20)} == {0, 1}
 
 
+@pytest.mark.slow
 def test_a_tournament_of_two_prefers_the_fitter_half():
     random = np.random.default_rng(1)
     won = np.bincount([tournament(np.arange(4.0), 2, random) for _ in range(6000)], minlength=4) / 6000

@@ -31,6 +31,7 @@ def run(tmp_path):
     return tmp_path
 
 
+@pytest.mark.slow
 def test_the_page_has_the_grid_the_lineage_and_the_best_mixture(run):
     text = text_of(run)
     assert "The best mixture is that of cell 1, at a Fréchet distance of 1.25." in text

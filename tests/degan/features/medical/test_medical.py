@@ -84,6 +84,7 @@ def unordered(slices):
 # --- orientation and spacing ----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plane", SHOWN)
 def test_a_scan_is_shown_alike_in_every_format_position_and_number_of_slices(tmp_path, plane):
     for number, storage in enumerate(STORAGES):
@@ -217,6 +218,7 @@ def scaled(low, high):
     return 255 * ((UNITS - low) / (high - low)).clip(0, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("window", [None, (-200, 300)])
 def test_sites_map_ct_alike_whatever_their_files_ask_for(tmp_path, window):
     table = item(LUTDescriptor=[2, 0, 16])
@@ -275,6 +277,7 @@ def types_in(root, **settings):
     return {int(path[-1]) for part in ("train", "test") for path in labels_of(folder_of(root, **settings), part)}
 
 
+@pytest.mark.slow
 def test_an_export_gives_its_slices_and_the_setting_takes_the_others(root):
     colour = CAPTURE | {"SOPClassUID": uid.MultiFrameTrueColorSecondaryCaptureImageStorage}
     segmentation = {"SOPClassUID": uid.SegmentationStorage, "Modality": "CT"}
@@ -298,6 +301,7 @@ def test_the_validation_part_has_no_localisers_either(root):
     assert whole.left_out["localiser"][0] == 8
 
 
+@pytest.mark.slow
 def test_converted_images_are_samples(root):
     found = found_in(export(root, CAPTURE | {"Modality": "CR"}, SCREEN))
     assert types_in(root) == {0} and sum(found.train + found.test) == 10 and not found.warnings
@@ -309,6 +313,7 @@ def test_converted_images_are_samples(root):
     assert not found_in(root, extra_images=("secondary_captures",)).warnings
 
 
+@pytest.mark.slow
 def test_captures_beside_slices_are_left_out_whoever_they_name(root):
     found = found_in(export(root, SLICE, CAPTURE | {"PatientID": "other"}))
     assert types_in(root) == {0} and "data.extra_images: [secondary_captures]" in found.warnings[0]
@@ -320,6 +325,7 @@ def test_captures_beside_ordinary_images_are_samples(root):
     assert sum(found.train + found.test) == 12 and list(found.left_out) == ["localiser"]
 
 
+@pytest.mark.slow
 def test_a_dataset_of_localisers_trains_with_a_warning(root):
     assert types_in(export(root, LOCALISER, SCREEN)) == {0}
     assert "data.extra_images: [localisers]" in found_in(root).warnings[0]
@@ -342,6 +348,7 @@ def test_label_maps_are_masks_whatever_their_names_and_their_folder_is_no_class(
 # --- stored runs ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_history", [True, False])
 def test_a_stored_run_reads_its_data_as_it_did(tmp_path, capsys, monkeypatch, has_history):
     site, prone = Site(tmp_path, capsys), {"ImageOrientationPatient": [-1, 0, 0, 0, -1, 0], "PixelSpacing": [1, 2]}
@@ -369,6 +376,7 @@ def test_a_stored_run_reads_its_data_as_it_did(tmp_path, capsys, monkeypatch, ha
         assert code == 0 and "1 localiser" not in said and "2 localiser" in said
 
 
+@pytest.mark.slow
 def test_a_new_run_keeps_its_rules_and_its_range_of_ct(tmp_path, capsys):
     site = Site(tmp_path, capsys)
     shutil.rmtree(site.root)

@@ -12,6 +12,7 @@ from torch.nn import functional as F
 from degan.features.one_shot.student import PADDING, Student
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [(8, 8), (12, 9), (9, 12)])
 @pytest.mark.parametrize("kind", ["crop", "crop_and_flip"])
 def test_pictures_of_any_size_keep_it(size, kind):

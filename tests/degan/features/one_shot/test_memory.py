@@ -41,7 +41,7 @@ print(line["pictures"], peak_kb // 1024)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_a_student_with_166_400_pictures_stays_under_2_gb(tmp_path):
     ended = subprocess.run([sys.executable, "-c", PROGRAM, tmp_path], capture_output=True, text=True, timeout=600)

@@ -57,6 +57,7 @@ def undisturbed(tmp_path_factory, redis_url):
         run.clear()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("stage", "file", "lines"),
     [

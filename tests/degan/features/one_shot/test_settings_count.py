@@ -84,6 +84,7 @@ def outcome(tmp_path_factory):
     return find
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("path", CHANGES)
 def test_a_setting_changes_the_outcome(outcome, path):
     before, after = CHANGES[path]

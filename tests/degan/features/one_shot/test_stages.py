@@ -40,6 +40,7 @@ def student_network(world):
 # --- pictures ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_batch_is_a_function_of_its_number(world):
     maker, student = inverter(world), student_network(world)
     one, again, other = maker.make(3, student), inverter(world).make(3, student), maker.make(4, student)
@@ -51,6 +52,7 @@ def test_a_batch_is_a_function_of_its_number(world):
     assert not torch.equal(one.images, maker.make(5, student).images)
 
 
+@pytest.mark.slow
 def test_with_one_teacher_cycling_sampling_and_masking_are_the_same(world):
     """The teacher knows all classes, so the mask has nothing to cut."""
     student, found = student_network(world), []
@@ -62,6 +64,7 @@ def test_with_one_teacher_cycling_sampling_and_masking_are_the_same(world):
     assert torch.equal(found[0], found[1]) and torch.equal(found[0], found[2])
 
 
+@pytest.mark.slow
 def test_more_updates_make_pictures_that_the_teacher_knows():
     learned = World(experiment(), steps=60)
     by, student = {"kind": "inversion", "preset": "small", "compete": 0, "jitter": 0}, student_network(learned)
@@ -70,6 +73,7 @@ def test_more_updates_make_pictures_that_the_teacher_knows():
     assert many.figures["teacher_accuracy"] > few.figures["teacher_accuracy"] + 0.3
 
 
+@pytest.mark.slow
 def test_adams_moments_stay_where_asked(world):
     student = student_network(world)
     by = {"kind": "inversion", "preset": "small", "updates": 3}
@@ -80,6 +84,7 @@ def test_adams_moments_stay_where_asked(world):
     assert fresh.moments is None and kept.moments[2] == 6
 
 
+@pytest.mark.slow
 def test_a_masked_batch_has_the_classes_of_its_teacher():
     halves = World(experiment(split={"kind": "classes", "groups": [[0, 1, 2, 3, 4], [5, 6, 7, 8, 9]]}), steps=1)
     student = student_network(halves)
@@ -91,12 +96,14 @@ def test_a_masked_batch_has_the_classes_of_its_teacher():
     assert ensemble.weights[0].tolist() == [1.0] * 5 + [0.0] * 5, "the word of who has seen a class"
 
 
+@pytest.mark.slow
 def test_pictures_of_generators_have_the_classes_of_their_workers():
     halves = World(experiment(split={"kind": "classes", "groups": [[3], [7]]}, by={"kind": "generators"}), steps=1)
     made = GanSampler(halves.settings.mode, halves.teachers(), 1).make(0, student_network(halves))
     assert made.labels.tolist() == [3] * 8 + [7] * 8 and made.images.shape == (16, *SHAPE)
 
 
+@pytest.mark.slow
 def test_pictures_may_begin_with_a_generator(world):
     with_pairs = World(
         experiment(by={"kind": "inversion", "preset": "small", "updates": 8, "start": "generator"}), steps=1
@@ -109,6 +116,7 @@ def test_pictures_may_begin_with_a_generator(world):
 # --- the pool ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_pool_that_was_cut_off_goes_on_with_its_batch(world, tmp_path):
     maker, student = inverter(world), student_network(world)
     pool = ImagePool(tmp_path, 16, SHAPE, CLASSES)
@@ -140,6 +148,8 @@ def same(one, other):
     )
 
 
+@pytest.mark.release(in_ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "student", [{}, {"labels": "soft", "own_data": True, "ensemble": "learned"}], ids=["hard", "soft"]
 )
@@ -165,6 +175,7 @@ def test_stages_that_end_anywhere_go_on_to_the_same_bits(world, tmp_path, studen
     )
 
 
+@pytest.mark.slow
 def test_a_student_on_its_own_begins_with_the_same_pictures(world, tmp_path):
     settings = experiment(student={"labels": "soft", "ensemble": "learned"})
     whole, alone = (world.stages(tmp_path / name, settings) for name in ("whole", "alone"))
@@ -172,6 +183,7 @@ def test_a_student_on_its_own_begins_with_the_same_pictures(world, tmp_path):
     assert same(whole._student, alone._student)
 
 
+@pytest.mark.slow
 def test_a_student_of_another_network_is_refused(world, tmp_path):
     world.stages(tmp_path).run()
     other = config.build(

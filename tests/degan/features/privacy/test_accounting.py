@@ -55,6 +55,7 @@ def test_the_named_std_gives_the_wanted_epsilon(kind):
         assert account(experiment(noise | {"std": std})).epsilon == pytest.approx(epsilon)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", [{"kind": "ring"}, {"kind": "regular", "degree": 3}, {"kind": "complete"}], ids=str)
 @pytest.mark.parametrize("kind", ["gaussian", "muffliato", "anticorrelated", "zip"])
 def test_a_worker_sees_no_more_than_two_and_two_no_more_than_all(graph, kind):
@@ -105,6 +106,7 @@ def networks():
                     yield block, {"name": name} | norm
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("block", "network"), sorted(networks(), key=str), ids=str)
 def test_every_network_with_running_statistics_is_named(block, network, tmp_path, monkeypatch):
     if network["name"] == "projected":
@@ -196,6 +198,7 @@ def test_a_run_keeps_the_account_for_its_report(tmp_path, monkeypatch):
     assert not (tmp_path / "other" / "privacy.json").exists()
 
 
+@pytest.mark.slow
 def test_a_resumed_run_tells_that_steps_may_have_been_sent_twice(tmp_path, monkeypatch):
     """The record keeps each step from which the run has gone on; a worker that joins sends no step again."""
     resumes, logged = [], []

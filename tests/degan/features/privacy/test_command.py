@@ -43,6 +43,7 @@ def test_json_has_the_same_figures(file, capsys):
     assert found["epsilon"] is None and found["pairs"] is None and len(found["gaps"]) == 1
 
 
+@pytest.mark.slow
 def test_the_account_of_a_run_is_kept_for_its_report(file, tmp_path, capsys):
     run = tmp_path / "run"
     run.mkdir()
@@ -58,6 +59,7 @@ def test_the_account_of_a_run_is_kept_for_its_report(file, tmp_path, capsys):
     assert json.loads((run / "privacy.json").read_text()) == json.loads(record) | {"resumes": [4]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [["--every", "3"], ["--delta", "1e-3"], ["--set", "run.steps=20"]])
 def test_a_question_leaves_the_record_of_the_run(tmp_path, words, capsys):
     (tmp_path / "experiment.yaml").write_text(config.dump(experiment(optimiser={"algorithm": "sgd"})))
@@ -96,6 +98,7 @@ class Twice(OnGraph):
 """
 
 
+@pytest.mark.slow
 def test_another_algorithm_is_rehearsed_and_its_run_knows_the_result(file, tmp_path, capsys):
     (tmp_path / "my.py").write_text(TWICE)
     words = ["--code", str(tmp_path / "my.py"), "--set", "mode.name=twice"]

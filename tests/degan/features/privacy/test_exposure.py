@@ -70,6 +70,7 @@ def dense(messages, attackers, worker, every=1):
 WHERE = [("ring", kind) for kind in KINDS] + [("path", kind) for kind in KINDS if kind != "zip"] + [("kite", "zip")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("graph", "kind"), WHERE)
 @pytest.mark.parametrize("attackers", [(0,), (1,), (0, 2)], ids=str)
 def test_the_filter_finds_what_the_dense_matrices_give(graph, kind, attackers):
@@ -107,6 +108,7 @@ def connected(draw):
     return weights_of(workers, sorted(edges))
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None)
 @given(data=st.data(), kind=st.sampled_from(sorted(set(KINDS) - {"zip"})), steps=st.integers(1, 6))
 def test_on_any_graph(data, kind, steps):

@@ -23,6 +23,7 @@ def test_delta_is_the_part_of_one_density_above_the_other_one_times_e_to_the_eps
     assert delta_of(mu, epsilon) == pytest.approx(quad(excess, start, start + 12, epsabs=1e-14)[0], rel=1e-6)
 
 
+@pytest.mark.slow
 @given(mu=st.floats(1e-3, 1e6), delta=st.floats(1e-12, 0.5))
 def test_epsilon_is_where_delta_is_reached(mu, delta):
     epsilon = epsilon_of(mu, delta)

@@ -14,6 +14,7 @@ from tests.support.fleets import in_threads
 from tests.support.gossips import Fleet, settings_of
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "noise", [{"kind": "none"}, {"kind": "gaussian", "std": 1e-3}], ids=lambda noise: noise["kind"]
 )

@@ -35,6 +35,7 @@ def receivers(mixing, worker):
     return [other for other in np.flatnonzero(mixing.weights[worker]) if mixing.own_noise or other != worker]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("graph", "kind"), WHERE)
 def test_the_best_attacker_reaches_the_signal(graph, kind, tmp_path):
     """Every second weight of one worker moves in each step. The attacker has to tell which weights these are."""

@@ -95,6 +95,7 @@ def test_noise_is_removed_from_symmetric_means_and_signal_is_kept_in_others():
     assert errors[1] == pytest.approx(np.linalg.norm(noise), rel=0.03)
 
 
+@pytest.mark.slow
 def test_spectrum_place_and_colour_of_the_variance_are_found_where_noise_drowns_the_moments():
     network, random, labels = Generator(3, 2), np.random.default_rng(0), np.arange(600) % 2
     recipe, basis = GeneratorRecipe(PrivateGenerator(symmetry="dihedral", refine_steps=0), network), Basis(3)

@@ -35,6 +35,7 @@ def answers(site, stages=(0, 1)):
     return [site.release(stage, {}).tobytes() for stage in stages]
 
 
+@pytest.mark.slow
 def test_a_crash_at_any_write_costs_nothing_and_releases_nothing_unpaid(root, tmp_path, monkeypatch):
     real = ledger_module.write_durably
     for fatal in itertools.count():
@@ -84,6 +85,7 @@ def test_a_run_of_its_own_resumes_before_its_first_checkpoint_and_another_run_pa
         assert answers(site)[:1] == sent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["epsilon", "classes", "seat", "patients", "damage"])
 def test_an_answer_serves_no_other_experiment_or_data(root, tmp_path, change):
     settings = {"is_invited": True, "budget": 20}

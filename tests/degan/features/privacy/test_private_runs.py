@@ -121,6 +121,7 @@ def test_a_site_is_told_the_few_kinds_that_leave_and_keeps_its_own_budget():
         assert words in page
 
 
+@pytest.mark.slow
 def test_no_patient_moves_another_one_between_training_and_test(tmp_path):
     paths, trained = [f"{'dark' if number % 2 else 'light'}/{number}.png" for number in range(40)], []
     for count in range(20, 41, 4):

@@ -28,6 +28,7 @@ def findings(random: np.random.Generator, cases: int = 12, workers: int = 2, mem
             yield AttackFinding("any", str(case), f"tpr_at_fpr_{fpr:g}", None, fpr, counts=counts)
 
 
+@pytest.mark.slow
 def test_attacks_without_a_leak_prove_nothing():
     """12 cases with 3 rates each, tried on 200 runs: at most 5% of the runs may be accused."""
     random = np.random.default_rng(1)

@@ -85,6 +85,7 @@ def listed(root, name="labels.csv", column="patient_id"):
 BY_PATIENT = [1, 2, 2, 3, 3, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "invited",
     [
@@ -104,6 +105,7 @@ def test_no_invitation_divides_the_patients_of_a_list(tmp_path, invited, column)
     assert "each of 3 patients with 6 images" in site.lines()[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("group_by", [None, "none", "StudyInstanceUID", "SeriesInstanceUID"])
 def test_no_invitation_divides_the_patients_of_dicom_headers(tmp_path, group_by):
     for number, patient in enumerate([*BY_PATIENT, 4]):
@@ -119,6 +121,7 @@ def test_no_invitation_divides_the_patients_of_an_archive(tmp_path, invited):
     assert weights(site_of(file, is_invited=True, **invited)) == BY_PATIENT
 
 
+@pytest.mark.slow
 def test_a_site_sets_its_own_unit_and_is_told_which_it_is(tmp_path, monkeypatch):
     root = listed(tmp_path / "data", column="who")
     monkeypatch.setenv(service_terms.OWN_KEYS, "data.group_by")
@@ -128,6 +131,7 @@ def test_a_site_sets_its_own_unit_and_is_told_which_it_is(tmp_path, monkeypatch)
     assert privacy_record.read(tmp_path / "home").kind == "image"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("column", "expected"), [("scan", [1] * 6), ("who", BY_PATIENT)])
 @pytest.mark.parametrize("is_archive", [False, True])
 def test_only_the_site_can_say_that_groups_are_patients(tmp_path, column, expected, is_archive):
@@ -153,6 +157,7 @@ VISITS = ["train/a/P1/v1/0", "train/a/P1/v2/1", "train/a/P1/v2/2", "train/a/P2/v
 AS_ONE_CLASS = {"label_column": "none", "label_map": {"all": "a"}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("invited", "expected"),
     [
@@ -187,6 +192,7 @@ def test_images_that_the_sites_list_omits_belong_to_their_patient_folder(tmp_pat
     assert weights(site_of(root, is_invited=True, group_by="folder", exclude=["P2", "*.csv"])) == [1, 3, 3, 3]
 
 
+@pytest.mark.slow
 def test_a_site_is_warned_of_another_layout_and_may_adopt_it(tmp_path, monkeypatch, caplog):
     root = in_patient_folders(tmp_path / "data", VISITS)
     for own, expected in (("", [1, 3, 3, 3]), ("data.exclude", [1, 1, 2, 2])):
@@ -205,6 +211,7 @@ def test_patient_folders_that_only_the_invitation_finds_are_refused(tmp_path, mo
     assert weights(site_of(root, is_invited=True, group_by="folder", exclude=["old"])) == [1, 1, 3, 3, 3]
 
 
+@pytest.mark.slow
 def test_copies_in_any_container_and_class_share_one_weight(tmp_path):
     root = folder(tmp_path / "data", seeds=[1, 2])
     for number, ending in enumerate(WRITERS):
@@ -222,6 +229,7 @@ def test_a_copy_joins_patients_and_a_blank_image_does_not(tmp_path):
     assert weights(site_of(file)) == [2] * 4 + [8] * 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(9, 12), (400, 390)], ids=["small", "large"])
 def test_the_ledger_knows_pixels_in_any_container_and_under_any_settings(tmp_path, shape):
     train(site_of(folder(tmp_path / "first", seeds=[0, 1], shape=shape)))
@@ -235,6 +243,7 @@ def test_the_ledger_knows_pixels_in_any_container_and_under_any_settings(tmp_pat
     train(site_of(archive(tmp_path / "b.npz", np.stack([noise(5, shape), changed]))))
 
 
+@pytest.mark.slow
 def test_the_ledger_knows_a_volume_in_another_plane_and_as_slices(tmp_path):
     volume = noise(0, (6, 7, 8))
     write(tmp_path / "volume/train/a/v", ".nii.gz", volume)
@@ -247,6 +256,7 @@ def test_the_ledger_knows_a_volume_in_another_plane_and_as_slices(tmp_path):
             train(site_of(root, **data))
 
 
+@pytest.mark.slow
 def test_a_patient_is_charged_for_experiments_on_different_classes(tmp_path):
     root = listed(tmp_path / "data")
     train(site_of(root, label_map={"b": None}))
@@ -268,6 +278,7 @@ def charge_as_released(ledger, root):
     (ledger / f"{account}.json").write_text(json.dumps({"0": squared(3)}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before", [".png", "-rgb.png", "-wide.png", ".dcm", ".nii.gz", ".npz"])
 def test_a_released_ledger_keeps_its_charges_after_a_conversion(tmp_path, ledger, before):
     def data(name, ending):
@@ -285,6 +296,7 @@ def test_a_released_ledger_keeps_its_charges_after_a_conversion(tmp_path, ledger
     train(site_of(folder(tmp_path / "others", seeds=[5, 6])))
 
 
+@pytest.mark.slow
 def test_a_released_ledger_learns_the_pixels_of_large_files_when_it_sees_them(tmp_path, ledger):
     shape = (400, 390)
     charge_as_released(ledger, folder(tmp_path / "before", seeds=[0, 1], shape=shape))
@@ -293,6 +305,7 @@ def test_a_released_ledger_learns_the_pixels_of_large_files_when_it_sees_them(tm
             site_of(root).check_budget()
 
 
+@pytest.mark.slow
 def test_a_run_holds_its_budget_and_returns_what_it_has_not_spent(tmp_path):
     root = folder(tmp_path / "data")
     with running(site_of(root)) as first:
@@ -349,6 +362,7 @@ def stopped_after_one_stage(root, home):
     (home / "checkpoints/000001").mkdir(parents=True)
 
 
+@pytest.mark.slow
 def test_a_resume_reserves_the_rest_and_is_refused_if_another_run_has_taken_it(tmp_path):
     root, home = folder(tmp_path / "data"), tmp_path / "w0"
     stopped_after_one_stage(root, home)
@@ -361,6 +375,7 @@ def test_a_resume_reserves_the_rest_and_is_refused_if_another_run_has_taken_it(t
         pass
 
 
+@pytest.mark.slow
 def test_a_resume_names_the_budget_for_a_round_whose_answer_is_lost(tmp_path, ledger):
     root, home = folder(tmp_path / "data"), tmp_path / "w0"
     stopped_after_one_stage(root, home)
@@ -378,6 +393,7 @@ def test_a_resume_names_the_budget_for_a_round_whose_answer_is_lost(tmp_path, le
             site.release(stage, {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("others", [0, 2])
 def test_a_resume_enters_its_charges_into_a_ledger_that_lacks_them(tmp_path, ledger, others):
     root, home = folder(tmp_path / "data"), tmp_path / "w0"
@@ -479,6 +495,7 @@ class Model:
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_weights_and_refusals_agree_with_a_model_over_sequences(tmp_path, seed):
     chance, model, names = random.Random(seed), Model(), itertools.count()

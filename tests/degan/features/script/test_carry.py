@@ -128,6 +128,7 @@ MODES = {
 }
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize(
     ("mode", "is_restart", "carry"),
     [
@@ -162,7 +163,7 @@ def test_a_joiner_begins_with_its_helpers_optimiser_only_if_it_is_named(sites, m
     assert ('"joiner"' in (run.run / "w0" / "sent.jsonl").read_text()) == (carry != "None")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_every_rank_of_a_joiner_gets_the_state(sites):  # noqa: F811
     before = SAVES + "if W: torch.distributed.init_process_group('gloo')"
     settings = "run.steps=100000", "connect_timeout_s=0.5", "bus.begin_with=1"

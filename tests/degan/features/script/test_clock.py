@@ -148,6 +148,7 @@ def test_each_worker_counts_by_its_work_unless_the_user_decides(sites, overrides
     assert [path.name for path in run.run.glob("w0/checkpoints/0*")] == ["000002"]
 
 
+@pytest.mark.release(in_ci=3)
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["streaming_diloco", "partial_exchange", "diloco", "gossip"])
 def test_workers_of_unequal_speed_end_alike_in_each_mode(sites, mode):
@@ -199,7 +200,7 @@ def test_a_late_worker_begins_at_the_runs_progress_and_rate(sites):
     assert index > 2 and (number, progress, rate) == (0, index / 8, 1 - index / 8) and "warning" not in late.text
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_setting_overrides_the_argument_also_in_the_run_for_the_verdict(sites):
     after = "degan.score(dict(loss=(model.eval()(x) - y).square().flatten()))"
     run = sites(2, "mode.local_time_s=50", "run.baseline=true", after=after)

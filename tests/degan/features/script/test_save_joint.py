@@ -72,7 +72,7 @@ def test_each_round_is_saved_and_the_training_is_unchanged(tmp_path, redis_url):
         assert "round 4" in line and f"joint3-{worker}.pt" in line and "joint2" not in line
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_local_run_that_fails_leaves_the_files_in_place_and_names_the_joint_model(tmp_path, monkeypatch, processes):
     monkeypatch.chdir(tmp_path)
     Path("train.py").write_text(SCRIPT)

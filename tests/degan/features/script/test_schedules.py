@@ -64,6 +64,7 @@ class Site:
             scheduler.step()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("per_epoch", [1, 7])
 @pytest.mark.parametrize("name", SCHEDULERS)
 @pytest.mark.parametrize("epochs", [[8, 9, 10, 11], [0, 1, 7, 8, 11], [0, 1, 1, 2]])

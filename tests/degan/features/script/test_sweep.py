@@ -16,7 +16,7 @@ for _ in degan.rounds(model, samples=1, rounds=5):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_each_run_gets_its_arguments_and_shows_its_warnings(tmp_path, monkeypatch, processes):
     monkeypatch.chdir(tmp_path)
     Path("train.py").write_text(SCRIPT)

@@ -264,6 +264,7 @@ def assert_stored(run: Sites, worker: int = 0) -> None:
     assert_equal({name: final[name.removeprefix("classifier.")] for name in stored}, stored)
 
 
+@pytest.mark.release(in_ci=["ema", "ema-after-degan-by-steps", "gan-by-steps", "huggingface-by-steps"])
 @pytest.mark.parametrize("case", CASES)
 def test_one_worker_that_is_killed_in_each_pass_ends_as_the_trainer_without_degan(sites, case):
     script, lines, rounds = CASES[case]
@@ -287,6 +288,7 @@ def train_with_a_kill(run: Sites, index: int) -> str:
     return train(run, "--resume", "latest")
 
 
+@pytest.mark.release(in_ci=["accumulating", "gan-with-max-steps"])
 @pytest.mark.parametrize(
     ("lines", "passes"),
     [
@@ -352,6 +354,7 @@ def test_the_state_of_lightnings_callbacks_resumes(sites, steps, killed):
     assert_stored(run)
 
 
+@pytest.mark.release
 def test_a_late_site_unfreezes_the_backbone_that_the_others_train(sites):
     run = sites(2, LIGHTNING, f"{STATEFUL}options['max_epochs'] = 8", *LATE)
     join_late(run)
@@ -402,6 +405,7 @@ def test_two_sites_end_with_the_weighted_mean_of_their_emas_and_their_tests_coun
     assert_stored(run)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("lines", "mode", "warning"),
     [
@@ -422,6 +426,7 @@ def test_all_sites_end_with_the_stored_model_whatever_a_callback_averages(sites,
     assert_stored(run, 1)
 
 
+@pytest.mark.release
 def test_a_finished_run_with_an_ema_keeps_its_model_and_continues_from_the_trained_weights(sites):
     plain, run = sites(1, LIGHTNING, EMA), sites(1, LIGHTNING, EMA)
     plain.train_plainly()
@@ -431,6 +436,7 @@ def test_a_finished_run_with_an_ema_keeps_its_model_and_continues_from_the_train
     assert_equal(run.saved("final"), plain.saved("final"))
 
 
+@pytest.mark.release(in_ci=["huggingface-by-steps"])
 @pytest.mark.parametrize(
     ("script", "lines"),
     [
@@ -456,6 +462,7 @@ def test_a_late_site_trains_at_the_rates_that_it_would_have_had_from_the_start(s
     assert_equal(run.saved("final", 0), run.saved("final", 1))
 
 
+@pytest.mark.release
 def test_two_sites_share_the_adapters_of_a_peft_model(sites):
     run = sites(2, HUGGINGFACE, LORA)
     train(run)
@@ -463,6 +470,7 @@ def test_two_sites_share_the_adapters_of_a_peft_model(sites):
     assert_stored(run)
 
 
+@pytest.mark.release
 def test_a_late_site_corrects_a_scheduler_that_its_module_steps_with_each_batch(sites):
     run = sites(2, LIGHTNING, "options = dict(max_epochs=8); model = GanWithBatchSchedule()", *LATE)
     assert "wrong position during this site's first pass" in join_late(run)
@@ -473,6 +481,7 @@ CLASSES = "model.config.id2label = dict(enumerate([['cat', 'dog'], ['dog', 'cat'
 WORDS = "tokenizer = tokenizer_of('pad', *['ab', 'ba'][W])"
 
 
+@pytest.mark.release(in_ci=["tokenizer"])
 @pytest.mark.parametrize(
     ("script", "lines", "name"),
     [
@@ -493,6 +502,7 @@ def test_sites_whose_indices_mean_different_things_are_refused(sites, script, li
     assert f"labels['{name}" in text and "another order" in text and not steps_of(run, 1)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("lines", "settings"),
     [
@@ -508,6 +518,7 @@ def test_names_may_differ_if_the_script_declares_others_or_their_layer_is_local(
     train(sites(2, HUGGINGFACE, lines, *settings))
 
 
+@pytest.mark.release
 def test_a_declared_ema_is_shared_and_a_hook_may_copy_it_into_the_model(sites):
     lines = """
 import copy
@@ -528,6 +539,7 @@ callbacks, ours = [Ema()], dict(ema=average)
     assert torch.equal(run.saved("final")["layers.0.weight"], stored["ema.0.weight"])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("script", "state"),
     [
@@ -546,12 +558,14 @@ def test_a_checkpoint_without_a_position_continues_at_its_step(sites, script, st
     assert [one[1] for one in steps_of(run)] == [one[1] for one in steps_of(plain)]
 
 
+@pytest.mark.release
 def test_a_trainer_with_an_ema_gets_a_verdict(sites):
     run = sites(2, LIGHTNING, EMA, "run.baseline=true")
     train(run)
     assert records.read(run.run / "w0").overall is not None
 
 
+@pytest.mark.release
 def test_two_ranks_resume_and_end_with_one_ema(sites):
     lines = f"""{EMA}; ours = dict(steps=3); options |= dict(devices=2, strategy="ddp")
 if os.environ["RANK"] == "1": step = save = lambda *given: None"""
@@ -574,6 +588,7 @@ def step(optimiser, cases, step=step, saved=set()):
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("script", "epochs"), [(LIGHTNING, "max_epochs"), (HUGGINGFACE, "num_train_epochs")], ids=["lightning", "hugging"]
 )
@@ -626,6 +641,7 @@ def test_a_trainer_by_the_clock_follows_the_progress_through_a_kill(sites, case)
     assert_stored(run)
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize("case", CLOCKED)
 def test_a_late_trainer_by_the_clock_begins_at_the_runs_rate(sites, case):
     run = sites(2, *CLOCKED[case], *LATE)
@@ -636,6 +652,7 @@ def test_a_late_trainer_by_the_clock_begins_at_the_runs_rate(sites, case):
     assert_equal(run.saved("final", 0), run.saved("final", 1))
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize(("script", "lines"), [*CLOCKED.values(), (LIGHTNING, ""), (HUGGINGFACE, "")], ids=range(4))
 def test_trainers_end_alike_in_a_stream_with_and_without_a_clock(sites, script, lines):
     run = sites(2, script, lines, "mode.name=streaming_diloco")

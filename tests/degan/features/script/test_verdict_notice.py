@@ -16,7 +16,7 @@ for epoch in degan.rounds(model, samples=20, rounds=2):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_script_without_a_test_is_not_run_again_and_is_told_once(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     command = [sys.executable, "-m", "degan", "local", "--script", "train.py", "--set", "run.baseline=true"]

@@ -65,6 +65,7 @@ def test_alone_is_tested_at_its_best_validation(again, is_at_top, ideal, expecte
     assert again("alone", is_at_top=is_at_top, ideal=ideal) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", [{}, {"is_at_top": True}, {"every": 3}])
 @pytest.mark.parametrize(
     ("joint", "chosen", "weight"), [(10, "joint", 10), (9, "fine-tuned", 10), (14, "blend", 10), (40, "alone", 6)]

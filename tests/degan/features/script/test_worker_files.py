@@ -161,6 +161,7 @@ LOADS = """
 """
 
 
+@pytest.mark.release(in_ci=2)
 def test_each_worker_reloads_its_own_checkpoints_and_none_is_lost(project, out):
     project.train(SAVES, out)
     # In new processes, as after a resume.
@@ -178,6 +179,7 @@ def test_each_worker_reloads_its_own_checkpoints_and_none_is_lost(project, out):
     assert set(export.choose(project.run, real_images=True)[0]) == {Path(), Path("w0"), Path("w1")}
 
 
+@pytest.mark.release(in_ci=2)
 def test_a_run_without_peers_leaves_nothing_among_the_results(project, out):
     since_s = now(project.folder)
     project.train(SAVES.replace("{W} {", "joint {"), out)
@@ -245,7 +247,7 @@ def test_a_link_leads_each_worker_to_its_own_newest_checkpoint(project):
     assert (project.folder / "latest/weights").read_text() == "0 1"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_spawned_process_reads_its_workers_version(project):
     project.work(0, "Path('cache').write_text('0')")
     source = """

@@ -65,6 +65,7 @@ def test_two_workers_begin_alike_get_the_weighted_mean_and_export_it(sites, tmp_
     assert export.main([str(run.run), "--out", str(tmp_path / "model.onnx")]) == 2
 
 
+@pytest.mark.release(in_ci=2)
 @pytest.mark.parametrize("mode", ["fedadam", "diloco", "slowmo", "gossip", "partial_exchange"])
 def test_an_algorithm_that_averages_begins_alike_and_brings_the_workers_together(sites, mode):
     run = sites(2, f"mode.name={mode}")
@@ -114,6 +115,7 @@ def test_the_initial_weights_spread_over_a_graph(sites):
     assert_equal(run.saved("top0", 2), run.saved("top0", 0))
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize(("dtype", "mode"), [("float32", "federated"), ("bfloat16", "diloco")])
 def test_a_killed_run_resumes_bitwise(sites, dtype, mode):
     lines = {
@@ -187,6 +189,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.release(in_ci=2)
 @pytest.mark.parametrize(
     ("mistake", "worker", "mode"),
     [
@@ -209,6 +212,7 @@ def test_a_script_that_ends_early_leaves_and_the_other_one_finishes(sites, mista
         assert said in last and f"{place}: " in last
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize(
     ("line", "said"),
     [
@@ -266,6 +270,7 @@ def test_a_late_worker_joins_during_a_long_pass_with_the_shared_weights(sites):
     assert lines[-1]["answered"] == 2
 
 
+@pytest.mark.release
 def test_a_worker_that_dies_rejoins_with_what_it_keeps_although_a_pass_outlasts_a_lease(sites):
     before = "import time"
     inside = (
@@ -302,7 +307,7 @@ def test_a_local_network_stays_and_frozen_parameters_are_not_sent(sites):
     assert_equal(degan.load(run.run, worker=1, model=model).state_dict(), second)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_error_of_another_rank_is_the_workers_error(sites):
     run = sites(1, "script.ranks=2", before="torch.distributed.init_process_group('gloo')", inside="1 / (1 - RANK)")
     assert run.train() == [2]
@@ -310,7 +315,7 @@ def test_the_error_of_another_rank_is_the_workers_error(sites):
     assert not list(run.run.glob("w0/rank-*"))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_two_ranks_are_one_worker_and_resume_bitwise(sites):
     lines = {
         "before": (

@@ -69,6 +69,7 @@ def test_the_pretrained_classifier_is_the_same_from_masked_sums(images, cache, t
     assert "blend 0.1" in read_object(masked.folder / "w1/verdict.json")["personal"]["validation"]
 
 
+@pytest.mark.slow
 def test_the_arena_ends_with_the_plain_weights_and_pays_for_the_opening():
     settings = arena.experiment({"name": "federated", "fraction": 1.0, "local_steps": 1}, steps=2)
     delayed = Conditions(delay=Range(100, 100))

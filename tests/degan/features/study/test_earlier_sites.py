@@ -50,6 +50,7 @@ def sent(folder, overrides, code=None):
     return values
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_a_site_gets_no_setting_that_the_oldest_release_lacks(tmp_path, case):
     (script := tmp_path / "train.py").write_text("import degan\n")

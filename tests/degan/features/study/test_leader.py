@@ -49,6 +49,7 @@ def rows_of(folder):
         return {row["site"]: row for row in csv.DictReader(file)}
 
 
+@pytest.mark.release
 def test_a_study_behind_a_proxy_from_the_check_to_the_leaders_model(make, monkeypatch, capsys):  # noqa: F811
     study, port = make(steps=4), free_port()
     edit(study, "model: {name: mlp, latent: 4, hidden: 8, image_size: 16}", "classifier: {name: own, image_size: 8}")
@@ -136,6 +137,7 @@ def test_the_organiser_and_a_late_site_get_the_best_round_of_a_study_that_has_en
     user_code.give({})
 
 
+@pytest.mark.release
 def test_the_leaders_mixture_grows_with_a_site_that_comes_after_the_end(make, capsys):  # noqa: F811
     study = make(steps=4)
     edit(study, "{name: federated, local_steps: 2, fraction: 1}", "{name: mixture, deadline_s: 60}\nconditional: true")
@@ -154,6 +156,7 @@ def test_the_leaders_mixture_grows_with_a_site_that_comes_after_the_end(make, ca
     assert len(degan.load("led").members) == 3 and int(rows_of("led")["paris"]["training_samples"]) > 400
 
 
+@pytest.mark.release
 def test_a_cellular_study_gives_its_leader_a_mixture_of_the_cells_generators(make):  # noqa: F811
     study = make(steps=2)
     edit(study, "{name: federated, local_steps: 2, fraction: 1}", "{name: cellular, batches: 2}")
@@ -168,6 +171,7 @@ def test_a_cellular_study_gives_its_leader_a_mixture_of_the_cells_generators(mak
         assert all(map(torch.equal, member.state_dict().values(), degan.load(f"runs/{site}").state_dict().values()))
 
 
+@pytest.mark.release
 def test_a_one_shot_study_from_initial_weights_gives_its_leader_the_student(make):  # noqa: F811
     study = make(steps=2)
     edit(study, "model: {name: mlp, latent: 4, hidden: 8, image_size: 16}", "classifier: {name: mlp, image_size: 8}")
@@ -191,6 +195,7 @@ def test_a_one_shot_study_from_initial_weights_gives_its_leader_the_student(make
     assert hashlib.sha256(Path("received").read_bytes()).hexdigest() in Path("led/report.html").read_text()
 
 
+@pytest.mark.release
 def test_a_site_whose_code_fails_is_named_and_a_stopped_one_is_told_its_own_command(make, capsys):  # noqa: F811
     study = make(steps=100_000)
     edit(study, "model: {name: mlp, latent: 4, hidden: 8, image_size: 16}", "classifier: {name: own, image_size: 8}")

@@ -143,10 +143,12 @@ def live(make, tmp_path, examples, steps):
     run_state_machine_as_test(machine, settings=settings(**limits, suppress_health_check=list(HealthCheck)))
 
 
+@pytest.mark.slow
 def test_any_order_of_events(tmp_path):
     live(Study, tmp_path, examples=25, steps=20)
 
 
+@pytest.mark.release
 def test_any_order_of_events_with_a_real_relay(tmp_path, processes):
     if tls_server() is None:
         pytest.skip("no redis-server >= 7 with TLS on PATH")

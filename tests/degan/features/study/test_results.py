@@ -39,6 +39,7 @@ def figures(study):
     return [named_by(row["accuracy"]) for row in study.rows().values() if row["accuracy"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("liar", [0, 1, 2])
 def test_one_site_cannot_replace_the_model(study, liar):
     *three, late = invited(study)
@@ -58,6 +59,7 @@ def test_one_site_cannot_replace_the_model(study, liar):
     assert (late.take(), study.report(), study.model()) == (7, 0, 7)
 
 
+@pytest.mark.slow
 def test_weights_that_are_not_those_of_their_mark_are_not_taken(study):
     first, second, _, late = invited(study)
     second.finish(7, gives=False)
@@ -68,6 +70,7 @@ def test_weights_that_are_not_those_of_their_mark_are_not_taken(study):
     assert (late.take(), study.report(), study.model()) == (None, 2, None)
 
 
+@pytest.mark.slow
 def test_a_checkpoint_that_has_changed_is_not_offered(study):
     first, second, _, late = invited(study)
     first.finish(7), second.finish(7)
@@ -77,6 +80,7 @@ def test_a_checkpoint_that_has_changed_is_not_offered(study):
     assert (late.take(), study.report(), study.model(), states(study)[0]) == (7, 0, 7, "other model")
 
 
+@pytest.mark.slow
 def test_sites_that_took_a_model_do_not_outvote_those_that_trained(study):
     liar, late, *honest = invited(study)
     liar.finish(7, weights=0)
@@ -88,6 +92,7 @@ def test_sites_that_took_a_model_do_not_outvote_those_that_trained(study):
     assert (study.report(), states(study)) == (0, ["other model", "finished", "finished", "finished"])
 
 
+@pytest.mark.slow
 def test_a_tie_gives_no_model_until_one_site_gives_way(study):
     first, second, _, late = invited(study)
     first.finish(7), second.finish(7, weights=0)
@@ -95,6 +100,7 @@ def test_a_tie_gives_no_model_until_one_site_gives_way(study):
     assert (second.take(), study.report(), study.model()) == (7, 0, 7)
 
 
+@pytest.mark.slow
 def test_a_new_seat_does_not_let_one_site_replace_the_model(study):
     for site in invited(study)[:3]:
         site.finish(7)
@@ -106,6 +112,7 @@ def test_a_new_seat_does_not_let_one_site_replace_the_model(study):
     assert (study.report(), study.model(), states(study)[:3]) == (0, 7, ["other model", "finished", "finished"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outlier", [0.0, float("nan")])
 def test_of_models_that_differ_the_medoid_is_taken(tmp_path, outlier):
     study = Study(tmp_path, FOUR, mode={"name": "gossip", "graph": {"kind": "complete"}})
@@ -115,6 +122,7 @@ def test_of_models_that_differ_the_medoid_is_taken(tmp_path, outlier):
     assert (late.take(), study.report(), study.model(), set(states(study))) == (7, 0, 7, {"finished"})
 
 
+@pytest.mark.slow
 def test_a_site_with_other_class_names_has_no_figures(study):
     *three, _ = invited(study)
     three[0].setup = dataclasses.replace(three[0].setup, facts=three[0].setup.facts | {"data (classes)": "others"})
@@ -123,6 +131,7 @@ def test_a_site_with_other_class_names_has_no_figures(study):
     assert (study.report(), states(study)[:3]) == (0, ["other model", "finished", "finished"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [{"optimiser": {"lr": 0.01}}, {"data": PLAIN["data"] | {"batch_size": 4}}])
 def test_a_second_experiment_moves_the_first_aside(study, change):
     for site in invited(study):
@@ -138,6 +147,7 @@ def test_a_second_experiment_moves_the_first_aside(study, change):
     assert (study.report(), study.model(), figures(study)) == (0, 2, [("berlin", 2), ("hamburg", 2)])
 
 
+@pytest.mark.slow
 def test_figures_follow_their_seat_also_after_its_slot_is_overwritten(tmp_path):
     study = Study(tmp_path, ["hamburg", "paris"])
     for site in invited(study):
@@ -171,6 +181,7 @@ def test_a_live_site_counts_for_the_experiment_that_it_trains(study):
     assert seen(news["incarnation"]) == ("other settings", {}) and seen("later") == ("training", {})
 
 
+@pytest.mark.slow
 def test_sites_that_share_a_run_folder_report_their_own_figures(study, tmp_path):
     berlin, hamburg, *_ = invited(study)
     for site in (berlin, hamburg):
@@ -184,6 +195,7 @@ def test_sites_that_share_a_run_folder_report_their_own_figures(study, tmp_path)
     assert study.report() == 0 and figures(study) == [("berlin", 2), ("hamburg", 1)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("holder", ["relay", "organiser", "nobody"])
 def test_a_finished_seat_that_takes_the_model_into_a_new_folder_keeps_its_report(study, tmp_path, holder):
     berlin, hamburg, *_ = invited(study)
@@ -234,6 +246,7 @@ def released(study):
     return study
 
 
+@pytest.mark.slow
 def test_released_marks_and_reports_open(released):
     assert (released.report(), released.model()) == (0, 1)
     assert states(released) == ["finished", "finished", "gone", "missing"]
@@ -251,6 +264,7 @@ def test_released_results_do_not_pass_for_those_of_a_changed_study(released, cha
     assert (released.report(), released.model()) == (0, None) and set(states(released)) == {"missing"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_changed", [False, True])
 def test_a_released_folder_keeps_its_model_only_for_its_own_settings(released, is_changed):
     released.report()
@@ -266,6 +280,7 @@ def test_a_released_folder_keeps_its_model_only_for_its_own_settings(released, i
     assert (released.report(), released.model()) == (0, None if is_changed else 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", [b"{", b"[]", b'{"seat": 1}', b"\xff"])
 def test_a_malformed_mark_is_left_out(study, text):
     first, second, _, late = invited(study)

@@ -130,7 +130,7 @@ def test_a_study_needs_its_number_of_rounds(study, capsys):
     assert main(["invite", "study.yaml", "--site", "berlin"]) == 2 and "run.steps" in capsys.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_organiser_gets_the_model_and_each_verdict_and_sees_a_script_that_fails_before_its_loop(study):
     settings = study.file.read_text().replace("berlin]", "berlin, paris]")
     study.file.write_text(settings + "bus: {begin_with: 2}\nconnect_timeout_s: 3600\n")

@@ -80,6 +80,7 @@ def make(tmp_path):
         yield new
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize("lost", [pytest.param("*", marks=pytest.mark.slow), "*:board:result"])
 def test_late_sites_end_with_the_model_of_a_finished_site_that_is_started_again(make, lost):
     sites = make()
@@ -99,6 +100,7 @@ def test_late_sites_end_with_the_model_of_a_finished_site_that_is_started_again(
     assert "jena took part in no round" in run_page(run)
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize(
     ("mode", "settings"), [("multi_discriminator", ()), ("federated", ("conditional=true", "class_statistics=true"))]
 )
@@ -138,6 +140,7 @@ def test_a_round_in_which_the_last_peer_dies_is_repeated(make):
     assert sites.record(1).took_part[0] in ((1, 2), (1, 8)) and not sites.record(1).unknown
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "fault"), [*((mode, "term") for mode in MODES), ("federated", "kill"), ("multi_discriminator", "kill")]
@@ -196,6 +199,7 @@ def test_another_study_of_the_same_name_takes_neither_checkpoints_nor_the_result
     assert sites.record(2).took_part == [(1, 8)]
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["federated", "partial_exchange"])
 def test_stop_at_a_site_stops_that_site_only(make, mode, capsys):
@@ -218,6 +222,7 @@ def test_stop_at_a_site_stops_that_site_only(make, mode, capsys):
     sites.finish(*others)
 
 
+@pytest.mark.release(in_ci=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["partial_exchange", "gossip"])
 def test_among_equals_a_late_site_takes_the_model_of_a_finished_one(make, mode):

@@ -162,6 +162,7 @@ def test_a_relay_that_was_away_for_longer_than_a_lease_and_lost_all_stops_nobody
     assert begun(sites[0])[1] >= 24 and begun(sites[0])[1] >= reached - 3, "from the newest round, of no checkpoint"
 
 
+@pytest.mark.release
 def test_a_site_that_was_away_at_the_end_gets_the_final_model(make, monkeypatch):
     study = make(steps=50)
     monkeypatch.setenv("DEGAN_FAULTS", "w2@step25:term")
@@ -203,7 +204,7 @@ def test_a_site_whose_invitation_is_withdrawn_is_out_and_the_others_go_on(make):
     assert [hamburg.wait(DEADLINE_S), berlin.wait(DEADLINE_S)] == [0, 0]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_sites_that_do_not_fit_are_named_there_and_in_the_leaders_log(make, tmp_path, monkeypatch):
     study = make(steps=1_000_000)
     study.relay()
@@ -235,7 +236,7 @@ def test_sites_that_do_not_fit_are_named_there_and_in_the_leaders_log(make, tmp_
     assert len(begun(leader)) == 1 and leader.poll() is None
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_site_keeps_its_checkpoints_when_seats_are_given_up_and_added(make):
     study = make(steps=20)
     study.relay()

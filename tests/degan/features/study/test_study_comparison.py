@@ -51,6 +51,7 @@ def fold_of(folder, number, fold, lr=0.001, shift=0.0):
     return submitted(folder, number, found, fold, lr)
 
 
+@pytest.mark.slow
 def test_a_grid_of_rates_and_folds_has_one_result_for_each_rate(tmp_path):
     points = [(lr, shift, fold) for fold in range(3) for lr, shift in ((0.001, 0.0), (0.01, 0.1))]
     experiments = [fold_of(tmp_path, n + 1, fold, lr, shift) for n, (lr, shift, fold) in enumerate(points)]
@@ -71,6 +72,7 @@ def test_a_grid_of_rates_and_folds_has_one_result_for_each_rate(tmp_path):
     )
 
 
+@pytest.mark.slow
 def test_a_label_keeps_the_setting_that_sets_its_row_apart(tmp_path):
     found = [site(0, 0.5), site(1, 0.5)]
     mode = {"name": "federated", "local_steps": 3, "fraction": 0.5, "weighting": "uniform", "reduce": "median"}
@@ -84,6 +86,7 @@ def test_a_label_keeps_the_setting_that_sets_its_row_apart(tmp_path):
     assert "optimiser.lr=0.01" in labels[2] and "run.steps=40" in labels[3] and labels[3].endswith("…")
 
 
+@pytest.mark.slow
 def test_a_missing_fold_is_marked_and_a_repeated_one_counts_once(tmp_path):
     lost = [site(0, 0.1, state="failed"), site(1, 0.1, state="gone")]
     experiments = [fold_of(tmp_path, 1, 0, shift=0.2), fold_of(tmp_path, 2, 1), fold_of(tmp_path, 3, 0)]
@@ -94,6 +97,7 @@ def test_a_missing_fold_is_marked_and_a_repeated_one_counts_once(tmp_path):
     assert comparison.table().texts()[0][-1] == "66.7%*" and "1, 4" in comparison.table().caption
 
 
+@pytest.mark.slow
 def test_the_mean_is_over_the_training_sites_that_every_experiment_has(tmp_path):
     gain = Verdict(step=10, overall=Comparison(20, 0.5, 0.75, 0.1, 0.4), batches=5)
     first = [site(0, 0.75, verdict=gain), site(1, 0.25, verdict=gain), site(2, 1.0)]
@@ -185,6 +189,7 @@ def test_the_page_of_a_local_run_has_the_matrix_too(tmp_path):
     assert matrix_in(Page(render_sections(read_run(tmp_path), ["verdict"])["verdict"]).text) == MATRIX
 
 
+@pytest.mark.slow
 def test_many_settings_that_differ_have_a_row_each_and_no_axis_passes_100_percent(tmp_path):
     other = {"seed": 5, "lr": 0.1, "bus": {"lease_s": 7, "offences": 3, "norm_gate": 5}}
     both = [site(0, 1.0), site(1, 1.0)]

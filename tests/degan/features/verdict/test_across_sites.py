@@ -96,6 +96,7 @@ def study(tmp_path_factory):
     return train(tmp_path_factory.mktemp("runs") / "study", ["1:80", "2:80", "3:30"], data={"validation": 0.2}, run=run)
 
 
+@pytest.mark.slow
 def test_a_test_site_changes_nothing_and_tests_the_final_model_on_all_its_data(study, tmp_path):
     without = train(tmp_path / "without", ["1:80", "2:80"], data={"validation": 0.2})
     final = weights_in(without / "w0/checkpoints")
@@ -108,6 +109,7 @@ def test_a_test_site_changes_nothing_and_tests_the_final_model_on_all_its_data(s
     assert {line["kind"] for line in read_lines(study / "w2/sent.jsonl")} == {"hello", "lease", "finished"}
 
 
+@pytest.mark.slow
 def test_each_lone_model_is_tested_at_every_site(study):
     found = model_tests.build_matrix({str(n): model_tests.read(study / f"w{n}") for n in range(3)})
     assert (found.owners, found.sites, found.conflicts, len(found.cells)) == (["0", "1"], ["0", "1", "2"], [], 6)
@@ -118,6 +120,7 @@ def test_each_lone_model_is_tested_at_every_site(study):
     assert "lone_model" in {line["kind"] for line in read_lines(study / "w0/sent.jsonl")}
 
 
+@pytest.mark.slow
 def test_a_lone_model_stays_without_consent_and_copies_of_training_data_are_not_tested(tmp_path):
     settings = {"test_sites": [2], "cross_test": True, "share_lone_model": False, "record": True}
     mode = {"name": "gossip", "graph": {"kind": "ring"}}
@@ -127,6 +130,7 @@ def test_a_lone_model_stays_without_consent_and_copies_of_training_data_are_not_
     assert [(one.cases, one.seen) for one in model_tests.read(run / "w2")] == [(24, 36)]
 
 
+@pytest.mark.slow
 def test_a_given_model_is_tested_on_the_patients_that_it_has_not_seen(study, tmp_path):
     # A bare file in an export's form; the first site has 20 new samples.
     tensors = load_file(final := weights_in(study / "w0/checkpoints"))
@@ -150,6 +154,7 @@ def read_for(init_from, out, root="1:80", site=Site, run=(), **data):
     return dataset(settings.of_run(Path(out)).at_site(0).data)
 
 
+@pytest.mark.slow
 def test_a_site_without_a_record_of_the_model_refuses(study, tmp_path):
     file = shutil.copy(weights_in(study / "w0/checkpoints"), tmp_path)
     with pytest.raises(DataError, match=r"init_from: .*data\.earlier_runs.*run\.test_sites"):
@@ -163,6 +168,7 @@ def test_a_site_without_a_record_of_the_model_refuses(study, tmp_path):
     assert len(read_for(file, tmp_path / "run", run=outside, earlier_runs=[str(study)]).read("test")) == 80
 
 
+@pytest.mark.slow
 def test_samples_that_cannot_be_recognised_are_not_taken_for_new_ones(study, tmp_path):
     class Scaled(Site):
         def __getitem__(self, index):
@@ -177,6 +183,7 @@ def test_samples_that_cannot_be_recognised_are_not_taken_for_new_ones(study, tmp
             read_for(study, tmp_path / "run", site=site)
 
 
+@pytest.mark.slow
 def test_a_new_sample_of_a_trained_patient_is_left_out(study, tmp_path):
     def one_patient_more(root):
         site = Site(root)
@@ -188,11 +195,13 @@ def test_a_new_sample_of_a_trained_patient_is_left_out(study, tmp_path):
     assert len(read_for(study, tmp_path / "run", "1:90", one_patient_more).read("test")) == 8 + is_used.count(False)
 
 
+@pytest.mark.slow
 def test_the_folds_of_a_warm_start_leave_out_what_it_was_trained_on(study, tmp_path):
     whole = [read_for(study, tmp_path / "run", "1:100", run={"steps": 1}, folds=2, fold=fold) for fold in range(2)]
     assert [len(one.read("test")) for one in whole] == [14, 14] and whole[0].in_folds == 28
 
 
+@pytest.mark.slow
 def test_a_model_that_does_not_fit_exactly_is_refused(study, tmp_path):
     only = {"evaluate_only": True, "test_sites": [0]}
     save_file({"weight": torch.ones(2, 2)}, file := tmp_path / "partial.safetensors")
@@ -204,6 +213,7 @@ def test_a_model_that_does_not_fit_exactly_is_refused(study, tmp_path):
             train(tmp_path / "run", ["5:20"], **{"init_from": str(study), "run": only, **blocks})
 
 
+@pytest.mark.slow
 def test_a_bare_file_is_checked_against_the_settings_of_its_run(study, tmp_path):
     file = shutil.copy(weights_in(study / "w0/checkpoints"), tmp_path)
     with pytest.raises((RunError, UsageError), match=r"data\.window"):
@@ -211,6 +221,7 @@ def test_a_bare_file_is_checked_against_the_settings_of_its_run(study, tmp_path)
         train(tmp_path / "run", ["1:80"], data=data, init_from=file, run={"evaluate_only": True})
 
 
+@pytest.mark.slow
 def test_a_grid_over_folds_gives_the_accuracy_of_the_pooled_predictions(tmp_path):
     runs, right = [], 0
     for fold in range(2):

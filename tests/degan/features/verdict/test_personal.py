@@ -68,6 +68,7 @@ def level(run, model, worker=0):
     return pytest.approx(float(run.network(worker, model=model).level.detach()), abs=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("valid", "chosen", "metrics"),
     [(4, "alone", squared), (50, "joint", closeness), (50.5, "fine-tuned", squared), (30, "blend", closeness)],
@@ -89,6 +90,7 @@ def test_the_personal_model_is_the_candidate_that_fits_the_validation_data(valid
     assert f"personal ({chosen})" in page and "worker 0, other sites" in page
 
 
+@pytest.mark.slow
 def test_without_validation_data_the_training_patients_decide_and_not_the_test(tmp_path):
     run = study(tmp_path / "a", "1::50")
     found = verdict.read(run.folder / "w0").personal
@@ -114,6 +116,7 @@ def test_the_advice_does_not_count_unseen_classes_as_other_sites():
     assert "other sites" in text and "use the joint model" not in text
 
 
+@pytest.mark.slow
 def test_a_personal_model_is_never_that_of_an_earlier_end_and_stays_on_its_host(tmp_path, capsys):
     run = study(tmp_path / "run", "1:50:7")
     with pytest.raises(degan.UsageError, match="--worker"):
@@ -136,6 +139,7 @@ def test_a_personal_model_is_never_that_of_an_earlier_end_and_stays_on_its_host(
     assert [line["value"] for line in lines if line["metric"] == "mse"] == pytest.approx([25, 0])
 
 
+@pytest.mark.slow
 def test_a_classifiers_figures_are_those_of_its_stored_models(tmp_path):
     settings = {
         "peers": 2,
@@ -203,6 +207,7 @@ def same(first, second):
     return all(map(torch.equal, first.state_dict().values(), second.state_dict().values()))
 
 
+@pytest.mark.slow
 def test_the_joint_model_of_a_cellular_run_is_its_mixture(tmp_path):
     cellular, local = FOLDERS / "cellular", FOLDERS / "local"
     (member,) = degan.load(cellular, name="joint").members
@@ -220,6 +225,7 @@ def test_a_model_that_a_run_lacks_is_refused_with_the_reason(run, name, word):
         degan.load(FOLDERS / run, name=name)
 
 
+@pytest.mark.slow
 def test_a_finished_run_is_not_judged_on_data_that_it_has_not_trained_on(tmp_path):
     def add(numbers):
         for site, label, number in itertools.product("ab", (0, 1), numbers):

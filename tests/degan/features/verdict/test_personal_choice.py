@@ -149,6 +149,8 @@ def memorise(out, patients, metrics=squared):
     return run, verdict.read(run.folder / "w0").personal
 
 
+@pytest.mark.release(in_ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("enough", "counts"), [(200, [4, 4, 4]), (4, [4])])
 def test_a_fold_holds_out_whole_patients(enough, counts, tmp_path, monkeypatch):
     calls, choose = [], personal.choose
@@ -166,6 +168,8 @@ def test_a_fold_holds_out_whole_patients(enough, counts, tmp_path, monkeypatch):
     assert found.cross_validation["alone"] == 1
 
 
+@pytest.mark.release(in_ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("patients", "max_batches"), [(2, 10), (12, 9)])
 def test_without_evidence_it_is_the_joint_model_and_undecided_everywhere(patients, max_batches, tmp_path, monkeypatch):
     monkeypatch.setattr(candidates, "MAX_BATCHES", max_batches)
@@ -178,6 +182,7 @@ def test_without_evidence_it_is_the_joint_model_and_undecided_everywhere(patient
     assert "use its personal model" not in (run.folder / "w0/log.txt").read_text()
 
 
+@pytest.mark.slow
 def test_a_metric_that_fails_on_training_samples_leaves_the_verdict(tmp_path):
     def only_held_out(model, batch):
         assert batch[0].min() >= 30, "a training sample"
@@ -187,7 +192,7 @@ def test_a_metric_that_fails_on_training_samples_leaves_the_verdict(tmp_path):
     assert (found.chosen, found.decision) == ("joint", "undecided") and found.gain
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_small_survival_sites_get_most_of_the_joint_models_gain(tmp_path, monkeypatch):
     task = benchmark.Simulated("survival", (30, 35, 40, 45), (0,) * 4)
     monkeypatch.setitem(benchmark.SIMULATED, "survival-small", task)

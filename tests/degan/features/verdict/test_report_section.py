@@ -47,6 +47,7 @@ def test_nothing_is_said_of_own_classes_if_the_training_data_is_unknown():
     assert "a, all 2 classes" in text and "1 (? + 3)" in text and text.endswith("+41.0 to +49.0).")
 
 
+@pytest.mark.slow
 def test_it_opens_the_report_and_names_classes(tmp_path):
     run = make_run(tmp_path / "run")
     verdict.write(run / "w0", of(GAIN, LOSS))
@@ -61,6 +62,7 @@ def test_it_opens_the_report_and_names_classes(tmp_path):
     assert text.index("Training together") < text.index("Step 1,000") and "has continued" not in text
 
 
+@pytest.mark.slow
 def test_an_old_verdict_is_marked_and_a_damaged_one_left_out(tmp_path):
     run = make_run(tmp_path / "run")
     verdict.write(run / "w0", of(GAIN, step=500))

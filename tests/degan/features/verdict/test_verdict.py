@@ -61,6 +61,7 @@ def last(run: Path, metric: str, worker: int):
     return values[max(values)]
 
 
+@pytest.mark.slow
 def test_each_worker_of_rounds_has_its_figures_and_its_verdict(classified):
     for worker in (0, 1):
         found = verdict.read(classified / f"w{worker}")
@@ -71,6 +72,7 @@ def test_each_worker_of_rounds_has_its_figures_and_its_verdict(classified):
         assert "was a gain for this worker" in log[-1] and "classes it was a loss" in log[-1]
 
 
+@pytest.mark.slow
 def test_a_classifiers_report_opens_with_its_results(classified):
     first = text_of(classified).partition("Workers")[0]
     accuracy, auroc = (last(classified, name, 0) for name in ("accuracy", "auroc"))
@@ -80,6 +82,7 @@ def test_a_classifiers_report_opens_with_its_results(classified):
     assert counts.trace() / counts.sum() == pytest.approx(accuracy)
 
 
+@pytest.mark.slow
 def test_alone_is_the_local_mode_on_as_many_batches(tmp_path):
     def classifier():
         return nn.Sequential(nn.Flatten(), nn.Dropout(0.5), nn.Linear(64, 10))
@@ -97,6 +100,7 @@ def test_alone_is_the_local_mode_on_as_many_batches(tmp_path):
     assert verdict.read(tmp_path / "local" / "w1").why_not
 
 
+@pytest.mark.slow
 def test_the_command_repeats_the_verdict_in_a_sites_folder(classified, tmp_path, capsys):
     site = shutil.copytree(classified, tmp_path / "site", ignore=shutil.ignore_patterns("w0", "verdict.json"))
     assert evaluate.main([str(site), "--baseline"]) == 0
@@ -105,12 +109,14 @@ def test_the_command_repeats_the_verdict_in_a_sites_folder(classified, tmp_path,
     assert "was a gain for worker 1" in (site / "report.html").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [["--mean"], ["--mixture"], ["--seed", "3"], ["--set", "seed=2"]])
 def test_the_command_refuses_what_it_would_ignore(classified, words, capsys):
     assert evaluate.main([str(classified), "--baseline", *words]) == 2
     assert len(capsys.readouterr().err.splitlines()) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["classifier", "conditional", "one_shot", "../format_1/minority"])
 def test_a_stored_run_gets_a_verdict_or_a_reason(name, tmp_path, capsys):
     run = shutil.copytree(RELEASED / name, tmp_path / "run")
@@ -136,6 +142,7 @@ def test_a_request_to_stop_ends_the_verdict_and_keeps_the_run(classified, tmp_pa
     assert "--baseline" in stream.getvalue() and not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_the_arena_ranks_by_utility(tmp_path, capsys):
     words = ["--task", "digits-gan", "--set", "conditional=true", "--set", "run.metrics=[utility]", "--steps", "10"]
     words += ["--seeds", "1", "--rates", "1", "--points", "1", "--at-once", "1", "--out", str(tmp_path)]
@@ -143,6 +150,7 @@ def test_the_arena_ranks_by_utility(tmp_path, capsys):
     assert re.search(r"rate +utility.*\n.* \d+\.\d%", capsys.readouterr().out)
 
 
+@pytest.mark.slow
 def test_a_conditional_gan_on_a_folder(tmp_path, capsys):
     random = np.random.default_rng(0)
     for shade, (name, train, test) in enumerate([("a", 20, 6), ("b", 20, 6), ("rare", 1, 1), ("unseen", 20, 0)]):

@@ -296,6 +296,8 @@ def train(setup: Setup, mode: AloneRunner, steps: int) -> list[dict]:
     return [mode.step(step, setup.shard.next_batch, False) for step in range(steps)]
 
 
+@pytest.mark.release(in_ci=3)
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "updates"), CASES)
 def test_training_goes_on_bit_for_bit(tmp_path, model, updates):
     """The state has weights, moments, moving average, running statistics, latents, dropout and data position."""
@@ -328,6 +330,7 @@ def test_wasserstein_mixing_goes_on_too(tmp_path):
     assert train(again, mode, 3) == losses
 
 
+@pytest.mark.slow
 def test_a_checkpoint_of_other_networks_or_data_is_refused(tmp_path):
     setup, mode = build("mlp", "simultaneous")
     Checkpoints(tmp_path, 1).save(setup.checkpoint(0, mode.state()))

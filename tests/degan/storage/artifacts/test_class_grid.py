@@ -34,6 +34,7 @@ def test_each_class_has_one_row_below_its_name():
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("classes", [13, 100, 150])
 def test_many_classes_stand_in_blocks(classes):
     sheet = sheet_of([f"kind {label}" for label in range(classes)])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 
+import pytest
 import torch
 
 import config
@@ -31,6 +32,7 @@ def test_a_file_is_the_old_or_the_new_one(tmp_path):
     assert found[0] == "old" and set(found) == {"old", "new"}
 
 
+@pytest.mark.slow
 def test_a_mixture_is_the_old_or_the_new_one(tmp_path):
     run, settings = tmp_path / "run", experiment(4)
     network = models.build(settings.model, (2,))[0].state_dict()

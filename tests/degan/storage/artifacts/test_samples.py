@@ -122,6 +122,7 @@ def test_files_are_readable_as_the_umask_has_it(tmp_path, umask):
         assert stat.S_IMODE((tmp_path / name).stat().st_mode) == 0o666 & ~umask, name
 
 
+@pytest.mark.slow
 def test_an_array_is_written_in_bounded_memory(tmp_path):
     batch, count = unlabelled(images(64, (1, 64, 64))), 64 * 60
     tracemalloc.start()
@@ -132,6 +133,7 @@ def test_an_array_is_written_in_bounded_memory(tmp_path):
     assert peak < 6e6
 
 
+@pytest.mark.slow
 def test_a_folder_is_written_in_bounded_memory(tmp_path, monkeypatch):
     monkeypatch.setattr(samples, "save_png", lambda path, picture: path.touch())
     batch, peaks = unlabelled(images(50, (1, 1, 1))), {2: [], 40: []}

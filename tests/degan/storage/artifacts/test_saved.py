@@ -83,6 +83,7 @@ def output_of(command, capsys, *words) -> str:
     return capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "worker", "step", "seed"),
     [
@@ -132,6 +133,7 @@ def test_where_the_newest_may_not_be_read_no_older_one_is_shown(run, tmp_path, c
     assert capsys.readouterr().err == line and list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [257, 513])
 def test_a_count_beyond_a_batch_is_one_draw(run, tmp_path, capsys, count):
     output_of(generate, capsys, run, "--count", count, "--out", tmp_path / "x.npz")
@@ -190,6 +192,7 @@ def real(monkeypatch):
     return {part: values / 127.5 - 1 for part, values in pixels.items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 4])
 def test_evaluate_measures_each_workers_newest_average_on_the_same_latents(run, real, capsys, seed):
     lines = [json.loads(line) for line in output_of(evaluate, capsys, run, "--json", "--seed", seed).splitlines()]
@@ -215,6 +218,7 @@ def test_evaluate_takes_as_many_samples_of_the_worker_that_is_named(run, real, c
     assert lines[0]["value"] == pytest.approx(plain_frechet(fake, real["test"][:, 0, 10, 10:12]), rel=1e-3)
 
 
+@pytest.mark.slow
 def test_evaluate_hands_on_what_is_set_and_the_weights_file(run, monkeypatch, capsys):
     made = []
 
@@ -236,6 +240,7 @@ def test_evaluate_hands_on_what_is_set_and_the_weights_file(run, monkeypatch, ca
     assert (other.data.root, other.run.evaluate_samples, none) == (None, 66, None)
 
 
+@pytest.mark.slow
 def test_the_mean_of_the_workers_and_their_distance_from_it(run, tmp_path):
     copy = shutil.copytree(run, tmp_path / "copy")
     for step in (3, 4):

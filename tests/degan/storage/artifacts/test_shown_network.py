@@ -84,6 +84,7 @@ class Gauge(Evaluator):
         return [Metric("fid5_classifier", float(len(self.seen)), 0.1)]
 
 
+@pytest.mark.slow
 def test_a_run_measures_draws_and_saves_the_average(tmp_path):
     settings = config.build(
         {

@@ -104,6 +104,7 @@ def test_a_line_of_no_object_is_empty(tmp_path, content):
 ROWS = st.lists(st.dictionaries(st.text(max_size=5), st.integers() | st.text(max_size=9), max_size=3), max_size=9)
 
 
+@pytest.mark.slow
 @given(rows=ROWS, cuts=st.lists(st.integers(0, 400), max_size=5))
 def test_in_any_pieces_the_same(rows, cuts, tmp_path_factory):
     """A line that is cut anywhere, in the middle of a character too, is read once it is whole."""

@@ -59,6 +59,8 @@ def parsed(monkeypatch):
     return seen
 
 
+@pytest.mark.release(in_ci=3)
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [[], [(4000, 3900)], [(4000, 1250)], [(3000, 2203), (5000, 1101)]])
 def test_a_thinned_record_has_the_figures_of_all_lines(folder, monkeypatch, restarts):
     starts, ends = [1, *(to for _, to in restarts)], [*(left for left, _ in restarts), STEPS]
@@ -72,6 +74,7 @@ def test_a_thinned_record_has_the_figures_of_all_lines(folder, monkeypatch, rest
     assert figures(whole)["symptoms"] and whole.workers[0].last("score") == 1001
 
 
+@pytest.mark.slow
 def test_all_workers_keep_the_same_steps(folder):
     for worker in (0, 1):
         write_lines(folder / f"w{worker}" / "stats.jsonl", [stats_line(worker, 10 * n) for n in range(1, 20_001)])
@@ -80,6 +83,7 @@ def test_all_workers_keep_the_same_steps(folder):
     assert thinning.KEEP_NEWEST + thinning.STRETCHES / 2 <= len(first) <= thinning.MAX_LINES
 
 
+@pytest.mark.slow
 def test_many_events_are_few_marks_with_the_right_sums(folder):
     written = [
         stats_line(0, step, dropped={"stale": 2 * step}, live_peers=step // 3 % 2) for step in range(1, STEPS + 1)
@@ -93,6 +97,7 @@ def test_many_events_are_few_marks_with_the_right_sums(folder):
     assert sum(event.count for event in events if event.kind == "peer back") == STEPS // 6
 
 
+@pytest.mark.slow
 def test_a_reader_reads_each_line_once(folder, parsed):
     stats, written = folder / "w0" / "stats.jsonl", eventful(0, range(1, STEPS + 1))
     write_lines(stats, written[:-2])
@@ -107,6 +112,7 @@ def test_a_reader_reads_each_line_once(folder, parsed):
     assert run == read_run(folder)
 
 
+@pytest.mark.slow
 def test_a_reader_forgets_what_was_replaced_or_removed(folder):
     reader = RunReader(folder)
     reader.read()
@@ -118,6 +124,7 @@ def test_a_reader_forgets_what_was_replaced_or_removed(folder):
     assert reader.read() == read_run(folder) and reader.read().workers[1].step is None
 
 
+@pytest.mark.slow
 def test_a_glance_reads_the_last_lines(folder, parsed):
     write_lines(folder / "w0" / "stats.jsonl", eventful(0, range(1, STEPS + 1)))
     brief = read_latest(folder)
@@ -127,6 +134,7 @@ def test_a_glance_reads_the_last_lines(folder, parsed):
     assert symptoms.detect(brief, brief.experiment) == symptoms.detect(whole, whole.experiment) != []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resumed_at", [20, 1000, 3000, 5900])
 def test_a_glance_has_the_bytes_of_a_resumed_run(folder, resumed_at):
     written = eventful(0, range(1, resumed_at)) + eventful(0, range(resumed_at, STEPS + 1))

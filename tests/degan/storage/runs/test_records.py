@@ -70,6 +70,7 @@ LINE = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.slow
 @given(lines=st.lists(LINE, max_size=12), at=st.integers(0, 12))
 def test_a_run_that_is_followed_has_the_records_of_one_that_is_read_whole(lines, at, tmp_path_factory):
     path = tmp_path_factory.mktemp("run")

@@ -91,6 +91,7 @@ def test_the_value_of_an_earlier_leader_does_not_count():
     assert not told(records)
 
 
+@pytest.mark.slow
 def test_no_golden_run_has_a_symptom():
     paths = (Path(__file__).parents[3] / "golden").rglob("metrics.jsonl")
     runs = [read_run(path.parent, with_images=False) for path in paths]

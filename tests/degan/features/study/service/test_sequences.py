@@ -333,6 +333,7 @@ def protected(protection, monkeypatch, tmp_path):
     monkeypatch.setattr(report, "processes", SimpleNamespace(start=fetch_here))
 
 
+@pytest.mark.release(in_ci=["plain-0", "secure_sum-1", "epsilon-2", "both-3"])
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.parametrize("protection", PROTECTIONS)
 def test_a_study_survives_lost_state(protected, study, forks, protection, seed):

@@ -80,6 +80,7 @@ def ask(data, tmp_path, monkeypatch):
     return request
 
 
+@pytest.mark.slow
 def test_the_sum_is_that_of_the_pooled_images_without_each_sites_small_classes(ask, data, tmp_path):
     answers = ask("sum", "sum", "sum", "site")
     found = Statistics.of("study", SEATS, answers, {})
@@ -121,6 +122,7 @@ def test_a_site_gives_an_empty_relay_its_first_answer_again_even_if_it_is_alone(
     assert ask("sum", None, None, None, kept=kept) == {"hamburg": first["hamburg"]} and first["hamburg"].total
 
 
+@pytest.mark.slow
 def test_no_second_sum_differs_from_the_first_by_a_site(ask):
     first = ask("sum", "sum", "sum", None)
     second = ask("sum", "sum", "sum", "sum")
@@ -130,18 +132,21 @@ def test_no_second_sum_differs_from_the_first_by_a_site(ask):
     assert {(answer.refusal, answer.masked) for answer in third.values()} == {(Refusal.OTHER_SITES, b"")}
 
 
+@pytest.mark.slow
 def test_no_second_sum_lacks_a_site_of_the_first(ask):
     assert ask("sum", "sum", "sum", "sum")["hamburg"].total.sites == 4
     second = ask("sum", "sum", "sum", None)
     assert {(answer.refusal, answer.masked) for answer in second.values()} == {(Refusal.OTHER_SITES, b"")}
 
 
+@pytest.mark.slow
 def test_a_sum_over_more_sites_needs_the_approval_of_each(ask, monkeypatch):
     ask("sum", "sum", "sum", None)
     monkeypatch.setenv(APPROVED, "+".join(sorted(SEATS)))
     assert ask("sum", "sum", "sum", "sum")["porto"].total.sites == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("share", "added", "is_held"), [("site", 2, True), ("site", 3, False), ("sum", 3, True)])
 def test_statistics_of_changed_data_wait_for_the_operator(ask, data, tmp_path, monkeypatch, share, added, is_held):
     root = shutil.copytree(data[0], tmp_path / "changed")
@@ -157,6 +162,7 @@ def test_statistics_of_changed_data_wait_for_the_operator(ask, data, tmp_path, m
     assert (answer.total or answer.summary).classes[0].samples == added + (6 if share == "site" else 14)
 
 
+@pytest.mark.slow
 def test_a_late_site_stays_out_and_a_restarted_one_masks_nothing_again(ask):
     marks = {}
     first = ask("sum", "sum", "sum", None, marks=marks)

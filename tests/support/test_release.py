@@ -1,0 +1,71 @@
+"""The runner of `make release`, with short stages, and the constraints that CI installs from."""
+
+import configparser
+import re
+import subprocess
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from tests import release
+
+STAGES = {name: f"sh -c 'echo {name} >> build/ran; test ! -e build/break-{name}'" for name in "abc"}
+
+
+@pytest.fixture
+def run(tmp_path, capsys):
+    """Runs the stages; returns the exit code, the stages that ran, and the table's results."""
+    subprocess.run(["git", "init", "-q", tmp_path], check=True)
+    (tmp_path / ".gitignore").write_text("build/")
+    (tmp_path / "build").mkdir()
+
+    def run(*names):
+        (tmp_path / "build/ran").write_text("")
+        code = release.main(list(names), tmp_path, STAGES)
+        results = [line[12:24].strip() for line in capsys.readouterr().out.splitlines()[-3:]]
+        return code, "".join((tmp_path / "build/ran").read_text().split()), results
+
+    return run
+
+
+def test_a_stage_runs_again_after_its_failure_or_a_change_of_the_files(run, tmp_path):
+    (tmp_path / "build/break-b").touch()
+    assert run("c") == (0, "c", ["not run", "not run", "passed"])
+    assert run() == (1, "ab", ["passed", "FAILED", "passed"])
+    (tmp_path / "build/break-b").unlink()
+    assert run() == (0, "b", ["passed"] * 3)
+    for text in ("new", "changed"):
+        (tmp_path / "code.py").write_text(text)
+        assert run() == (0, "abc", ["passed"] * 3)
+
+
+def test_an_interrupted_release_continues_at_its_stage(run, monkeypatch):
+    wait = subprocess.Popen.wait
+
+    def interrupt_b(process, timeout=None):
+        if timeout is None and "echo b" in process.args[-1]:
+            wait(process)
+            raise KeyboardInterrupt
+        return wait(process, timeout)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(subprocess.Popen, "wait", interrupt_b)
+        assert run() == (1, "ab", ["passed", "interrupted", "not run"])
+    assert run() == (0, "bc", ["passed"] * 3)
+
+
+def test_each_stage_is_a_target_of_the_makefile():
+    targets = re.findall(r"(?m)^([\w-]+):", (release.ROOT / "Makefile").read_text())
+    assert set(release.STAGES.values()) - {f"make {target}" for target in targets} == {".ci/run"}
+
+
+def test_the_constraints_have_an_allowed_version_of_each_requirement_but_pytorch():
+    lines = re.findall(r"(?m)^([\w.-]+)==(.+)$", (release.ROOT / ".ci/constraints.txt").read_text())
+    pins = {canonicalize_name(name): version for name, version in lines}
+    setup = configparser.ConfigParser()
+    setup.read(release.ROOT / "setup.cfg")
+    extras = "".join(setup["options.extras_require"][name] for name in ("demo", "test", "docs"))
+    for one in map(Requirement, (setup["options"]["install_requires"] + extras).strip().splitlines()):
+        if one.name not in ("torch", "torchvision"):
+            assert pins[canonicalize_name(one.name)] in one.specifier, one
