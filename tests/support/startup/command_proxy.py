@@ -65,6 +65,8 @@ def hand_over() -> None:
     numbers = [getattr(signal, name).value for name in FORWARDED]
     descriptors = [int(name) for name in os.listdir("/proc/self/fd") if os.path.exists(f"/proc/self/fd/{name}")]
     limits = resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE, resource.RLIMIT_AS
+    # A `sitecustomize` that loads ours by `runpy` has replaced this argument.
+    sys.argv[0] = sys.orig_argv[1]
     request = {
         "sys": {name: getattr(sys, name) for name in ("orig_argv", "argv", "path", "executable", "prefix")},
         "folder": os.getcwd(),
