@@ -125,7 +125,6 @@ def test_alone_starts_from_the_runs_initial_weights(tmp_path):
     assert (validated.best_batches, validated.overall.alone) == (0, (20 - 10) ** 2)
 
 
-@pytest.mark.release(in_ci=["lower"])
 @pytest.mark.slow
 @pytest.mark.parametrize(("metrics", "sign"), [(squared, 1), (closeness, -1)], ids=["lower", "higher"])
 def test_each_choice_and_the_verdict_follow_the_metrics_direction(metrics, sign, tmp_path):

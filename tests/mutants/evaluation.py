@@ -20,7 +20,7 @@ MUTANTS = (
         WHOLE,
         "if self._holds_for_pairs(key, values, batches)}",
         "if len(values)}",
-        ALL_CASES,
+        f"{W}a_root_is_no_mean_over_cases_that_all_differ_in_size",
     ),
     Mutant(
         "a case with NaN counts as zero",

@@ -185,7 +185,6 @@ def test_neutral_settings_are_fedavg(name, neutral):
     np.testing.assert_allclose(found.weights, expected.weights, atol=2e-6)
 
 
-@pytest.mark.release(in_ci=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["fednova", "scaffold", "diloco", "slowmo", "fedadam"])
 def test_running_statistics_are_averaged_and_take_no_outer_step(name):

@@ -120,6 +120,14 @@ def test_the_model_sees_no_more_than_a_batch_also_when_the_cases_are_resampled(m
     assert auroc == pytest.approx(roc_auc_score(y[places], linear()(x[places]).detach())) and max(sizes) == 5
 
 
+def test_a_root_is_no_mean_over_cases_that_all_differ_in_size():
+    def errors(outputs, targets):
+        return {"mse": F.mse_loss(outputs, targets), "rmse": F.mse_loss(outputs, targets).sqrt()}
+
+    found = statistics(task(errors, [table(size, seed=size) for size in range(3, 9)], batch_size=1))
+    assert (type(found["mse"]), type(found["rmse"])) == (PerCase, BatchMean)
+
+
 class Leaving(nn.Sequential):
     """Leaves a value behind in each pass, as the encoder of a VAE does."""
 

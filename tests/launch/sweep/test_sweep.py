@@ -124,7 +124,6 @@ def refuse(*words):
     raise UsageError("the disk is full")
 
 
-@pytest.mark.release(in_ci=3)
 @pytest.mark.parametrize(
     ("compared", "why"),
     [

@@ -21,7 +21,6 @@ from tests.degan.features.arena.commands import TINY, arena, ends
 pytestmark = pytest.mark.usefixtures("folder")
 # The values of the network in `TINY`.
 MODEL_BYTES = 4 * 1210
-QUICK = "dpsgd", "fedprox"
 
 
 @pytest.mark.slow
@@ -34,16 +33,9 @@ def test_baselines_begin_as_in_their_papers():
     assert parse_entries(["dpsgd"], task_file("digits"), ["mode.local_steps=7"])[0].settings.mode.local_steps == 7
 
 
-@pytest.mark.release(in_ci=["dpsgd", "fedavg", "scaffold"])
+@pytest.mark.release(in_ci=["dpsgd", "fedprox", "scaffold"])
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=[] if name in QUICK else [pytest.mark.slow])
-        for name in library_names()
-        if name != "mixture"
-    ],
-)
+@pytest.mark.parametrize("name", [name for name in library_names() if name != "mixture"])
 def test_a_renamed_copy_with_other_defaults_earns_no_claim(name, capsys):
     text = (HOME / "degan" / "library" / f"{name}.py").read_text()
     text = re.sub(r"\n    (search_space|local_steps) = .*", "", text).replace("mu: Weight = 0.1", "mu: Weight = 0.003")
