@@ -47,7 +47,7 @@ MAX_DESCRIPTORS = 200
 @contextlib.contextmanager
 def serving() -> Iterator[None]:
     """A context whose commands are forks. An enclosing server is shared; `DEGAN_TEST_COMMANDS=` turns forks off."""
-    if SOCKET in os.environ or sys.platform != "linux":
+    if SOCKET in os.environ or not _has_pidfds():
         yield
         return
     with (
@@ -71,6 +71,15 @@ def serving() -> Iterator[None]:
                 yield
             finally:
                 del os.environ[SOCKET], os.environ[CONDITIONS]
+
+
+def _has_pidfds() -> bool:
+    """Only Linux has them, and not with every kernel or build of Python."""
+    try:
+        os.close(os.pidfd_open(os.getpid()))
+    except (AttributeError, OSError):
+        return False
+    return True
 
 
 def variables() -> str:
