@@ -115,6 +115,8 @@ def last_line(site):
     return read_text(site.log).strip().splitlines()[-1]
 
 
+# The sockets are looked up in the tree of each site's processes.
+@pytest.mark.unforked
 def test_a_study_from_the_relay_to_the_report_without_one_of_its_sites(make, capsys):
     study = make(steps=60)
     study.relay()
