@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 import msgpack
 
 import degan.settings
-from degan.compat.undigested_settings import digested
 from degan.core.runtime.gate import Gate
 from degan.core.runtime.requirements import Requirements
 from degan.settings.credentials import access_of
@@ -20,6 +19,7 @@ from degan.settings.schema.modes.leader import MAX_PASS_S
 from degan.settings.schema.modes.optional import optional_settings
 from degan.storage.runs import outgoing_fields
 from degan.storage.runs.outgoing import Outgoing
+from degan.storage.runs.provenance import digested
 from degan.training.protocol import Learner
 from peers.all_reduce.layout import PROTOCOL
 from peers.bus.interface import Bus

@@ -11,13 +11,12 @@ import contextlib
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from degan.compat.undigested_settings import digested, undigested
 from degan.core.runtime.connect import directory_of, fingerprint, node_addresses
 from degan.core.runtime.context import Context
 from degan.core.runtime.first_weights import InitialWeights
 from degan.core.runtime.sums import SumOverSites
 from degan.storage.runs.outgoing_fields import has_unchecked_range
-from degan.storage.runs.provenance import INITIAL
+from degan.storage.runs.provenance import INITIAL, digested, undigested
 from degan.training.total import Summed
 from peers.board import Wait
 from peers.bus.interface import Bus

@@ -27,7 +27,6 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 
 from degan.compat.checkpoint_format_1 import OUTDATED, upgrade
-from degan.compat.undigested_settings import stored_in, undigested
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.history import History
 from degan.errors import DamagedError, UsageError
@@ -36,6 +35,7 @@ from degan.settings.security import LEGACY_STUDY_PREFIX
 from degan.storage.artifacts.tensor_file import write_tensors
 from degan.storage.runs import choice
 from degan.storage.runs.named_classes import CLASS_NAMES, as_metadata
+from degan.storage.runs.provenance import stored_in, undigested
 from degan.training.frozen import digest_of, frozen_parameters
 from degan.training.names import CLASSIFIER
 from degan.utils.advancing import advance
@@ -64,7 +64,7 @@ class Checkpoint:
         agreed: the settings of its experiment (`config.agreed`).
         frozen: the parameters that `model` omits, if they are to be saved separately; `values` has their digest.
         home: the worker's folder; set only if the checkpoint was read from disk.
-        has_rates: whether `agreed` covers `degan.compat.undigested_settings`; not up to degan 0.4.0.
+        has_rates: whether `agreed` covers `degan.storage.runs.provenance.undigested`; not up to degan 0.4.0.
     """
 
     step: int

@@ -17,6 +17,7 @@ import json
 import statistics
 from collections import Counter
 from collections.abc import Collection, Mapping
+from pathlib import Path
 from types import MappingProxyType
 from typing import Annotated, Any, Literal, NamedTuple
 
@@ -24,7 +25,8 @@ import msgpack
 import msgspec
 
 import degan.settings
-from degan.compat.undigested_settings import digested, undigested
+from degan.errors import UsageError
+from degan.settings.loading import FILE
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.values import Count
 
@@ -120,6 +122,36 @@ def seat_of(settings: Experiment, worker: int) -> str:
 def training_seats(settings: Experiment) -> list[str]:
     """`seats_of` without the test sites."""
     return seats_of(settings)[: settings.workers]
+
+
+def undigested(agreed: Mapping[str, Any]) -> dict[str, Any]:
+    """The agreed values that digests omit; empty at their defaults.
+
+    degan 0.4.0 and earlier did not compare a GAN's `lr_scale`, or the rates of one_shot's GANs. They enter no digest,
+    so stored results stay valid, and the sites of a study can upgrade one by one. Hellos and provenances carry them
+    in a separate field, which is compared only if both sides have it.
+    """
+    if "model.name" in agreed:
+        keys = ["optimiser.lr_scale"]
+    elif agreed.get("classifier.adversarial"):
+        keys = []
+    else:
+        keys = ["optimiser.generator_lr", "optimiser.discriminator_lr", "optimiser.ema_decay"]
+    return {key: agreed[key] for key in keys if key in agreed}
+
+
+def digested(agreed: Mapping[str, Any]) -> dict[str, Any]:
+    """All other agreed values."""
+    omitted = undigested(agreed)
+    return {key: value for key, value in agreed.items() if key not in omitted}
+
+
+def stored_in(run: Path, fallback: Mapping[str, Any]) -> dict[str, Any]:
+    """`undigested` of a run folder's settings, or of `fallback` if they cannot be read."""
+    try:
+        return undigested(degan.settings.agreed(degan.settings.load(run / FILE, is_start=False)))
+    except UsageError:
+        return undigested(fallback)
 
 
 def experiment_digest(settings: Experiment) -> str:

@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import degan.settings
-from degan.compat.undigested_settings import digested, stored_in, undigested
 from degan.features.study.records import sites
 from degan.settings import Experiment
 from degan.storage.runs import polled, provenance
 from degan.storage.runs.folder import SETTINGS, read_run
 from degan.storage.runs.lines import read_object
+from degan.storage.runs.provenance import digested, stored_in, undigested
 
 FOLDER = "earlier"
 
