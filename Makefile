@@ -13,9 +13,9 @@ RUN ?= runs/demo
 export OMP_NUM_THREADS ?= 1
 # A test run starts many processes; without bytecode on disk each of them compiles everything again.
 unexport PYTHONDONTWRITEBYTECODE
-# One more than the cores, because tests also wait; each further process would load torch and collect once more.
-TESTS_AT_ONCE ?= $(shell echo $$((1 + $$(getconf _NPROCESSORS_ONLN))))
-PYTEST = $(BIN)/python -m pytest -q --numprocesses $(TESTS_AT_ONCE) --maxprocesses 8 --dist worksteal $(OPTIONS)
+# More than the cores, because tests also wait. The processes are forks, which are safe only on Linux.
+TESTS_AT_ONCE ?= $(shell [ "$$(uname)" = Linux ] && echo $$(($$(getconf _NPROCESSORS_ONLN) > 3 ? 8 : 4)) || echo 1)
+PYTEST = $(BIN)/python -m pytest -q --jobs=$(TESTS_AT_ONCE) $(OPTIONS)
 
 .PHONY: help demo test test-ci test-changed test-release test-benchmarks test-device test-oldest test-newest \
 	release audit constraints properties check lint docs mutants bench quality chaos soak clean

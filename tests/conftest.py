@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import gc
 import importlib
 import os
@@ -26,7 +27,7 @@ from peers.errors import NotReportedError
 from peers.vectors.pool import POOL
 from tests.support import commands, forks, product, servers, wheels
 
-pytest_plugins = ["tests.support.tiers"]
+pytest_plugins = ["tests.support.tiers", "tests.support.jobs"]
 
 # The duration of an example is a property of the machine and no finding of a test.
 untimed = hypothesis.settings(max_examples=30, deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
@@ -39,27 +40,11 @@ hypothesis.settings.load_profile("untimed")
 def pytest_configure(config):
     """Reset SIGHUP, which children under nohup inherit as ignored; prepare the processes of the session."""
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
-    if not hasattr(config, "workerinput"):
-        forks.own()
-        stack = contextlib.ExitStack()
-        config.add_cleanup(stack.close)
-        stack.enter_context(commands.serving())
-        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(wheels.STARTUP)]))
-
-
-def pytest_sessionstart(session):
-    """Import a share of the test files first in each process of a whole run.
-
-    pytest compiles a test file where it has no bytecode of it. All processes import the files in the same order, and
-    each would compile all of them.
-    """
-    place, root = getattr(session.config, "workerinput", None), Path(__file__).parent
-    if place is None or session.config.args != ["tests"]:
-        return
-    for path in sorted(root.rglob("test_*.py"))[int(place["workerid"][2:]) :: place["workercount"]]:
-        # The collection shows the error of a file that cannot be imported.
-        with contextlib.suppress(Exception):
-            importlib.import_module(".".join(path.relative_to(root.parent).with_suffix("").parts))
+    forks.own()
+    stack = contextlib.ExitStack()
+    config.add_cleanup(stack.close)
+    stack.enter_context(commands.serving())
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(wheels.STARTUP)]))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -78,6 +63,9 @@ def pytest_collection(session):
         product.import_all(sorted(tested.intersection(product.PACKAGES)))
         if "torch" in sys.modules:
             ask_no_placeholder_for_its_version()
+            if session.config.option.jobs > 1:
+                for name in commands.LIBRARIES:
+                    importlib.import_module(name)
         gc.freeze()
         gc.enable()
 
@@ -173,9 +161,14 @@ def fake_url(processes):
 
 
 @pytest.fixture(scope="session")
-def installed(processes, tmp_path_factory):
+def installed(processes, shared_path):
     """The folder of commands of an environment that has the wheel."""
-    return wheels.install(tmp_path_factory.mktemp("installed"))
+    with open(shared_path / "installed.txt", "a+", encoding="utf-8") as record:
+        fcntl.flock(record, fcntl.LOCK_EX)
+        if not record.seek(0, os.SEEK_END):
+            record.write(str(wheels.install(shared_path / "installed")))
+        record.seek(0)
+        return Path(record.read())
 
 
 @pytest.fixture

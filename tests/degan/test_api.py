@@ -93,7 +93,7 @@ def test_a_federated_classifier_of_own_data(tmp_path):
     ],
 )
 def test_what_does_not_fit_is_a_line_before_anything_starts(settings, parts, line, tmp_path, monkeypatch):
-    # The caller is a script. Under xdist `__main__` has no file, as in a notebook.
+    # The caller is a script.
     monkeypatch.setattr(sys.modules["__main__"], "__file__", __file__, raising=False)
     with pytest.raises(UsageError, match=line):
         degan.train(settings, **parts, out=tmp_path / "run")

@@ -2,7 +2,7 @@
 
 Loading torch takes 4 s of CPU time, and every test process would otherwise have a fork server of its own.
 The first `Fork` of a session starts the server: `python -m tests.support.forks SOCKET PID`; the server ends with the
-process PID, which is the pytest of the session (with xdist its controller). It binds its socket, then loads the
+process PID, which is the pytest of the session. It binds its socket, then loads the
 libraries and the product.
 
     a client connects -> the server forks a guardian, which serves this client as the fork server of a run serves the

@@ -69,6 +69,7 @@ def wheel(home: Path) -> Path:
 
 def install(home: Path, form: Callable[[Path], Path | str] = wheel) -> Path:
     """The folder of commands of an environment with degan; the other packages are those of this environment."""
+    home.mkdir(exist_ok=True)
     run(sys.executable, "-m", "venv", "--without-pip", home / "env", cwd=home)
     python = home / "env" / "bin" / "python"
     where = run(python, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))", cwd=home).strip()
