@@ -16,6 +16,8 @@ can blow a small file up to gigabytes). No message quotes a line of the file, be
 
 from __future__ import annotations
 
+import copy
+import functools
 import re
 from collections.abc import Hashable
 from typing import Any
@@ -138,17 +140,22 @@ def parse(text: str, where: str = "settings") -> Any:
     if len(text.encode("utf-8", "surrogatepass")) > MAX_BYTES:
         raise SettingsError(f"{where}: larger than {MAX_BYTES} bytes; this is not an experiment file")
     text = _SPACES_TO_REPLACE.sub(lambda found: found[1] or " " * len(found[0]), text)
-    loader = None
     try:
-        # The loader is a subclass of SafeLoader: plain values only, no objects.
-        loader = _Loader(text)
-        return loader.get_single_data()
+        return copy.deepcopy(_load(text))
     except (yaml.YAMLError, RecursionError) as error:
         line, problem = _describe_error(error, text)
         raise SettingsError(f"{where}: {f'line {line}: ' if chr(10) in text else ''}{problem}") from None
+
+
+@functools.lru_cache(maxsize=32)
+def _load(text: str) -> Any:
+    """Cached, because PyYAML is slow and a command reads a run's settings many times."""
+    # The loader is a subclass of SafeLoader: plain values only, no objects.
+    loader = _Loader(text)
+    try:
+        return loader.get_single_data()
     finally:
-        if loader is not None:
-            loader.dispose()
+        loader.dispose()
 
 
 def dump(data: dict[str, Any]) -> str:

@@ -157,3 +157,9 @@ def test_the_words_of_yaml_are_no_texts_of_settings():
     data = {"name": True, "data": {"name": "digits"}, "model": {"name": "mlp"}}
     with pytest.raises(SettingsError, match=r"name: expected text, got true \(yes, no, on and off are"):
         config.build(data)
+
+
+def test_a_change_to_parsed_values_does_not_reach_the_next_reader():
+    text = "run: {metrics: [fid]}"
+    parse(text)["run"]["metrics"].append("kid")
+    assert parse(text) == {"run": {"metrics": ["fid"]}}
