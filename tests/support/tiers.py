@@ -40,7 +40,10 @@ WATCHED = (
 # These programs only answer a question, as does `--version`. Libraries call them in whichever test comes first.
 QUERIES = ("git", "ldconfig", "uname", "file", "lscpu")
 # These take minutes each. They run first, so that no core is idle while the last of them ends.
-LONGEST = ("tests/docs/test_blocks.py", "tests/test_readme.py", "tests/degan/test_learning.py", "tests/chaos/")
+LONGEST = (
+    *("tests/docs/test_blocks.py", "tests/test_readme.py", "tests/degan/test_learning.py", "tests/chaos/"),
+    *("tests/test_packaging.py", "tests/test_task_examples.py"),
+)
 # What each value of --tier selects.
 TIERS = {"quick": {"quick"}, "ci": {"quick", "slow"}, "release": {"release"}, "all": {"quick", "slow", "release"}}
 MARKS = (
