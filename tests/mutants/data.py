@@ -111,11 +111,11 @@ MUTANTS = (
         "tests/degan/storage/artifacts/test_samples.py::test_an_interrupt_while_pictures_are_moved_takes_all_back",
     ),
     Mutant(
-        "only the owner of a checkpoint reads it",
+        "only the owner of a file of tensors reads it",
         "degan/utils/cache.py",
         "    path.chmod(mode)\n",
         "",
-        "tests/degan/storage/artifacts/test_checkpoints.py::test_a_checkpoint_is_readable_as_the_umask_has_it",
+        "tests/degan/data/test_files.py::test_files_are_readable_as_the_umask_has_it",
     ),
     Mutant("the best checkpoint is the worst", CHECKPOINTS, "return min(scores,", "return max(scores,", GENERATED),
     Mutant(

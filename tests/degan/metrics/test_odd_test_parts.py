@@ -14,7 +14,7 @@ from degan.datasets import dataset
 from degan.metrics import feature_classifier as classifiers
 from degan.metrics import measures
 from degan.metrics.evaluate import MIN_SAMPLES_PER_FEATURE, Evaluator
-from degan.metrics.kid_precision_recall import cover, density, kid, precision
+from degan.metrics.kid_precision_recall import _squared_radii, cover, density, kid, precision
 from degan.metrics.metric import Metric
 from degan.metrics.task_evaluator import TaskEvaluator
 from tests.degan.metrics.test_accuracy import give
@@ -83,6 +83,8 @@ def test_a_sample_that_is_there_many_times_is_near_its_equals(monkeypatch, seed)
     assert precision(once, real) == precision(real, real[::-1]) == cover(once, real) == 1
     assert density(once, real) == pytest.approx(8 / 5)
     assert precision(once + np.float32(1e-3), real) == 0
+    # Some BLAS kernels round all blocks alike, and the errors then cancel in the metrics.
+    assert not _squared_radii(real, 5).any()
 
 
 # --- few test samples -------------------------------------------------------------------------------
