@@ -8,7 +8,6 @@ from __future__ import annotations
 import base64
 import binascii
 import contextlib
-import functools
 import hashlib
 import json
 import re
@@ -17,7 +16,6 @@ import textwrap
 import time
 import zlib
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
@@ -76,7 +74,7 @@ class Invitation(msgspec.Struct, frozen=True):
     def collects(self, key: str) -> bool:
         """Whether the study's file enables this setting of the `run` block, such as `share_verdict`."""
         try:
-            return parse_cached(self.settings)["run"][key] is True
+            return parse(self.settings)["run"][key] is True
         except (UsageError, KeyError, TypeError):
             return False
 
@@ -85,7 +83,7 @@ class Invitation(msgspec.Struct, frozen=True):
         """The value of `security.inputs`."""
         batch_size = None
         with contextlib.suppress(UsageError, KeyError, TypeError):
-            batch_size = parse_cached(self.settings)["data"]["batch_size"]
+            batch_size = parse(self.settings)["data"]["batch_size"]
         return inputs_digest(self.code, self.weights_sha256, batch_size)
 
     def text(self) -> str:
@@ -97,12 +95,6 @@ class Invitation(msgspec.Struct, frozen=True):
         digests = [f"Code: {self.code.described()}"] if self.code else []
         digests += [f"Initial weights: sha256 {self.weights_sha256}"] if self.weights_sha256 else []
         return "\n".join([title, *digests, "", BEGIN, *textwrap.wrap(content, 76), END, ""])
-
-
-@functools.lru_cache(maxsize=16)
-def parse_cached(settings: str) -> Any:
-    """Parse settings into plain values, which are cached and must not be modified. Raises UsageError."""
-    return parse(settings)
 
 
 def inputs_digest(code: StudyCode | None, weights: str, batch_size: int | None) -> str:

@@ -24,7 +24,7 @@ from degan.features.study.reports.comparison import number_ranges
 from degan.features.study.service import run_keys, schedule
 from degan.features.study.study_code import StudyCode
 from degan.features.study.submission import QueueIndex, Submission
-from degan.settings import Experiment
+from degan.settings import Experiment, yaml_text
 from degan.settings.peers_wording import degan_wording
 from degan.storage.runs.provenance import seats_of
 from degan.utils.atomic import write_atomically
@@ -260,7 +260,7 @@ def settings_of(file: str, number: int) -> Experiment:
     """Load an experiment's settings as the sites do, with the study's current relay. Raises UsageError."""
     submitted = submission(file, number)
     inputs = inputs_of(file, number)
-    values = invitation.parse_cached(submitted.settings)
+    values = yaml_text.parse(submitted.settings)
     digest = invitation.inputs_digest(inputs.code, inputs.weights, values["data"]["batch_size"])
     overrides = [f"security.study={submitted.study}", f"security.inputs={json.dumps(digest)}"]
     overrides += ["run.baseline=true"] if values["run"].get("share_verdict") else []

@@ -201,7 +201,7 @@ def run_name(study: str, number: int) -> str:
 
 def renumbered(submission: Submission, number: int) -> Submission:
     name = run_name(submission.name.rpartition("-")[0], number)
-    settings = yaml_text.dump(invitation.parse_cached(submission.settings) | {"name": name})
+    settings = yaml_text.dump(yaml_text.parse(submission.settings) | {"name": name})
     return replace(submission, number=number, batch=number, name=name, settings=settings)
 
 
@@ -217,7 +217,7 @@ def fixed_overrides(submission: Submission, relay_url: str) -> list[str]:
     Without the mode override, an algorithm in the experiment's code would replace the mode. Raises UsageError.
     """
     try:
-        values = invitation.parse_cached(submission.settings)
+        values = yaml_text.parse(submission.settings)
         mode = values["mode"]["name"]
         has_names = all("#" in url for url in values["peers"])
     except (KeyError, TypeError):
@@ -234,7 +234,7 @@ def load(submission: Submission, code: StudyCode | None, relay_url: str, overrid
         code_value = code.unpack(Path(temporary), "code") if code else None
         experiment = degan.settings.load(file, [*fixed_overrides(submission, relay_url), *overrides], code=code_value)
     # The override of the mode's name drops the keys that this release does not know.
-    for key in invitation.parse_cached(submission.settings)["mode"].keys() - {
+    for key in yaml_text.parse(submission.settings)["mode"].keys() - {
         "name",
         *experiment.mode.__struct_fields__,
     }:

@@ -13,6 +13,7 @@ from degan.features.study.organiser import commands as organiser
 from degan.features.study.relay.relay_queue import SiteState
 from degan.features.study.service import admission
 from degan.features.study.site import policy
+from degan.settings import yaml_text
 from launch.__main__ import main
 from tests.degan.features.study.service import test_service
 from tests.degan.features.study.service.test_service import CODE, FILE
@@ -31,7 +32,7 @@ def restore(study, is_relay_empty):
 def queue():
     """The seed and the state of each experiment, by its number."""
     return {
-        one.submission.number: (invitation.parse_cached(one.submission.settings)["seed"], one.state)
+        one.submission.number: (yaml_text.parse(one.submission.settings)["seed"], one.state)
         for one in organiser.overview(FILE).experiments
     }
 
@@ -141,7 +142,7 @@ def test_a_service_of_the_previous_release_takes_a_submission(study, monkeypatch
 @pytest.mark.parametrize("block", ["mode", "bus"])
 def test_a_setting_that_a_site_does_not_know_is_refused_with_both_versions(study, block):
     study.submit()
-    values = invitation.parse_cached(organiser.submission(FILE, 1).settings)
+    values = yaml_text.parse(organiser.submission(FILE, 1).settings)
     newer = json.dumps(values | {block: values[block] | {"new_setting": 2}})
     study.resign(1, settings=newer, version="0.3.0+newer")
     study.serve("a")

@@ -36,6 +36,7 @@ from degan.features.study.service import loop, serve
 from degan.features.study.service.folder import ServiceFolder
 from degan.features.study.service.starter import WorkerStarter
 from degan.features.study.site import policy
+from degan.settings import yaml_text
 from degan.settings.credentials import access_of
 from degan.utils import console
 from degan.utils.logs import Log
@@ -148,7 +149,7 @@ class Site:
     def start(self, job, output):
         worker = self._forks.start(job._replace(environment=job.environment | self.variables), output)
         wait_for(lambda: worker.poll() is not None or worker.pid, "the fork", TIMEOUT_S)
-        settings = invitation.parse_cached(Path(job.arguments[job.arguments.index("--config") + 1]).read_text())
+        settings = yaml_text.parse(Path(job.arguments[job.arguments.index("--config") + 1]).read_text())
         run = Path(job.arguments[job.arguments.index("--out") + 1])
         self.workers.append(SimpleNamespace(process=worker, seed=settings["seed"], name=settings["name"], run=run))
         return worker
@@ -303,11 +304,11 @@ def backup_of(folder):
 
 
 def seed_of(progress):
-    return invitation.parse_cached(progress.submission.settings)["seed"]
+    return yaml_text.parse(progress.submission.settings)["seed"]
 
 
 def final_weights(run):
-    steps = invitation.parse_cached(Path(FILE).read_text())["run"]["steps"]
+    steps = yaml_text.parse(Path(FILE).read_text())["run"]["steps"]
     return [load_file(path) for path in run.glob(f"w*/checkpoints/{steps:06d}/model.safetensors")]
 
 
