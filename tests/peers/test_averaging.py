@@ -159,7 +159,7 @@ def test_a_state_remembers_few_rounds(redis_url):
 
 def test_a_worker_without_company_waits_for_min_peers(redis_url):
     """Without `min_peers` worker 0 goes on alone, and never says that it waits."""
-    is_waiting = threading.Event()
+    is_waiting, is_back = threading.Event(), threading.Event()
 
     def see(line: str) -> None:
         if "more peers (" in line:
@@ -171,6 +171,10 @@ def test_a_worker_without_company_waits_for_min_peers(redis_url):
             assert mean.peers == (1,)
             mean.average()
             assert is_waiting.is_set()
+            # A peer is alive from its first lease, before it has asked for a state.
+            while not mean.peers:
+                mean.average()
+            is_back.set()
 
     def leave() -> None:
         with pytest.raises(ZeroDivisionError), Averaging("company", 1, [redis_url] * 2, [0.0], log=quietly) as mean:
@@ -179,6 +183,8 @@ def test_a_worker_without_company_waits_for_min_peers(redis_url):
         assert is_waiting.wait(30)
         with Averaging("company", 1, [redis_url] * 2, [0.0], log=quietly) as mean:
             assert mean.round >= 1
+            while not is_back.is_set():
+                mean.average()
 
     in_threads([stay, leave])
 
