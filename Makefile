@@ -6,7 +6,7 @@ OLDEST ?= build/oldest
 NEWEST ?= build/newest
 # A file of exact versions, as .ci/run passes; without it pip takes the newest ones.
 CONSTRAINTS ?=
-INSTALL = $(BIN)/python -m pip install --quiet $(addprefix --constraint ,$(CONSTRAINTS))
+INSTALL = $(BIN)/python -m pip install --quiet $(PIP_OPTIONS) $(addprefix --constraint ,$(CONSTRAINTS))
 # Or mamba, or conda.
 CONDA ?= micromamba
 RUN ?= runs/demo

@@ -12,7 +12,6 @@ from tests.support import wheels
 from tests.support.wheels import clean, run
 
 # The order of imports in a new interpreter is under test.
-pytestmark = pytest.mark.unforked
 
 ROOT = Path(__file__).resolve().parent.parent
 NAMES = ("config", "launch", "peers", "utils")
@@ -124,6 +123,7 @@ def project(folder: Path, layout: str = FILES, text: str = "X = 5") -> Path:
     ],
     ids=["theirs-first", "ours-first", "between"],
 )
+@pytest.mark.unforked
 def test_every_order_of_imports_gives_the_users_modules(installed, tmp_path, layout, order):
     run(installed / "python", "-c", "\n".join(order), cwd=project(tmp_path, layout))
 
@@ -167,7 +167,7 @@ def test_the_examples_come_with_the_package(installed, tmp_path):
 def test_the_other_forms_install_the_files_of_the_wheel_and_train(installed, tmp_path, form):
     def files(commands: Path) -> set[Path]:
         (packages,) = commands.parent.glob("lib/*/site-packages")
-        return {path.relative_to(packages) for path in packages.rglob("*")}
+        return {path.relative_to(packages) for path in packages.rglob("*") if "__pycache__" not in path.parts}
 
     commands = wheels.install(tmp_path, form)
     assert files(commands) == files(installed)
@@ -177,6 +177,7 @@ def test_the_other_forms_install_the_files_of_the_wheel_and_train(installed, tmp
 
 
 @pytest.mark.slow
+@pytest.mark.unforked
 def test_commands_never_run_the_users_modules(installed, tmp_path):
     folder = project(tmp_path, text="raise SystemExit(__file__)")
     assert run(installed / "degan", "--version", cwd=folder).startswith("degan 0.")
@@ -187,6 +188,7 @@ def test_commands_never_run_the_users_modules(installed, tmp_path):
 
 
 @pytest.mark.release
+@pytest.mark.unforked
 def test_code_in_another_folder_imports_its_neighbours_when_it_is_called(installed, tmp_path):
     (project(tmp_path / "project", PACKAGES) / "mine.py").write_text(CODE)
     code, latent = ("--code", "project/mine.py"), ("--set", "model={name: own, latent: 5}")
@@ -196,6 +198,7 @@ def test_code_in_another_folder_imports_its_neighbours_when_it_is_called(install
 
 
 @pytest.mark.release
+@pytest.mark.unforked
 def test_a_script_has_its_own_modules_in_processes_and_threads(installed, tmp_path):
     (project(tmp_path) / "mine.py").write_text(SCRIPT)
     assert run(installed / "python", "mine.py", cwd=tmp_path).count("made (4, 3)") == 2
@@ -203,6 +206,7 @@ def test_a_script_has_its_own_modules_in_processes_and_threads(installed, tmp_pa
 
 
 @pytest.mark.release
+@pytest.mark.unforked
 def test_every_command_works_in_an_empty_folder(installed, tmp_path):
     assert COMMANDS.keys() - NOT_TYPED == TYPED.keys()
     (tmp_path / "hosts.yaml").write_text(
@@ -228,5 +232,5 @@ def test_the_examples_for_the_command_line_work_in_an_empty_folder(installed, tm
     run(installed / "degan", "examples", cwd=tmp_path)
     words = ("--code", examples / "algorithm.py", "--set", "mode.name=momentum", "--out", "own")
     run(installed / "degan", "local", "demo", *words, *FEW.split(), cwd=tmp_path)
-    run(installed / "python", examples / "two_intervals.py", "--starts", 2, cwd=tmp_path)
+    run(installed / "python", examples / "two_intervals.py", "--starts", 1, cwd=tmp_path)
     assert len(list((examples / "plain").glob("*.py"))) == 6

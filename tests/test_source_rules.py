@@ -26,7 +26,8 @@ def test_the_launcher_the_settings_and_the_reports_load_no_torch():
 def test_every_file_has_a_docstring():
     files = [*FILES, *(ROOT / "tests").rglob("*.py"), *(ROOT / "docs").rglob("*.py")]
     texts = {str(path.relative_to(ROOT)): path.read_text(encoding="utf-8") for path in files}
-    assert [name for name, text in texts.items() if text.strip() and not ast.get_docstring(ast.parse(text))] == []
+    others = {name: text for name, text in texts.items() if text.strip() and not re.match(r'"""[^"\s]', text)}
+    assert [name for name, text in others.items() if not ast.get_docstring(ast.parse(text))] == []
 
 
 def called(node: ast.Call) -> str:

@@ -50,7 +50,8 @@ NO_ALGORITHMS: algorithms.CustomSettings = MappingProxyType({})
 # UTF-16 takes twice the bytes; `parse` checks the decoded length.
 MAX_FILE_BYTES = 2 * yaml_text.MAX_BYTES
 
-PRIVATE = tuple(marked_settings(Private))
+_PRIVATE_DEFAULTS = marked_settings(Private)
+PRIVATE = tuple(_PRIVATE_DEFAULTS)
 # `agreed` omits these settings at these values.
 ONLY_WHEN_SET = marked_settings(Added)
 # The private settings whose defaults depend on other settings, so that omitting one could change it.
@@ -300,7 +301,7 @@ def dump_for_sites(experiment: Experiment) -> dict[str, Any]:
     Every new setting has one of these markers, so a site with an earlier release meets one only if it has been set.
     """
     values: dict[str, Any] = yaml_text.parse(dump(experiment))
-    for key, default in (_added_defaults(type(experiment.mode)) | marked_settings(Private)).items():
+    for key, default in (_added_defaults(type(experiment.mode)) | _PRIVATE_DEFAULTS).items():
         *path, last = key.split(".")
         block = functools.reduce(lambda outer, name: outer.get(name) or {}, path, values)
         if last in block and block[last] == default and key not in ALWAYS_SENT:

@@ -61,6 +61,12 @@ def sites(root, part):
     return level_of(9, 6) if part == "test" else level_of(0, 7) if part == "train" else level_of(target, count)
 
 
+@pytest.fixture(autouse=True)
+def few_pairs(monkeypatch):
+    """All cases of a site are equal, so each evaluation would try many pairs to prove that the loss is a mean."""
+    monkeypatch.setattr("degan.metrics.whole_part._RANDOM_PAIRS_OF_CONSTANT", 2)
+
+
 def trained(out, roots, mode=FEDERATED, resume=False, **run):
     settings = {
         "peers": len(roots),

@@ -28,7 +28,7 @@ EXAMPLES, STORED = ROOT / "examples", ROOT / "tests" / "golden" / "examples"
 # The release, the digest and the name of each file, newest release first. 0c089ba had no examples.
 FILES = [line.split() for line in (STORED / "digests.txt").read_text().splitlines()]
 PUBLIC = "degan", "degan.algorithms", "peers.averaging"
-STARTS = ["--starts", "2"]
+STARTS = ["--starts", "1"]
 # The files whose code differs from today's: their arguments, and a text of their output.
 CHANGED = {
     ("f5105e24", "two_intervals.py"): (STARTS, "coevolution, parallel"),

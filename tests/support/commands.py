@@ -45,9 +45,14 @@ MAX_DESCRIPTORS = 200
 
 
 @contextlib.contextmanager
-def serving() -> Iterator[None]:
-    """A context whose commands are forks. An enclosing server is shared; `DEGAN_TEST_COMMANDS=` turns forks off."""
-    if SOCKET in os.environ or not _has_pidfds():
+def serving(is_shared: bool = True) -> Iterator[None]:
+    """A context whose commands are forks. `DEGAN_TEST_COMMANDS=` turns forks off.
+
+    Args:
+        is_shared: whether an enclosing server will do. In another network namespace it does not.
+    """
+    enclosing = {name: os.environ[name] for name in (SOCKET, CONDITIONS) if name in os.environ}
+    if enclosing.get(SOCKET) == "" or (is_shared and SOCKET in enclosing) or not _has_pidfds():
         yield
         return
     with (
@@ -71,6 +76,7 @@ def serving() -> Iterator[None]:
                 yield
             finally:
                 del os.environ[SOCKET], os.environ[CONDITIONS]
+                os.environ.update(enclosing)
 
 
 def _has_pidfds() -> bool:

@@ -76,6 +76,6 @@ def install(home: Path, form: Callable[[Path], Path | str] = wheel) -> Path:
     # A plain path does not bring the editable degan of this environment with it.
     Path(where, "others.pth").write_text(sysconfig.get_path("purelib"))
     offline = ("--no-deps", "--no-index", "--no-build-isolation", "--no-cache-dir", "--ignore-installed")
-    run(python, "-m", "pip", "install", "-q", *offline, form(home), cwd=home)
+    run(python, "-m", "pip", "install", "-q", "--no-compile", *offline, form(home), cwd=home)
     shutil.rmtree(home / "tree")
     return python.parent

@@ -19,6 +19,7 @@ import pytest
 import config
 from degan.storage.runs.folder import read_run
 from tests.launch.hosts.test_hosts import Launch, needs_sshd
+from tests.support import commands
 from tests.support.secured import tls_server
 from tests.support.sshds import Sshds, left_in
 
@@ -57,7 +58,11 @@ def train(folder: Path, encryption: str) -> tuple[str, bytes]:
     settings = ("name=wire", "mode.route=all_reduce", "run.steps=20", "run.evaluate_every=0", "run.snapshot_every=0")
     words = [word for setting in settings for word in ("--set", setting)]
     words += ["--encryption", encryption] if encryption else []
-    with own_network() as packets, contextlib.closing(Sshds(folder / "ssh")) as sshds:
+    with (
+        own_network() as packets,
+        commands.serving(is_shared=False),
+        contextlib.closing(Sshds(folder / "ssh")) as sshds,
+    ):
         launch = Launch(sshds, folder, *words, hosts="host0 redis=host1\nhost1 address=127.0.0.2\n")
         assert launch.end() == 0 and left_in(sshds.home) == [], launch.text
     return launch.text, b"".join(packets)

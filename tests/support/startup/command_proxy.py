@@ -32,7 +32,7 @@ def conditions() -> str:
     import zlib
 
     variables = sorted(item for item in os.environ.items() if item[0].startswith(READ_AT_START))
-    namespaces = [os.readlink(f"/proc/self/ns/{kind}") for kind in ("net", "mnt", "pid", "uts")]
+    namespaces = [os.readlink(f"/proc/thread-self/ns/{kind}") for kind in ("net", "mnt", "pid", "uts")]
     return str(
         zlib.crc32(repr((sys.version, sys.getfilesystemencoding(), os.getuid(), variables, namespaces)).encode())
     )

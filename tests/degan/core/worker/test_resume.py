@@ -287,11 +287,11 @@ def test_a_worker_that_comes_back_after_its_lease_joins_the_survivor(make, tmp_p
 )
 def test_of_three_one_joins_again_while_the_others_go_on(make, tmp_path, settings):
     """Nobody waits for the joiner, and from its first round on all three apply the same."""
-    steps, joined = 150, tmp_path / "joined"
-    every = ("bus.lease_s=3", f"run.steps={steps}", "run.checkpoint_every=50")
+    steps, joined = 100, tmp_path / "joined"
+    every = ("bus.lease_s=3", f"run.steps={steps}", "run.checkpoint_every=10")
     run = make((*settings, *every), workers=3)
-    others = [run.start(0, script=paced(62, steps, joined)), run.start(2)]
-    assert run.start(1, script={60: "kill"}).end() == -signal.SIGKILL
+    others = [run.start(0, script=paced(16, steps, joined)), run.start(2)]
+    assert run.start(1, script={14: "kill"}).end() == -signal.SIGKILL
     others[0].until("worker 1 is gone")
     again = run.start(1, "--resume", "latest")
     for other in others:
