@@ -11,8 +11,6 @@ from launch.commands import COMMANDS
 from tests.support import wheels
 from tests.support.wheels import clean, run
 
-# The order of imports in a new interpreter is under test.
-
 ROOT = Path(__file__).resolve().parent.parent
 NAMES = ("config", "launch", "peers", "utils")
 FILES, PACKAGES = "{}.py", "{}/__init__.py"
