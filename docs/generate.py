@@ -77,7 +77,7 @@ An experiment is one YAML file. Its blocks are the sections of this page. Where 
   [a site's batch size](data.md#declared-data). They also agree on the number of workers that train.
 * Unused settings are not compared. A GAN does not use `optimiser.lr`. A classifier does not use
   `optimiser.generator_lr`, `optimiser.discriminator_lr` and `optimiser.ema_decay`, unless `one_shot` trains generators
-  beside it. A model with a discriminator does not use `optimiser.ema_decay`.
+  beside it. A model with a discriminator does not use `optimiser.ema_decay`. This means a custom `model`, not a GAN.
 * A resumed run must keep the settings on which workers agree, and the batch size. You may raise `run.steps`, and rename
   a private run. A worker that you resume without a launcher may also change `run.*`, `bus.*`, `mode.standby` and the
   number of workers.

@@ -301,7 +301,9 @@ def _check_none_running(folder: Path) -> None:
             time.sleep(processes.POLL_S)
 
 
-def check_same_settings(before: Experiment, now: Experiment, folder: Path) -> None:
+def check_same_settings(
+    before: Experiment, now: Experiment, folder: Path, instead: str = "with a higher run.steps"
+) -> None:
     """Refuse to resume with different settings. Only `run.steps` may be raised, and a private run renamed.
 
     Raises:
@@ -312,11 +314,11 @@ def check_same_settings(before: Experiment, now: Experiment, folder: Path) -> No
         was, value = old.get(key, MISSING), new.get(key, MISSING)
         if was == value or (key == "run.steps" and value > was) or (key == "name" and now.has_epsilon):
             continue
-        fix = "resume with the run's own settings, or with a higher run.steps"
+        fix = f"resume with the run's own settings, or {instead}"
         if key == "run.steps":
             fix = "it may be raised, not lowered"
         raise UsageError(f"{key}: {_format_value(value)}, but the run in {folder} has {_format_value(was)}; {fix}")
 
 
 def _format_value(value: Any) -> str:
-    return "no value" if value is MISSING else str(value)
+    return "the default" if value is MISSING else str(value)

@@ -53,6 +53,7 @@ from launch.sweep import grid
 from launch.sweep.grid import GridPoint
 
 JOURNAL, PAGE, SOURCE = "sweep.jsonl", "compare.html", "source.yaml"
+WORKERS = "peers (how many)"
 # The time a signalled run gets to save, copy its folders from the hosts and write its report, before it is killed.
 GRACE_S = 3600.0
 # When a sweep first shows which runs are still running.
@@ -181,7 +182,7 @@ def _check_folder(folder: Path, base: degan.settings.Experiment, resume: bool) -
         if not resume:
             raise UsageError(f"{folder} already holds a sweep; choose another --out, or resume it: --resume")
         before = degan.settings.load(folder / SETTINGS, is_start=False)
-        check_same_settings(before, base, folder)
+        check_same_settings(before, base, folder, "choose another --out")
         if before.run.steps != base.run.steps:
             # Runs that are finished are not touched again.
             raise UsageError(
@@ -242,7 +243,7 @@ def _run_missing(sweep: Sweep, log: Log) -> int:
     waiting = deque(point for point in sweep.cells if point.name not in finished)
     log.log(f"{len(sweep.cells)} runs in {sweep.out}, {len(waiting)} to go, {sweep.at_once} at once")
     for point in sweep.cells:
-        if keys := _inherited_defaults(sweep, point):
+        if keys := _outdated_settings(sweep, point):
             log.warn(f"warning: {point.name} keeps the {', '.join(keys)} that it began with; new runs get other values")
 
     running: list[_RunningProcess] = []
@@ -277,6 +278,17 @@ def _run_missing(sweep: Sweep, log: Log) -> int:
 def _describe_running(running: list[_RunningProcess], waiting: int) -> str:
     runs = ", ".join(f"{child.cell.name} for {duration(time.monotonic() - child.began_s)}" for child in running)
     return f"running: {runs}; {waiting} more to go"
+
+
+def _outdated_settings(sweep: Sweep, point: GridPoint) -> list[str]:
+    """The settings in which a stored run differs from a new one. An edit of the file may change only some runs."""
+    with contextlib.suppress(UsageError):
+        if stored := _stored_settings(sweep.folder(point)):
+            new = degan.settings.load(sweep.out / SOURCE, [*sweep.overrides, *point.settings], code=sweep.code)
+            # A launcher may set the number of workers.
+            values = degan.settings.agreed(new) | {WORKERS: stored[WORKERS]}
+            return [key for key in stored | values if stored.get(key) != values.get(key)]
+    return []
 
 
 def _inherited_defaults(sweep: Sweep, point: GridPoint) -> list[str]:

@@ -80,6 +80,15 @@ def test_in_a_released_sweep_only_a_begun_run_keeps_inherited_defaults(started, 
     assert "".join(capsys.readouterr()).count("model.latent") == 1
 
 
+def test_an_edit_that_changes_only_one_stored_run_is_named(started, capsys, monkeypatch):
+    """50 is the default of federated rounds, and not of gossip."""
+    for more in {}, {"local_steps": 50}:
+        Path("mine.yaml").write_text(yaml_text.dump(SMALLEST | {"mode": {"name": "federated"} | more}))
+        sweep.run(sweep.make("mine.yaml", ["mode.name=federated,gossip"], "out", resume=bool(more)), Output())
+        assert "".join(capsys.readouterr()).count("mode.local_steps") == len(more)
+        monkeypatch.setattr(sweep.processes, "start", lambda *_: SimpleNamespace(poll=lambda: 1, returncode=1))
+
+
 def test_stored_settings_drop_a_default_that_another_mode_lacks(tmp_path):
     for before, after in itertools.permutations(("federated", "partial_exchange")):
         store(tmp_path, degan.settings.build(SMALLEST | {"mode": {"name": before}}))
