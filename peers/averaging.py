@@ -36,14 +36,14 @@ from peers.carry import Carry
 from peers.codecs.base import AGREED, Codec
 from peers.codecs.compact import Compact
 from peers.codecs.registry import build as codec_of
-from peers.errors import AbsentError, LeaseExpiredError, PeersError, SetupError
+from peers.errors import AbsentError, LeaseExpiredError, OutrankedError, PeersError, SetupError
 from peers.exchange.options import Options as ExchangeOptions
 from peers.graphs.graph import build
 from peers.neighbours.averaging import GraphAverage, OpenGraph
 from peers.neighbours.options import Options
-from peers.session import activity
+from peers.session import activity, digests
 from peers.session.directory import DirectoryKeeper
-from peers.session.enrolment import Contact
+from peers.session.enrolment import Contact, find_node
 from peers.session.hangs import HangWatch
 from peers.session.healing import can_heal, joining
 from peers.session.joining import Give, Take, take_nothing
@@ -51,8 +51,10 @@ from peers.session.lease import LeaseKeeper
 from peers.session.pass_clock import PassClock
 from peers.session.rendezvous import Rendezvous, Start
 from peers.session.roster import Roster
+from peers.session.sides import History
 from peers.streaming import StreamedAverage, Streaming
 from peers.types import MAX_SEATS, Lease, Slice
+from peers.vectors import divergence
 from peers.vectors.reduce import weighted_mean
 from peers.vectors.tensors import Tensors
 
@@ -128,6 +130,8 @@ class Averaging:
         lease_s: a worker that sends no heartbeat for this long counts as dead.
         stall_timeout_s: a worker that does not call `average` for this long, while another waits, is left out until it
             does. If it is not given, the limit follows the pace of the run instead; see `peers.session.activity`.
+        divergence_limit: a worker whose update grows so many times, far beyond the others', is left out and takes a
+            peer's values; see `peers.vectors.divergence`. 0 turns that off.
         access: certificates and a password for every Redis; None to use only the credentials in `urls`.
         take_over: whether to replace a running worker that has the same number.
         resume: the result of `state`, from this worker's checkpoint. Load the checkpoint's weights first.
@@ -140,6 +144,8 @@ class Averaging:
         round: the number of completed rounds, including those before this worker joined.
         peers: the other workers that contributed to the latest average.
         has_joined: whether the start, or the latest `average`, has taken a peer's values, round and `carry`.
+        yielded: the values that this worker last gave up for a model with more work; else None.
+        joint_with: after a stream has ended, the peers whose final values are known to be the same.
 
     Raises:
         SetupError, BusError: the other workers are absent or use different arguments, or a Redis is unreachable.
@@ -174,6 +180,7 @@ class Averaging:
         timeout_s: float = 30.0,
         lease_s: float = 10.0,
         stall_timeout_s: float = PACED,
+        divergence_limit: float = divergence.LIMIT,
         access: Access | None = None,
         take_over: bool = False,
         resume: Mapping[str, Any] | None = None,
@@ -193,6 +200,7 @@ class Averaging:
         if codec not in CODECS:
             raise SetupError(f"`codec` must be one of {', '.join(CODECS)}, but is {codec!r}")
         arguments.check_share(route, share)
+        arguments.check_divergence_limit(divergence_limit)
         self._tensors = None if module is None else Tensors(module)
         self.values = arguments.to_float32(values) if self._tensors is None else self._tensors.values
         self._streaming = stream = arguments.streaming_of(self.values.size, parts, outer_lr, outer_momentum, seconds)
@@ -204,6 +212,11 @@ class Averaging:
         self.has_joined = False
         self._carry = Carry([] if carry is None else carry, self.values.nbytes)
         self._saved_rounds = arguments.parse_saved_rounds(resume)
+        self._history = History(growth=divergence.Growth(float(divergence_limit) if reduce == "mean" else 0.0))
+        self._history.load_state(resume and resume.get("history"))
+        self._work = 1.0
+        self.yielded: np.ndarray | None = None
+        self.joint_with: tuple[int, ...] = ()
         # The shared weights and the velocity with which a stream's next incarnation begins, unless it joins.
         self._shared = arguments.parse_shared(resume, self.values.size)
         self._stream: StreamedAverage | None = None
@@ -268,6 +281,9 @@ class Averaging:
         def open_bus(
             connect_timeout_s: float = timeout_s, needs_all: bool = True, may_take_over: bool = False
         ) -> RedisBus:
+            guests = [] if self._directory is None else self._directory.guests()
+            if self._directory is not None and self.worker in guests:
+                find_node(Contact(run, "", None, access, None, connect_timeout_s), self._directory, self.worker, log)
             return RedisBus(
                 run,
                 self.worker,
@@ -281,6 +297,7 @@ class Averaging:
                 may_take_over=may_take_over,
                 access=access,
                 needs_all=needs_all and self._directory is None,
+                guests=guests,
             )
 
         self._open_route = open_route
@@ -294,6 +311,8 @@ class Averaging:
         self._activity = activity.Activity()
         with activity.using(self._activity):
             start = self._meet(self._saved_rounds, self._options)
+        is_resumed = stream is not None and start.kind == "together" and self.round > 0
+        self._outdated_marks = list(digests.read_marks(self._bus).values()) if is_resumed else []
         if start.kind == "together" and self._saved_rounds and self.round < self._saved_rounds[-1]:
             log(f"resumes after round {self.round}, the newest of which all workers have a checkpoint")
         self._saved_rounds = [round for round in self._saved_rounds if round <= self.round]
@@ -320,11 +339,10 @@ class Averaging:
         # With `begin_with`, workers that all follow each other agree on who begins.
         follows_all = options.begin_with is not None and len(self._near) + 1 == self._workers
         is_new = self._directory is not None and self.worker >= len(self._directory.planned) and not any(rounds)
-        deadline = time.monotonic() + max(options.timeout_s, options.lease_s)
 
         def check_members() -> Collection[int]:
             # A newcomer without a state never begins by itself.
-            if is_new and len(rendezvous.heard) < 2 and time.monotonic() > deadline:
+            if is_new and time.monotonic() - rendezvous.member_seen_at > max(options.timeout_s, options.lease_s):
                 raise AbsentError("the other workers have finished, or become unreachable, before this one could join")
             return ()
 
@@ -342,6 +360,7 @@ class Averaging:
                 watch=check_members,
                 newcomers=self._keeper(),
                 implied={"route": "direct"},
+                history=self._history if len(self._near) + 1 == self._workers and options.slack is not None else None,
             )
             stack.callback(rendezvous.close)
             self._lease = rendezvous.lease
@@ -349,6 +368,7 @@ class Averaging:
             stack.callback(self._route.close)
             rendezvous.claim(rounds)
             start = rendezvous.meet(rounds, {})
+            rendezvous.attach(self._route.roster, options.slack or 0)
             stack.callback(HangWatch(self._bus, self._lease, options, self._log).close)
 
             self.has_joined = start.kind == "join"
@@ -381,7 +401,7 @@ class Averaging:
         return DirectoryKeeper(self._bus, self._directory, self._options.lease_s, self._log)
 
     def _check_side(self, roster: Roster, unmet: Collection[int], peer: int, lease: Lease) -> None:
-        """End this incarnation if a lease shows that the run has continued elsewhere.
+        """End this incarnation if a lease shows that the run has continued elsewhere, unless an arbiter decides.
 
         The all-reduce ranks the sides of a partition itself, but only among workers that have met. On the direct route
         a worker that was alone yields; of two workers, the second.
@@ -390,7 +410,7 @@ class Averaging:
         has_joined_here = lease.helper in (self.worker, *roster.live())
         is_stranger = peer in unmet and record.incarnation != lease.incarnation and not has_joined_here
         was_cut_off = self._is_direct and record.is_lost and not roster.live() and (self._workers > 2 or peer == 0)
-        if lease.phase == "training" and (is_stranger or was_cut_off):
+        if roster.arbiter is None and lease.phase == "training" and (is_stranger or was_cut_off):
             roster.fail(LeaseExpiredError(f"worker {peer} has continued without this one"))
 
     def _reconnect(self, error: PeersError) -> None:
@@ -416,13 +436,26 @@ class Averaging:
         """Become a new incarnation: join the others, or continue with those that heal too."""
         self._exit_stack.close()
         self._reconnect(error)
-        self._read_values()
+        self.values = self._read_values().reshape(np.shape(self.values))
+        if isinstance(error, OutrankedError):
+            self.yielded = self.values.copy()
+        has_diverged = isinstance(error, divergence.DivergedError)
+        if has_diverged:
+            self._history.work = 0.0
 
-        start = self._meet([self.round], dataclasses.replace(self._options, begin_with=1))
+        start = self._meet([] if has_diverged else [self.round], dataclasses.replace(self._options, begin_with=1))
+        if has_diverged and not self.has_joined:
+            raise AbsentError(f"{error}; no other worker is left to give it new weights, so do not use its own")
+        if self._history.is_left_out and not self.has_joined and self._has_run_ended():
+            raise AbsentError("the others have finished while a broken link kept this worker out; use their model")
         self.peers = tuple(sorted(start.incarnations))
         self._saved_rounds = [round for round in self._saved_rounds if round <= self.round]
         if not self.peers:
             self._log(f"the others have finished or are unreachable; continuing alone after round {self.round}")
+
+    def _has_run_ended(self) -> bool:
+        marks = digests.read_marks(self._bus).values()
+        return any(mark.history == self._history.identity and mark not in self._outdated_marks for mark in marks)
 
     def _fail(self, error: BaseException) -> None:
         self._route.roster.fail(error)
@@ -465,8 +498,9 @@ class Averaging:
         """
         if work is not None:
             arguments.check_work(work, self._weight, self._streaming)
+        self._work = 1.0 if work is None else float(work)
         if self._stream is not None:
-            self._stream.exchange.work = self._weight * (1.0 if work is None else float(work))
+            self._stream.exchange.work = self._weight * self._work
         self.has_joined = False
         self._activity.has_pace = True
         self._healing(self._run_round)
@@ -504,6 +538,7 @@ class Averaging:
         average, self.peers = self._route.average(self.round + 1, local_values, partial(self._carry.offer, self._bus))
         self.round += 1
         self._set_values(average)
+        roster.note_round(self.round, self._work)
         self._lease.progress(self.round)
 
     def state(self) -> dict[str, Any]:
@@ -514,7 +549,7 @@ class Averaging:
         """
         if self.round not in self._saved_rounds:
             self._saved_rounds = [*self._saved_rounds, self.round][-SAVED:]
-        state: dict[str, Any] = {"rounds": list(self._saved_rounds)}
+        state: dict[str, Any] = {"rounds": list(self._saved_rounds), "history": self._history.state()}
         if self._stream is not None:
             copy = np.copy if self._tensors is None else self._tensors.tensor_of
             state["shared"] = {name: copy(vector) for name, vector in self._shared.items()}
@@ -548,3 +583,7 @@ class Averaging:
         self._activity.note_progress()
         self._lease.leaving()
         self._route.finish(self.round, lambda change: self._set_values(change(self._read_values())))
+        if self._stream is not None and (side := self._route.roster.side()) is not None:
+            self.joint_with = digests.compare(
+                self._bus, side, self.round, self.values, self._outdated_marks, self._options.lease_s, self._log
+            )

@@ -78,6 +78,11 @@ def check_share(route: str, share: float) -> None:
         raise SetupError("`share` needs route='all_reduce'; add that")
 
 
+def check_divergence_limit(limit: Any) -> None:
+    if not isinstance(limit, numbers.Real) or not (float(limit) == 0 or 1 < float(limit) < math.inf):
+        raise SetupError(f"`divergence_limit` must be a number above 1, or 0 for no check, but is {limit!r}")
+
+
 def check_open_run(graph: str, urls: Sequence[str], max_workers: int | None, join: str | None) -> None:
     if graph != "complete":
         raise SetupError(f"a new worker has no place on the `graph` {graph!r}; leave that out")

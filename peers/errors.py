@@ -129,6 +129,14 @@ class LeaseExpiredError(PeersError):
     code = "lease_expired"
 
 
+class OutrankedError(LeaseExpiredError):
+    """This worker has trained up to `step` apart from others, whose model has more work."""
+
+    def __init__(self, message: str = "", step: int = 0):
+        super().__init__(message)
+        self.step = step
+
+
 class NotReportedError(PeersError):
     """A server does not provide the requested information. The message says why."""
 

@@ -40,6 +40,38 @@ class Slice(NamedTuple):
         return self.stop - self.start
 
 
+Work = Annotated[float, msgspec.Meta(ge=0, le=1e300)]
+
+
+class Side(msgspec.Struct, frozen=True, omit_defaults=True):
+    """With whom a worker trains, and on which model; see `peers.session.sides`.
+
+    Attributes:
+        members: by worker, the incarnations that it waits for or is joining, and its own.
+        history, work: the identity of its history, and the work in its model after `step`.
+        pace, lead: its own work in a round, and that of all members in the next few rounds.
+        bid: its work and lead when it met another side.
+        is_young: whether the history has only just begun, without a checkpoint.
+        may_replay: in the rendezvous, whether it may yet take the place of its predecessor.
+        lost: the incarnations without which it has continued.
+        silent: the workers whose node does not answer it.
+        origin: names the rendezvous in which the side has begun; empty before the worker starts or joins.
+    """
+
+    members: dict[Count, Incarnation]
+    history: Short = ""
+    work: Work = 0.0
+    step: Count = 0
+    pace: Work = 1.0
+    lead: Work = 0.0
+    bid: Work | None = None
+    is_young: bool = False
+    may_replay: bool = False
+    lost: dict[Count, Incarnation] = {}
+    silent: tuple[Count, ...] = ()
+    origin: Short = ""
+
+
 class Lease(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A live worker's record, which expires when the worker stops renewing it.
 
@@ -58,6 +90,7 @@ class Lease(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             relayed by others; 0 if there is none.
         common: during the rendezvous, the checkpoint steps that all known workers have; 0 is a fresh start.
         helper: the peer whose state the worker asks for, while it is joining.
+        side: None if the worker keeps no history. Redis has it under a key of its own, for the same earlier releases.
     """
 
     worker: Count
@@ -74,6 +107,7 @@ class Lease(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     heard: Annotated[list[Count], msgspec.Meta(max_length=MAX_WORKERS)] = []
     common: Annotated[list[Count], msgspec.Meta(max_length=MAX_STEPS)] = []
     helper: Count | None = None
+    side: Side | None = None
 
     @property
     def transfers(self) -> int:

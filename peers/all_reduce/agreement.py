@@ -11,7 +11,7 @@ again at 1. They keep the results that they hold, because one of them may have d
 
 Invariants: in one operation a view only shrinks and the attempt only grows. A ballot is decided only if all of its view
 hold its result. Two workers that decide differently are not in each other's decided views: they are on two sides of a
-partition, and the side that `is_outranked` joins the other when they meet.
+partition, and one joins the other when they meet: see `peers.session.sides`, or without a history `is_outranked`.
 
 Sources: Birman and Joseph, "Exploiting Virtual Synchrony in Distributed Systems", SOSP 1987 (views that change between
 deliveries); the second vote is the prepare phase of a commit protocol whose coordinator is everybody.
@@ -25,6 +25,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from peers.types import MAX_WEIGHT, MAX_WORKERS, Count, Short
+from peers.vectors.divergence import Measure
 
 View = Annotated[tuple[Count, ...], msgspec.Meta(min_length=1, max_length=MAX_WORKERS)]
 
@@ -59,6 +60,7 @@ class Vote(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_default
         joiners: the workers and incarnations that have asked it for its state.
         share: its share of the chunks, relative to the others'; the same in all votes of an incarnation.
         decided: its latest decision, of this operation or of an earlier one.
+        measure: of its term. A suspect worker waits for all votes, and sends no term if they show that it has diverged.
     """
 
     operation: Operation
@@ -71,6 +73,7 @@ class Vote(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_default
     share: Annotated[float, msgspec.Meta(ge=0, le=MAX_WEIGHT)] = 1.0
     has_result: bool = False
     decided: Decision | None = None
+    measure: Measure | None = None
 
     def has_decided(self, operation: Operation) -> bool:
         return self.decided is not None and self.decided.operation == operation

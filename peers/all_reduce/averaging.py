@@ -14,7 +14,7 @@ import numpy as np
 from peers.all_reduce.exchange import ReducedExchange, sends_differences
 from peers.all_reduce.group import Group
 from peers.all_reduce.layout import Plan, ReduceLayout, Segment
-from peers.all_reduce.mean import add_reference, encode_term, reduce_now
+from peers.all_reduce.mean import add_reference, encode_term, measure, reduce_now
 from peers.all_reduce.transfer import WeightedReduce
 from peers.bus.interface import Bus
 from peers.codecs.feedback import ErrorFeedback
@@ -58,7 +58,9 @@ class SynchronousAverage:
 
     def average(self, round: int, values: np.ndarray, give: Give = dict) -> tuple[np.ndarray, tuple[int, ...]]:
         plan = self._plan if self._plan.is_exact or self._reference is not None else self._plan.exact()
-        result = reduce_now(self._group, round, encode_term(self._feedback, plan, values, self._known, self._weight))
+        term = encode_term(self._feedback, plan, values, self._known, self._weight)
+        term.measure = measure(self._group, term, values)
+        result = reduce_now(self._group, round, term)
         add_reference(result, self._known)
         mean = values if result.values is None else result.values
         if not self._plan.is_exact:

@@ -15,6 +15,7 @@ from peers.all_reduce.agreement import Operation, Vote, is_outranked
 from peers.all_reduce.layout import LANES
 from peers.errors import LeaseExpiredError
 from peers.session.mailbox import Mailbox
+from peers.session.membership import State
 from peers.session.roster import Roster
 from peers.session.session import names
 from peers.types import PeerMessage
@@ -45,7 +46,6 @@ class Ballots(Mailbox):
         # By member: the last operation before its admission.
         self._since: dict[int, Operation] = {}
         self._seen: defaultdict[int, set[str]] = defaultdict(set)
-        self._replaced: set[tuple[int, str]] = set()
 
     def accept(self, received: PeerMessage) -> None:
         sender = received.sender
@@ -88,8 +88,9 @@ class Ballots(Mailbox):
 
     def restarted(self, sender: int, incarnation: str) -> None:
         with self.roster.lock:
-            self._replaced |= {(sender, old) for old in self._seen[sender] if old != incarnation}
-            self._seen[sender].add(incarnation)
+            for old in self._seen[sender] - {incarnation}:
+                self.roster.drop(sender, "", old, State.LOST)
+            self._seen[sender] = {incarnation}
             self.changed.notify_all()
 
     def admit(self, peer: int, incarnation: str, round: int, since: Operation | None = None) -> None:
@@ -99,8 +100,14 @@ class Ballots(Mailbox):
         self._seen[peer].add(incarnation)
         if self.requests.get(peer) == incarnation:
             del self.requests[peer]
-        if (peer, incarnation) not in self._replaced:
-            self.roster.admit(peer, round, incarnation, is_late=since is not None)
+        self.roster.admit(peer, round, incarnation, is_late=since is not None)
+
+    def keep_only(self, staying: Collection[int]) -> None:
+        """Record a decision, after which only these peers are members."""
+        for peer in self.members.keys() - set(staying):
+            incarnation = self.members.pop(peer)
+            if self.roster.arbiter is not None:
+                self.roster.arbiter.exclude(peer, incarnation)
 
     def admitted_after(self, operation: Operation) -> set[int]:
         """The members that take part only in later operations."""
@@ -108,7 +115,7 @@ class Ballots(Mailbox):
 
     def is_alive(self, peer: int, incarnation: str) -> bool:
         record = self.roster.peers[peer]
-        return record.is_here and record.incarnation == incarnation and (peer, incarnation) not in self._replaced
+        return record.is_here and record.incarnation == incarnation
 
     def live_members(self) -> list[int]:
         return [peer for peer, incarnation in self.members.items() if self.is_alive(peer, incarnation)]

@@ -170,6 +170,8 @@ class ReducedExchange:
         if self._stream:
             self._group.announce(round, is_following=False)
             self._stream.turn = round, self.work
+        if isinstance(self._rule, WeightChunks):
+            self._rule.growth = self.roster.growth
         results = self._collect(round - self._slack)
         is_last = is_sync_point()
         has_joiners = any(vote.joiners for result in results for vote in result.votes.values())

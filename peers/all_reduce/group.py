@@ -28,7 +28,7 @@ import numpy as np
 from peers.all_reduce.agreement import Operation
 from peers.all_reduce.ballots import Ballots
 from peers.all_reduce.layout import LANES, ReduceLayout
-from peers.all_reduce.reducer import Pending, Reducer, Result
+from peers.all_reduce.reducer import Pending, Reducer, Result, measures_of
 from peers.all_reduce.transfer import Residuals, Term, WeightedReduce, Wire
 from peers.bus.interface import Bus
 from peers.codecs.registry import CODECS
@@ -228,6 +228,8 @@ class Group:
 
     def _note_left_out(self, result: Result) -> None:
         round = result.operation.round
+        if left_out := self.roster.leave_out(self.worker, round, measures_of(result.votes)):
+            self._ballots.count("gated", len(left_out))
         if workers := [worker for worker, vote in result.votes.items() if not vote.is_finite]:
             self._ballots.count("not_finite", len(workers))
             self._log(f"round {round}: the values of worker {names(workers)} are not finite; left out")

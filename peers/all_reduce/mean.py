@@ -6,6 +6,7 @@ What the codec drops stays in a residual, and is added to its next difference (e
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 import numpy as np
@@ -17,6 +18,7 @@ from peers.all_reduce.transfer import Term, WeightedReduce
 from peers.codecs.feedback import ErrorFeedback
 from peers.types import Buffer
 from peers.vectors import reduce as robust
+from peers.vectors.divergence import Measure
 from peers.vectors.pool import POOL
 
 # Returns the shared values from which a chunk is sent as a difference; None to send the chunk itself.
@@ -60,6 +62,16 @@ def add_reference(result: Result, reference: Reference) -> None:
             values[plan.local(chunk)] += known
 
     POOL.map(add, plan.chunks)
+
+
+def measure(group: Group, term: Term, values: np.ndarray) -> Measure:
+    """The measure of a term with these values, if the group checks for divergence."""
+    plan, growth = term.plan, group.roster.growth
+    if not term.weight or not growth.limit:
+        return Measure()
+    norms = (robust.norm(values[plan.local(one)]) for one in plan.segments if not one.is_statistic)
+    # Unlike an update, the values themselves may rightly be of any size at first.
+    return growth.measure(plan.span, math.hypot(*norms))._replace(is_early=False)
 
 
 def reduce_now(group: Group, round: int, term: Term) -> Result:

@@ -34,6 +34,7 @@ from peers.errors import PeersError
 from peers.options import Options
 from peers.session.roster import failed
 from peers.session.session import Session, names
+from peers.vectors.divergence import Measure, diverged
 from peers.vectors.reduce import is_finite
 
 # The roster does not announce a lost lease.
@@ -90,6 +91,14 @@ class _Run:
     results: dict[Ballot, Result] = field(default_factory=dict)
     moved_at: float = 0.0
     repeat_at: float = math.inf
+
+
+def measures_of(votes: dict[int, Vote]) -> dict[int, Measure]:
+    return {worker: vote.measure for worker, vote in votes.items() if vote.measure is not None}
+
+
+def _diverged(votes: dict[int, Vote]) -> list[int]:
+    return diverged(measures_of(votes))
 
 
 class _SupersededError(Exception):
@@ -208,9 +217,8 @@ class Reducer:
         run.boards.clear()
         with self._roster.lock:
             self.residuals = result.residuals
-            members = self._ballots.members
             staying = {*decision.view, *self._ballots.admitted_after(result.operation)}
-            self._ballots.members = {peer: members[peer] for peer in members if peer in staying}
+            self._ballots.keep_only(staying)
             self._running.remove(run)
             for later in self._running:
                 later.agreement.restrict(staying)
@@ -228,6 +236,11 @@ class Reducer:
         operation, ballot = agreement.operation, agreement.ballot
         is_first = run.vote is None
         wait = partial(self._wait, run, ballot)
+
+        def await_votes() -> dict[int, Vote]:
+            all_votes = wait(lambda: self._is_unanimous(run)) | {self._me: vote}
+            return {worker: all_votes[worker] for worker in ballot.view}
+
         try:
             wait(lambda: (before := self._predecessor(run)) is None or before.vote is not None)
             run.boards.clear()
@@ -236,11 +249,12 @@ class Reducer:
 
             # The first ballot needs no round of votes. After a fault the peers must first clear their boards.
             wait(lambda: self._can_begin(run, ballot) and (is_first or self._is_unanimous(run)))
-            transfer = self._transfer(run, ballot)
+            is_withdrawn = term.measure.is_suspect and self._me in _diverged(await_votes())
+            transfer = self._transfer(run, ballot, Term(term.plan, [], 0.0) if is_withdrawn else term)
             values = transfer.run()
 
-            all_votes = wait(lambda: self._is_unanimous(run)) | {self._me: vote}
-            votes = {worker: all_votes[worker] for worker in ballot.view}
+            votes = await_votes()
+            votes |= {one: msgspec.structs.replace(votes[one], weight=0.0) for one in _diverged(votes)}
             result = Result(operation, term, values, votes, transfer.residuals())
             if not result.weights or not is_finite(values):
                 result.values, result.residuals = None, transfer.earlier_residuals()
@@ -262,7 +276,8 @@ class Reducer:
     def _vote_for(self, operation: Operation, ballot: Ballot, term: Term) -> Vote:
         with self._roster.lock:
             joiners = tuple(self._ballots.joiners().items())
-        return Vote(operation, ballot, term.weight, term.check, term.note, joiners, term.is_finite, self._options.share)
+        vote = Vote(operation, ballot, term.weight, term.check, term.note, joiners, term.is_finite, self._options.share)
+        return msgspec.structs.replace(vote, measure=term.measure) if term.measure.norm else vote
 
     def _can_begin(self, run: _Run, ballot: Ballot) -> bool:
         knows_shares = self._ballots.shares().keys() >= set(ballot.view) - {self._me}
@@ -271,7 +286,7 @@ class Reducer:
     def _is_unanimous(self, run: _Run) -> bool:
         return run.agreement.is_unanimous(self._ballots.votes(run.agreement.operation))
 
-    def _transfer(self, run: _Run, ballot: Ballot) -> Transfer:
+    def _transfer(self, run: _Run, ballot: Ballot, term: Term) -> Transfer:
         with self._roster.lock:
             self._check(run, ballot)
             shares = self._ballots.shares() | {self._me: self._options.share}
@@ -295,7 +310,6 @@ class Reducer:
                     self._ballots.changed.wait(POLL_S)
                 return residuals
 
-        term = run.pending.term
         owners = term.plan.owners({worker: shares[worker] for worker in ballot.view})
         return Transfer(self._wire, run.boards, ballot, term, owners, incarnations, earlier_residuals, check)
 
@@ -329,7 +343,7 @@ class Reducer:
         is_paused = self._roster.missing_peer_count(agreement.operation.round)
         alive = agreement.ballot.view if is_paused else self._ballots.live_members()
         agreement.update(self._ballots.votes(agreement.operation), alive)
-        if agreement.decision is None:
+        if agreement.decision is None and self._roster.arbiter is None:
             self._ballots.check_rank(agreement.ballot.view, self.since)
 
     def _check(self, run: _Run, ballot: Ballot) -> None:

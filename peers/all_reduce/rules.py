@@ -9,6 +9,7 @@ Invariant: every worker applies round t - slack in round t, so a run without fau
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Protocol
@@ -23,8 +24,9 @@ from peers.rules.stream import Label, Stream
 from peers.rules.weights import Sent, WeightRule
 from peers.session.states import Vectors
 from peers.types import Buffer, Slice
+from peers.vectors.divergence import Growth
 from peers.vectors.pool import POOL
-from peers.vectors.reduce import is_finite
+from peers.vectors.reduce import distance, is_finite, norm
 
 # How many chunks are copied from a device at a time.
 BATCH_CHUNKS = 32
@@ -90,6 +92,7 @@ class WeightChunks:
     Attributes:
         turn: in a stream, the round of the next `run` and the work of its pass.
         ahead_until: before this round, a joiner's shared weights include results that the others have not applied.
+        growth: measures the terms.
     """
 
     def __init__(self, rule: WeightRule, is_relative: bool, needs_flush: bool, stream: Stream | None = None):
@@ -98,6 +101,7 @@ class WeightChunks:
         self.needs_flush = needs_flush
         self.turn = 0, 1.0
         self.ahead_until = 0
+        self.growth = Growth()
         self._in_flight: list[Term] = []
 
     def run(self, values: Values, plan: Plan, due: list[Result], submit: Submit, is_synchronous: bool) -> None:
@@ -142,12 +146,16 @@ class WeightChunks:
             return Term(plan, [], 0.0, note=note)
         earlier = [term for term in self._in_flight if term.plan is plan and term.weight]
         must_copy = isinstance(values, np.ndarray) and not may_borrow
+        norms = [0.0] * len(plan.chunks)
 
         def encode(item: tuple[int, np.ndarray]) -> Buffer | None:
             number, weights = item
             chunk = plan.chunks[number]
             if not is_finite(weights):
                 return None
+            if self.growth.limit and not chunk.is_statistic:
+                shared = self.weights.shared
+                norms[number] = norm(weights) if shared is None else distance(weights, shared[chunk.place])
             if label.sent is not Sent.DIFFERENCES or chunk.is_statistic:
                 return chunk.codec.encode(weights.copy() if must_copy else weights)
             in_flight = ((self._sent(term), term.decode(number)) for term in earlier)
@@ -160,7 +168,10 @@ class WeightChunks:
                 payloads += [payload for payload in encoded if payload is not None]
         if len(payloads) < len(plan.chunks):
             return Term(plan, [], 0.0, note=note, is_finite=False)
-        return Term(plan, payloads, label.weight, label.check, note)
+        measure = self.growth.measure(plan.span, math.hypot(*norms), label.weight)
+        if self.weights.shared is None:
+            measure = measure._replace(is_early=False)
+        return Term(plan, payloads, label.weight, label.check, note, measure=measure)
 
     def _apply(self, values: Values, result: Result, sent: Sent | None, is_fresh: bool) -> None:
         """`sent` is None for a void round. `is_fresh`: whether the weights have not changed since they were sent."""

@@ -38,6 +38,7 @@ from peers.codecs.checksum import checksum
 from peers.codecs.compact import Compact
 from peers.errors import MessageError
 from peers.types import MAX_WEIGHT, Buffer, ChunkQuery, Slice, StreamEntry
+from peers.vectors.divergence import Measure
 from peers.vectors.pool import POOL
 from peers.wire.assembler import checked_header
 from peers.wire.header import is_intact
@@ -62,7 +63,7 @@ class Term:
 
     Attributes:
         payloads: each chunk, encoded; empty if the weight is 0.
-        check, note, is_finite: see `peers.all_reduce.agreement.Vote`.
+        check, note, is_finite, measure: see `peers.all_reduce.agreement.Vote`.
     """
 
     plan: Plan
@@ -71,6 +72,7 @@ class Term:
     check: int = 0
     note: tuple[int, ...] = ()
     is_finite: bool = True
+    measure: Measure = field(default_factory=Measure)
 
     def decode(self, chunk: int) -> np.ndarray:
         """A chunk's values as its owner gets them, in a new array."""

@@ -317,7 +317,10 @@ class Bus(Protocol):
         """Return the authentic claims of these worker numbers on this worker's node. Raises as `receive` does."""
 
     def locate(self, peer: int, url: str) -> None:
-        """Give its node to a peer that had none, and so has had no lease."""
+        """Give its node to a peer that had none, and so has had no lease, or that has moved."""
+
+    def repeat_claim(self, peer: int, claim: bytes) -> None:
+        """Write this newcomer's claim of its number on a peer's node. Raises as `receive` does."""
 
     def refused(self) -> dict[str, int]:
         """Return how many entries, fields and rounds were rejected so far, by reason.

@@ -4,9 +4,9 @@ A peer's clock is its latest completely received round. Round t may be applied o
 at least t - slack. Slack 0 is synchronous training; slack None never waits. Each worker decides from the messages that
 it has received; there is no coordinator.
 
-In a network partition each side drops the other. With `min_peers`, the smaller side pauses until the others are back. A
-worker that finds most peers further ahead than the bound allows has been dropped without noticing. It then adopts their
-state, so that training does not fork.
+In a network partition each side drops the other. With `min_peers`, the smaller side pauses until the others are back.
+`peers.session.sides` decides which side yields. Without a history, a worker yields if it finds most peers further ahead
+than the bound allows.
 
 Invariants: a peer's clock never decreases while it stays a member. If all workers obey the bound, none leads
 another by more than slack + 1 rounds.
@@ -95,8 +95,8 @@ class Bound:
             return self.contributors(round)
 
     def _check_lead(self, round: int) -> None:
-        """Raise LeaseExpiredError if most peers have continued without this worker."""
-        if self._max_lead is None:
+        """Raise LeaseExpiredError if most peers have continued without this worker, unless an arbiter decides."""
+        if self._max_lead is None or self._roster.arbiter is not None:
             return
         peers = self._roster.peers.items()
         clocks = {number: peer.clock for number, peer in peers if peer.takes_part or peer.last is not None}

@@ -101,6 +101,8 @@ class Exchange:
         self._rule = make_rule(options, bus.worker, layout, initial, self._buffers, log)
         self.pending = self._rule.pending
         self._stream = self._rule if isinstance(self._rule, StreamedParameters) else None
+        if self._stream:
+            self._stream.roster = self.roster
         self._inbox = Inbox(
             bus.worker, self.roster, self.bound, self._auto, self._rule.screen.note_invalid, self._rule.shrink
         )

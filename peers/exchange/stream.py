@@ -16,8 +16,10 @@ from peers.rules.outer import OuterStep
 from peers.rules.remote import Gathered, Remote
 from peers.rules.stream import Label, Stream
 from peers.rules.weights import Sent, WeightRule
+from peers.session.roster import Roster
 from peers.types import MAX_WEIGHT, PeerMessage, Slice
 from peers.vectors.buffers import BufferPool
+from peers.vectors.divergence import Measure
 from peers.vectors.reduce import Reduce, distance, is_finite, mean, weighted_mean
 from peers.vectors.update_filter import UpdateFilter
 
@@ -34,6 +36,7 @@ class StreamedParameters(ParameterRule):
 
     Attributes:
         contributors: the workers in the latest mean.
+        roster: measures and judges the terms; None for no check of divergence.
     """
 
     def __init__(
@@ -53,6 +56,7 @@ class StreamedParameters(ParameterRule):
         self._stream = Stream(rule, layout.schedule.slices, self._is_relative)
         self._work = 1.0
         self.contributors: tuple[int, ...] = ()
+        self.roster: Roster | None = None
 
     def end_pass(self, round: int, work: float) -> None:
         """Note the work of the pass before a round. It has changed the weights since the last `offer`."""
@@ -69,6 +73,9 @@ class StreamedParameters(ParameterRule):
             weights = values.gather(part, buffer)
         else:
             weights = values.read(part)()
+        measure = Measure()
+        if self.roster is not None and self.roster.growth.limit:
+            measure = self.roster.growth.measure(part, distance(weights, self.weights.shared_in(part)), label.weight)
         if label.sent is Sent.DIFFERENCES:
             in_flight = [(own.sent, one.values) for one in earlier if (own := label_of(one)) and own.weight]
             with np.errstate(over="ignore", invalid="ignore"):
@@ -76,7 +83,7 @@ class StreamedParameters(ParameterRule):
         else:
             buffer[:] = weights
         is_whole = label.sent >= Sent.ALIGNMENT
-        extras = dict(zip("knb", map(float, label), strict=True))
+        extras = dict(zip("knb", map(float, label), strict=True)) | measure.extras()
         return OutgoingPart(round, part, buffer, extras, is_whole, Owner.RULE if is_whole else self._owner)
 
     def _apply(
@@ -85,7 +92,13 @@ class StreamedParameters(ParameterRule):
         part = self._schedule.slice(round)
         own = None if mine is None else label_of(mine)
         is_final = own is not None and own.sent is Sent.FINAL
-        terms = self._usable(part, items if mine is None else [*items, mine], is_final)
+        messages = items if mine is None else [*items, mine]
+        if self.roster is not None:
+            measures = {one.sender: Measure.of(one.extras) for one in messages}
+            if left_out := self.roster.leave_out(-1 if mine is None else mine.sender, round, measures):
+                self.counts["gated"] += len(left_out)
+                messages = [one for one in messages if one.sender not in left_out]
+        terms = self._usable(part, messages, is_final)
         sent = Sent.FINAL if is_final else self._stream.judge(round, [label for label, _ in terms])
         if sent is None or not terms:
             self.counts["diverged"] += bool(terms)

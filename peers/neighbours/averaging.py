@@ -23,6 +23,8 @@ from peers.session.joining import Give, Take, take_nothing
 from peers.session.lease import LeaseKeeper
 from peers.session.references import References
 from peers.session.rendezvous import Start
+from peers.types import Slice
+from peers.vectors.reduce import norm
 
 KIND = "values"
 
@@ -81,9 +83,10 @@ class GraphAverage:
         return self._sharing.read(peer, state._replace(vectors={MODEL: state.vectors[KIND]}))
 
     def average(self, round: int, values: np.ndarray, give: Give = dict) -> tuple[np.ndarray, tuple[int, ...]]:
+        measure = self.roster.growth.measure(Slice(0, self._size), norm(values))._replace(is_early=False)
         offer = self._sharing.offer(round, values)
-        self._neighbours.post(round, {KIND: offer.vectors[MODEL]}, offer.extras)
-        accepted = self._neighbours.take(round, offer.public, self._read)
+        self._neighbours.post(round, {KIND: offer.vectors[MODEL]}, {**offer.extras, **measure.extras()})
+        accepted = self._neighbours.take(round, offer.public, self._read, measure=measure)
         mixed = self._neighbours.mix(accepted, offer.public)
         average = self._sharing.move(values, offer.public, mixed, accepted.weights[self._bus.worker])
         self._neighbours.serve(lambda: ({KIND: average.copy()}, give()))

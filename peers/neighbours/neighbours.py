@@ -41,6 +41,7 @@ from peers.session.roster import Roster
 from peers.session.session import Session, names
 from peers.session.states import Vectors, state_layout
 from peers.vectors.buffers import BufferPool
+from peers.vectors.divergence import Measure
 from peers.vectors.update_filter import UpdateFilter
 from peers.wire.encode import encode_fields, encode_state
 
@@ -284,6 +285,7 @@ class Neighbours:
         own: np.ndarray,
         read: Callable[[int, NeighbourState], np.ndarray] = first_vector,
         absent: Collection[int] = (),
+        measure: Measure | None = None,
     ) -> AcceptedStates:
         """Like `collect`, but also apply the update filter and compute the weights.
 
@@ -291,8 +293,14 @@ class Neighbours:
             own: this worker's vector of this round, float32 (size,), with which the neighbours' are compared.
             read: extracts the float32 (size,) vector from a neighbour's state. It raises ValueError or KeyError if
                 the state lacks that vector.
+            measure: that of `own`, if diverged workers are left out.
         """
-        accepted, distances = self._weighing.weigh(round, self.collect(round, absent), own, read)
+        states = self.collect(round, absent)
+        if measure is not None:
+            measures = {peer: Measure.of(state.extras) for peer, state in states.items()} | {self._me: measure}
+            for peer in self.roster.leave_out(self._me, round, measures):
+                del states[peer]
+        accepted, distances = self._weighing.weigh(round, states, own, read)
         used, weights = accepted.states, accepted.weights
         expected = self._graph.neighbours(self._me, round)
         if len(used) < len(expected):

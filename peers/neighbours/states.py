@@ -26,7 +26,8 @@ import numpy as np
 
 from peers.neighbours.options import Options
 from peers.session.mailbox import Mailbox
-from peers.session.roster import Peer, Roster
+from peers.session.membership import Peer
+from peers.session.roster import Roster
 from peers.types import Lease, PeerMessage, RoundQuery
 from peers.vectors.buffers import MAX_KEPT_BYTES
 
@@ -219,9 +220,10 @@ class NeighbourMailbox(Mailbox):
             self._unreachable.difference_update(leases)
             for number, lease in leases.items():
                 # A worker that is still in the rendezvous will start together with this one.
-                if lease is None or lease.phase not in ("waiting", "ready"):
+                is_apart = lease is not None and self.roster.is_apart(lease)
+                if lease is None or is_apart or lease.phase not in ("waiting", "ready"):
                     self._lease_unread.discard(number)
-                if lease is None:
+                if lease is None or is_apart:
                     continue
                 peer = self.roster.peers[number]
                 # A finished worker's states may still be needed.

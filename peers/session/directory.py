@@ -5,8 +5,11 @@
 
 A free number is a peer that has no lease, so a listed newcomer joins like a restarted worker, on every route.
 
-Invariants: an entry never changes, so a number is never reused. A newcomer takes its number only when all live members
-list it under that number. No listing holds a password: a worker logs in at a new node as it does at the others.
+A newcomer repeats its claim to each member that does not list it: one that has lost its disk, or any after a move.
+
+Invariants: a number is never reused, and only the node of a worker without a Redis changes. A newcomer takes its number
+only when all live members list it under that number. No listing holds a password: a worker logs in at a new node as it
+does at the others.
 """
 
 from __future__ import annotations
@@ -33,17 +36,19 @@ FIELD = "directory"
 POLL_S = 0.5
 
 
-class Newcomer(msgspec.Struct, frozen=True):
+class Newcomer(msgspec.Struct, frozen=True, omit_defaults=True):
     """A worker that was not planned.
 
     Attributes:
         token: tells two claims of one number apart.
-        node: the address of its Redis, or the number of an earlier worker on whose Redis it publishes.
+        node: the address of its Redis, or the number of the worker on whose Redis it publishes.
+        moves: how often it has changed to another worker's Redis.
     """
 
     number: Count
     token: Short
     node: DatabaseAddress | Count
+    moves: Count = 0
 
 
 class Listing(msgspec.Struct, frozen=True):
@@ -77,14 +82,31 @@ class Directory:
         self.add(newcomers)
 
     def add(self, newcomers: Iterable[Newcomer]) -> list[int]:
-        """Record those whose numbers are free, and return these numbers."""
+        """Record those whose numbers are free or who have moved, and return these numbers."""
         added = []
-        for one in sorted(newcomers, key=lambda one: one.number):
-            has_node = not isinstance(one.node, int) or one.node < one.number and self.url(one.node)
-            if one.number in self.free() and has_node:
+        for one in sorted(newcomers, key=lambda one: (isinstance(one.node, int), one.number)):
+            known = self.newcomers.get(one.number)
+            has_moved = (
+                known is not None
+                and isinstance(known.node, int)
+                and known.token == one.token
+                and known.moves < one.moves
+            )
+            if (has_moved or known is None and one.number in self.free()) and self._has_node(one):
                 self.newcomers = self.newcomers | {one.number: one}
                 added.append(one.number)
         return added
+
+    def _has_node(self, one: Newcomer) -> bool:
+        """A worker may name a guest only if that is an earlier one, so that there is no cycle."""
+        if not isinstance(one.node, int):
+            return not one.moves
+        is_acyclic = one.node < one.number or bool(one.moves) and one.node not in (one.number, *self.guests())
+        return is_acyclic and bool(self.url(one.node))
+
+    def guests(self) -> list[int]:
+        """The workers that publish on another's Redis."""
+        return [number for number, one in self.newcomers.items() if isinstance(one.node, int)]
 
     def free(self) -> list[int]:
         """The numbers that no worker has, as far as this one knows."""
@@ -149,6 +171,7 @@ class DirectoryKeeper:
         self.directory = directory
         self._bus, self._lease_s, self._log, self._save = bus, lease_s, log, save
         self._reached: set[int] = set()
+        self._located: dict[int, Newcomer] = {}
         self._published: Listing | None = None
         self._repeat_at = 0.0
         self._closing = threading.Event()
@@ -171,7 +194,7 @@ class DirectoryKeeper:
     def _refresh(self) -> None:
         # The heartbeat reports a failure of this worker's node.
         with contextlib.suppress(PeersError):
-            claims = self._bus.claims(self.directory.free())
+            claims = self._bus.claims(self.directory.free() + self.directory.guests())
             listed = ask_all(self._read_newcomers, live_leases(self._bus).values())
             claimed = [one for value in claims.values() if (one := decode(value, Newcomer))]
             # What a peer lists has priority: it may have been claimed at another node.
@@ -183,15 +206,23 @@ class DirectoryKeeper:
         with contextlib.suppress(PeersError):
             state = self._bus.get_state(lease.worker, lease.incarnation, [FIELD])
             if listing := decode(state.get(FIELD, b""), Listing):
+                own = self.directory.newcomers.get(self._bus.worker)
+                if own is not None and own not in listing.newcomers:
+                    self._bus.repeat_claim(lease.worker, msgspec.msgpack.encode(own))
                 return list(listing.newcomers)
         return []
 
     def _add(self, newcomers: list[Newcomer]) -> None:
         if added := self.directory.add(newcomers):
             self._save(self.directory.listing(self._lease_s))
+        # The thread of the previous incarnation may have added one after this bus was opened.
+        for number in self.directory.newcomers:
+            if self._located.get(number) != (entry := self.directory.newcomers[number]):
+                self._bus.locate(number, self.directory.url(number))
+                self._located[number] = entry
         for number in added:
-            self._bus.locate(number, self.directory.url(number))
-            self._log(f"worker {number} is new, and publishes at {RedisUrl.of(self.directory.url(number))}")
+            what = "has moved" if self.directory.newcomers[number].moves else "is new"
+            self._log(f"worker {number} {what}, and publishes at {RedisUrl.of(self.directory.url(number))}")
 
     def _probe(self) -> None:
         def probe(server: int) -> None:

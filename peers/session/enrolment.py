@@ -67,9 +67,31 @@ def enrol(
             return _returned(worker, directory)
         if contact.own is not None:
             visitor.connect(contact.own, contact.timeout_s, log)
+        # The member may be a guest itself, and move.
+        while (entry := directory.newcomers.get(member)) is not None and isinstance(entry.node, int):
+            member = entry.node
         node = member if contact.own is None else RedisUrl.of(contact.own).place
         deadline = time.monotonic() + contact.timeout_s + listing.lease_s
         return _take_number(visitor, directory, Newcomer(0, os.urandom(8).hex(), node), deadline), directory
+
+
+def find_node(contact: Contact, directory: Directory, guest: int, log: Callable[[str], None]) -> None:
+    """Wait until a guest's Redis answers, or move the guest to that of a live member, whichever is possible first."""
+    deadline = time.monotonic() + contact.timeout_s
+    with contextlib.closing(Visitor(contact.run, contact.access, contact.run_key)) as visitor:
+        while time.monotonic() < deadline:
+            with contextlib.suppress(BusError):
+                _listings_at(visitor, directory.url(guest))
+                return
+            listings = _read_listings(visitor, directory)
+            directory.add(one for listing in listings.values() for one in listing.newcomers)
+            if hosts := listings.keys() - set(directory.guests()):
+                me = directory.newcomers[guest]
+                directory.add([msgspec.structs.replace(me, node=min(hosts), moves=me.moves + 1)])
+                log(f"this worker's Redis does not answer; moving to that of worker {min(hosts)}")
+                return
+            time.sleep(POLL_S)
+    raise AbsentError(f"neither this worker's Redis nor any member has answered for {contact.timeout_s:g} s")
 
 
 def _check_own_node(contact: Contact) -> None:

@@ -23,7 +23,7 @@ from peers.bus.traffic import moved_bytes
 from peers.errors import BusError, DuplicateError, LeaseExpiredError, PeersError, SetupError
 from peers.session import activity
 from peers.session.processes import is_dead, is_same_host, process_birth, this_host
-from peers.types import BLOCKED_BEAT, MAX_WORKERS, MIN_TRANSFER_BYTES, TRANSFER_BEAT, Lease
+from peers.types import BLOCKED_BEAT, MAX_WORKERS, MIN_TRANSFER_BYTES, TRANSFER_BEAT, Lease, Side
 
 CLAIM_POLL_S = 0.2
 # The value in `heard` for a worker that is exiting.
@@ -47,6 +47,7 @@ class LeaseKeeper:
 
     Attributes:
         replaced: the lease of a dead predecessor, once `claim` has replaced it.
+        side: returns what each renewal shows as `Lease.side`.
     """
 
     def __init__(
@@ -79,7 +80,8 @@ class LeaseKeeper:
         self._hello = b""
         self._moved_bytes = 0
         self._is_blocked = self._is_busy = False
-        self._renewed_at = now()
+        self.side: Callable[[], Side | None] = lambda: None
+        self._renewed_at, self._renewed_at_wall = now(), time.time()
         self._outage = Outage("own Redis", log, now)
         self._failure: PeersError | None = None
         self._closing = threading.Event()
@@ -102,11 +104,11 @@ class LeaseKeeper:
         has_logged = False
         while True:
             try:
-                self._lease = self._next_lease()
+                self._lease = self._next_lease(self.side())
                 # The incarnation is a fencing token: the peers follow only the one in the lease.
                 may_replace = (lambda old: True) if self._bus.may_take_over else is_dead
                 self.replaced = self._bus.claim(self._lease, self._lease_s, may_replace)
-                self._renewed_at = self._now()
+                self._renewed_at, self._renewed_at_wall = self._now(), time.time()
                 break
             except DuplicateError as error:
                 # A process on this host is known to be alive. One on another host may have just died.
@@ -133,6 +135,10 @@ class LeaseKeeper:
     def is_leaving(self) -> bool:
         """Whether this worker has published that it is exiting."""
         return self._lease.phase == "leaving"
+
+    @property
+    def is_joining(self) -> bool:
+        return self._lease.phase == "joining"
 
     def merge_heartbeats(self, leases: Iterable[Lease]) -> frozenset[int]:
         """Merge the heartbeats that these leases relay, and return the workers with a known heartbeat.
@@ -189,6 +195,14 @@ class LeaseKeeper:
         if is_urgent:
             self._renew()
 
+    def show_side(self) -> None:
+        """Renew at once if the side has changed in more than its work."""
+        old, new = self._lease.side, self.side()
+        if old is None or new is None or self._outage.is_on:
+            return
+        if (old.members, old.lost, old.silent, old.bid) != (new.members, new.lost, new.silent, new.bid):
+            self._renew()
+
     def show_activity(self, is_blocked: bool, is_busy: bool) -> None:
         """Publish whether this worker has waited for too long, and whether its long work counts as a transfer."""
         self._is_busy = is_busy
@@ -203,7 +217,7 @@ class LeaseKeeper:
                 return
             self._closing.set()
             with contextlib.suppress(PeersError):
-                last = msgspec.structs.replace(self._next_lease(), phase="hung")
+                last = msgspec.structs.replace(self._next_lease(self.side()), phase="hung")
                 self._bus.renew(last, min(self._lease_s, HUNG_LEASE_S), may_restore=False)
         self._fail(error)
 
@@ -222,9 +236,11 @@ class LeaseKeeper:
             with self._write_lock:
                 if self._closing.is_set():
                     return
+                side = self.side()
                 with self._lock:
-                    lease = self._lease = self._next_lease()
-                may_restore = self._now() - self._renewed_at <= self._lease_s
+                    lease = self._lease = self._next_lease(side)
+                # The monotonic clock stands still while the machine is suspended.
+                may_restore = max(self._now() - self._renewed_at, time.time() - self._renewed_at_wall) <= self._lease_s
                 state = self._bus.renew(lease, self._lease_s, may_restore)
                 if state == "taken" and self._reclaim(lease):
                     state = "held"
@@ -239,7 +255,7 @@ class LeaseKeeper:
             return
         self._outage.record_success()
         if state in ("held", "restored"):
-            self._renewed_at = self._now()
+            self._renewed_at, self._renewed_at_wall = self._now(), time.time()
             return
         worker = self._bus.worker
         if state == "taken":
@@ -258,7 +274,7 @@ class LeaseKeeper:
             return False
         return True
 
-    def _next_lease(self) -> Lease:
+    def _next_lease(self, side: Side | None) -> Lease:
         """Return the lease with an incremented beat, which also shows a transfer, and the current time."""
         me = self._lease.worker
         heard = [*self._lease.heard, *[0] * (me + 1 - len(self._lease.heard))]
@@ -267,7 +283,7 @@ class LeaseKeeper:
         is_transfer = self._is_busy or self._moved_bytes - before >= MIN_TRANSFER_BYTES
         beat = (self._lease.beat & ~BLOCKED_BEAT) + 1 + (TRANSFER_BEAT if is_transfer else 0)
         beat |= BLOCKED_BEAT if self._is_blocked else 0
-        return msgspec.structs.replace(self._lease, beat=beat, heard=heard)
+        return msgspec.structs.replace(self._lease, beat=beat, heard=heard, side=side)
 
     def _fail(self, error: PeersError) -> None:
         self._closing.set()
@@ -287,6 +303,11 @@ def heartbeat_s(lease_s: float) -> float:
 
 def live_leases(bus: Bus, peers: Collection[int] | None = None) -> dict[int, Lease]:
     """The leases that these peers hold, by default all that the bus follows. A node that does not answer has none."""
+    return {peer: lease for peer, lease in poll_leases(bus, peers).items() if lease is not None}
+
+
+def poll_leases(bus: Bus, peers: Collection[int] | None = None) -> dict[int, Lease | None]:
+    """Like `live_leases`, with None for each peer whose node answers and has no lease."""
 
     def read(server: int) -> Mapping[int, Lease | None]:
         with contextlib.suppress(BusError):
@@ -295,4 +316,4 @@ def live_leases(bus: Bus, peers: Collection[int] | None = None) -> dict[int, Lea
 
     watched = [[peer for peer in group if peers is None or peer in peers] for group in bus.servers]
     answers = ask_all(read, [server for server, group in enumerate(watched) if group])
-    return {peer: lease for leases in answers for peer, lease in leases.items() if lease is not None}
+    return {peer: lease for leases in answers for peer, lease in leases.items()}

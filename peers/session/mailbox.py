@@ -17,6 +17,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 
 from peers.errors import MessageError
+from peers.session.membership import State
 from peers.session.roster import Roster
 from peers.types import PeerMessage
 
@@ -49,6 +50,10 @@ class Mailbox:
     def feed(self, received: PeerMessage) -> None:
         """Deliver a message. Never raises for anything that a peer can send."""
         with self.roster.lock:
+            if self.roster.table.state(received.sender, received.incarnation) is State.LOST:
+                if received.values.size:
+                    self.count("late")
+                return
             try:
                 self.accept(received)
             except (KeyError, TypeError, ValueError, OverflowError):
@@ -69,7 +74,7 @@ class Mailbox:
             self.roster.join(sender, incarnation)
         elif fields["is_replaying"]:
             # The peer republishes its lost rounds, and remains a member.
-            self.roster.peers[sender].incarnation = incarnation
+            self.roster.table.move(sender, incarnation, State.MEMBER)
         else:
             self.roster.admit(sender, received.round, incarnation)
 

@@ -117,6 +117,7 @@ class ServerReader:
                 self._outage.fails(f"{error}; trying again")
                 self._next_poll = 0.0
                 self._drop_unreachable()
+                self._roster.note_silent(self._bus.servers[self._server])
             return False
         except PeersError:
             raise
@@ -199,11 +200,17 @@ class ServerReader:
             known: the peers' incarnations before the poll. A missing lease says nothing about one admitted since.
         """
         self._roster.note_leases(leases)
+        self._roster.judge(leases)
         for peer, lease in leases.items():
             if lease is None:
                 if time.monotonic() >= self._grace_until and self._roster.peers[peer].is_here:
                     self._drain()
                     self._drop(peer, "its lease has expired", known.get(peer, ""))
+                continue
+            if self._roster.is_apart(lease):
+                if self._roster.peers[peer].is_here and not (lease.side and lease.side.may_replay):
+                    self._drain()
+                    self._drop(peer, "it is starting again", known.get(peer, ""))
                 continue
 
             is_same_process = self._processes.get(peer) == (lease.host, lease.pid, lease.birth)
@@ -217,7 +224,7 @@ class ServerReader:
                 self._incarnations[peer] = lease.incarnation
                 self._follow(peer, lease.incarnation)
             else:
-                self._roster.back(peer)
+                self._roster.back(peer, lease.incarnation)
                 self._note_unheard(peer, lease)
 
     def _note_unheard(self, peer: int, lease: Lease) -> None:

@@ -1,6 +1,6 @@
 """A worker's view of its peers' liveness and progress, and the one place where the main thread waits for them.
 
-The roster has one record per peer. The reader threads update it when a peer is admitted, sends a round, says
+The roster guards `peers.session.membership`. The reader threads update it when a peer is admitted, sends a round, says
 goodbye or disappears. The main thread waits until a condition holds.
 
 A transfer takes as long as the model and the link make it take, so a timeout counts from the latest progress: bytes
@@ -21,45 +21,18 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
 from typing import Any
 
 from peers.bus.busy import BusyTimer
 from peers.errors import PeersError, StalledError
 from peers.options import Options
 from peers.session import activity
+from peers.session.membership import Membership, State
+from peers.session.sides import Arbiter
 from peers.session.timesheet import LINK, OTHER, QUORUM
-from peers.types import LOG_AFTER_S, MIN_TRANSFER_BYTES, Lease, MembershipView
+from peers.types import LOG_AFTER_S, MIN_TRANSFER_BYTES, Lease, MembershipView, Side
+from peers.vectors.divergence import Growth, Measure, diverged
 from peers.wording import term
-
-
-@dataclass(slots=True)
-class Peer:
-    """One peer, as this worker knows it.
-
-    Attributes:
-        incarnation: the peer's latest incarnation that participates or has asked to join; empty if none is known.
-        is_here: whether its lease is valid, and it has not said goodbye.
-        is_joining: whether it is still fetching another worker's state, and so is not waited for.
-        since: it participates in the rounds after this one.
-        clock: the latest round received from it.
-        last: its last round, once it has said goodbye.
-        is_lost: whether it disappeared without a goodbye.
-        clock_at_s: when the round `clock` arrived; infinite if that is unknown.
-    """
-
-    incarnation: str = ""
-    is_here: bool = False
-    is_joining: bool = False
-    since: int = 0
-    clock: int = 0
-    last: int | None = None
-    is_lost: bool = False
-    clock_at_s: float = float("inf")
-
-    @property
-    def takes_part(self) -> bool:
-        return self.is_here and not self.is_joining
 
 
 class WaitTimer:
@@ -123,6 +96,8 @@ class Roster:
     Attributes:
         lock: held while a record is read or changed, and while `until` calls its two functions.
         peers: the record of each peer, by its number.
+        arbiter: decides who yields; None unless all workers keep a history.
+        publish_side: renews this worker's lease if its side has changed. Call it without the lock.
         waiting: a context manager that times the main thread's waits for the peers.
         sent_at: when each peer sent the message that is arriving from it, as its reader thread estimates.
         stop_at: the step after which the run stops; None to run to the end.
@@ -138,7 +113,10 @@ class Roster:
         now: Callable[[], float] = time.monotonic,
     ):
         self.lock = threading.RLock()
-        self.peers = {number: Peer() for number in sorted(numbers)}
+        self.table = Membership(numbers)
+        self.peers = self.table.peers
+        self.arbiter: Arbiter | None = None
+        self.publish_side: Callable[[], None] = lambda: None
         self.waiting = BusyTimer()
         self.sent_at: dict[int, float] = {}
         self.stop_at: int | None = None
@@ -176,12 +154,13 @@ class Roster:
         """
         with self.lock:
             peer, clock = self.peers[number], since if clock is None else clock
-            # The peers that start the run count at once.
-            if (is_late or peer.incarnation) and not peer.takes_part:
-                self._await_contribution(number, was_lost=peer.is_lost)
-            if not peer.takes_part or peer.incarnation != incarnation:
-                self.peers[number] = Peer(incarnation, True, since=since, clock=clock)
-            else:
+            was_lost, is_returning = peer.is_lost, (is_late or peer.incarnation) and not peer.takes_part
+            if self.table.move(number, incarnation, State.MEMBER):
+                peer.since, peer.clock, peer.clock_at_s = since, clock, math.inf
+                # The peers that start the run count at once.
+                if is_returning:
+                    self._await_contribution(number, was_lost)
+            elif peer.takes_part and peer.incarnation == incarnation:
                 peer.clock = max(peer.clock, clock)
             self.touch()
 
@@ -189,13 +168,9 @@ class Roster:
         """Record that a peer has restarted, and is fetching another worker's state."""
         with self.lock:
             peer = self.peers[number]
-            has_died = peer.takes_part and peer.incarnation != incarnation
-            self._await_contribution(number, was_lost=peer.is_lost or has_died)
-            peer.incarnation = incarnation
-            peer.last = None
-            peer.is_here = True
-            peer.is_joining = True
-            peer.is_lost = False
+            was_lost = peer.is_lost or peer.takes_part and peer.incarnation != incarnation
+            if self.table.move(number, incarnation, State.ASKING):
+                self._await_contribution(number, was_lost)
             self.touch()
 
     def _await_contribution(self, number: int, was_lost: bool) -> None:
@@ -246,6 +221,39 @@ class Roster:
                             self.note_transfer(number)
                     self._transfers[number] = shown
 
+    def judge(self, leases: Mapping[int, Lease | None]) -> None:
+        """Let the arbiter act on a poll. A peer of an earlier release shows no side, and ends the arbitration."""
+        with self.lock:
+            if any(lease is not None and lease.side is None for lease in leases.values()):
+                self.arbiter = None
+            if self.arbiter is None:
+                return
+            self.arbiter.silent -= leases.keys()
+            try:
+                for number, lease in leases.items():
+                    if lease is not None and self.arbiter.is_excluded(lease):
+                        self.drop(number, "it trains without this worker", lease.incarnation, State.LOST)
+                    self.arbiter.judge(number, lease)
+            except PeersError as error:
+                self.fail(error)
+        self.publish_side()
+
+    def note_silent(self, numbers: Iterable[int]) -> None:
+        """Record that the node of these peers does not answer."""
+        with self.lock:
+            if self.arbiter is not None:
+                self.arbiter.silent.update(numbers)
+        self.publish_side()
+
+    def is_apart(self, lease: Lease) -> bool:
+        """Whether a lease's incarnation must not be followed."""
+        with self.lock:
+            return self.arbiter is not None and self.arbiter.is_apart(lease)
+
+    def side(self) -> Side | None:
+        with self.lock:
+            return None if self.arbiter is None else self.arbiter.side()
+
     def note_transfer(self, number: int) -> None:
         """Record that a peer's vector is arriving, or that the peer is reading one of this worker's."""
         with self.lock:
@@ -263,35 +271,33 @@ class Roster:
         """Record that a peer has said goodbye after its round `last`."""
         with self.lock:
             peer = self.peers[number]
-            should_log, peer.last = peer.last is None, last
-            peer.is_here = peer.is_joining = peer.is_lost = False
+            should_log = self.table.move(number, peer.incarnation, State.LEFT)
+            peer.last = last if peer.state is State.LEFT else None
             self._returning.pop(number, None)
             self.touch()
         if should_log:
             self._log(f"worker {number} left after round {last}")
 
-    def drop(self, number: int, reason: str, incarnation: str | None = None) -> None:
+    def drop(self, number: int, reason: str, incarnation: str | None = None, state: State = State.UNREACHABLE) -> None:
         """Record that a peer, or only this incarnation of it, has disappeared without a goodbye."""
         with self.lock:
             peer = self.peers[number]
-            if incarnation not in (None, peer.incarnation):
+            was_here = peer.is_here
+            if not self.table.move(number, peer.incarnation if incarnation is None else incarnation, state):
                 return
-            was_here, peer.is_here = peer.is_here, False
-            peer.is_lost = peer.is_lost or was_here
             self.sent_at.pop(number, None)
             self._returning.pop(number, None)
             self.touch()
-        if was_here:
+        if was_here and reason:
             reason = "its training hangs" if number in self._hung else reason
             self._log(f"worker {number} is gone: {reason}; continuing without it")
 
-    def back(self, number: int) -> None:
+    def back(self, number: int, incarnation: str = "") -> None:
         """Record that the same incarnation of a peer has a lease again: only the connection was interrupted."""
         with self.lock:
             peer = self.peers[number]
-            if peer.is_lost:
-                peer.is_here = True
-                peer.is_lost = False
+            if peer.state is State.UNREACHABLE and peer.incarnation == (incarnation or peer.incarnation):
+                self.table.move(number, peer.incarnation, State.ASKING if peer.is_joining else State.MEMBER)
                 self._await_contribution(number, was_lost=True)
                 if not peer.is_joining:
                     self._reconnected.add(number)
@@ -321,6 +327,27 @@ class Roster:
                 self._changed.notify_all()
 
     # --- called by the main thread ------------------------------------------------------------
+
+    def note_round(self, step: int, work: float = 1.0) -> None:
+        """Record that this worker has finished a round, with so much work of its own."""
+        with self.lock:
+            if self.arbiter is not None:
+                self.arbiter.note_round(step, work)
+
+    @property
+    def growth(self) -> Growth:
+        """Measures this worker's terms, if all workers can judge them."""
+        arbiter = self.arbiter
+        return Growth() if arbiter is None else arbiter.history.growth
+
+    def leave_out(self, worker: int, round: int, measures: Mapping[int, Measure]) -> list[int]:
+        """Return the peers that have diverged in a round. Raises PeersError if `worker`, which is this one, has."""
+        found = diverged(measures)
+        if worker in found:
+            raise self.growth.error(round, measures)
+        for number in found:
+            self._log(f"round {round}: the training of worker {number} has diverged; left out")
+        return found
 
     def live(self) -> tuple[int, ...]:
         """Return the live peers, including those that are joining."""
@@ -410,7 +437,11 @@ class Roster:
                     self.check()
                     if is_done():
                         return
+                    began_s = time.monotonic()
                     self._changed.wait(min(timer.tick(), 1.0))
+                    if time.monotonic() - began_s > LOG_AFTER_S:
+                        # This process was frozen, which is no stall of a peer.
+                        timer = self.start_timer(describe, timeout_s, progress)
             finally:
                 self._awaited = _never
 

@@ -154,7 +154,7 @@ def test_a_state_remembers_few_rounds(redis_url):
         for _ in range(20):
             mean.average()
             assert mean.state() == mean.state()
-        assert mean.state() == {"rounds": list(range(13, 21))}
+        assert mean.state()["rounds"] == list(range(13, 21)) and mean.state()["history"]["work"] == 20
 
 
 def test_a_worker_without_company_waits_for_min_peers(redis_url):

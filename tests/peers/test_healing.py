@@ -14,6 +14,7 @@ from peers.averaging import Averaging
 from peers.errors import BusError
 from tests.support.fleets import in_threads
 from tests.support.proxy import CLEAR, CUT, Network
+from tests.support.workers import wait_for
 
 RUNS = itertools.count()
 LONG_S = 120
@@ -84,7 +85,7 @@ def test_a_worker_that_hangs_is_left_out_and_rejoins(redis_url, route, slack, co
 
 @pytest.mark.release(in_ci=1)
 @pytest.mark.parametrize(("route", "slack", "codec", "error"), ROUTES[:2])
-def test_a_worker_that_was_cut_off_and_is_ahead_takes_the_round_of_the_others(redis_url, route, slack, codec, error):
+def test_a_worker_that_was_cut_off_and_has_more_work_gives_the_others_its_model(redis_url, route, slack, codec, error):
     with Network() as network:
         link = network.link(int(redis_url.rpartition(":")[2].partition("/")[0]))
         far = f"redis://127.0.0.1:{link.port}"
@@ -99,15 +100,17 @@ def test_a_worker_that_was_cut_off_and_is_ahead_takes_the_round_of_the_others(re
                 are_apart.set()
                 assert is_ahead.wait(LONG_S)
                 link.weather = CLEAR
+                # Worker 2 waits for this one, so their side cannot catch up.
+                wait_for(lambda: 2 in run.joins, "worker 2 to yield")
             if worker == 0 and not mean.peers and mean.round > 3 and not is_ahead.is_set():
                 assert are_apart.wait(LONG_S)
                 if mean.round > run.means[1].round + 20:
                     is_ahead.set()
-            if run.joins:
+            if len(run.joins) > 1:
                 run.end()
 
         run.finish(script, error)
-    assert run.joins == [0]
+    assert sorted(run.joins) == [1, 2]
 
 
 @pytest.mark.parametrize(("route", "slack", "codec", "error"), ROUTES[1:2])

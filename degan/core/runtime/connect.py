@@ -80,7 +80,15 @@ def open_bus(
         )
     access, run_key = access_of(settings, worker)
     urls = _urls(settings)
+    connect_timeout_s = FOREVER_S if settings.bus.on_isolation == "wait" else settings.connect_timeout_s
     if (directory := directory_of(settings, home)) is not None:
+        if worker in directory.guests() and home is not None:
+            from degan.core.runtime import newcomers
+            from peers.session.enrolment import Contact, find_node
+
+            find_node(Contact(settings.name, "", None, access, run_key, connect_timeout_s), directory, worker, log)
+            if directory.newcomers[worker].moves:
+                newcomers.write(home, directory.listing(settings.bus.lease_s))
         urls = directory.urls()
         directory.check_secret(access, run_key is not None)
         # Every worker follows all, and no newcomer's node is needed at the start.
@@ -99,7 +107,7 @@ def open_bus(
         incarnation=_new_incarnation(settings),
         peers=tuple(peer for peer in range(settings.workers) if peer != worker) if peers is None else peers,
         later=later,
-        connect_timeout_s=FOREVER_S if settings.bus.on_isolation == "wait" else settings.connect_timeout_s,
+        connect_timeout_s=connect_timeout_s,
         patience_s=max(settings.bus.lease_s, settings.connect_timeout_s),
         full_patience_s=settings.bus.stall_timeout_s,
         log=log,
@@ -108,6 +116,7 @@ def open_bus(
         run_key=run_key,
         admit=check,
         needs_all=begin_with(settings) is None,
+        guests=() if directory is None else directory.guests(),
     )
     if settings.splits_one_dataset and not outgoing.sends("digest"):
         log("with noise, workers send no digest of their dataset, so they cannot check that they use the same data")

@@ -13,6 +13,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.outgoing import Outgoing
 from degan.training.protocol import Learner
 from peers.chaos.attacks import Attack
+from peers.session.sides import History
 
 if TYPE_CHECKING:
     from degan.metrics.evaluate import Evaluator
@@ -39,6 +40,7 @@ class Context(NamedTuple):
         check_cancelled: called while this worker waits for its peers to start; raises to end the wait.
         tell: called with the mode's current stage after the last step, for the progress line.
         attack: makes this worker byzantine; None to use the attack in `DEGAN_FAULTS`, if any.
+        history: that of this worker's model; None to keep none.
     """
 
     settings: Experiment
@@ -59,3 +61,4 @@ class Context(NamedTuple):
     check_cancelled: Callable[[], None] = lambda: None
     tell: Callable[[str], None] = lambda stage: None
     attack: Attack | None = None
+    history: History | None = None

@@ -227,6 +227,10 @@ class Gate:
         self._admit("lease", EVERYBODY, msgspec.msgpack.encode(lease))
         return lease
 
+    def repeat_claim(self, peer: int, claim: bytes) -> None:
+        self._admit("directory", str(peer), claim)
+        self._bus.repeat_claim(peer, claim)
+
     def leave_notice(self, line: str, seconds: int | None = None) -> None:
         with contextlib.suppress(RecordError):
             self._admit("notice", EVERYBODY, line.encode())

@@ -65,6 +65,8 @@ class Meeting(Generic[Pattern]):
         is_awaited: whether peers wait for this worker's steps. If not, it continues after its lease has expired or its
             peers have finished.
         sum_of: creates this worker's side of a sum over all sites.
+        slack: for workers that share one model without a leader, their staleness bound. They keep a history, unless
+            they are the sites of a study, which have agreed to what a lease shows.
     """
 
     def __init__(
@@ -80,6 +82,7 @@ class Meeting(Generic[Pattern]):
         peer_info: dict[str, Any] | None = None,
         is_awaited: bool = True,
         sum_of: Callable[[Context, Bus, dict[str, Any], Summed], SumOverSites] = SumOverSites,
+        slack: int | None = None,
     ):
         assert context.deployment is not None, "assemble has chosen one"
         settings, deployment = context.settings, context.deployment
@@ -92,6 +95,7 @@ class Meeting(Generic[Pattern]):
         # In these patterns a joiner gets a whole state at any step, so only its verdict needs the initial weights.
         has_join_states = may_replay or settings.mode.traits.all_reduces
         self._deletes_initial = has_join_states and 4 * context.learner.size > KEPT_INITIAL_BYTES
+        self._slack = slack or 0
         self._workers = settings.max_workers
         self._may_be_joined = settings.max_workers > 1
         self._pattern: Pattern | None = None
@@ -132,6 +136,7 @@ class Meeting(Generic[Pattern]):
             failed=lambda: deployment.failed(bus),
             newcomers=keeper,
             also_agreed=undigested(agreed),
+            history=None if slack is None or settings.seats else context.history,
         )
 
     @property
@@ -203,6 +208,10 @@ class Meeting(Generic[Pattern]):
     @pattern.setter
     def pattern(self, pattern: Pattern) -> None:
         self._pattern = pattern
+
+    def attach(self) -> None:
+        """After `meet`, and before the pattern starts; see `Rendezvous.attach`."""
+        self.rendezvous.attach(self.pattern.roster, self._slack)
 
     def _fail(self, error: BaseException) -> None:
         if not self._is_awaited:

@@ -14,6 +14,9 @@ from degan.training.protocol import Counters, Vectors
 from peers.bus.interface import Bus
 from peers.types import MembershipView
 
+# The factor on `bus.norm_gate` from which a worker is also reset, and not only its update left out.
+DIVERGENCE_RATIO = 3
+
 
 def connect(context: Context, peers: Sequence[int] | None = None, later: Sequence[int] = ()) -> Bus:
     """Open a worker's bus. Arguments and errors as for `degan.core.runtime.connect.open_bus`."""
@@ -56,6 +59,11 @@ class PeerRunner(Runner, Generic[Pattern]):
     @property
     def bus(self) -> Bus:
         return self._bus
+
+    def watch_divergence(self, reduce: str) -> None:
+        """Leave out a worker that diverges, unless the aggregation is robust. An attacker does not measure itself."""
+        if self.context.history is not None and reduce == "mean" and not self.attack:
+            self.context.history.growth.limit = DIVERGENCE_RATIO * self._settings.bus.norm_gate
 
     def take_over(self, vectors: Vectors, counters: Counters) -> None:
         """Load the state that a peer has sent to this joiner. Raises KeyError, ValueError."""

@@ -9,7 +9,7 @@ Hooks do not run inside a step, and do not call each other. Each incarnation has
 from __future__ import annotations
 
 import contextlib
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,6 +19,7 @@ from degan.core.worker.workload import Workload
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.outgoing import Outgoing
 from peers.bus.interface import Bus
+from peers.session.sides import History
 
 
 @dataclass
@@ -30,6 +31,7 @@ class Site:
         resume: `latest`, or the folder of a checkpoint; None for a fresh start.
         may_take_over: whether to replace a worker of this number that still runs.
         is_first: whether this is the first incarnation of its process.
+        history: that of the worker's model, which the incarnations of a process share.
     """
 
     workload: Workload
@@ -39,6 +41,7 @@ class Site:
     resume: str | None = None
     may_take_over: bool = False
     is_first: bool = True
+    history: History = field(default_factory=History)
 
     @property
     def home(self) -> Path:

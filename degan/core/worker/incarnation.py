@@ -9,6 +9,7 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
+from degan.core.runtime.connect import directory_of
 from degan.core.runtime.final_model import StopRequestedError
 from degan.core.worker import capacity, faults, home, trackers
 from degan.core.worker.console import Console
@@ -21,6 +22,8 @@ from degan.core.worker.rehearse import rehearse
 from degan.errors import UsageError
 from degan.settings import Experiment
 from peers.errors import BusError, LeaseExpiredError, PeersError, SetupError
+from peers.session.healing import can_heal
+from peers.session.sides import History
 
 
 @dataclasses.dataclass(frozen=True)
@@ -30,7 +33,7 @@ class Incarnation:
     Attributes:
         assemble: `degan.assemble.assemble`, which the core may not import.
         out: the run folder.
-        resume, may_take_over, is_first: see `Site`.
+        resume, may_take_over, is_first, history: see `Site`.
     """
 
     settings: Experiment
@@ -43,6 +46,7 @@ class Incarnation:
     resume: str | None = None
     may_take_over: bool = False
     is_first: bool = True
+    history: History = dataclasses.field(default_factory=History)
 
     @functools.cached_property
     def plan(self) -> Plan:
@@ -122,7 +126,9 @@ class Incarnation:
         # Invalid faults are refused before the data is read.
         faults.parse(os.environ, settings)
         workload = self.plan.workload(settings, self.worker, self.origin)
-        site = Site(workload, self.out, self.console, self.signals, self.resume, self.may_take_over, self.is_first)
+        site = Site(
+            workload, self.out, self.console, self.signals, self.resume, self.may_take_over, self.is_first, self.history
+        )
         warnings = workload.check()
         for hook in self.plan.hooks:
             hook.prepare(site)
@@ -155,6 +161,10 @@ class Incarnation:
             hook.finished(site, outcome)
         return 0
 
+    def _is_guest(self) -> bool:
+        directory = directory_of(self.settings, self.folder)
+        return directory is not None and self.worker in directory.guests()
+
     def _after_losing_peers(self, error: PeersError | RecoverableIsolationError) -> int | None:
         """Log the consequence of a communication error; the return value is as for `live`."""
         is_leaving = self.signals.is_leaving
@@ -165,6 +175,8 @@ class Incarnation:
                 self.console.record("stopped")
                 return 0
             consequence = "the others have continued; rejoining them"
+        elif isinstance(error, BusError) and can_heal(error) and self._is_guest() and not is_leaving:
+            consequence = "looking for another member's Redis"
         elif may_wait and not is_leaving:
             consequence = "waiting until all can continue together (bus.on_isolation: wait)"
         else:

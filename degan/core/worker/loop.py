@@ -38,7 +38,7 @@ from degan.utils import service_terms
 from degan.utils.advancing import advance
 from degan.utils.command_names import resume_option
 from peers.bus.interface import Bus
-from peers.errors import AbsentError, BusError, LeaseExpiredError, StalledError
+from peers.errors import AbsentError, BusError, LeaseExpiredError, OutrankedError, StalledError
 from peers.session import activity, timesheet
 
 
@@ -135,6 +135,8 @@ class Loop:
         except LeftError as error:
             return self._drop_step(error)
         except (BusError, LeaseExpiredError) as error:
+            if isinstance(error, OutrankedError):
+                self._save_yielded(error.step)
             has_result = self._mode.ends_alike and self._settings.bus.keep_result_h
             if isinstance(error, LeaseExpiredError) and not has_result and self._mode.company().has_finished:
                 self.has_left = True
@@ -262,6 +264,7 @@ class Loop:
             # The run was extended after its end. A final model fetched from a peer lacks the mode's state.
             self._resume_from = self._resume_from[:-1]
 
+        self._site.history.load_state(self._newest_values().get("history"))
         step = self._mode.begin(self._resume_from, self._newest_values().get("mode", {}), self._load)
         self._membership.begin(step)
         self._monitor.forget_after(step)
@@ -305,15 +308,27 @@ class Loop:
     def _save(self, step: int) -> None:
         """Save a checkpoint. Raises UsageError: it cannot be written."""
         self._membership.write()
-        values = {"trained_s": self._trained_s, **self._best.values}
+        values: dict[str, Any] = {"trained_s": self._trained_s, **self._best.values}
         if (score := self._monitor.score_at(step)) is not None:
             values["score"] = score
+        if self._site.history.work:
+            values["history"] = self._site.history.state()
         checkpoint = self._workload.checkpoint(step, self._mode.state(), **values)
         self._checkpoints.save(checkpoint, self._stop.isolation.may_prune)
 
     def _try_to_save(self, step: int) -> None:
         try:
             self._save(step)
+        except UsageError as error:
+            self._log(f"{error}; continuing without it")
+
+    def _save_yielded(self, step: int) -> None:
+        """Keep the model that this worker gives up, where no resume finds it."""
+        checkpoints = Checkpoints(self._site.home / "yielded", keep=1, log=self._log, unit=self._settings.unit)
+        try:
+            checkpoints.forget_after(step)
+            checkpoints.save(self._workload.checkpoint(step, ({}, {}), trained_s=self._trained_s))
+            self._log(f"the model that this worker gives up is in {checkpoints.folder}")
         except UsageError as error:
             self._log(f"{error}; continuing without it")
 

@@ -67,6 +67,7 @@ class TrainingJob:
             is_leaving=site.is_stopped,
             check_cancelled=site.signals.check_cancelled,
             tell=progress.tell,
+            history=site.history,
         )
         mode = self._mode = self._plan.open_runner(context)
         progress.start()

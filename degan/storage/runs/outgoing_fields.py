@@ -96,7 +96,7 @@ def _select(fields: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]
 
 LEASE_FIELDS = (
     *("worker", "incarnation", "host", "pid", "birth"),
-    *("phase", "step", "since", "beat", "seen", "term", "heard", "common", "helper"),
+    *("phase", "step", "since", "beat", "seen", "term", "heard", "common", "helper", "side"),
 )
 
 

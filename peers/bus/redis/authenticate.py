@@ -63,7 +63,7 @@ class Authenticator:
 
     def seal_lease(self, lease: Lease) -> bytes:
         """Serialise a lease. With a run key it is encrypted, because it contains the host name."""
-        value = _encode_lease(lease)
+        value = _encode_lease(msgspec.structs.replace(lease, side=msgspec.UNSET))
         cipher = self.cipher(self._keys.lease(lease.worker))
         return value if cipher is None else MAC_PREFIX + cipher.field("", value)
 

@@ -22,6 +22,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
+import msgspec
 import redis
 
 from peers.bus.busy import BusyTimer
@@ -50,7 +51,10 @@ from peers.bus.redis.tls import Access
 from peers.bus.redis.url import RedisUrl
 from peers.bus.redis.writer import Writer
 from peers.errors import BusError
-from peers.types import Buffer, ChunkQuery, Lease, PostedRound, RoundEntry, RoundQuery, StreamEntry
+from peers.types import Buffer, ChunkQuery, Lease, PostedRound, RoundEntry, RoundQuery, Side, StreamEntry
+
+# A repeated claim lasts for a few polls of the member, so that a later run of the same name does not read it.
+REPEATED_CLAIM_TTL_S = 20
 
 
 class RedisBus:
@@ -75,6 +79,7 @@ class RedisBus:
             It raises SetupError if the node is unsuitable for the run.
         later: workers that this one may follow later; their servers are not needed at startup.
         needs_all: whether the servers of all `peers` must respond at startup, unless a peer is training already.
+        guests: the workers without a Redis of their own, which `locate` may move to another node.
     """
 
     def __init__(
@@ -94,6 +99,7 @@ class RedisBus:
         admit: Callable[[str, redis.Redis, bool], None] = lambda url, client, is_own: None,
         later: Sequence[int] = (),
         needs_all: bool = True,
+        guests: Collection[int] = (),
     ):
         self.worker = worker
         self.incarnation = incarnation
@@ -103,8 +109,9 @@ class RedisBus:
         own_url = RedisUrl.of(urls[worker])
         by_url: dict[str, list[int]] = {}
         self._own_url, self._access = own_url, access
-        self._unlocated = {peer for peer in (*peers, *later) if not urls[peer]}
-        for peer in (peer for peer in (*peers, *later) if urls[peer]):
+        self._unlocated = {peer for peer in (*peers, *later) if not urls[peer] or peer in guests}
+        self._movable = frozenset(self._unlocated)
+        for peer in (peer for peer in (*peers, *later) if peer not in self._movable):
             peer_url = RedisUrl.of(urls[peer]).far
             # A peer on this worker's own node is read through the local address too.
             by_url.setdefault(own_url.near if peer_url == own_url.far else peer_url, []).append(peer)
@@ -194,6 +201,8 @@ class RedisBus:
         # Bytes received through redis-py: states, and the rounds of `fetch`.
         self._fetched_bytes = 0
         self._bytes_lock = threading.Lock()
+        for guest in guests:
+            self.locate(guest, urls[guest])
 
     def _is_training(self, client: redis.Redis, peers: Sequence[int]) -> bool:
         """Whether a lease on this server shows a run in progress, which a worker can join without the other servers."""
@@ -252,13 +261,21 @@ class RedisBus:
         self._writer.configure(max_entries, min(max_entries, least_entries or max_entries))
 
     def locate(self, peer: int, url: str) -> None:
-        if peer in self._unlocated:
+        if peer in self._movable:
             far = RedisUrl.of(url).far
             located = make_client(self._own_url.near if far == self._own_url.far else far, self._access)
             client = self._node_of[peer][0]
             assert isinstance(client, NodeClient)
-            client.connection_pool, client.fails_fast = located.connection_pool, True
+            before, client.connection_pool, client.fails_fast = client.connection_pool, located.connection_pool, True
+            if peer not in self._unlocated:
+                before.disconnect(inuse_connections=False)
+                self.rest(self.servers.index((peer,)))
             self._unlocated.discard(peer)
+
+    def repeat_claim(self, peer: int, claim: bytes) -> None:
+        key, (client, name) = self._keys.claim(self.worker), self._node_of[peer]
+        with as_bus_errors(client, name):
+            client.set(key, self._authenticator.encrypt_field(key, "", claim), ex=REPEATED_CLAIM_TTL_S)
 
     def claims(self, numbers: Sequence[int]) -> dict[int, bytes]:
         keys = {number: self._keys.claim(number) for number in numbers}
@@ -369,13 +386,15 @@ class RedisBus:
         if self._unlocated.intersection(group):
             return dict.fromkeys(group)
         reader = self._readers[server]
-        keys = [key for peer in group for key in (self._keys.lease(peer), self._keys.notice(peer))]
+        keys = [
+            key for peer in group for key in (self._keys.lease(peer), self._keys.side(peer), self._keys.notice(peer))
+        ]
         with as_bus_errors(reader.client, reader.name, lambda: self._live.difference_update(group)):
             values = dict(zip(keys, reader.client.mget(keys), strict=True))
         if self._may_inspect and self._lease.host is not None and server not in self._polled:
             self._polled.add(server)
             set_client_name(reader.client, client_name(self._keys.run, self.worker, has_claimed=True))
-        leases = {peer: self._authenticator.open_lease(peer, values[self._keys.lease(peer)]) for peer in group}
+        leases = {peer: self._open_lease(peer, values) for peer in group}
         for peer, lease in leases.items():
             self._notices.note_refusal(peer, self._keys.notice(peer), values[self._keys.notice(peer)])
             if lease is None:
@@ -385,6 +404,15 @@ class RedisBus:
                 self._hosts[peer] = lease.host
                 self._notices.note_clock(lease)
         return leases
+
+    def _open_lease(self, peer: int, values: Mapping[str, Any]) -> Lease | None:
+        lease, key = self._authenticator.open_lease(peer, values[self._keys.lease(peer)]), self._keys.side(peer)
+        if lease is not None and (value := self._open_mark(key, values[key])):
+            with contextlib.suppress(msgspec.MsgspecError, ValueError, RecursionError):
+                side = msgspec.msgpack.decode(value, type=Side)
+                if side.members.get(peer) == lease.incarnation:
+                    return msgspec.structs.replace(lease, side=side)
+        return lease
 
     def get_state(self, peer: int, incarnation: str, names: Sequence[str]) -> dict[str, bytes]:
         key = self._keys.state(peer, incarnation)

@@ -115,7 +115,10 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         # The mean statistics of the newest sync point, and this worker's statistics while the learner holds the mean.
         self._mean_statistics = np.zeros(self._layout.state_size, np.float32)
         self._own: np.ndarray | None = None
-        self.meeting = Meeting(context, bus, agreed, self._options, follows_all=True, may_replay=self.may_replay)
+        self.meeting = Meeting(
+            context, bus, agreed, self._options, follows_all=True, may_replay=self.may_replay, slack=self._options.slack
+        )
+        self.watch_divergence(self._mode.reduce)
 
     def _describe(self) -> str:
         """The exchange's traffic and requirements, for the log."""
@@ -149,6 +152,7 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         followed = {peer: (cursor.incarnation, cursor.sequence) for peer, cursor in cursors.items()}
         start = self.meeting.meet(checkpoints, followed)
         self.meeting.pattern = self._new_exchange(self._learner.parameters((0, self._learner.size)))
+        self.meeting.attach()
         self._training.pending = self._exchange.pending
         arrays: Vectors = {}
         if start.kind == "join":
@@ -185,6 +189,7 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         losses = self._run_step(step, next_batch)
         self._full_exchange_bytes += 4 * self._learner.size * max(1, len(self._exchange.roster.live()))
         self._exchange.serve(self._joiner_state)
+        self._exchange.roster.note_round(step, self._exchange.work)
         self.meeting.lease.progress(step)
         return losses
 

@@ -62,7 +62,8 @@ class ReducedRoundsRunner(PeerRunner[Group]):
         facts = context.facts | ({"mode (vectors)": str(self._found)} if mode.is_own else {})
         agreed = agreed_values(settings, learner, facts)
         options = Options(**limits(settings), share=settings.bus.share_of(bus.worker))
-        self.meeting = Meeting(context, bus, agreed, options, follows_all=True)
+        self.meeting = Meeting(context, bus, agreed, options, follows_all=True, slack=0)
+        self.watch_divergence(mode.reduce)
         reduce = weighted_mean if mode.reduce == "mean" else unweighted(mode.reduce, mode.byzantine)
         self._group = self.meeting.pattern = Group(bus, ReduceLayout(fingerprint(agreed)), reduce, options, log)
 
@@ -102,6 +103,7 @@ class ReducedRoundsRunner(PeerRunner[Group]):
 
     def begin(self, checkpoints: list[int], saved: dict[str, Any], load: Load) -> int:
         start = self.meeting.meet(checkpoints)
+        self.meeting.attach()
         # A joiner needs its checkpoint for what no peer has: its optimiser, and the algorithm's own state.
         if step := step_to_load(start, checkpoints):
             self._load_state(*load(step))
@@ -150,6 +152,7 @@ class ReducedRoundsRunner(PeerRunner[Group]):
 
         self._merge(step, result, is_sync_point)
         self._round = step
+        group.roster.note_round(step)
         if step < self._settings.run.steps:
             group.admit(results, step)
             group.serve(self._joiner_state)

@@ -21,7 +21,7 @@ from degan.core.runtime.training import Training
 from degan.training import names
 from peers.all_reduce.group import Group
 from peers.all_reduce.layout import Segment
-from peers.all_reduce.mean import add_reference, encode_term, reduce_now
+from peers.all_reduce.mean import add_reference, encode_term, measure, reduce_now
 from peers.all_reduce.reducer import Result
 from peers.codecs.base import as_bytes
 from peers.codecs.checksum import checksum
@@ -67,6 +67,7 @@ class ReducedVectors(HeldVectors):
         """All-reduce a concatenated answer. The first result has the means. Raises as `Group.collect`."""
         term = encode_term(self.feedback, self.plan, answer, self._reference, weight)
         term.check, term.note = checksum(as_bytes(self.model)), note
+        term.measure = measure(group, term, answer)
         del answer
         results = [reduce_now(group, round, term)]
         if len({vote.check for vote in results[0].votes.values()}) > 1:

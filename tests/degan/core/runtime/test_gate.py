@@ -91,10 +91,14 @@ WRITES = {
 def test_each_attribute_of_a_bus_is_checked_or_known_to_send_nothing(gate_of):
     of_bus = {name for name in (*vars(Bus), *Bus.__annotations__) if not name.startswith("_")}
     assert (
-        of_bus - FORWARDED_ATTRIBUTES <= {*WRITES, "tell", "leave_notice", "leave_report", "close"} <= set(vars(Gate))
+        of_bus - FORWARDED_ATTRIBUTES
+        <= {*WRITES, "tell", "leave_notice", "leave_report", "repeat_claim", "close"}
+        <= set(vars(Gate))
     )
     with pytest.raises(AttributeError):
         gate_of(plain({"name": "gossip"}))[0].upload(b"x")
+    with pytest.raises(UnlistedMessageError):
+        gate_of(plain({"name": "gossip"}))[0].repeat_claim(1, b"x")
 
 
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)

@@ -1,0 +1,72 @@
+"""Real workers whose runs have begun apart, and a newcomer that loses its Redis; `tests.simulator` has more."""
+
+import contextlib
+import signal
+
+import pytest
+
+from degan.storage.artifacts.checkpoints import read
+from tests.degan.worker.test_newcomers import Site
+from tests.support import servers
+from tests.support.workers import Worker, experiment, paced
+
+ALONE = ("bus.begin_with=1", "connect_timeout_s=1", "bus.lease_s=10", "run.steps=100000", "run.checkpoint_every=1000")
+
+
+@pytest.fixture
+def start(redis_url, tmp_path):
+    file, workers = experiment(tmp_path, tmp_path.name, [redis_url] * 2), []
+
+    def start(number, script=None):
+        words = [number, "--config", file, "--out", tmp_path / f"host{number}", "--resume", "latest"]
+        words += [word for one in (*ALONE, "bus.on_isolation=go_on") for word in ("--set", one)]
+        workers.append(Worker(words, tmp_path / f"{len(workers)}.log", script))
+        return workers[-1]
+
+    yield start
+    for worker in workers:
+        worker.kill()
+
+
+def newest(folder, number, kind="checkpoints"):
+    return read(max((folder / f"host{number}/w{number}" / kind).glob("0*")))
+
+
+def test_a_run_that_has_just_begun_takes_a_model_with_more_work_and_keeps_its_own(start, tmp_path):
+    assert start(1, {90: "term"}).end() == 0
+    history, gate = newest(tmp_path, 1).values["history"], tmp_path / "gate"
+    assert history["work"] == newest(tmp_path, 1).step
+
+    fresh = start(0, paced(1, 80, gate))
+    fresh.until("begins at step 0")
+    resumed = start(1, paced(91, 400, gate))
+    resumed.until("worker 0 takes part")
+    gate.touch()
+    resumed.signal(signal.SIGUSR2)
+    assert (fresh.end(), resumed.end()) == (0, 0)
+    assert newest(tmp_path, 0, "yielded").step < 90 < newest(tmp_path, 0).step
+    assert newest(tmp_path, 0).values["history"]["identity"] == history["identity"]
+
+
+def test_checkpoints_of_two_histories_do_not_mix(start, tmp_path):
+    assert [start(number, {5: "term"}).end() for number in (0, 1)] == [0, 0]
+    before = [newest(tmp_path, number).values["history"] for number in (0, 1)]
+    start(0, paced(6, 400, tmp_path / "never")).until("begins at")
+    late = start(1)
+    assert late.end() == 2 and all(one["identity"] in late.text for one in before)
+    assert newest(tmp_path, 1).values["history"] == before[1]
+
+
+def test_a_newcomer_moves_to_another_members_redis(redis_url, tmp_path):
+    with contextlib.ExitStack() as stack:
+        with servers.redis_server() as first:
+            settings = ["bus.lease_s=6", "bus.on_isolation=go_on"]
+            site = Site(tmp_path, [first, redis_url], overrides=settings)
+            stack.callback(lambda: [worker.kill() for worker in site.workers])
+            gone, staying = site.member(0), site.member(1)
+            guest = site.start("new", "--join", first)
+            staying.until("worker 2 takes part")
+            gone.kill()
+        staying.until("worker 2 has moved")
+        site.stop_once_together([staying, guest], "new", 2)
+    assert site.newest("new", 2).name == site.newest("host1", 1).name
