@@ -18,7 +18,7 @@ TESTS_AT_ONCE ?= $(shell [ "$$(uname)" = Linux ] && echo $$(($$(getconf _NPROCES
 PYTEST = $(BIN)/python -m pytest -q --jobs=$(TESTS_AT_ONCE) $(OPTIONS)
 
 .PHONY: help demo test test-ci test-changed test-release test-benchmarks test-device test-oldest test-newest \
-	release audit constraints properties check lint docs mutants bench quality chaos soak clean
+	release audit constraints properties check lint docs mutants simulate bench quality chaos soak clean
 
 help:
 	@echo "make demo        a small real run: three workers, samples, a report, a verdict (a few minutes after the set-up)"
@@ -38,6 +38,7 @@ help:
 	@echo "make lint        formatting, lint, types and import contracts"
 	@echo "make docs        the documentation as a site in build/site, strict"
 	@echo "make mutants     realistic bugs in copies of the code, each of which a test must catch"
+	@echo "make simulate    10,000 seeds of faults under a virtual clock (about an hour on two cores)"
 	@echo "make bench       the benchmarks, one after the other, with nothing else running (about half an hour, more with DEGAN_TEST_DATA)"
 	@echo "make quality     image quality against bytes sent (hours; you can stop it and start it again)"
 	@echo "make chaos       every fault of the table, injected into real workers (about an hour on two cores)"
@@ -159,6 +160,9 @@ docs: $(VENV)/ready
 mutants: $(VENV)/ready
 	@echo "== the table of tests/mutants: each bug in a copy of the code, with the tests that must fail"
 	$(BIN)/python -m tests.mutants
+
+simulate: $(VENV)/ready
+	$(BIN)/python -m tests.simulator 0 10000
 
 # All of them, also after one that missed a bar; thin_wire needs root, and says so.
 bench: $(VENV)/bench-ready

@@ -25,6 +25,7 @@ STAGES = {
     "tests": "make test-release",
     "benchmarks": "make test-benchmarks",
     "mutants": "make mutants",
+    "simulator": "make simulate",
     "oldest": "make test-oldest",
     "newest": "make test-newest",
     "audit": "make audit",

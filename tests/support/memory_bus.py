@@ -25,11 +25,12 @@ class MemoryHub:
 
     Args:
         clock: seconds, monotonic; leases expire by it.
+        changed: the condition that guards the contents.
     """
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic):
+    def __init__(self, clock: Callable[[], float] = time.monotonic, changed=None):
         self.clock = clock
-        self.changed = threading.Condition()
+        self.changed = changed or threading.Condition()
         self.streams: dict[tuple[int, str, int], _Stream] = {}
         self.leases: dict[int, tuple[Lease, float]] = {}
         self.states: dict[tuple[int, str], dict[str, bytes]] = {}
@@ -137,7 +138,7 @@ class MemoryBus:
                 self._traffic.add(len(header) + len(payload))
             self._hub.changed.notify_all()
 
-    def gather(self, round: int, wanted: Sequence[ChunkQuery], entry_bytes: int, wait_s: float, check):
+    def gather(self, round: int, wanted: Sequence[ChunkQuery], entry_bytes: int, wait_s: float, check, check_s=0.02):
         for query in wanted:
 
             def find(query=query):
@@ -146,7 +147,7 @@ class MemoryBus:
             deadline = time.monotonic() + wait_s
             while True:
                 with self._hub.changed:
-                    found = self._hub.changed.wait_for(find, 0.02)
+                    found = self._hub.changed.wait_for(find, check_s)
                     self.received_bytes += sum(map(len, found or ()))
                 if found or time.monotonic() >= deadline:
                     break

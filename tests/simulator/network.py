@@ -1,0 +1,229 @@
+"""Hosts, links and Redis nodes for the simulator. A node is a `MemoryHub`; a process has the name of its host.
+
+Each direction of a link has a delay, a bandwidth, and may be cut. A request over a cut link fails after the timeout of
+a real socket.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from urllib.parse import urlsplit
+
+from peers.bus.redis.client import SOCKET_TIMEOUT_S
+from peers.errors import BusError, LeaseExpiredError, SetupError, UnreachableError
+from tests.simulator.scheduler import Signal, current, monotonic, sleep
+from tests.support.memory_bus import MemoryBus, MemoryHub
+
+RETRY_S = 0.5
+# Now and then a reply is late, as after a lost packet.
+LATE_CHANCE, LATE_S = 0.01, 0.5
+
+
+def url_of(host):
+    return f"redis://:secret@{host}:6379/0"
+
+
+class Node(MemoryHub):
+    def __init__(self, scheduler):
+        super().__init__(lambda: scheduler.now, Signal())
+        self.claims = {}
+        self.restarts = 0
+
+    def empty(self):
+        self.restarts += 1
+        for table in (self.streams, self.leases, self.states, self.boards, self.chunks, self.marks, self.claims):
+            table.clear()
+
+
+class Network:
+    """`cuts` counts the faults on each pair of a client's host and a server's, and `down` those of each server."""
+
+    def __init__(self, scheduler, delay_s, bytes_per_s):
+        self._scheduler, self._delay_s, self._bytes_per_s = scheduler, delay_s, bytes_per_s
+        self._nodes, self._links, self._free_at = {}, {}, {}
+        self.cuts, self.down = Counter(), Counter()
+
+    def node(self, host):
+        if host not in self._nodes:
+            self._nodes[host] = Node(self._scheduler)
+        return self._nodes[host]
+
+    def is_open(self, host):
+        return not self.down.get(host) and not self.cuts.get((current().process.name, host))
+
+    def reach(self, host):
+        """The node of a host, if it answers the calling process. Raises BusError."""
+        if not self.is_open(host):
+            sleep(SOCKET_TIMEOUT_S)
+            raise BusError(f"{host} does not answer")
+        return self.node(host)
+
+    def carry(self, host, size_bytes=0):
+        """Wait for a reply of this size."""
+        link, draws, now = (current().process.name, host), self._scheduler.random, self._scheduler.now
+        if link[0] == host:
+            return
+        if link not in self._links:
+            self._links[link] = self._delay_s * draws.uniform(0.3, 1), self._bytes_per_s * draws.uniform(1, 3)
+        delay_s, bytes_per_s = self._links[link]
+        self._free_at[link] = max(now, self._free_at.get(link, 0)) + size_bytes / bytes_per_s
+        sleep(self._free_at[link] - now + delay_s + (LATE_S if draws.random() < LATE_CHANCE else 0))
+
+    def await_node(self, host, timeout_s, error=None):
+        deadline = monotonic() + timeout_s
+        while not self.is_open(host):
+            if monotonic() >= deadline:
+                line = f"{host} has not answered for {timeout_s:g} s"
+                raise error(line) if error else UnreachableError(host, line, "start it")
+            sleep(RETRY_S)
+
+
+class SimulatedBus:
+    """Stands in for `RedisBus`: one `MemoryBus` for each node, behind its link."""
+
+    WRITES = ("publish", "trim", "send", "post", "put_chunks", "clear", "put_state", "delete_state", "mark_finished")
+
+    def __init__(
+        self, network, run, worker, urls, incarnation, peers, later, connect_timeout_s, patience_s, guests=(), **_
+    ):
+        self._network, self._patience_s = network, patience_s
+        self._hosts = [urlsplit(url).hostname for url in urls]
+        self._home = self._hosts[worker]
+        network.await_node(self._home, connect_timeout_s)
+        self._own = MemoryBus(network.node(self._home), worker, (), incarnation)
+        self._written_in = None
+
+        groups = {}
+        for peer in (*peers, *later):
+            groups.setdefault(peer if peer in guests else self._hosts[peer] or peer, []).append(peer)
+        self.servers = tuple(map(tuple, groups.values()))
+        self._views = {}
+        for group in self.servers:
+            self._views |= dict.fromkeys(group, network.node(self._hosts[group[0]]).bus(worker, group, incarnation))
+        self.received_bytes = 0
+
+    def __getattr__(self, name):
+        value = getattr(self._own, name)
+        if name not in self.WRITES:
+            return value
+
+        def write(*arguments, **named):
+            self._network.await_node(self._home, self._patience_s, BusError)
+            if name in ("publish", "send", "post"):
+                self._check_retained()
+                self._written_in = self._network.node(self._home).restarts
+            value(*arguments, **named)
+            self._network.carry(self._home)
+
+        return write
+
+    def _check_retained(self):
+        if self._written_in not in (None, self._network.node(self._home).restarts):
+            raise LeaseExpiredError("the node has lost entries that this worker had published")
+
+    def claim(self, *arguments):
+        self._network.await_node(self._home, self._patience_s, BusError)
+        return self._own.claim(*arguments)
+
+    def renew(self, *arguments, **named):
+        self._network.reach(self._home)
+        self._check_retained()
+        return self._own.renew(*arguments, **named)
+
+    def release(self):
+        if self._network.is_open(self._home):
+            self._own.release()
+
+    def claims(self, numbers):
+        return {number: one for number, one in self._network.reach(self._home).claims.items() if number in numbers}
+
+    def repeat_claim(self, peer, claim):
+        self._network.reach(self._hosts[peer]).claims[self.worker] = claim
+
+    def locate(self, peer, url):
+        if peer in self._views:
+            self._hosts[peer] = urlsplit(url).hostname
+            self._views[peer]._hub = self._network.node(self._hosts[peer])
+
+    def _read(self, peer, ask):
+        host, view = self._hosts[peer], self._views[peer]
+        if host is None:
+            return ask(view)
+        self._network.reach(host)
+        answer = ask(view)
+        size_bytes, view.received_bytes = view.received_bytes, 0
+        if answer:
+            self._network.carry(host, size_bytes)
+        self.received_bytes += size_bytes
+        return answer
+
+    def follow(self, peer, *arguments):
+        self._views[peer].follow(peer, *arguments)
+
+    def rest(self, server):
+        self._views[self.servers[server][0]].rest(0)
+
+    def leases(self, server, peers=None):
+        return self._read(self.servers[server][0], lambda view: view.leases(0, peers))
+
+    def receive(self, server, timeout_s):
+        return self._read(self.servers[server][0], lambda view: view.receive(0, timeout_s))
+
+    def look(self, sought, *arguments):
+        return self._read(min(sought), lambda view: view.look(sought, *arguments))
+
+    def get_state(self, peer, *arguments):
+        return self._read(peer, lambda view: view.get_state(peer, *arguments))
+
+    def fetch(self, peer, *arguments):
+        return self._read(peer, lambda view: view.fetch(peer, *arguments))
+
+    def stream(self, peer, *arguments):
+        yield from self._read(peer, lambda view: list(view.stream(peer, *arguments)))
+
+    def finished(self):
+        nodes = [self._network.node(host) for host in self._hosts if self._network.is_open(host)]
+        return {worker: mark for node in nodes for worker, mark in node.marks.items() if mark}
+
+    def gather(self, round, wanted, entry_bytes, wait_s, check):
+        """All requests are in flight at once, so only the last one for each board costs a delay."""
+        last = {query.board: query for query in wanted}
+        for query in wanted:
+            host, view = self._hosts[query.peer], self._views[query.peer]
+            if not self._network.is_open(host):
+                sleep(RETRY_S)
+                yield query, None
+                continue
+            (answer,) = view.gather(round, [query], entry_bytes, wait_s, check, RETRY_S)
+            if query == last[query.board]:
+                self._network.carry(host, entry_bytes)
+            yield answer
+
+    def close(self):
+        for view in (self._own, *self._views.values()):
+            view.close()
+
+
+class SimulatedVisitor:
+    """Stands in for `Visitor`."""
+
+    def __init__(self, network, *_):
+        self._network = network
+
+    def connect(self, url, timeout_s, log):
+        self._network.await_node(urlsplit(url).hostname, timeout_s)
+
+    def members(self, url, field):
+        node = self._network.reach(urlsplit(url).hostname)
+        leases = [lease for lease, expires in node.leases.values() if node.clock() < expires]
+        return [(one, node.states.get((one.worker, one.incarnation), {}).get(field, b"")) for one in leases]
+
+    def claim(self, url, number, request):
+        self._network.await_node(urlsplit(url).hostname, 0, SetupError)
+        return self._network.node(urlsplit(url).hostname).claims.setdefault(number, request) is request
+
+    def withdraw(self, url, number):
+        self._network.node(urlsplit(url).hostname).claims.pop(number, None)
+
+    def close(self):
+        pass

@@ -1,0 +1,96 @@
+"""Drawn and scripted faults under a virtual clock; `make simulate` draws many more."""
+
+import pytest
+
+from peers.errors import AbsentError, DisagreementError
+from tests.simulator.scenario import PASS_S, Fault, Scenario, draw
+from tests.simulator.simulation import Simulation, ViolationError
+
+STREAM = {"parts": 2, "slack": 2, "seconds": PASS_S}
+on_both_routes = pytest.mark.parametrize("route", ["direct", "all_reduce"])
+
+
+def simulated(route, step_s, *faults, last_round=None, **options):
+    faults = [Fault(*one) for one in faults]
+    return Simulation(Scenario(STREAM | options | {"route": route}, step_s, faults, last_round=last_round)).run().hosts
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [*range(100), 112, 153, 334, 499])
+def test_the_invariants_hold(seed):
+    Simulation(draw(seed)).run()
+
+
+def test_a_seed_replays_exactly():
+    first, second = (Simulation(draw(38)).run() for _ in range(2))
+    assert first.timeline == second.timeline
+    assert first.scheduler.random.getstate() == second.scheduler.random.getstate()
+
+
+def test_the_simulator_notices_ruined_weights():
+    with pytest.raises(ViolationError, match="ruined"):
+        simulated("direct", (0.5, 0.5), (10, "diverge", (0,)), divergence_limit=0)
+
+
+@on_both_routes
+@pytest.mark.parametrize("at_s", [0.1, 50])
+def test_a_diverging_worker_is_reset(route, at_s):
+    hosts = simulated(route, (0.5, 0.5), (at_s, "diverge", (0,)))
+    assert [host.joins for host in hosts] == [1, 0]
+
+
+@on_both_routes
+def test_a_laptop_that_wakes_takes_the_others_model(route):
+    hosts = simulated(route, (0.5, 0.5), (10, "suspend", (0,), 70))
+    assert [host.joins for host in hosts] == [1, 0]
+
+
+@on_both_routes
+def test_one_fast_worker_outranks_two_slow_ones(route):
+    hosts = simulated(route, (1, 1, 0.2), (10, "partition", (2,), 40))
+    assert [host.mean.yielded is not None for host in hosts] == [True, True, False]
+
+
+@on_both_routes
+def test_a_worker_with_a_broken_link_is_left_out_and_says_so(route):
+    *others, last = simulated(route, (0.5,) * 3, (10, "cut", (1, 2), 200), last_round=30)
+    assert [host.mean.joint_with for host in others] == [(1,), (0,)]
+    assert isinstance(last.outcome, AbsentError)
+
+
+@on_both_routes
+def test_a_worker_that_wakes_after_the_end_does_not_pass_its_model_off_as_joint(route):
+    hosts = simulated(route, (0.5,) * 3, (10, "suspend", (0,), 70), last_round=15)
+    assert isinstance(hosts[0].outcome, DisagreementError) and hosts[1].mean.joint_with == (2,)
+
+
+@on_both_routes
+def test_a_guest_moves_to_another_members_redis(route):
+    hosts = simulated(route, (0.5, 0.5), (5, "guest", (0,)), (30, "kill", (0,)), max_workers=3)
+    assert hosts[2].mean.joint_with == (1,)
+
+
+@on_both_routes
+def test_planned_workers_without_their_disks_join_the_newcomer(route):
+    faults = (5, "newcomer", (0,)), (30, "wipe", (0,), 120), (30, "wipe", (1,), 120)
+    newcomer = simulated(route, (0.5, 0.5), *faults, max_workers=3)[2]
+    assert not newcomer.joins and newcomer.mean.joint_with == (0, 1)
+
+
+@on_both_routes
+def test_a_checkpoint_outranks_a_run_that_has_just_begun_again(route):
+    faults = (50, "wipe", (0,), 5), (50, "wipe", (1,), 5), (50, "restart", (2,), 30)
+    hosts = simulated(route, (0.5,) * 3, *faults, max_workers=3)
+    assert [host.joins for host in hosts] == [1, 1, 0]
+
+
+def test_two_workers_keep_training_beside_a_faster_one_that_hears_neither():
+    first, *_ = simulated("direct", (1, 1, 0.2), (10, "cut", (2, 0), 60), (10, "cut", (2, 1), 60))
+    assert first.joins == 1 and not any("cannot reach" in line for line in first.lines)
+
+
+def test_two_established_histories_do_not_mix():
+    faults = (20, "wipe", (0,), 5), (20, "wipe", (1,), 5), (20, "restart", (2,), 160)
+    first, _, late = simulated("direct", (1,) * 3, *faults, max_workers=3)
+    assert isinstance(late.outcome, DisagreementError) and not first.joins
+    assert all(host.checkpoint[2]["history"]["identity"] in str(late.outcome) for host in (first, late))
