@@ -115,11 +115,13 @@ constraints:
 	$(NEWEST)/bin/python -m pip list --format freeze --exclude degan | \
 	sed -E '/^(nvidia-|cuda-|triton=)/d; s/^(torch|torchvision)==([^+]*).*/\1<=\2/'; } > .ci/constraints.txt
 
+# Strict, because a library that cannot be looked up would otherwise pass.
 audit: $(VENV)/ready
 	@echo "== known vulnerabilities of the libraries in $(VENV)"
 	$(PYTHON) -m venv build/audit
 	build/audit/bin/python -m pip install --quiet --upgrade pip-audit
-	build/audit/bin/pip-audit --progress-spinner off --skip-editable --path $(VENV)/lib/python3*/site-packages
+	$(BIN)/python -m pip list --format freeze --exclude degan | sed 's/+.*//' > build/audit/versions.txt
+	build/audit/bin/pip-audit --progress-spinner off --strict --no-deps --disable-pip --requirement build/audit/versions.txt
 
 test-device: $(VENV)/ready
 	@echo "== the tests on the device: $(or $(DEVICE),simulated)"
@@ -150,6 +152,8 @@ lint: $(VENV)/ready
 	$(BIN)/mypy --warn-return-any --python-version $$($(BIN)/python -c 'import sys; print(*sys.version_info[:2], sep=".")')
 	@echo "== import contracts"
 	$(BIN)/lint-imports
+	@echo "== the mutants still fit the code"
+	$(BIN)/python -m tests.mutants --fit
 
 # Not --quiet: with that no warning is counted, and strict lets every dead link pass.
 docs: $(VENV)/ready

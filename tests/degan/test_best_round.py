@@ -96,7 +96,8 @@ def test_all_workers_keep_the_round_that_is_best_on_all_validation_cases(mode, t
         assert "the best was 25 at step 4 (chosen on validation data)" in text and "optimistic" not in text
 
 
-@pytest.mark.release
+@pytest.mark.release(in_ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [*MODES, {"name": "local"}], ids=lambda mode: mode["name"])
 def test_patience_finishes_all_workers_at_one_step_and_a_resume_trains_no_more(mode, tmp_path):
     for resume in (False, True):
@@ -112,7 +113,7 @@ def test_patience_finishes_all_workers_at_one_step_and_a_resume_trains_no_more(m
         assert found.overall.together == pytest.approx(16)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_resumed_run_remembers_its_best_round(tmp_path):
     trained(tmp_path / "run", ["2:4", "2:2"], steps=6, checkpoint_every=1, keep_checkpoints=1)
     run = trained(tmp_path / "run", ["2:4", "2:2"], resume=True, steps=9, checkpoint_every=1, keep_checkpoints=1)

@@ -43,8 +43,8 @@ MUTANTS = (
     Mutant(
         "the codec need not be the same",
         "degan/settings/loading.py",
-        "PRIVATE = tuple(marked_settings(Private))",
-        'PRIVATE = (*marked_settings(Private), "mode.codec")',
+        "PRIVATE = tuple(_PRIVATE_DEFAULTS)",
+        'PRIVATE = (*_PRIVATE_DEFAULTS, "mode.codec")',
         AGREED,
     ),
     Mutant(

@@ -39,7 +39,7 @@ MUTANTS = (
     Mutant(
         "work replaces a worker's weight",
         "peers/averaging.py",
-        "self._weight * (1.0 if work is None else float(work))",
+        "self._weight * self._work",
         "self._weight if work is None else float(work)",
         "tests/peers/test_streaming.py::test_every_round_equals_the_reference_and_all_end_with_the_same_weights",
     ),

@@ -85,15 +85,15 @@ MUTANTS = (
     Mutant(
         "a peer is dropped before its last entries are read",
         "peers/session/reader.py",
-        "self._drain()\n                    self._drop(peer,",
-        "self._drop(peer,",
+        'self._drain()\n                    self._drop(peer, "its',
+        'self._drop(peer, "its',
         f"{READER}test_a_peer_without_a_lease_is_dropped_once_after_all_its_entries",
     ),
     Mutant(
         "an old poll drops a peer's new incarnation",
         "peers/session/reader.py",
-        ', known.get(peer, ""))',
-        ")",
+        'expired", known.get(peer, ""))',
+        'expired")',
         f"{READER}test_a_missing_lease_does_not_drop_an_incarnation_that_is_admitted_after_the_poll",
     ),
     Mutant(

@@ -215,7 +215,7 @@ def test_without_a_neighbourhood_nothing_travels_but_the_census():
 # --- ends and returns --------------------------------------------------------------------------
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_resumed_grid_goes_on_as_if_nothing_had_happened():
     settings = experiment(4, population=2, replacement="plus")
     whole = Grid(settings).run(5)

@@ -226,7 +226,7 @@ def test_no_loader_worker_inherits_the_pipe_of_another_threads_subprocess(tmp_pa
     assert has_ended == [True]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_resumed_run_with_loader_workers_ends_as_a_whole_one_without(tmp_path, processes):
     def train(out: str, steps: int, workers: int, resume: bool = False) -> torch.Tensor:
         settings = {

@@ -201,7 +201,7 @@ def test_a_worker_killed_while_saving_goes_on_from_the_checkpoint_before(make, u
 SYNC_POINTS = (*NORMALISED, "run.snapshot_every=1", "run.checkpoint_every=8", "bus.stall_timeout_s=20")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_replay_past_many_sync_points(make):
     """The restarted worker reads the survivor's statistics of all sync points of the interval again."""
     run = make((*SYNC_POINTS, "run.steps=18"))

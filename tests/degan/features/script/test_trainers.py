@@ -405,7 +405,8 @@ def test_two_sites_end_with_the_weighted_mean_of_their_emas_and_their_tests_coun
     assert_stored(run)
 
 
-@pytest.mark.release
+@pytest.mark.release(in_ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lines", "mode", "warning"),
     [
@@ -426,7 +427,7 @@ def test_all_sites_end_with_the_stored_model_whatever_a_callback_averages(sites,
     assert_stored(run, 1)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_finished_run_with_an_ema_keeps_its_model_and_continues_from_the_trained_weights(sites):
     plain, run = sites(1, LIGHTNING, EMA), sites(1, LIGHTNING, EMA)
     plain.train_plainly()
@@ -462,7 +463,7 @@ def test_a_late_site_trains_at_the_rates_that_it_would_have_had_from_the_start(s
     assert_equal(run.saved("final", 0), run.saved("final", 1))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_two_sites_share_the_adapters_of_a_peft_model(sites):
     run = sites(2, HUGGINGFACE, LORA)
     train(run)
@@ -518,7 +519,7 @@ def test_names_may_differ_if_the_script_declares_others_or_their_layer_is_local(
     train(sites(2, HUGGINGFACE, lines, *settings))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_declared_ema_is_shared_and_a_hook_may_copy_it_into_the_model(sites):
     lines = """
 import copy
@@ -539,7 +540,8 @@ callbacks, ours = [Ema()], dict(ema=average)
     assert torch.equal(run.saved("final")["layers.0.weight"], stored["ema.0.weight"])
 
 
-@pytest.mark.release
+@pytest.mark.release(in_ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "state"),
     [
