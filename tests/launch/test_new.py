@@ -31,8 +31,8 @@ def here(tmp_path, monkeypatch):
 
 @pytest.fixture(autouse=True)
 def untimed(request, monkeypatch):
-    """The timing starts a process; only the slow tests let it."""
-    if not request.node.get_closest_marker("slow"):
+    """The timing starts a process; only the tests that request `processes` let it."""
+    if "processes" not in request.fixturenames:
         monkeypatch.setattr("launch.new._estimate_run_length", lambda *words: ({}, Timing()))
 
 
@@ -184,7 +184,7 @@ def test_a_folder_that_cannot_be_written_is_named(here, capsys, monkeypatch):
 
 
 @pytest.mark.release
-def test_the_file_trains_as_it_is(here, capsys):
+def test_the_file_trains_as_it_is(processes, here, capsys):
     """As it is but for the number of steps, which would take minutes."""
     assert main(["new", "first"]) == 0 and "the run takes about" in capsys.readouterr().out
     assert main(["local", FILE, "--set", "run.steps=4", "--set", "run.evaluate_every=0"]) == 0
