@@ -34,6 +34,7 @@ from degan.storage.runs.folder import (
     SHARDS,
     STATS,
     WITHOUT_PEERS,
+    YIELDED,
     Run,
     check_single_run,
     read_run,
@@ -247,7 +248,9 @@ def _copy_worker(home: Path, target: Path, has_checkpoints: bool) -> None:
     target.mkdir()
     for path in sorted(home.iterdir()):
         # Skip `pid`: its process is working in the source folder.
-        if path.name not in ("pid", CHECKPOINTS, WITHOUT_PEERS) and (has_checkpoints or path.name not in PER_WORKER):
+        if path.name not in ("pid", CHECKPOINTS, WITHOUT_PEERS) and (
+            has_checkpoints or path.name not in (*PER_WORKER, YIELDED)
+        ):
             _copy(path, target / path.name)
     _drop_partial_line(target / STATS)
     if not has_checkpoints or not (home / CHECKPOINTS).is_dir():

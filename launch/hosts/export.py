@@ -12,7 +12,7 @@ from degan.features.script.files import writers
 from degan.features.secure_sum import identities
 from degan.settings import parse, relative_paths
 from degan.storage.runs.audit_log import AuditLog
-from degan.storage.runs.folder import ELSEWHERE, FILE_NOTES, FILES, OUT, SENT, SETTINGS, WITHOUT_PEERS
+from degan.storage.runs.folder import ELSEWHERE, FILE_NOTES, FILES, OUT, SENT, SETTINGS, WITHOUT_PEERS, YIELDED
 from degan.storage.runs.model_names import PER_WORKER
 from degan.storage.runs.outgoing import kind_of_file
 from degan.storage.runs.outgoing_kinds import BY_NAME
@@ -23,7 +23,7 @@ SCRIPT_FOLDERS = (OUT, FILES, ELSEWHERE, WITHOUT_PEERS)
 def choose(folder: Path, real_images: bool) -> tuple[list[Path], list[Path]]:
     """Return the files and folders to send, and the withheld real images, all relative to `folder`.
 
-    A worker's lone model (trained without peers) and personal model, its script's files, its keys
+    A worker's lone model (trained without peers), personal and yielded models, its script's files, its keys
     and the host's paths are never sent.
 
     Args:
@@ -36,7 +36,7 @@ def choose(folder: Path, real_images: bool) -> tuple[list[Path], list[Path]]:
             subfolders[:] = [name for name in subfolders if name not in (identities.FOLDER, writers.FOLDER)]
             names = [name for name in names if name != relative_paths.FILE]
         if Path(home).parent == folder:
-            subfolders[:] = [name for name in subfolders if name not in (*PER_WORKER, *SCRIPT_FOLDERS)]
+            subfolders[:] = [name for name in subfolders if name not in (*PER_WORKER, YIELDED, *SCRIPT_FOLDERS)]
             names = [name for name in names if name != FILE_NOTES]
         sent.append(Path(home).relative_to(folder))
         for name in sorted(Path(home, name).relative_to(folder) for name in names):

@@ -5,7 +5,7 @@
                  v  |     v  |
                  unreachable -> lost
 
-Every event names its incarnation, so an old observation cannot remove a new worker. A lost incarnation never returns:
+Every change names its incarnation, so an old observation cannot remove a new worker. A lost incarnation never returns:
 its worker joins again as a new one. `peers.session.sides` decides when an unreachable peer is lost.
 """
 

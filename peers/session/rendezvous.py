@@ -48,7 +48,7 @@ from peers.session import arrival
 from peers.session.lease import LeaseKeeper, heartbeat_s, poll_leases
 from peers.session.processes import is_dead
 from peers.session.roster import Roster
-from peers.session.sides import YOUNG_S, Arbiter, History, are_foreign, foreign_error
+from peers.session.sides import NO_HISTORY, YOUNG_S, Arbiter, History, are_foreign, foreign_error
 from peers.types import Lease, Side
 from peers.wire.fields import decode_fields
 from peers.wording import term
@@ -217,6 +217,8 @@ class Rendezvous:
             me = self._bus.worker
             roster.arbiter = Arbiter(me, roster.table, self._history, self._side, slack, self._lease_s, time.monotonic)
             roster.publish_side = self.lease.show_side
+        elif self._history is not None:
+            self._log(NO_HISTORY)
         self.lease.side = roster.side
 
     def _own_side(self) -> Side | None:
@@ -410,7 +412,7 @@ class Rendezvous:
 
         if self._history is not None and ours is not None and sides:
             top = arrival.strongest(sides)
-            if checkpoints and self._outranks(ours, top):
+            if checkpoints and arrival.outranks(me, ours, top, sides[top]):
                 # A lease that was written before this worker came may lack the peer's latest work.
                 is_current = present[top].beat != self._beats[top][1]
                 return self._start_together(checkpoints[-1], {}) if is_current else None
@@ -427,9 +429,6 @@ class Rendezvous:
         term = max(lease.term for lease in training_peers.values())
         seen = {peer: lease.incarnation for peer, lease in present.items()}
         return Start("join", 0, seen, helper, furthest, term, self._peer_infos)
-
-    def _outranks(self, ours: Side, peer: int) -> bool:
-        return arrival.outranks(self._bus.worker, ours, peer, self._sides[peer])
 
     def _sides_with(self, peers: Collection[int]) -> dict[int, Side]:
         """The sides of this worker and these peers; empty unless all have one."""

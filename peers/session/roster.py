@@ -28,7 +28,7 @@ from peers.errors import PeersError, StalledError
 from peers.options import Options
 from peers.session import activity
 from peers.session.membership import Membership, State
-from peers.session.sides import Arbiter
+from peers.session.sides import NO_HISTORY, Arbiter
 from peers.session.timesheet import LINK, OTHER, QUORUM
 from peers.types import LOG_AFTER_S, MIN_TRANSFER_BYTES, Lease, MembershipView, Side
 from peers.vectors.divergence import Growth, Measure, diverged
@@ -224,7 +224,8 @@ class Roster:
     def judge(self, leases: Mapping[int, Lease | None]) -> None:
         """Let the arbiter act on a poll. A peer of an earlier release shows no side, and ends the arbitration."""
         with self.lock:
-            if any(lease is not None and lease.side is None for lease in leases.values()):
+            if self.arbiter and any(lease is not None and lease.side is None for lease in leases.values()):
+                self._log(NO_HISTORY)
                 self.arbiter = None
             if self.arbiter is None:
                 return

@@ -25,7 +25,6 @@ from peers.errors import DisagreementError, LeaseExpiredError, OutrankedError
 from peers.session.membership import Membership, State
 from peers.types import Lease, Side
 from peers.vectors.divergence import Growth
-from peers.wording import term
 
 # For so long, a history that began without a checkpoint may be given up for another.
 YOUNG_S = 120.0
@@ -35,6 +34,10 @@ LEAD_ROUNDS = 3
 SETTLE_S, SETTLE_BEATS = 5.0, 2
 # A worker yields after so many times that, also if the peer that it has lost should have.
 MAX_SETTLES = 4
+NO_HISTORY = (
+    "a peer keeps no history, so work does not decide a partition, and a diverging worker is not reset; "
+    "upgrade all workers, and start them again"
+)
 
 
 @dataclass
@@ -71,8 +74,8 @@ def are_foreign(one: Side, other: Side) -> bool:
 def foreign_error(worker: int, ours: Side, peer: int, theirs: Side) -> DisagreementError:
     return DisagreementError(
         f"two runs have the same name: worker {worker} has the history {ours.history} (work {ours.work:.0f}), and "
-        f"worker {peer} has {theirs.history} (work {theirs.work:.0f}); rename one run, or start this worker without "
-        f"{term('resume')} to join the other"
+        f"worker {peer} has {theirs.history} (work {theirs.work:.0f}); rename one run, or move this worker's "
+        "checkpoints away to join the other"
     )
 
 

@@ -1,6 +1,6 @@
 """Runs a scenario: a training loop around `Averaging` on each host, the faults, and the invariants.
 
-1. Workers that end without an error have equal weights, where the mode promises that, or say that they do not.
+1. `joint_with` is never wrong. After a recovery all workers end with equal weights, where the mode promises that.
 2. A worker gives up work only if it was in flight, or for a model with more.
 3. `RECOVERY_S` after the last fault, every living worker averages with all others.
 4. No healthy worker fails, has ruined weights, or waits for ever.
@@ -47,7 +47,7 @@ class Host:
         self.name = f"host{len(simulation.hosts)}"
         self._noise = np.random.default_rng(len(simulation.hosts))
         self.process = self.mean = self.checkpoint = self.outcome = None
-        self.hangs_s = self.trained_s = 0.0
+        self.hangs_s = 0.0
         self.diverges = self.has_diverged = False
         self.peers, self.lines, self.joins = (), [], 0
         self.calm_rounds = 0
@@ -103,7 +103,6 @@ class Host:
     def _step(self, mean, count=1):
         hangs_s, self.hangs_s = self.hangs_s, 0.0
         sleep(count * self.step_s + hangs_s)
-        self.trained_s += count * self.step_s
         mean.values = mean.values + 0.02 * count * (self._noise.standard_normal(SIZE) - mean.values)
         if self.diverges:
             self.diverges, self.has_diverged = False, True

@@ -33,6 +33,7 @@ from degan.data.base import Batch
 from degan.errors import UsageError
 from degan.storage.artifacts.checkpoints import Checkpoints, check_same_experiment
 from degan.storage.runs import attendance, choice, leader_record
+from degan.storage.runs.folder import YIELDED
 from degan.training.protocol import LeftError
 from degan.utils import service_terms
 from degan.utils.advancing import advance
@@ -324,7 +325,7 @@ class Loop:
 
     def _save_yielded(self, step: int) -> None:
         """Keep the model that this worker gives up, where no resume finds it."""
-        checkpoints = Checkpoints(self._site.home / "yielded", keep=1, log=self._log, unit=self._settings.unit)
+        checkpoints = Checkpoints(self._site.home / YIELDED, keep=1, log=self._log, unit=self._settings.unit)
         try:
             checkpoints.forget_after(step)
             checkpoints.save(self._workload.checkpoint(step, ({}, {}), trained_s=self._trained_s))

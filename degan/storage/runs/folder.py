@@ -47,6 +47,8 @@ PRIVACY = "privacy.json"
 CODE = "code"
 # In a worker's folder: the samples that are nearest to training images, above those images.
 NEAREST = "nearest.png"
+# The model that a worker has given up after a partition. It may have trained on that worker's data alone.
+YIELDED = "yielded"
 # In a worker's folder: the confusion matrix of a classifier's newest evaluation.
 CONFUSION = "confusion.json"
 # In the folder of a worker with a student.

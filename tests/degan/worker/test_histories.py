@@ -6,6 +6,7 @@ import signal
 import pytest
 
 from degan.storage.artifacts.checkpoints import read
+from launch.hosts import export
 from tests.degan.worker.test_newcomers import Site
 from tests.support import servers
 from tests.support.workers import Worker, experiment, paced
@@ -46,6 +47,8 @@ def test_a_run_that_has_just_begun_takes_a_model_with_more_work_and_keeps_its_ow
     assert (fresh.end(), resumed.end()) == (0, 0)
     assert newest(tmp_path, 0, "yielded").step < 90 < newest(tmp_path, 0).step
     assert newest(tmp_path, 0).values["history"]["identity"] == history["identity"]
+    sent = {part for path in export.choose(tmp_path / "host0", real_images=True)[0] for part in path.parts}
+    assert "checkpoints" in sent and "yielded" not in sent
 
 
 def test_checkpoints_of_two_histories_do_not_mix(start, tmp_path):
