@@ -8,6 +8,7 @@ after each pass, the others the whole model at once.
 
 The clock starts after a warm-up. A machine counts while it is up and does not hang, and a joiner from the launch of its
 process. A step that is sent in parts counts by the parts that left before its worker died or took another's state.
+The steps of a void round do not count.
 
     --faults: at 20% of the time a fast host dies, at 40% a new one joins, from 60% to 80% a worker's training hangs
 
@@ -221,6 +222,10 @@ class Run:
         file = self._folder / f"record{worker}"
         return read_lines(file) if file.exists() else []
 
+    def void_rounds(self) -> int:
+        """As degan's worker 0 has counted them; the other systems do not say."""
+        return read_lines(self._folder / "host0/w0/stats.jsonl")[-1]["void_rounds"] if self._system.mode else 0
+
     def wait(self, is_over: Callable[[], object], what: str, timeout_s: float = START_S) -> None:
         """Ends the benchmark if a worker fails."""
         deadline = time.monotonic() + timeout_s
@@ -281,6 +286,7 @@ def measure(run: Run, system: System, options: argparse.Namespace) -> dict[str, 
     if options.faults:
         records[KILLED].append({"lost": run.seat.parts})
     entered = sum(entered_steps(records[worker], begin_s, end_s) for worker in up_s)
+    entered *= 1 - run.void_rounds() * run.seat.pass_s / options.seconds
     possible = sum(available_s(records[worker], *up_s[worker]) / STEPS_S[worker] for worker in up_s)
     healthy = [worker for worker in planned if not options.faults or worker not in (KILLED, HUNG)]
     row = {

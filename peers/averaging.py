@@ -31,12 +31,13 @@ from peers.all_reduce.averaging import StaleAverage, SynchronousAverage
 from peers.all_reduce.layout import PROTOCOL, Plan, Segment
 from peers.all_reduce.mean import unweighted
 from peers.bus.redis.bus import RedisBus
+from peers.bus.redis.keys import KEY_TTL_S
 from peers.bus.redis.tls import Access
 from peers.carry import Carry
 from peers.codecs.base import AGREED, Codec
 from peers.codecs.compact import Compact
 from peers.codecs.registry import build as codec_of
-from peers.errors import AbsentError, LeaseExpiredError, OutrankedError, PeersError, SetupError
+from peers.errors import AbsentError, OutrankedError, PeersError, SetupError
 from peers.exchange.options import Options as ExchangeOptions
 from peers.graphs.graph import build
 from peers.neighbours.averaging import GraphAverage, OpenGraph
@@ -48,12 +49,13 @@ from peers.session.hangs import HangWatch
 from peers.session.healing import can_heal, joining
 from peers.session.joining import Give, Take, take_nothing
 from peers.session.lease import LeaseKeeper
+from peers.session.link_check import check_link
 from peers.session.pass_clock import PassClock
 from peers.session.rendezvous import Rendezvous, Start
 from peers.session.roster import Roster
 from peers.session.sides import History
 from peers.streaming import StreamedAverage, Streaming
-from peers.types import MAX_SEATS, Lease, Slice
+from peers.types import MAX_SEATS, Slice
 from peers.vectors import divergence
 from peers.vectors.reduce import weighted_mean
 from peers.vectors.tensors import Tensors
@@ -212,7 +214,10 @@ class Averaging:
         self.has_joined = False
         self._carry = Carry([] if carry is None else carry, self.values.nbytes)
         self._saved_rounds = arguments.parse_saved_rounds(resume)
-        self._history = History(growth=divergence.Growth(float(divergence_limit) if reduce == "mean" else 0.0))
+        # Unlike weights or updates, the workers' own arrays may rightly be of any size at first.
+        starts_alike = module is not None or stream is not None
+        growth = divergence.Growth(float(divergence_limit) if reduce == "mean" else 0.0, starts_alike)
+        self._history = History(growth=growth)
         self._history.load_state(resume and resume.get("history"))
         self._work = 1.0
         self.yielded: np.ndarray | None = None
@@ -270,7 +275,7 @@ class Averaging:
                 options = ExchangeOptions(**limits, exchange="parameters", reduce=reduce, byzantine=byzantine)
                 return self._open_stream(stream, None if route == "direct" else len(urls), encoding, options)
             if route == "direct":
-                return GraphAverage(self._bus, topology, encoding, dtypes, Options(**limits), lease, log)
+                return GraphAverage(self._bus, topology, encoding, dtypes, Options(**limits), lease, log, growth)
             plan = Plan(self._segments(encoding), len(urls))
             rule = weighted_mean if reduce == "mean" else unweighted(reduce, byzantine)
             shared = self._bus, plan, rule, float(weight), ExchangeOptions(**limits, exchange="parameters"), log
@@ -292,7 +297,7 @@ class Averaging:
                 peers=[peer for peer in near if peer < len(urls)],
                 later=later + [peer for peer in near if peer >= len(urls)],
                 connect_timeout_s=connect_timeout_s,
-                patience_s=max(lease_s, 30.0),
+                patience_s=lease_s if self.worker in guests else max(lease_s, 30.0),
                 log=log,
                 may_take_over=may_take_over,
                 access=access,
@@ -300,10 +305,15 @@ class Averaging:
                 guests=guests,
             )
 
-        self._open_route = open_route
+        def check_own_link(start: Start) -> None:
+            if stream is not None and stream.seconds:
+                part_bytes = encoding.encoded_bytes(self.values.size // stream.parts)
+                check_link(self._bus, start, part_bytes, stream.seconds, None if route == "direct" else share)
+
+        self._open_route, self._check_link = open_route, check_own_link
         self._open_bus = open_bus
         self._agreed, self._options, self._log = agreed, Options(**limits), log
-        self._workers, self._near, self._is_direct = topology.workers, near, route == "direct"
+        self._workers, self._near = topology.workers, near
         # The bytes of earlier incarnations.
         self._sent_before = self._received_before = 0
         self._bus = self._open_bus(may_take_over=take_over)
@@ -312,7 +322,7 @@ class Averaging:
         with activity.using(self._activity):
             start = self._meet(self._saved_rounds, self._options)
         is_resumed = stream is not None and start.kind == "together" and self.round > 0
-        self._outdated_marks = list(digests.read_marks(self._bus).values()) if is_resumed else []
+        self._outdated_marks = list(digests.decode_marks(self._bus.finished()).values()) if is_resumed else []
         if start.kind == "together" and self._saved_rounds and self.round < self._saved_rounds[-1]:
             log(f"resumes after round {self.round}, the newest of which all workers have a checkpoint")
         self._saved_rounds = [round for round in self._saved_rounds if round <= self.round]
@@ -368,19 +378,17 @@ class Averaging:
             stack.callback(self._route.close)
             rendezvous.claim(rounds)
             start = rendezvous.meet(rounds, {})
+            if is_new:
+                self._check_link(start)
             rendezvous.attach(self._route.roster, options.slack or 0)
             stack.callback(HangWatch(self._bus, self._lease, options, self._log).close)
 
             self.has_joined = start.kind == "join"
-            unmet = () if self.has_joined else set(self._near) - start.incarnations.keys()
-            self._route.roster.on_lease = partial(self._check_side, self._route.roster, unmet)
             with joining(self._lease.check):
                 take = partial(self._carry.take, self._bus)
                 self.round, values = self._route.start(start, self.values.reshape(-1), take)
             if self.has_joined:
                 self._set_values(values)
-                # A peer may see this lease before any message, and must not take it for another side's.
-                self._lease.show(is_urgent=False, helper=start.helper)
                 self._lease.joined(self.round)
             if self._stream is not None:
                 self._shared = self._stream.exchange.weight_rule.vectors()
@@ -399,19 +407,6 @@ class Averaging:
         if self._directory is None:
             return None
         return DirectoryKeeper(self._bus, self._directory, self._options.lease_s, self._log)
-
-    def _check_side(self, roster: Roster, unmet: Collection[int], peer: int, lease: Lease) -> None:
-        """End this incarnation if a lease shows that the run has continued elsewhere, unless an arbiter decides.
-
-        The all-reduce ranks the sides of a partition itself, but only among workers that have met. On the direct route
-        a worker that was alone yields; of two workers, the second.
-        """
-        record = roster.peers[peer]
-        has_joined_here = lease.helper in (self.worker, *roster.live())
-        is_stranger = peer in unmet and record.incarnation != lease.incarnation and not has_joined_here
-        was_cut_off = self._is_direct and record.is_lost and not roster.live() and (self._workers > 2 or peer == 0)
-        if roster.arbiter is None and lease.phase == "training" and (is_stranger or was_cut_off):
-            roster.fail(LeaseExpiredError(f"worker {peer} has continued without this one"))
 
     def _reconnect(self, error: PeersError) -> None:
         """Replace the closed bus. This worker's own Redis may be away for long, and the others' need not answer."""
@@ -446,16 +441,21 @@ class Averaging:
         start = self._meet([] if has_diverged else [self.round], dataclasses.replace(self._options, begin_with=1))
         if has_diverged and not self.has_joined:
             raise AbsentError(f"{error}; no other worker is left to give it new weights, so do not use its own")
-        if self._history.is_left_out and not self.has_joined and self._has_run_ended():
+        if self._history.is_left_out and not self.has_joined and self._read_marks():
             raise AbsentError("the others have finished while a broken link kept this worker out; use their model")
         self.peers = tuple(sorted(start.incarnations))
         self._saved_rounds = [round for round in self._saved_rounds if round <= self.round]
         if not self.peers:
             self._log(f"the others have finished or are unreachable; continuing alone after round {self.round}")
 
-    def _has_run_ended(self) -> bool:
-        marks = digests.read_marks(self._bus).values()
-        return any(mark.history == self._history.identity and mark not in self._outdated_marks for mark in marks)
+    def _read_marks(self) -> dict[int, digests.Mark]:
+        """Those of the workers that have finished this history since it was resumed."""
+        marks = digests.decode_marks(self._bus.finished())
+        return {
+            worker: one
+            for worker, one in marks.items()
+            if one.history == self._history.identity and one not in self._outdated_marks
+        }
 
     def _fail(self, error: BaseException) -> None:
         self._route.roster.fail(error)
@@ -584,6 +584,8 @@ class Averaging:
         self._lease.leaving()
         self._route.finish(self.round, lambda change: self._set_values(change(self._read_values())))
         if self._stream is not None and (side := self._route.roster.side()) is not None:
-            self.joint_with = digests.compare(
-                self._bus, side, self.round, self.values, self._outdated_marks, self._options.lease_s, self._log
+            ours = digests.Mark(
+                self._bus.incarnation, side.history, self.round, side.work, digests.digest_of([self.values])
             )
+            self._bus.mark_finished(msgspec.msgpack.encode(ours), KEY_TTL_S)
+            self.joint_with = digests.compare(self._bus, side, ours, self._read_marks, self._options.lease_s, self._log)

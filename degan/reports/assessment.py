@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 from degan.reports.blocks import Status
 from degan.reports.labels import Labels
 from degan.reports.text import count, many, seconds, short, word
-from degan.storage.runs import facts, metrics, symptoms
+from degan.storage.runs import facts, final_weights, metrics, symptoms
 from degan.storage.runs.facts import EvaluationPoint
 from degan.storage.runs.folder import Run
 from degan.storage.runs.state import RunState
@@ -62,6 +62,8 @@ def status_of(run: Run, now: RunState) -> Status:
 
 def assess_run(run: Run) -> Assessment:
     """The most severe symptom of a run, or else the trend of its primary metric."""
+    if final_weights.disagreement(run.folder):
+        return Assessment("the workers' final weights differ", "bad")
     for symptom in symptoms.detect(run, run.experiment):
         # A leak is a fault of the data, not of the training.
         if symptom.what != symptoms.LEAK:

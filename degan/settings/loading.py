@@ -29,10 +29,12 @@ from degan.settings import (
     yaml_text,
 )
 from degan.settings.schema.base import Added, Private
+from degan.settings.schema.bus import STREAM_LEASE_S
 from degan.settings.schema.data import SITE_DATASETS, Data, Own
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Optimiser
 from degan.settings.schema.modes.one_shot import AtTheEnd
+from degan.settings.schema.modes.streaming_diloco import StreamingDiLoCo
 from degan.settings.schema.project import Project
 from degan.settings.schema.script import Script
 from degan.settings.validation import as_tagged_union, field_types, format_value, marked_settings, to_struct
@@ -264,7 +266,7 @@ def build(data: dict[str, Any], is_start: bool = True, own: algorithms.CustomSet
     if is_start:
         across_sites.check(experiment)
         newcomers.check(experiment)
-        experiment = newcomers.with_defaults(experiment)
+        experiment = _with_stream_lease(newcomers.with_defaults(experiment), data)
         experiment = secure_sum.with_defaults(experiment, data)
         secure_sum.check(experiment)
         script.check_algorithm(experiment)
@@ -273,6 +275,14 @@ def build(data: dict[str, Any], is_start: bool = True, own: algorithms.CustomSet
     else:
         experiment.check_networks()
     return experiment
+
+
+def _with_stream_lease(experiment: Experiment, given: dict[str, Any]) -> Experiment:
+    mode = experiment.mode
+    may_have_clock = isinstance(mode, StreamingDiLoCo) and (mode.local_time_s or experiment.is_script)
+    if not may_have_clock or experiment.seats or "lease_s" in given.get("bus", {}):
+        return experiment
+    return msgspec.structs.replace(experiment, bus=msgspec.structs.replace(experiment.bus, lease_s=STREAM_LEASE_S))
 
 
 def dump(experiment: Experiment) -> str:

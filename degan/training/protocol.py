@@ -247,6 +247,9 @@ class Learner:
     def load_random_state(self, state: State) -> None:
         """The inverse of `random_state`."""
 
+    def note_diverged(self) -> None:
+        """Called if an update was left out for its size. A script resets its optimisers before its next pass."""
+
 
 class SteppedLearner(Learner):
     """A learner whose steps and evaluations the runtime takes.

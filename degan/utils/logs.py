@@ -268,6 +268,10 @@ class Log:
         progress = ({} if done is None else {"done": round(done, 3)}) | ({"part": part} if part else {})
         self._append_event("activity", {"activity": activity, **progress})
 
+    def record_weights(self, fields: dict[str, Any]) -> None:
+        """Record a `degan.storage.runs.final_weights.FinalWeights`."""
+        self._append_event("weights", fields)
+
     def _append_event(self, event: str, fields: dict[str, Any]) -> None:
         if self._events is not None:
             # The text log has already warned of a full disk.

@@ -202,8 +202,8 @@ def run(plan: HostsPlan, log: Output) -> int:
                 log.log(line)
             local.log_start(log, plan.experiment, plan.resume, plan.out)
             outcome, board = _watch(plan, workers, interrupts, log)
-            is_done = _conclude(plan, hosts, folders, board, outcome, log)
-            return outcome.exit_code
+            exit_code, is_done = _conclude(plan, hosts, folders, board, outcome, log)
+            return exit_code
         except (Interrupted, ConnectionLostError) as error:
             if workers or not interrupts.count:
                 raise UsageError(str(error)) from None
@@ -234,8 +234,8 @@ def _watch(
 
 def _conclude(
     plan: HostsPlan, hosts: Sequence[Host], folders: dict[str, str], board: ProgressBoard, outcome: RunOutcome, log: Log
-) -> bool:
-    """Copy the run and log its end. Returns whether the hosts' folders can be removed."""
+) -> tuple[int, bool]:
+    """Copy the run and log its end. Returns the exit code, and whether the hosts' folders can be removed."""
     # Workers that exited before their first log record left nothing to copy. A stopped run needs its folders to resume.
     is_done = not plan.resume
 
@@ -247,10 +247,10 @@ def _conclude(
             is_done = is_gathered and all((row.record.step or 0) >= last for row in board.rows)
             log_verdicts(plan.out, log)
 
-    local.conclude(plan.resume_command, plan.out, board, log, outcome, gather, plan.code)
+    exit_code = local.conclude(plan.resume_command, plan.out, board, log, outcome, gather, plan.code)
     if is_done:
         (plan.out / places.FILE).unlink(missing_ok=True)
-    return is_done
+    return exit_code, is_done
 
 
 def _end(host: Host, folders: Mapping[str, str], is_done: bool, log: Log) -> None:

@@ -15,10 +15,10 @@ from degan.errors import UsageError
 from degan.features.script.files import summary
 from degan.settings import Experiment, recipes, relative_paths
 from degan.settings.script import with_steps
-from degan.storage.runs import environment, events, lock, next_command
+from degan.storage.runs import environment, events, final_weights, lock, next_command
 from degan.storage.runs.absence import sites_in_a_round
 from degan.storage.runs.folder import DATA, ENVIRONMENT
-from degan.utils.console import USAGE_ERROR
+from degan.utils.console import ISOLATED, USAGE_ERROR
 from degan.utils.logs import EVENTS, LOG, WARNING_PREFIX, Log, strip_timestamp
 from launch import processes
 from launch.interrupts import Interrupted, Interrupts
@@ -104,8 +104,7 @@ def _run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
             folder.restore(folder.settings.name, relative_paths.FILE)
         report = functools.partial(pages.report, folder.path, log)
         file_lines = summary.of_files(folder.path, plan.experiment, Path.cwd(), began_s)
-        conclude(plan.resume_command, folder.path, board, log, outcome, report, plan.code, file_lines)
-    return outcome.exit_code
+        return conclude(plan.resume_command, folder.path, board, log, outcome, report, plan.code, file_lines)
 
 
 def _last_starts(run: Path) -> dict[Path, int]:
@@ -207,8 +206,8 @@ def conclude(
     report: Callable[[], None],
     code: str | None = None,
     file_lines: Sequence[str] = (),
-) -> None:
-    """Log the summary, the report and the next command, followed by the isolated workers and the error.
+) -> int:
+    """Log the summary, the report and the next command, then the isolated workers and the error; returns the exit code.
 
     Args:
         resume_command: the command that resumes the run.
@@ -253,3 +252,6 @@ def conclude(
         reason = "".join(f"\n  {text}" for text in failed.last_lines())
         how = processes.describe_exit(outcome.exit_code)
         log.error(f"worker {failed.number} failed ({how}); the end of its log {failed.log}:{reason}")
+    if difference := final_weights.disagreement(folder):
+        log.error(difference)
+    return outcome.exit_code or (ISOLATED if difference else 0)

@@ -6,18 +6,16 @@ The roster says who is alive. Who is a member follows from decisions alone, so i
 from __future__ import annotations
 
 import threading
-from collections import defaultdict
 from collections.abc import Callable, Collection
 
 import msgspec
 
-from peers.all_reduce.agreement import Operation, Vote, is_outranked
+from peers.all_reduce.agreement import Operation, Vote
 from peers.all_reduce.layout import LANES
-from peers.errors import LeaseExpiredError
 from peers.session.mailbox import Mailbox
 from peers.session.membership import State
 from peers.session.roster import Roster
-from peers.session.session import names
+from peers.session.sides import check_size
 from peers.types import PeerMessage
 
 # A `state` message is read in its own round, and a peer is at most one evaluation ahead.
@@ -45,11 +43,9 @@ class Ballots(Mailbox):
         self._votes: dict[int, tuple[str, dict[Operation, Vote]]] = {}
         # By member: the last operation before its admission.
         self._since: dict[int, Operation] = {}
-        self._seen: defaultdict[int, set[str]] = defaultdict(set)
 
     def accept(self, received: PeerMessage) -> None:
         sender = received.sender
-        self._seen[sender].add(received.incarnation)
         match received.kind:
             case "vote":
                 vote = self._parse(received)
@@ -88,16 +84,13 @@ class Ballots(Mailbox):
 
     def restarted(self, sender: int, incarnation: str) -> None:
         with self.roster.lock:
-            for old in self._seen[sender] - {incarnation}:
-                self.roster.drop(sender, "", old, State.LOST)
-            self._seen[sender] = {incarnation}
+            self.roster.drop(sender, "", self.roster.peers[sender].followed, State.LOST)
             self.changed.notify_all()
 
     def admit(self, peer: int, incarnation: str, round: int, since: Operation | None = None) -> None:
         """Make a peer a member of the operations after a round. For a joiner, `since` is the last one before these."""
         self.members[peer] = incarnation
         self._since[peer] = since or Operation(0)
-        self._seen[peer].add(incarnation)
         if self.requests.get(peer) == incarnation:
             del self.requests[peer]
         self.roster.admit(peer, round, incarnation, is_late=since is not None)
@@ -149,13 +142,13 @@ class Ballots(Mailbox):
             return [peer for peer in voters if not votes[peer].has_decided(operation)]
 
     def check_rank(self, view: Collection[int], since: Operation) -> None:
-        """Raise LeaseExpiredError if a stronger group has continued without this worker, a member after `since`."""
+        """Call `check_size` for each group that has continued without this worker, a member after `since`."""
         for peer, (incarnation, kept) in self._votes.items():
             vote = kept[max(kept)]
             other = vote.ballot.view
             is_apart = self._worker not in other and peer not in view and vote.operation > since
-            if is_apart and self.is_alive(peer, incarnation) and is_outranked(view, other):
-                raise LeaseExpiredError(f"workers {names(other)} have continued without this one")
+            if is_apart and self.is_alive(peer, incarnation):
+                check_size(view, other)
 
 
 def _vote_in(operation: Operation, kept: dict[Operation, Vote]) -> Vote:

@@ -170,8 +170,7 @@ class ReducedExchange:
         if self._stream:
             self._group.announce(round, is_following=False)
             self._stream.turn = round, self.work
-        if isinstance(self._rule, WeightChunks):
-            self._rule.growth = self.roster.growth
+        self._rule.growth = self.roster.growth
         results = self._collect(round - self._slack)
         is_last = is_sync_point()
         has_joiners = any(vote.joiners for result in results for vote in result.votes.values())
@@ -271,7 +270,10 @@ class ReducedExchange:
     def stats(self) -> dict[str, Any]:
         staleness, self._staleness = self._staleness, []
         peers = self.roster.peers
-        return self._group.stats() | {
+        stream = self._stream and self._stream.stream
+        return {
+            **self._group.stats(),
+            **({"void_rounds": stream.void_rounds} if stream else {}),
             "staleness_mean": sum(staleness) / len(staleness) if staleness else 0.0,
             "staleness_max": max(staleness, default=0),
             "behind": {str(peer): max(0, self._round - peers[peer].clock) for peer in self._group.members()},

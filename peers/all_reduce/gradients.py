@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -15,6 +16,8 @@ from peers.all_reduce.transfer import Term
 from peers.rules import remote
 from peers.rules.gradients import GradientRule
 from peers.session.states import Vectors
+from peers.vectors.divergence import Growth
+from peers.vectors.reduce import norm
 
 
 class GradientTerms:
@@ -27,13 +30,18 @@ class GradientTerms:
 
     def __init__(self, rule: GradientRule, parts: int, sharers: Callable[[], int]):
         self._rule, self._sharers = rule, sharers
+        self.growth = Growth()
         self.needs_flush = parts > 1
         # Of the latest result; 0 before the first.
         self._contributors = 0
 
     def run(self, values: Values, plan: Plan, due: list[Result], submit: Submit, is_synchronous: bool) -> None:
         outgoing = self._rule.take(plan.span, values)
-        term = encode_term(self._rule.feedback, plan, outgoing() if callable(outgoing) else outgoing)
+        outgoing = outgoing() if callable(outgoing) else outgoing
+        # Honest gradients spike and vanish. The root squares every limit, and a small norm counts as 1.
+        measure = self.growth.measure(plan.span, math.sqrt(1 + norm(outgoing)) if self.growth.limit else 0.0)
+        term = encode_term(self._rule.feedback, plan, outgoing)
+        term.measure = measure
         del outgoing
         due += submit(term)
         is_whole_and_fresh = not self.needs_flush and plan.is_exact and len(due) == 1 and due[0].term is term

@@ -228,8 +228,7 @@ class Group:
 
     def _note_left_out(self, result: Result) -> None:
         round = result.operation.round
-        if left_out := self.roster.leave_out(self.worker, round, measures_of(result.votes)):
-            self._ballots.count("gated", len(left_out))
+        self.roster.leave_out(self.worker, round, measures_of(result.votes))
         if workers := [worker for worker, vote in result.votes.items() if not vote.is_finite]:
             self._ballots.count("not_finite", len(workers))
             self._log(f"round {round}: the values of worker {names(workers)} are not finite; left out")

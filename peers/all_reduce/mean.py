@@ -64,14 +64,14 @@ def add_reference(result: Result, reference: Reference) -> None:
     POOL.map(add, plan.chunks)
 
 
-def measure(group: Group, term: Term, values: np.ndarray) -> Measure:
+def measure(group: Group, term: Term, values: np.ndarray, reference: Reference = no_reference) -> Measure:
     """The measure of a term with these values, if the group checks for divergence."""
     plan, growth = term.plan, group.roster.growth
     if not term.weight or not growth.limit:
         return Measure()
-    norms = (robust.norm(values[plan.local(one)]) for one in plan.segments if not one.is_statistic)
-    # Unlike an update, the values themselves may rightly be of any size at first.
-    return growth.measure(plan.span, math.hypot(*norms))._replace(is_early=False)
+    pairs = ((values[plan.local(one)], reference(one)) for one in plan.chunks if not one.is_statistic)
+    norms = (robust.norm(own) if known is None else robust.distance(own, known) for own, known in pairs)
+    return growth.measure(plan.span, math.hypot(*norms))
 
 
 def reduce_now(group: Group, round: int, term: Term) -> Result:

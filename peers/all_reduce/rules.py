@@ -37,7 +37,9 @@ Submit = Callable[[Term], list[Result]]
 
 
 class Rule(Protocol):
-    """One worker's rule."""
+    """One worker's rule. `growth` measures its terms."""
+
+    growth: Growth
 
     @property
     def needs_flush(self) -> bool:
@@ -92,11 +94,10 @@ class WeightChunks:
     Attributes:
         turn: in a stream, the round of the next `run` and the work of its pass.
         ahead_until: before this round, a joiner's shared weights include results that the others have not applied.
-        growth: measures the terms.
     """
 
     def __init__(self, rule: WeightRule, is_relative: bool, needs_flush: bool, stream: Stream | None = None):
-        self.weights, self._stream = rule, stream
+        self.weights, self.stream = rule, stream
         self._ordinary = Sent.DIFFERENCES if is_relative else Sent.WEIGHTS
         self.needs_flush = needs_flush
         self.turn = 0, 1.0
@@ -106,7 +107,7 @@ class WeightChunks:
 
     def run(self, values: Values, plan: Plan, due: list[Result], submit: Submit, is_synchronous: bool) -> None:
         self.apply(values, due)
-        label = self._stream.label(*self.turn) if self._stream else Label(self._ordinary, 1.0)
+        label = self.stream.label(*self.turn) if self.stream else Label(self._ordinary, 1.0)
         if self.turn[0] < self.ahead_until:
             label = label._replace(check=0)
         # The weights do not change while a synchronous round waits.
@@ -124,7 +125,7 @@ class WeightChunks:
     def flush(self, values: Values, plans: Sequence[Plan], submit: Submit) -> None:
         # The mean of the weights includes what the earlier rounds would still correct.
         self._in_flight = []
-        label = self._stream.final_label if self._stream else Label(Sent.FINAL, 1.0)
+        label = self.stream.final_label if self.stream else Label(Sent.FINAL, 1.0)
         for plan in plans:
             self._apply(values, submit(self._encode(values, plan, label, may_borrow=True))[-1], Sent.FINAL, True)
 
@@ -132,16 +133,16 @@ class WeightChunks:
         return Sent(term.note[0]) if term.note else self._ordinary
 
     def _judge(self, result: Result) -> Sent | None:
-        if self._stream is None:
+        if self.stream is None:
             return self._ordinary
         votes = [vote for vote in result.votes.values() if vote.weight]
         # No ordinary round is final, so an invalid note makes it void.
         kinds: dict[tuple[int, ...], Sent] = {(kind.value,): kind for kind in Sent}
         labels = [Label(kinds.get(vote.note, Sent.FINAL), vote.weight, vote.check) for vote in votes]
-        return self._stream.judge(result.operation.round, labels)
+        return self.stream.judge(result.operation.round, labels)
 
     def _encode(self, values: Values, plan: Plan, label: Label, may_borrow: bool) -> Term:
-        note = (label.sent.value,) if self._stream else ()
+        note = (label.sent.value,) if self.stream else ()
         if not label.weight:
             return Term(plan, [], 0.0, note=note)
         earlier = [term for term in self._in_flight if term.plan is plan and term.weight]
@@ -169,8 +170,6 @@ class WeightChunks:
         if len(payloads) < len(plan.chunks):
             return Term(plan, [], 0.0, note=note, is_finite=False)
         measure = self.growth.measure(plan.span, math.hypot(*norms), label.weight)
-        if self.weights.shared is None:
-            measure = measure._replace(is_early=False)
         return Term(plan, payloads, label.weight, label.check, note, measure=measure)
 
     def _apply(self, values: Values, result: Result, sent: Sent | None, is_fresh: bool) -> None:
@@ -201,7 +200,7 @@ class WeightChunks:
 
     def shared_after(self, results: list[Result]) -> Vectors:
         """A copy of `shared`, as it will be after these results."""
-        rule, stream = copy.deepcopy((self.weights, self._stream))
+        rule, stream = copy.deepcopy((self.weights, self.stream))
         ahead = WeightChunks(rule, self._ordinary is Sent.DIFFERENCES, self.needs_flush, stream)
         for result in results:
             no_term = Term(result.term.plan, [], 0.0, is_finite=False)
@@ -210,9 +209,9 @@ class WeightChunks:
         return rule.vectors()
 
     def state(self) -> Vectors:
-        return self.shared() | ({"stream": self._stream.state} if self._stream else {})
+        return self.shared() | ({"stream": self.stream.state} if self.stream else {})
 
     def load_state(self, vectors: Vectors) -> None:
         self.weights.load(vectors)
-        if self._stream:
-            self._stream.state[:] = vectors.get("stream", 0)
+        if self.stream:
+            self.stream.state[:] = vectors.get("stream", 0)

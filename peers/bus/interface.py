@@ -305,6 +305,9 @@ class Bus(Protocol):
     def delete_state(self, names: Sequence[str]) -> None:
         """Delete fields of this worker's state hash. Raises the same errors as `publish`."""
 
+    def echo(self, peer: int, size_bytes: int) -> None:
+        """Send so many zeros to a peer's node and back. Raises BusError."""
+
     def get_state(self, peer: int, incarnation: str, names: Sequence[str]) -> dict[str, bytes]:
         """Return fields of a peer's state hash, omitting the missing ones.
 

@@ -5,8 +5,7 @@ at least t - slack. Slack 0 is synchronous training; slack None never waits. Eac
 it has received; there is no coordinator.
 
 In a network partition each side drops the other. With `min_peers`, the smaller side pauses until the others are back.
-`peers.session.sides` decides which side yields. Without a history, a worker yields if it finds most peers further ahead
-than the bound allows.
+`peers.session.sides` decides which side yields.
 
 Invariants: a peer's clock never decreases while it stays a member. If all workers obey the bound, none leads
 another by more than slack + 1 rounds.
@@ -17,7 +16,6 @@ Source: Ho et al., "More Effective Distributed ML via a Stale Synchronous Parall
 
 from __future__ import annotations
 
-from peers.errors import LeaseExpiredError
 from peers.session.roster import Roster
 
 
@@ -27,21 +25,11 @@ class Bound:
     Args:
         roster: the peers' clocks; the main thread waits on it.
         slack: how many rounds a peer may lag; None for unbounded.
-        lead: how far ahead a peer can be while it still waits for this worker; None if peers never wait.
-        min_peers: with fewer peers, this worker is on the minority side of a partition.
-
-    Attributes:
-        is_replaying: True after a restart, until the entries that existed at that time have been read.
     """
 
-    def __init__(self, roster: Roster, slack: int | None, lead: int | None = None, min_peers: int = 0):
+    def __init__(self, roster: Roster, slack: int | None):
         self._roster = roster
         self.slack = slack
-        self._max_lead = lead
-        self._min_peers = min_peers
-        self.is_replaying = False
-        # Whether this incarnation has caught up far enough that the others wait for it.
-        self._is_caught_up = False
 
     def awaited(self, round: int, slack: int | None = None) -> list[int]:
         """Return the peers that block `round`, under the configured slack or a tighter one."""
@@ -90,23 +78,4 @@ class Bound:
 
         with roster.awaiting(lambda: self.awaited(round, slack)):
             roster.until(lambda: not self.awaited(round, slack) and not roster.missing_peer_count(round), describe)
-        with roster.lock:
-            self._check_lead(round)
-            return self.contributors(round)
-
-    def _check_lead(self, round: int) -> None:
-        """Raise LeaseExpiredError if most peers have continued without this worker, unless an arbiter decides."""
-        if self._max_lead is None or self._roster.arbiter is not None:
-            return
-        peers = self._roster.peers.items()
-        clocks = {number: peer.clock for number, peer in peers if peer.takes_part or peer.last is not None}
-        ahead = [number for number, clock in clocks.items() if clock > round + self._max_lead]
-        # A single peer ahead may be the isolated one.
-        is_majority_ahead = len(ahead) > max(len(clocks) / 2, self._min_peers)
-        if is_majority_ahead and self._is_caught_up:
-            raise LeaseExpiredError(
-                f"worker {ahead[0]} is at round {clocks[ahead[0]]}, this one at {round}: the others "
-                "continued without it"
-            )
-        # During the replay after a restart, the others are legitimately ahead.
-        self._is_caught_up = self._is_caught_up or not ahead and not self.is_replaying
+        return self.contributors(round)

@@ -94,18 +94,16 @@ class Exchange:
         self._log = log
         peers = [peer for group in bus.servers for peer in group]
         self.roster = Roster(peers, options, log)
-        self.bound = Bound(self.roster, options.slack, max_lead_rounds(options, layout), options.min_peers)
+        self.bound = Bound(self.roster, options.slack)
         self._schedule = layout.schedule
         self._auto = AutoParts(options.slack) if layout.parts else None
         self._buffers = BufferPool(2 * len(peers) + 4)
         self._rule = make_rule(options, bus.worker, layout, initial, self._buffers, log)
         self.pending = self._rule.pending
         self._stream = self._rule if isinstance(self._rule, StreamedParameters) else None
-        if self._stream:
-            self._stream.roster = self.roster
-        self._inbox = Inbox(
-            bus.worker, self.roster, self.bound, self._auto, self._rule.screen.note_invalid, self._rule.shrink
-        )
+        if isinstance(self._rule, ParameterRule):
+            self._rule.roster = self.roster
+        self._inbox = Inbox(bus.worker, self.roster, self._auto, self._rule.screen.note_invalid, self._rule.shrink)
         self._session = Session(bus, layout, self._inbox, options, log, self._buffers)
         self.work = 1.0
         self._round = 0
@@ -172,10 +170,7 @@ class Exchange:
         for peer, cursor in self._cursors.items():
             self._bus.follow(peer, cursor.incarnation, cursor.sequence)
             self.roster.admit(peer, cursor.round, cursor.incarnation)
-        known = {peer: cursor.incarnation for peer, cursor in self._cursors.items()}
-        if start.kind == "replay":
-            self._inbox.replay({peer: self._bus.newest(peer, incarnation) for peer, incarnation in known.items()})
-        self._session.read(known)
+        self._session.read({peer: cursor.incarnation for peer, cursor in self._cursors.items()})
         if is_joining:
             self._session.hello(self._round, is_joining=False)
         if is_joining and self._stream:
@@ -606,6 +601,7 @@ class Exchange:
         """
         staleness, self._staleness = self._staleness, []
         session_stats = self._session.stats(self._rule.screen)
+        session_stats |= {"void_rounds": self._stream.void_rounds} if self._stream else {}
         members = self.roster.members()
         return session_stats | {
             "staleness_mean": sum(staleness) / len(staleness) if staleness else 0.0,
@@ -645,9 +641,3 @@ def make_rule(
     rule = GradientRule(initial.size, options.own, options.reduce == "mean", buffers)
     reduce = robust.build(options.reduce, options.byzantine) if options.reduce in robust.RULES else None
     return GradientMessages(worker, layout, rule, options.slack, buffers, reduce=reduce, screen=update_filter)
-
-
-def max_lead_rounds(options: Options, layout: ExchangeLayout) -> int | None:
-    """Return how far ahead a peer that waits for this worker can be: the bound plus its final flush rounds."""
-    max_parts = max(layout.parts, default=layout.schedule.parts)
-    return None if options.slack is None else options.slack + 2 + max_parts

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from peers.exchange.auto import AutoParts
-from peers.exchange.bound import Bound
 from peers.session.mailbox import Mailbox
 from peers.session.roster import Roster
 from peers.types import PeerMessage
@@ -20,7 +19,6 @@ class Inbox(Mailbox):
 
     Args:
         worker: this worker's number.
-        bound: notified when this worker has caught up after a restart.
         proposals: receives the peers' proposals for the number of parts; None if that number is fixed.
         shrink: `peers.exchange.rule.ExchangeRule.shrink`.
 
@@ -32,7 +30,6 @@ class Inbox(Mailbox):
         self,
         worker: int,
         roster: Roster,
-        bound: Bound,
         proposals: AutoParts | None = None,
         refused: Callable[[int, str], None] = lambda sender, incarnation: None,
         shrink: Callable[[PeerMessage], None] = lambda received: None,
@@ -40,19 +37,10 @@ class Inbox(Mailbox):
         super().__init__(roster, refused)
         self._worker = worker
         self._shrink = shrink
-        self._bound = bound
         self._proposals = proposals
         self.resumed_after = 0
         # By peer: the incarnation that has requested this worker's state.
         self._requests: dict[int, str] = {}
-        # By peer: its latest sequence number at the time of this worker's restart.
-        self._replay_until: dict[int, int] = {}
-
-    def replay(self, newest: dict[int, int]) -> None:
-        """Mark the bound as replaying until the peers' outboxes have been read up to these entries."""
-        with self.roster.lock:
-            self._replay_until = {peer: number for peer, number in newest.items() if number}
-            self._bound.is_replaying = bool(self._replay_until)
 
     def take_requests(self) -> dict[int, str]:
         """Return the peers that have requested this worker's state since the last call, with their incarnations."""
@@ -72,25 +60,17 @@ class Inbox(Mailbox):
                 self._accept_part(received)
             case "want":
                 self._requests[peer] = received.incarnation
-                return
             case "admit":
                 other, incarnation = int(received.fields["worker"]), str(received.fields["incarnation"])
                 if other != self._worker:
                     self.roster.admit(other, received.round, incarnation, is_late=True)
             case "stop":
                 self.roster.stop(received.round)
-            case "hello" if received.fields["is_joining"] and self._is_admitted(received):
+            case "hello" if received.fields["is_joining"] and self.is_from_member(received):
                 # Another worker's `admit` was read first: messages of different senders are not ordered.
                 pass
             case _:
                 super().accept(received)
-        if self._replay_until and received.last_sequence >= self._replay_until.get(peer, received.last_sequence + 1):
-            del self._replay_until[peer]
-            self._bound.is_replaying = bool(self._replay_until)
-
-    def _is_admitted(self, message: PeerMessage) -> bool:
-        peer = self.roster.peers[message.sender]
-        return peer.takes_part and peer.incarnation == message.incarnation
 
     def _accept_part(self, message: PeerMessage) -> None:
         peer = self.roster.peers[message.sender]

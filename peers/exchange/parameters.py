@@ -40,8 +40,10 @@ from peers.exchange.rule import OutgoingPart, Owner, PublishedRounds, State
 from peers.rules import remote
 from peers.rules.remote import Gathered, Remote, Vector
 from peers.rules.weights import Sent, WeightRule
+from peers.session.roster import Roster
 from peers.types import Buffer, PeerMessage, Slice
 from peers.vectors.buffers import BufferPool
+from peers.vectors.divergence import Measure
 from peers.vectors.partition import Schedule
 from peers.vectors.reduce import Reduce, add_to, distance, is_finite, mean, norm, subtract
 from peers.vectors.update_filter import UpdateFilter
@@ -70,6 +72,8 @@ class ParameterRule:
     """
 
     pending: np.ndarray | None = None
+    # Measures and judges the terms; None for no check of divergence.
+    roster: Roster | None = None
 
     def __init__(
         self,
@@ -156,6 +160,7 @@ class ParameterRule:
     def encode(self, leaving: OutgoingPart, extras: dict[str, float]) -> Iterable[tuple[bytes, Buffer]]:
         """Encode a part, and keep a copy of it as the others decode it."""
         leaving.complete()
+        self._measure(leaving)
         if self._origin is not None and not leaving.is_whole:
             add_to(leaving.values, self._origin[leaving.part.start : leaving.part.stop], -1.0)
         codec = CODECS["raw"] if leaving.is_whole and not self._layout.codec.is_exact else self._layout.codec
@@ -188,6 +193,17 @@ class ParameterRule:
             own_message.values = np.empty(0, np.float32)
         self._outgoing.add(own_message, decode_later)
         return entries
+
+    def _measure(self, leaving: OutgoingPart) -> None:
+        is_ordinary = self._reference is None or not leaving.is_whole
+        if self.roster is not None and self.roster.growth.limit and is_ordinary:
+            leaving.extras.update(self.roster.growth.measure(leaving.part, norm(leaving.values)).extras())
+
+    def _without_diverged(self, round: int, mine: PeerMessage | None, items: list[PeerMessage]) -> list[PeerMessage]:
+        """The peers' terms that may count. Raises as `Roster.leave_out`."""
+        measures = {one.sender: Measure.of(one.extras) for one in (mine, *items) if one is not None}
+        left_out = self.roster.leave_out(self._worker, round, measures) if self.roster else []
+        return [one for one in items if one.sender not in left_out]
 
     def _add_origin(self, message: PeerMessage) -> None:
         """Without a bound, turn a decoded difference into weights."""
@@ -245,7 +261,7 @@ class ParameterRule:
         self, round: int, values: np.ndarray | Remote, mine: PeerMessage | None, items: list[PeerMessage]
     ) -> None:
         self._in_flight_slices.pop(round, None)
-        by_worker = {item.sender: item for item in items}
+        by_worker = {item.sender: item for item in self._without_diverged(round, mine, items)}
         if mine is not None:
             by_worker[self._worker] = mine
         elif self._joined_from is not None and round <= self._joined_from[1]:

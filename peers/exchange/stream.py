@@ -16,7 +16,6 @@ from peers.rules.outer import OuterStep
 from peers.rules.remote import Gathered, Remote
 from peers.rules.stream import Label, Stream
 from peers.rules.weights import Sent, WeightRule
-from peers.session.roster import Roster
 from peers.types import MAX_WEIGHT, PeerMessage, Slice
 from peers.vectors.buffers import BufferPool
 from peers.vectors.divergence import Measure
@@ -36,7 +35,6 @@ class StreamedParameters(ParameterRule):
 
     Attributes:
         contributors: the workers in the latest mean.
-        roster: measures and judges the terms; None for no check of divergence.
     """
 
     def __init__(
@@ -56,7 +54,13 @@ class StreamedParameters(ParameterRule):
         self._stream = Stream(rule, layout.schedule.slices, self._is_relative)
         self._work = 1.0
         self.contributors: tuple[int, ...] = ()
-        self.roster: Roster | None = None
+
+    @property
+    def void_rounds(self) -> int:
+        return self._stream.void_rounds
+
+    def _measure(self, leaving: OutgoingPart) -> None:
+        """`offer` has measured the update."""
 
     def end_pass(self, round: int, work: float) -> None:
         """Note the work of the pass before a round. It has changed the weights since the last `offer`."""
@@ -92,13 +96,8 @@ class StreamedParameters(ParameterRule):
         part = self._schedule.slice(round)
         own = None if mine is None else label_of(mine)
         is_final = own is not None and own.sent is Sent.FINAL
-        messages = items if mine is None else [*items, mine]
-        if self.roster is not None:
-            measures = {one.sender: Measure.of(one.extras) for one in messages}
-            if left_out := self.roster.leave_out(-1 if mine is None else mine.sender, round, measures):
-                self.counts["gated"] += len(left_out)
-                messages = [one for one in messages if one.sender not in left_out]
-        terms = self._usable(part, messages, is_final)
+        items = self._without_diverged(round, mine, items)
+        terms = self._usable(part, items if mine is None else [*items, mine], is_final)
         sent = Sent.FINAL if is_final else self._stream.judge(round, [label for label, _ in terms])
         if sent is None or not terms:
             self.counts["diverged"] += bool(terms)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
@@ -11,6 +12,7 @@ from peers.bus.interface import Bus
 from peers.codecs.base import Codec
 from peers.codecs.compact import Dtypes
 from peers.codecs.differences import Content, Differences
+from peers.errors import LeaseExpiredError
 from peers.graphs.edges import circulant
 from peers.graphs.graph import Graph
 from peers.neighbours.differences import DifferenceSharing, renewal_rounds
@@ -23,7 +25,9 @@ from peers.session.joining import Give, Take, take_nothing
 from peers.session.lease import LeaseKeeper
 from peers.session.references import References
 from peers.session.rendezvous import Start
+from peers.session.sides import LEAD_ROUNDS
 from peers.types import Slice
+from peers.vectors.divergence import Growth
 from peers.vectors.reduce import norm
 
 KIND = "values"
@@ -56,12 +60,16 @@ class GraphAverage:
         options: Options,
         lease: LeaseKeeper,
         log: Callable[[str], None],
+        growth: Growth,
     ):
         self._bus, self._graph, self._codec, self._dtypes = bus, graph, codec, dtypes
         self._size = sum(size for size, _ in dtypes)
         self._layout = StateLayout(b"averages", {KIND: (self._size, codec)})
         self._neighbours = Neighbours(bus, self._layout, graph, options, lease, log)
         self.roster = self._neighbours.roster
+        self.roster.growth = growth
+        hops = graph.diameter if graph.is_directed or graph.is_dynamic else 1
+        self._lead = math.inf if options.slack is None else (1 + options.slack) * hops + LEAD_ROUNDS
         self._sharing = FullSharing(self._size, codec)
 
     def start(self, start: Start, values: np.ndarray, take: Take = take_nothing) -> tuple[int, np.ndarray]:
@@ -83,14 +91,20 @@ class GraphAverage:
         return self._sharing.read(peer, state._replace(vectors={MODEL: state.vectors[KIND]}))
 
     def average(self, round: int, values: np.ndarray, give: Give = dict) -> tuple[np.ndarray, tuple[int, ...]]:
-        measure = self.roster.growth.measure(Slice(0, self._size), norm(values))._replace(is_early=False)
+        measure = self.roster.growth.measure(Slice(0, self._size), norm(values))
         offer = self._sharing.offer(round, values)
         self._neighbours.post(round, {KIND: offer.vectors[MODEL]}, {**offer.extras, **measure.extras()})
-        accepted = self._neighbours.take(round, offer.public, self._read, measure=measure)
+        accepted = self._neighbours.take(round, offer.public, self._read)
+        self._check_missed(round, accepted.states)
         mixed = self._neighbours.mix(accepted, offer.public)
         average = self._sharing.move(values, offer.public, mixed, accepted.weights[self._bus.worker])
         self._neighbours.serve(lambda: ({KIND: average.copy()}, give()))
         return average, tuple(accepted.vectors)
+
+    def _check_missed(self, round: int, states: Mapping[int, NeighbourState]) -> None:
+        """Where no history decides, a worker takes a neighbour's values instead of repeating missed rounds."""
+        if self.roster.arbiter is None and states and min(one.round for one in states.values()) > round + self._lead:
+            raise LeaseExpiredError(f"worker {min(states)} has continued without this one")
 
     def finish(self, round: int, update: Callable[[Callable[[np.ndarray], np.ndarray]], None]) -> None:
         self._neighbours.finish(round)

@@ -108,6 +108,7 @@ class Neighbours:
         self._buffers = BufferPool(16)
         self._session = Session(bus, layout, self.states, options, log, self._buffers)
         self._round = 0
+        self._measure = Measure()
         self._staleness: list[int] = []
         self._absent_weight = 0.0
         self._absences = 0
@@ -207,10 +208,11 @@ class Neighbours:
 
         Args:
             vectors: float32 vectors by name, with the layout's kinds and sizes.
-            extras: scalars to send with them.
+            extras: scalars to send with them, such as those of a `Measure`.
             to: the recipient, if each neighbour is sent a different state; -1 for all.
         """
         scalars = dict(extras or {})
+        self._measure = Measure.of(scalars)
         if self.roster.stop_at is not None:
             scalars["stop"] = float(self.roster.stop_at)
         board = "" if to < 0 else str(to)
@@ -285,7 +287,6 @@ class Neighbours:
         own: np.ndarray,
         read: Callable[[int, NeighbourState], np.ndarray] = first_vector,
         absent: Collection[int] = (),
-        measure: Measure | None = None,
     ) -> AcceptedStates:
         """Like `collect`, but also apply the update filter and compute the weights.
 
@@ -293,11 +294,10 @@ class Neighbours:
             own: this worker's vector of this round, float32 (size,), with which the neighbours' are compared.
             read: extracts the float32 (size,) vector from a neighbour's state. It raises ValueError or KeyError if
                 the state lacks that vector.
-            measure: that of `own`, if diverged workers are left out.
         """
         states = self.collect(round, absent)
-        if measure is not None:
-            measures = {peer: Measure.of(state.extras) for peer, state in states.items()} | {self._me: measure}
+        if self.roster.growth.limit:
+            measures = {peer: Measure.of(state.extras) for peer, state in states.items()} | {self._me: self._measure}
             for peer in self.roster.leave_out(self._me, round, measures):
                 del states[peer]
         accepted, distances = self._weighing.weigh(round, states, own, read)

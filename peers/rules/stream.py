@@ -40,11 +40,13 @@ class Stream:
 
     Attributes:
         state: all that a checkpoint needs, float64 (3 * parts,); load it in place.
+        void_rounds: how many rounds have not moved the shared weights, since this object was made.
     """
 
     def __init__(self, rule: WeightRule, parts: Sequence[Slice], is_relative: bool):
         self._rule, self._parts = rule, parts
         self._ordinary = Sent.DIFFERENCES if is_relative else Sent.WEIGHTS
+        self.void_rounds = 0
         self.state = np.zeros(3 * len(parts))
         # By part: the work of its latest pass, whether it has diverged, and the round of an alignment in flight.
         self._work, self._has_diverged, self._aligned_in = self.state.reshape(3, -1)
@@ -69,6 +71,7 @@ class Stream:
         part = (round - 1) % len(self._parts)
         if round < self._aligned_in[part]:
             # The alignment in flight includes this round's steps.
+            self.void_rounds += 1
             return None
         self._aligned_in[part] = 0
 
@@ -76,6 +79,7 @@ class Stream:
         checks = {label.check for label in labels} - {0}
         if len(kinds) > 1 or len(checks) > 1 or kinds - {self._ordinary, Sent.ALIGNMENT}:
             self._has_diverged[part] = True
+            self.void_rounds += 1
             return None
         if kinds == {Sent.ALIGNMENT}:
             self._has_diverged[part] = False

@@ -2,47 +2,137 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import hashlib
+import math
+import time
+from collections.abc import Callable, Collection, Mapping
 
-from peers.session.sides import are_foreign, foreign_error
+from msgspec.structs import replace
+
+from peers.errors import DisagreementError
+from peers.session.membership import Membership
+from peers.session.sides import NO_HISTORY, YOUNG_S, Arbiter, History, are_foreign, foreign_error
 from peers.types import Lease, Side
 
 
-def sides_of(leases: Mapping[int, Lease]) -> dict[int, Side]:
-    """Each peer's side; empty if any of them shows none."""
-    sides = {peer: lease.side for peer, lease in leases.items() if lease.side is not None}
-    return sides if len(sides) == len(leases) else {}
+class Arrival:
+    """Chooses the side of one incarnation. It decides nothing unless this worker and its peers keep a history.
 
+    Attributes:
+        silent: the peers whose node has not answered the latest poll.
+        broken_link: why this worker cannot join yet; else empty.
+        replays_until: until when it may take the place of its predecessor, on the monotonic clock.
+    """
 
-def strongest(sides: Mapping[int, Side]) -> int:
-    """The worker with the most work."""
-    return max(sides, key=lambda one: (sides[one].work + sides[one].lead, -one))
+    def __init__(self, worker: int, incarnation: str, history: History | None, may_replay: bool):
+        self._worker, self._incarnation, self._history = worker, incarnation, history
+        self.silent: set[int] = set()
+        self.broken_link = ""
+        self.replays_until = math.inf if may_replay else -math.inf
+        self._chosen: Side | None = None
+        # The sides at the latest poll, this worker's included; empty unless all have one.
+        self._sides: dict[int, Side] = {}
+        self._before: tuple[str, float, float] | None = None
 
+    def side(self) -> Side | None:
+        """What this worker's lease shows."""
+        if (history := self._history) is None or self._chosen is not None:
+            return self._chosen
+        is_young, may_replay = time.monotonic() < history.young_until, time.monotonic() < self.replays_until
+        members = {self._worker: self._incarnation}
+        return Side(members, history.identity, history.work, is_young=is_young, may_replay=may_replay)
 
-def outranks(worker: int, ours: Side, peer: int, theirs: Side) -> bool:
-    """Whether a training peer should take this worker's model. Raises DisagreementError: neither may be overwritten."""
-    has_more = ours.work > theirs.work + theirs.lead
-    if are_foreign(ours, theirs) and not ours.is_young and not (has_more and theirs.is_young):
-        raise foreign_error(worker, ours, peer, theirs)
-    return has_more
+    def note(self, leases: Mapping[int, Lease]) -> None:
+        """Record a poll."""
+        shown = {peer: lease.side for peer, lease in leases.items()} | {self._worker: self.side()}
+        self._sides = {worker: side for worker, side in shown.items() if side} if all(shown.values()) else {}
+        self.broken_link = ""
 
+    def strongest(self, workers: Collection[int]) -> int | None:
+        """The one with the most work."""
+        sides = self._sides
+        return max(sides.keys() & workers, key=lambda one: (sides[one].work + sides[one].lead, -one), default=None)
 
-def broken_link(worker: int, members: Mapping[int, str], sides: Mapping[int, Side], silent: set[int]) -> str:
-    """Why a worker, to which the nodes of `silent` do not answer, cannot join these members yet; else empty."""
-    for member in sorted(members.keys() - {worker}):
-        if member in silent:
-            return f"worker {worker} cannot reach the Redis of worker {member}"
-        if member in sides and worker in sides[member].silent:
-            return f"worker {member} cannot reach the Redis of worker {worker}"
-    return ""
+    def outranks(self, peer: int) -> bool:
+        """Whether a training peer should take this worker's model. Raises DisagreementError: neither may be lost."""
+        ours, theirs = self._sides[self._worker], self._sides[peer]
+        has_more = ours.work > theirs.work + theirs.lead
+        if are_foreign(ours, theirs) and not ours.is_young and not (has_more and theirs.is_young):
+            raise foreign_error(self._worker, ours, peer, theirs)
+        return has_more
 
+    def foreign(self, peers: Collection[int], needs_all: bool) -> DisagreementError | None:
+        """The error with which this worker stops, if a waiting peer has a checkpoint of another history."""
+        me = self._worker
+        old = {one: side for one, side in self._sides.items() if one in (me, *peers) and not side.is_young}
+        for peer, side in old.items():
+            if me in old and are_foreign(old[me], side) and (needs_all or peer == self.strongest(old)):
+                return foreign_error(me, old[me], peer, side)
+        return None
 
-def without_weaker(held: dict[int, list[int]], sides: Mapping[int, Side]) -> dict[int, list[int]]:
-    """The workers' checkpoint steps, without those of another history, or with more steps but less work."""
-    top = strongest(sides)
-    return {
-        worker: steps
-        for worker, steps in held.items()
-        if not are_foreign(sides[worker], sides[top])
-        and not (max(steps) > max(held[top]) and 0 < sides[worker].work < sides[top].work)
-    }
+    def without_weaker(self, held: dict[int, list[int]]) -> dict[int, list[int]]:
+        """The workers' checkpoint steps, without those of another history, or with more steps but less work."""
+        if (top := self.strongest(held)) is None:
+            return held
+        return {
+            worker: steps
+            for worker, steps in held.items()
+            if not are_foreign(self._sides[worker], self._sides[top])
+            and not (max(steps) > max(held[top]) and 0 < self._sides[worker].work < self._sides[top].work)
+        }
+
+    def begin(self, peers: Mapping[int, str], step: int) -> None:
+        """Start together with these incarnations."""
+        if (top := self.strongest([self._worker, *peers])) is not None:
+            sides = (side for one, side in self._sides.items() if one in (self._worker, *peers))
+            origin = max(side.origin for side in sides if side.members.get(self._worker) == self._incarnation)
+            self._enter(peers, step, self._sides[top] if step else None, origin)
+
+    def replay(self, peers: Mapping[int, str], step: int) -> None:
+        if self._sides:
+            theirs = self._sides[min(peers, default=self._worker)]
+            self._enter(peers, step, replace(theirs, work=self._sides[self._worker].work), theirs.origin)
+
+    def join(self, peer: int) -> Mapping[int, str] | None:
+        """Join the side of a peer, and return its members; None until they and this worker all hear each other."""
+        assert self._history is not None, "only then is there a strongest peer"
+        me, side = self._worker, self._sides[peer]
+        for member in sorted(side.members.keys() - {me}, reverse=True):
+            if member in self.silent:
+                self.broken_link = f"worker {me} cannot reach the Redis of worker {member}"
+            elif member in self._sides and me in self._sides[member].silent:
+                self.broken_link = f"worker {member} cannot reach the Redis of worker {me}"
+        self._history.is_left_out = bool(self.broken_link)
+        if self.broken_link:
+            return None
+        self._enter(side.members, side.step, side, side.origin)
+        return side.members
+
+    def _enter(self, members: Mapping[int, str], step: int, source: Side | None, origin: str) -> None:
+        """Adopt the history of `source` as of a step, or with None begin a new one."""
+        history = self._history
+        assert history is not None, "only then are there sides"
+        self._before = history.identity, history.work, history.young_until
+        members = {**members, self._worker: self._incarnation}
+        # An incarnation is random, and all who start together know the same ones.
+        origin = origin or hashlib.sha256(repr(sorted(members.items())).encode()).hexdigest()[:12]
+        source = source or Side({}, origin, is_young=True)
+        if not source.is_young or source.history != history.identity:
+            history.young_until = time.monotonic() + (YOUNG_S if source.is_young else 0.0)
+        history.identity, history.work = source.history, source.work
+        self._chosen = Side(
+            members, source.history, source.work, step, source.pace, is_young=source.is_young, origin=origin
+        )
+
+    def undo(self) -> None:
+        """The join has failed, so this worker still has its own model."""
+        if self._history is not None and self._before is not None:
+            self._history.identity, self._history.work, self._history.young_until = self._before
+
+    def arbiter(self, table: Membership, slack: int, lease_s: float, log: Callable[[str], None]) -> Arbiter | None:
+        """Who decides from the start on."""
+        if self._history is not None and self._chosen is not None:
+            return Arbiter(self._worker, table, self._history, self._chosen, slack, lease_s, time.monotonic)
+        if self._history is not None:
+            log(NO_HISTORY)
+        return None

@@ -5,13 +5,12 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 import numpy as np
 
 from peers.bus.interface import Bus
-from peers.bus.redis.keys import KEY_TTL_S
 from peers.errors import DisagreementError
 from peers.session import activity
 from peers.session.lease import live_leases
@@ -28,33 +27,30 @@ class Mark(msgspec.Struct, frozen=True):
     digest: bytes
 
 
-def read_marks(bus: Bus) -> dict[int, Mark]:
+def decode_marks(values: Mapping[int, bytes]) -> dict[int, Mark]:
     marks = {}
-    for worker, value in bus.finished().items():
+    for worker, value in values.items():
         with contextlib.suppress(msgspec.MsgspecError, ValueError):
             marks[worker] = msgspec.msgpack.decode(value, type=Mark)
     return marks
 
 
-def compare(
-    bus: Bus,
-    side: Side,
-    round: int,
-    values: np.ndarray,
-    outdated: Collection[Mark],
-    timeout_s: float,
-    log: Callable[[str], None],
-) -> tuple[int, ...]:
-    """Return the peers that have finished after the same round with the same values.
+def digest_of(blocks: Iterable[np.ndarray]) -> bytes:
+    digest = hashlib.sha256()
+    for block in blocks:
+        digest.update(np.ascontiguousarray(block).data)
+    return digest.digest()
 
-    Args:
-        outdated: the marks from before the run was resumed.
+
+def compare(
+    bus: Bus, side: Side, ours: Mark, read: Callable[[], dict[int, Mark]], timeout_s: float, log: Callable[[str], None]
+) -> tuple[int, ...]:
+    """Once this worker's mark is written: return the peers that have finished the same round with the same weights.
 
     Raises:
-        DisagreementError: others have finished with a model that has more work, or that more workers hold.
+        DisagreementError: its `peer` has finished with a model that has more work, or that more workers hold.
     """
-    ours = Mark(bus.incarnation, side.history, round, side.work, hashlib.sha256(values.data).digest())
-    bus.mark_finished(msgspec.msgpack.encode(ours), KEY_TTL_S)
+    round = ours.round
     marks: dict[int, Mark] = {}
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
@@ -65,20 +61,23 @@ def compare(
             for peer, one in live_leases(bus).items()
             if one.phase == "leaving" or side.members.get(peer) == one.incarnation and one.step <= round
         }
-        marks |= read_marks(bus)
+        marks |= read()
         if all(peer in marks and marks[peer].incarnation == one for peer, one in leaving.items()):
             break
         time.sleep(POLL_S)
 
     holders: dict[bytes, list[int]] = {}
     for worker, mark in sorted((marks | {bus.worker: ours}).items()):
-        if (mark.history, mark.round) == (ours.history, round) and mark not in outdated:
+        is_current = side.members.get(worker, mark.incarnation) == mark.incarnation
+        if (mark.history, mark.round) == (ours.history, round) and is_current:
             holders.setdefault(mark.digest, []).append(worker)
     same = holders.pop(ours.digest)
-    for others in holders.values():
+    for others in sorted(holders.values(), key=lambda others: -marks[others[0]].work):
         line = f"worker {names(others)} has finished round {round} with other weights than worker {names(same)}"
         more_work = marks[others[0]].work - side.work
         if more_work > side.lead or more_work >= -side.lead and (len(others), -others[0]) > (len(same), -same[0]):
-            raise DisagreementError(f"{line}; use the model of worker {others[0]}")
-        log(f"warning: {line}; use this worker's model")
+            error = DisagreementError(f"{line}; the model of worker {others[0]} is the result")
+            error.peer = others[0]
+            raise error
+        log(f"warning: {line}; this worker's model is the result")
     return tuple(worker for worker in same if worker != bus.worker)

@@ -65,7 +65,7 @@ class Mailbox:
         """Handle a message, with the lock held. For invalid content, raise one of the errors that `feed` catches."""
         sender, incarnation, fields = received.sender, received.incarnation, received.fields
         if received.kind == "goodbye":
-            self.roster.leave(sender, received.round)
+            self.roster.leave(sender, received.round, incarnation)
         elif received.kind == "clock":
             self.roster.note_clock(sender, received.round, bool(fields["is_following"]))
         elif received.kind != "hello":
@@ -77,6 +77,9 @@ class Mailbox:
             self.roster.table.move(sender, incarnation, State.MEMBER)
         else:
             self.roster.admit(sender, received.round, incarnation)
+
+    def is_from_member(self, received: PeerMessage) -> bool:
+        return self.roster.table.state(received.sender, received.incarnation) is State.MEMBER
 
     def keep(self, received: PeerMessage) -> None:
         """Keep a message until it is taken."""

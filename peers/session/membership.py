@@ -47,6 +47,7 @@ class Peer:
         last: its last round, once it has said goodbye.
         clock_at_s: when the round `clock` arrived; infinite if that is unknown.
         is_joining: whether it is asking, or was when it disappeared.
+        followed: the incarnation whose messages are read. Its lease may be seen before its first message.
     """
 
     incarnation: str = ""
@@ -56,6 +57,7 @@ class Peer:
     last: int | None = None
     clock_at_s: float = math.inf
     is_joining: bool = False
+    followed: str = ""
 
     @property
     def is_here(self) -> bool:

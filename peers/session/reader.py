@@ -69,7 +69,8 @@ class ServerReader:
         self._mailbox = mailbox
         self._roster = mailbox.roster
         self._lease_s = lease_s
-        self._incarnations = dict(known)
+        for peer in known.keys() & bus.servers[server]:
+            self._roster.peers[peer].followed = known[peer]
         self._processes: dict[int, tuple[str, int, str]] = {}
         # By stream: the latest entry that was reread.
         self._reread: dict[tuple[int, bool], tuple[str, int]] = {}
@@ -215,13 +216,14 @@ class ServerReader:
 
             is_same_process = self._processes.get(peer) == (lease.host, lease.pid, lease.birth)
             self._processes[peer] = lease.host, lease.pid, lease.birth
-            if self._incarnations.get(peer) != lease.incarnation:
-                if peer in self._incarnations:
+            record = self._roster.peers[peer]
+            if record.followed != lease.incarnation:
+                if record.followed:
                     how = "has reconnected" if is_same_process else "was restarted"
                     self._log(f"worker {peer} {how} on {lease.host.split('/', 1)[0]}")
                     self._drain()
                     self._mailbox.restarted(peer, lease.incarnation)
-                self._incarnations[peer] = lease.incarnation
+                record.followed = lease.incarnation
                 self._follow(peer, lease.incarnation)
             else:
                 self._roster.back(peer, lease.incarnation)

@@ -29,7 +29,6 @@ another host counts as training only if it has been renewed since it was first s
 
 from __future__ import annotations
 
-import hashlib
 import math
 import time
 from collections.abc import Callable, Collection, Mapping
@@ -38,18 +37,17 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgpack
-from msgspec.structs import replace
 
 from peers.bus.interface import Bus
 from peers.bus.parallel import ask_all
 from peers.errors import AbsentError, BusError, DisagreementError, LeaseExpiredError, MessageError
 from peers.options import Options
-from peers.session import arrival
+from peers.session.arrival import Arrival
 from peers.session.lease import LeaseKeeper, heartbeat_s, poll_leases
 from peers.session.processes import is_dead
 from peers.session.roster import Roster
-from peers.session.sides import NO_HISTORY, YOUNG_S, Arbiter, History, are_foreign, foreign_error
-from peers.types import Lease, Side
+from peers.session.sides import History
+from peers.types import Lease
 from peers.wire.fields import decode_fields
 from peers.wording import term
 
@@ -125,6 +123,7 @@ class Rendezvous:
     Attributes:
         lease: this worker's lease.
         member_seen_at: when a peer was last present that has a model or may begin one, on the monotonic clock.
+        awaits_links_until: until then, a node that does not answer postpones the timeout.
     """
 
     def __init__(
@@ -148,15 +147,8 @@ class Rendezvous:
         also_agreed: dict[str, Any] | None = None,
         history: History | None = None,
     ):
-        self.member_seen_at = time.monotonic()
-        self._history = history
-        # The side with which this worker starts; the peers' sides, and their silent nodes, at the latest poll.
-        self._side: Side | None = None
-        self._sides: dict[int, Side] = {}
-        self._silent: set[int] = set()
-        self._before: tuple[str, float, float] | None = None
-        self._broken_link = ""
-        self._replays_until = math.inf
+        self.member_seen_at = self.awaits_links_until = time.monotonic()
+        self._arrival = Arrival(bus.worker, bus.incarnation, history, may_replay)
         self._newcomers = newcomers
         self._unplanned = range(len(newcomers.directory.planned), newcomers.directory.seats) if newcomers else range(0)
         self._known_absent = absent
@@ -181,7 +173,7 @@ class Rendezvous:
         self._may_start_apart = options.may_start_apart and options.begin_with is None
         self._log = log
         self.lease = LeaseKeeper(bus, options.lease_s, log, on_failure, 1 + max(self._all_workers))
-        self.lease.side = self._own_side
+        self.lease.side = self._arrival.side
         # By peer: the incarnation and beat of its lease when first seen.
         self._beats: dict[int, tuple[str, int]] = {}
         self._last_hints: list[str] = []
@@ -207,46 +199,18 @@ class Rendezvous:
         if self._also_agreed is not None:
             hello["also_agreed"] = self._also_agreed
         self.lease.claim(msgpack.packb(hello), checkpoints or [0])
-        self._replays_until = time.monotonic() + (0.0 if self.lease.replaced is None else self._lease_s)
+        self._arrival.replays_until = time.monotonic() + (
+            self._lease_s if self._may_replay and self.lease.replaced else 0.0
+        )
         if self._newcomers is not None:
             self._newcomers.start()
 
     def attach(self, roster: Roster, slack: int) -> None:
         """After `meet`: let work decide who yields, if this worker and its peers keep a history."""
-        if self._history is not None and self._side is not None:
-            me = self._bus.worker
-            roster.arbiter = Arbiter(me, roster.table, self._history, self._side, slack, self._lease_s, time.monotonic)
-            roster.publish_side = self.lease.show_side
-        elif self._history is not None:
-            self._log(NO_HISTORY)
+        roster.arbiter = self._arrival.arbiter(roster.table, slack, self._lease_s, self._log)
+        if roster.arbiter is not None:
+            roster.growth, roster.publish_side = roster.arbiter.history.growth, self.lease.show_side
         self.lease.side = roster.side
-
-    def _own_side(self) -> Side | None:
-        if self._history is None or self._side is not None:
-            return self._side
-        return Side(
-            {self._bus.worker: self._bus.incarnation},
-            self._history.identity,
-            self._history.work,
-            is_young=time.monotonic() < self._history.young_until,
-            may_replay=self._may_replay and time.monotonic() < self._replays_until,
-        )
-
-    def _enter(self, members: Mapping[int, str], step: int, source: Side | None, origin: str = "") -> None:
-        """Adopt the history of `source` as of a step, or with None begin a new one."""
-        if (history := self._history) is None:
-            return
-        self._before = history.identity, history.work, history.young_until
-        members = {**members, self._bus.worker: self._bus.incarnation}
-        # An incarnation is random, and all who start together know the same ones.
-        origin = origin or hashlib.sha256(repr(sorted(members.items())).encode()).hexdigest()[:12]
-        source = source or Side({}, origin, is_young=True)
-        if not source.is_young or source.history != history.identity:
-            history.young_until = time.monotonic() + (YOUNG_S if source.is_young else 0.0)
-        history.identity, history.work = source.history, source.work
-        self._side = Side(
-            members, source.history, source.work, step, source.pace, is_young=source.is_young, origin=origin
-        )
 
     def wait_for_peers_to_start(self) -> None:
         """Wait until the peers have started too, which needs this worker's lease. Call it before `close`."""
@@ -264,9 +228,8 @@ class Rendezvous:
         if self._newcomers is not None:
             self._newcomers.close()
         self.lease.close()
-        if self._history is not None and self._before is not None and self.lease.is_joining:
-            # The join has failed, so this worker still has its own model.
-            self._history.identity, self._history.work, self._history.young_until = self._before
+        if self.lease.is_joining:
+            self._arrival.undo()
 
     def meet(self, checkpoints: list[int], followed: dict[int, tuple[str, int]]) -> Start:
         """Wait for the peers, check that they run the same experiment, and decide how to start.
@@ -318,13 +281,16 @@ class Rendezvous:
             self._check_run_keys(1 + len(present), is_timed_out)
             if any(peer not in self._unplanned or any(agreeing[peer][1]) or present[peer].step for peer in present):
                 self.member_seen_at = time.monotonic()
-            self._sides = arrival.sides_of(present)
+            self._arrival.note(present)
             start = self._try_join(checkpoints, followed, present)
             if start is None and not self._check_mismatched(leases, {self._bus.worker, *present}, is_timed_out):
                 start = self._begin(checkpoints, leases, agreeing, is_timed_out)
             if start is not None:
                 return start
-            if not self._heard <= heard or self._broken_link:
+            is_cut_off = (
+                self._arrival.silent and self._begin_with is None and time.monotonic() < self.awaits_links_until
+            )
+            if not self._heard <= heard or self._arrival.broken_link or is_cut_off:
                 deadline = time.monotonic() + self._timeout_s
                 heard = self._heard
             now = time.monotonic()
@@ -332,8 +298,10 @@ class Rendezvous:
             self._check_failed(leases, missing)
             if now >= deadline and self._begin_with is None:
                 raise self._absent_error(leases, missing)
-            if now >= next_log_at and self._broken_link:
-                self._log(f"the others are training, but {self._broken_link}; this worker joins when that is repaired")
+            if now >= next_log_at and self._arrival.broken_link:
+                self._log(
+                    f"the others are training, but {self._arrival.broken_link}; this worker joins when that is repaired"
+                )
                 log_interval_s = min(2 * log_interval_s, MAX_LOG_INTERVAL_S)
                 next_log_at = now + log_interval_s
             if now >= next_log_at and (missing or self._unaware_peers(leases) or self._unreported_workers()):
@@ -396,32 +364,23 @@ class Rendezvous:
             for peer, lease in present.items()
             if lease.phase == "training" and self._is_beating(lease) and lease.seen.get(me) != own_incarnation
         }
-        self._broken_link = ""
-        replaced, ours = self.lease.replaced, self._own_side()
-        sides = {peer: side for peer, side in self._sides.items() if peer in training_peers}
+        replaced, arrival = self.lease.replaced, self._arrival
         if replaced is not None and self._can_replay(replaced, checkpoints, followed, training_peers):
             step = checkpoints[-1] if checkpoints else 0
             seen = {peer: lease.incarnation for peer, lease in training_peers.items()}
-            if ours is not None:
-                theirs = next(iter(sides.values()), ours)
-                self._enter(seen, step, replace(theirs, work=ours.work), theirs.origin)
+            arrival.replay(seen, step)
             self.lease.show(phase="training", step=step, since=replaced.since, seen=seen)
             return Start("replay", step, seen)
         if not training_peers:
             return None
 
-        if self._history is not None and ours is not None and sides:
-            top = arrival.strongest(sides)
-            if checkpoints and arrival.outranks(me, ours, top, sides[top]):
+        if (top := arrival.strongest(training_peers)) is not None:
+            if checkpoints and arrival.outranks(top):
                 # A lease that was written before this worker came may lack the peer's latest work.
                 is_current = present[top].beat != self._beats[top][1]
                 return self._start_together(checkpoints[-1], {}) if is_current else None
-            members = sides[top].members
-            self._broken_link = arrival.broken_link(me, members, self._sides, self._silent)
-            self._history.is_left_out = bool(self._broken_link)
-            if self._broken_link:
+            if (members := arrival.join(top)) is None:
                 return None
-            self._enter(members, sides[top].step, sides[top], sides[top].origin)
             training_peers = {peer: one for peer, one in training_peers.items() if members.get(peer) == one.incarnation}
         helper = max(training_peers, key=lambda peer: (training_peers[peer].step, -peer))
         self.lease.show(phase="joining", step=0)
@@ -429,23 +388,6 @@ class Rendezvous:
         term = max(lease.term for lease in training_peers.values())
         seen = {peer: lease.incarnation for peer, lease in present.items()}
         return Start("join", 0, seen, helper, furthest, term, self._peer_infos)
-
-    def _sides_with(self, peers: Collection[int]) -> dict[int, Side]:
-        """The sides of this worker and these peers; empty unless all have one."""
-        if (ours := self._own_side()) is None or not self._sides.keys() >= set(peers):
-            return {}
-        return {peer: self._sides[peer] for peer in peers} | {self._bus.worker: ours}
-
-    def _check_histories(self, peers: Collection[int]) -> None:
-        """Raise DisagreementError if a waiting peer has a checkpoint of another history, and this worker must stop."""
-        me = self._bus.worker
-        sides = {worker: side for worker, side in self._sides_with(peers).items() if not side.is_young}
-        if me not in sides:
-            return
-        for peer in sides if self._begin_with is None else [arrival.strongest(sides)]:
-            if are_foreign(sides[me], sides[peer]):
-                time.sleep(SEEN_S)
-                raise foreign_error(me, sides[me], peer, sides[peer])
 
     def _begin(
         self,
@@ -472,7 +414,9 @@ class Rendezvous:
             phase="ready" if len(present) == len(self._peers) else "waiting", seen=seen, common=sorted(common)
         )
         self._heard = self.lease.merge_heartbeats(aware.values())
-        self._check_histories(aware)
+        if error := self._arrival.foreign(aware, needs_all=self._begin_with is None):
+            time.sleep(SEEN_S)
+            raise error
         is_complete = len(aware) == len(self._peers) and not self._unreported_workers()
         if self._begin_with is not None:
             is_enough = is_timed_out and len(aware) == len(present) and len(self._heard) >= self._begin_with
@@ -497,10 +441,7 @@ class Rendezvous:
         return self._start_together(own_step, {peer: seen[peer] for peer in present if steps[peer] == own_step})
 
     def _start_together(self, step: int, seen: dict[int, str]) -> Start:
-        if sides := self._sides_with(seen):
-            me = self._bus.worker, self._bus.incarnation
-            origin = max(side.origin for side in sides.values() if me in side.members.items())
-            self._enter(seen, step, sides[arrival.strongest(sides)] if step else None, origin)
+        self._arrival.begin(seen, step)
         self.lease.show(phase="training", step=step, since=step, seen=seen)
         self._started_with = seen
         self._started_at = time.monotonic()
@@ -528,8 +469,7 @@ class Rendezvous:
     ) -> Start | None:
         """Start at the recent checkpoint step that most workers have; only the lowest-numbered of them decides."""
         held = {peer: agreeing[peer][1] or [0] for peer in aware} | {self._bus.worker: checkpoints or [0]}
-        if sides := self._sides_with(aware):
-            held = arrival.without_weaker(held, sides)
+        held = self._arrival.without_weaker(held)
         oldest = max(map(max, held.values())) - self._checkpoint_lag
         recent = {step for steps in held.values() for step in steps if step >= oldest}
         chosen = max(recent, key=lambda step: (sum(step in steps for steps in held.values()), step))
@@ -616,7 +556,7 @@ class Rendezvous:
 
     def _read_leases(self) -> dict[int, Lease | None]:
         polled = poll_leases(self._bus, self._peers)
-        self._silent = set(self._peers) - polled.keys()
+        self._arrival.silent = set(self._peers) - polled.keys()
         # A dead run's lease remains for a while after its worker has exited.
         live = {peer: lease for peer, lease in polled.items() if lease is not None and not is_dead(lease)}
         return {peer: live.get(peer) for peer in self._peers}

@@ -102,7 +102,8 @@ class Roster:
         sent_at: when each peer sent the message that is arriving from it, as its reader thread estimates.
         stop_at: the step after which the run stops; None to run to the end.
         moved_bytes: returns the bytes that this worker has read and written; the session sets it.
-        on_lease: called with each lease that a reader thread finds, before the peer's record changes.
+        growth: measures this worker's terms, if its peers can judge them.
+        diverging: how many terms were left out because their worker had diverged.
     """
 
     def __init__(
@@ -121,7 +122,7 @@ class Roster:
         self.sent_at: dict[int, float] = {}
         self.stop_at: int | None = None
         self.moved_bytes: Callable[[], int] = lambda: 0
-        self.on_lease: Callable[[int, Lease], None] = lambda number, lease: None
+        self.growth, self.diverging = Growth(), 0
         self._options = options
         self._log = log
         self._now = now
@@ -212,7 +213,6 @@ class Roster:
         with self.lock:
             for number, lease in leases.items():
                 if lease is not None:
-                    self.on_lease(number, lease)
                     self._hung = self._hung | {number} if lease.phase == "hung" else self._hung - {number}
                     shown = lease.incarnation, lease.transfers
                     if lease.transfers and self._transfers.get(number) != shown:
@@ -226,7 +226,7 @@ class Roster:
         with self.lock:
             if self.arbiter and any(lease is not None and lease.side is None for lease in leases.values()):
                 self._log(NO_HISTORY)
-                self.arbiter = None
+                self.arbiter, self.growth = None, Growth()
             if self.arbiter is None:
                 return
             self.arbiter.silent -= leases.keys()
@@ -268,10 +268,12 @@ class Roster:
         """When a peer's transfer was noted, or its lease last showed progress, if that transfer has not ended."""
         return self._transferred_at.get(number, -math.inf)
 
-    def leave(self, number: int, last: int) -> None:
+    def leave(self, number: int, last: int, incarnation: str | None = None) -> None:
         """Record that a peer has said goodbye after its round `last`."""
         with self.lock:
             peer = self.peers[number]
+            if peer.incarnation and incarnation not in (None, peer.incarnation):
+                return
             should_log = self.table.move(number, peer.incarnation, State.LEFT)
             peer.last = last if peer.state is State.LEFT else None
             self._returning.pop(number, None)
@@ -335,18 +337,13 @@ class Roster:
             if self.arbiter is not None:
                 self.arbiter.note_round(step, work)
 
-    @property
-    def growth(self) -> Growth:
-        """Measures this worker's terms, if all workers can judge them."""
-        arbiter = self.arbiter
-        return Growth() if arbiter is None else arbiter.history.growth
-
     def leave_out(self, worker: int, round: int, measures: Mapping[int, Measure]) -> list[int]:
         """Return the peers that have diverged in a round. Raises PeersError if `worker`, which is this one, has."""
         found = diverged(measures)
         if worker in found:
             raise self.growth.error(round, measures)
         for number in found:
+            self.diverging += 1
             self._log(f"round {round}: the training of worker {number} has diverged; left out")
         return found
 

@@ -196,6 +196,8 @@ class Session:
             screen: the update filter.
             dropped: the caller's additional counts of unused messages, by reason.
         """
+        if self._roster.diverging:
+            dropped += ({"diverging": self._roster.diverging},)
         return {
             "sent_bytes": self._bus.sent_bytes,
             "received_bytes": self._bus.received_bytes,

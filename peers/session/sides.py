@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -77,6 +77,12 @@ def foreign_error(worker: int, ours: Side, peer: int, theirs: Side) -> Disagreem
         f"worker {peer} has {theirs.history} (work {theirs.work:.0f}); rename one run, or move this worker's "
         "checkpoints away to join the other"
     )
+
+
+def check_size(ours: Collection[int], theirs: Collection[int]) -> None:
+    """In a study no site's claim of work is trusted: the smaller side of an all-reduce gets LeaseExpiredError."""
+    if (-len(theirs), sorted(theirs)) < (-len(ours), sorted(ours)):
+        raise LeaseExpiredError(f"workers {', '.join(map(str, theirs))} have continued without this one")
 
 
 class Arbiter:

@@ -63,15 +63,20 @@ def diverged(measures: Mapping[int, Measure]) -> list[int]:
 
 
 class DivergedError(LeaseExpiredError):
-    """This worker must replace its weights by a peer's."""
+    """This worker must replace its weights by a peer's, because its term of `round` has diverged."""
+
+    def __init__(self, message: str = "", round: int = 0):
+        super().__init__(message)
+        self.round = round
 
 
 class Growth:
-    """One worker's usual norms. A `limit` of 0 turns the check off."""
+    """One worker's usual norms. A `limit` of 0 turns the check off; that of early terms needs `starts_alike`."""
 
-    def __init__(self, limit: float = 0.0):
-        self.limit = limit
+    def __init__(self, limit: float = 0.0, starts_alike: bool = True):
+        self.limit, self._starts_alike = limit, starts_alike
         self._usual: dict[Slice, float] = {}
+        self._before_rise: dict[Slice, float] = {}
         self._resets = self._calm_rounds = 0
 
     def measure(self, span: Slice, norm: float, work: float = 1.0) -> Measure:
@@ -81,18 +86,22 @@ class Growth:
         norm = min(norm / math.sqrt(max(1.0, work)), MAX_WEIGHT)
         usual = self._usual.get(span)
         self._usual[span] = norm if usual is None else min(max(usual, norm), MAX_RISE * usual)
+        self._before_rise = {} if usual is None else {span: usual}
         self._calm_rounds += 1
         growth = 0.0 if usual is None else norm / usual / self.limit / (1 + FEW_VALUES / span.size)
-        return Measure(norm, growth, is_early=usual is None or self._calm_rounds <= EARLY_TERMS)
+        return Measure(norm, growth, self._starts_alike and (usual is None or self._calm_rounds <= EARLY_TERMS))
+
+    def note_diverged(self, measures: Mapping[int, Measure]) -> None:
+        """A term that has diverged must not become the usual one, also if it was the first."""
+        most = EARLY_APART * min(one.norm for one in measures.values() if one.norm > 0)
+        self._usual = {span: norm for span, norm in (self._usual | self._before_rise).items() if norm < most}
+        self._resets = 1 + (self._resets if self._calm_rounds < CALM_ROUNDS else 0)
+        self._calm_rounds = 0
 
     def error(self, round: int, measures: Mapping[int, Measure]) -> PeersError:
         """Record that this worker has diverged, and return what ends its incarnation."""
-        # A first term that has diverged must not become the usual one.
-        most = EARLY_APART * min(one.norm for one in measures.values() if one.norm > 0)
-        self._usual = {span: norm for span, norm in self._usual.items() if norm < most}
-        self._resets = 1 + (self._resets if self._calm_rounds < CALM_ROUNDS else 0)
-        self._calm_rounds = 0
+        self.note_diverged(measures)
         what = f"this worker's training has diverged in round {round}, and its update is left out"
         if self._resets < MAX_RESETS:
-            return DivergedError(what)
+            return DivergedError(what, round)
         return PeersError(f"{what}, for the {MAX_RESETS}th time; lower its learning rate, or check its data")

@@ -15,7 +15,6 @@ import numpy as np
 from degan.core.runtime.connect import fingerprint
 from peers.bus.redis.bus import RedisBus
 from peers.chaos.attacks import NAMES
-from peers.exchange.bound import Bound
 from peers.exchange.inbox import Inbox
 from peers.exchange.layout import ExchangeLayout
 from peers.options import Options
@@ -74,7 +73,7 @@ class Target:
     def __init__(self):
         self.layout: ExchangeLayout = make_layout(SIZE, parts=1)
         roster = Roster([1], Options())
-        self.inbox = Inbox(0, roster, Bound(roster, 2))
+        self.inbox = Inbox(0, roster)
         self._feed = Feed(self.layout, self.inbox)
         self._sequence = 0
         self.messages = [self._make(round) for round in range(1, 5)]

@@ -50,9 +50,8 @@ MUTANTS = (
     Mutant(
         "the last picture is drawn before the rest is exchanged",
         "degan/core/worker/loop.py",
-        "        mode.finish()\n        self._hand_over.give_final(step)\n",
-        "        monitor.show(step)\n        monitor.show = lambda step: None\n"
-        "        mode.finish()\n        self._hand_over.give_final(step)\n",
+        "        mode.finish()\n",
+        "        monitor.show(step)\n        monitor.show = lambda step: None\n        mode.finish()\n",
         LOOP + "test_the_files_of_a_run_and_what_they_show",
     ),
     Mutant(

@@ -27,13 +27,6 @@ MUTANTS = (
         "tests/peers/exchange/test_rules.py::test_how_many_entries_an_outbox_keeps",
     ),
     Mutant(
-        "a peer that is as far ahead as the bound allows is taken for one that has lost us",
-        "peers/exchange/exchange.py",
-        "options.slack + 2 + max_parts",
-        "options.slack + max_parts",
-        "tests/peers/exchange/test_rules.py::test_how_far_a_peer_may_be_ahead",
-    ),
-    Mutant(
         "feedbacks travel with the codec of batches",
         "degan/core/runtime/on_rounds/protocol.py",
         "answer_codec(self.settings, learner, rehearsal)",

@@ -50,8 +50,8 @@ MUTANTS = (
     Mutant(
         "all digests are equal",
         "peers/session/digests.py",
-        "sha256(values.data)",
-        "sha256()",
+        "np.ascontiguousarray(block).data",
+        "b''",
         f"{TESTS}test_a_worker_that_wakes_after_the_end_does_not_pass_its_model_off_as_joint",
     ),
 )

@@ -2,19 +2,36 @@
 
 import argparse
 import multiprocessing
+import signal
 import sys
 
 from tests.simulator.scenario import draw
 from tests.simulator.simulation import Simulation
 
+# A thread that blocks on something real, or never blocks, stops the virtual clock.
+MAX_WALL_S = 120
+
+
+def simulate(seed):
+    def interrupt(*_):
+        raise TimeoutError(f"no end after {MAX_WALL_S} real seconds")
+
+    signal.signal(signal.SIGALRM, interrupt)
+    signal.alarm(MAX_WALL_S)
+    try:
+        return Simulation(draw(seed)).run()
+    finally:
+        signal.alarm(0)
+
 
 def violation(seed):
     try:
-        Simulation(draw(seed)).run()
+        simulate(seed)
     except Exception as error:
         scenario = draw(seed)
         kinds = ", ".join(fault.kind for fault in scenario.faults)
-        return f"seed {seed} ({scenario.options['route']}; {kinds}): {(str(error) or repr(error)).splitlines()[0]}"
+        name, route = scenario.options.get("name", "Averaging"), scenario.options.get("route", "ring")
+        return f"seed {seed} ({name}, {route}; {kinds}): {(str(error) or repr(error)).splitlines()[0]}"
     return None
 
 
@@ -24,7 +41,7 @@ def main():
     parser.add_argument("stop", type=int, nargs="?")
     options = parser.parse_args()
     if options.stop is None:
-        print(draw(options.first), *Simulation(draw(options.first)).run().timeline, sep="\n")
+        print(draw(options.first), *simulate(options.first).timeline, sep="\n")
         return 0
 
     failures = 0

@@ -36,12 +36,16 @@ class Node(MemoryHub):
 
 
 class Network:
-    """`cuts` counts the faults on each pair of a client's host and a server's, and `down` those of each server."""
+    """`cuts` counts the faults on each pair of a client's host and a server's, and `down` those of each server.
+
+    `thin` has the bytes per second of each host whose links share one thin line.
+    """
 
     def __init__(self, scheduler, delay_s, bytes_per_s):
         self._scheduler, self._delay_s, self._bytes_per_s = scheduler, delay_s, bytes_per_s
         self._nodes, self._links, self._free_at = {}, {}, {}
         self.cuts, self.down = Counter(), Counter()
+        self.thin = {}
 
     def node(self, host):
         if host not in self._nodes:
@@ -66,6 +70,8 @@ class Network:
         if link not in self._links:
             self._links[link] = self._delay_s * draws.uniform(0.3, 1), self._bytes_per_s * draws.uniform(1, 3)
         delay_s, bytes_per_s = self._links[link]
+        if link[0] in self.thin:
+            link, bytes_per_s = link[0], self.thin[link[0]]
         self._free_at[link] = max(now, self._free_at.get(link, 0)) + size_bytes / bytes_per_s
         sleep(self._free_at[link] - now + delay_s + (LATE_S if draws.random() < LATE_CHANCE else 0))
 
@@ -84,12 +90,25 @@ class SimulatedBus:
     WRITES = ("publish", "trim", "send", "post", "put_chunks", "clear", "put_state", "delete_state", "mark_finished")
 
     def __init__(
-        self, network, run, worker, urls, incarnation, peers, later, connect_timeout_s, patience_s, guests=(), **_
+        self,
+        network,
+        run,
+        worker,
+        urls,
+        incarnation,
+        peers,
+        later,
+        connect_timeout_s,
+        patience_s,
+        needs_all,
+        guests=(),
+        **_,
     ):
         self._network, self._patience_s = network, patience_s
         self._hosts = [urlsplit(url).hostname for url in urls]
         self._home = self._hosts[worker]
-        network.await_node(self._home, connect_timeout_s)
+        for needed in (worker, *(peers if needs_all else ())):
+            network.await_node(self._hosts[needed], connect_timeout_s)
         self._own = MemoryBus(network.node(self._home), worker, (), incarnation)
         self._written_in = None
 
@@ -97,7 +116,7 @@ class SimulatedBus:
         for peer in (*peers, *later):
             groups.setdefault(peer if peer in guests else self._hosts[peer] or peer, []).append(peer)
         self.servers = tuple(map(tuple, groups.values()))
-        self._views = {}
+        self._views = {worker: self._own}
         for group in self.servers:
             self._views |= dict.fromkeys(group, network.node(self._hosts[group[0]]).bus(worker, group, incarnation))
         self.received_bytes = 0
@@ -141,7 +160,7 @@ class SimulatedBus:
         self._network.reach(self._hosts[peer]).claims[self.worker] = claim
 
     def locate(self, peer, url):
-        if peer in self._views:
+        if peer in self._views and peer != self.worker:
             self._hosts[peer] = urlsplit(url).hostname
             self._views[peer]._hub = self._network.node(self._hosts[peer])
 
@@ -169,16 +188,28 @@ class SimulatedBus:
     def receive(self, server, timeout_s):
         return self._read(self.servers[server][0], lambda view: view.receive(0, timeout_s))
 
-    def look(self, sought, *arguments):
+    def look(self, sought, *arguments, **_):
         return self._read(min(sought), lambda view: view.look(sought, *arguments))
 
     def get_state(self, peer, *arguments):
         return self._read(peer, lambda view: view.get_state(peer, *arguments))
 
+    def holds(self, peer, *arguments):
+        return self._read(peer, lambda view: view.holds(peer, *arguments))
+
+    def newest(self, peer, *arguments):
+        return self._read(peer, lambda view: view.newest(peer, *arguments))
+
+    def echo(self, peer, size_bytes):
+        self._network.reach(self._hosts[peer])
+        self._network.carry(self._hosts[peer], 2 * size_bytes)
+
     def fetch(self, peer, *arguments):
         return self._read(peer, lambda view: view.fetch(peer, *arguments))
 
     def stream(self, peer, *arguments):
+        # A worker also reads the final model of one that it does not follow.
+        self._views.setdefault(peer, self._network.node(self._hosts[peer]).bus(self.worker, (), self.incarnation))
         yield from self._read(peer, lambda view: list(view.stream(peer, *arguments)))
 
     def finished(self):
@@ -200,7 +231,7 @@ class SimulatedBus:
             yield answer
 
     def close(self):
-        for view in (self._own, *self._views.values()):
+        for view in self._views.values():
             view.close()
 
 

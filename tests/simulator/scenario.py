@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 PASS_S, LEASE_S, TIMEOUT_S = 2.0, 8.0, 10.0
+STALL_S = 3 * LEASE_S
 FAULTS = ("kill", "restart", "wipe", "suspend", "freeze", "hang", "empty", "cut", "partition")
 
 
@@ -22,7 +23,7 @@ class Fault(NamedTuple):
 @dataclass
 class Scenario:
     """Attributes:
-    options: for `Averaging`.
+    options: for `Averaging`, or with a `name` the mode of whole workers, which also take `bus`.
     step_s: how long a step takes on each planned host.
     last_round: where the run ends whatever the faults do; None to end once all have recovered.
     """
@@ -34,10 +35,50 @@ class Scenario:
     delay_s: float = 0.02
     bytes_per_s: float = 1e6
     last_round: int | None = None
+    bus: dict = field(default_factory=dict)
+    size: int = 12
 
     @property
-    def is_stream(self):
+    def has_workers(self):
+        return "name" in self.options
+
+    @property
+    def slack(self):
+        return self.options.get("slack", 0)
+
+    @property
+    def stall_s(self):
+        """After a partition of a graph, the side that is ahead waits until the other has caught up."""
+        return STALL_S if self.has_history else 5 * STALL_S
+
+    @property
+    def calm_at_s(self):
+        return max(fault.at_s + fault.seconds for fault in self.faults)
+
+    @property
+    def begins_with_two(self):
+        return "max_workers" in self.options or self.bus.get("begin_with") == 2
+
+    @property
+    def has_history(self):
+        return "graph" not in self.options
+
+    @property
+    def compares_weights(self):
+        if self.has_workers:
+            return self.has_history and self.options.get("exchange") != "gradients"
         return "parts" in self.options
+
+    @property
+    def ends_equal(self):
+        return (
+            self.compares_weights or not self.has_workers and (self.options["route"], self.slack) == ("all_reduce", 0)
+        )
+
+    def peers_of(self, worker):
+        if "graph" in self.options and worker is not None:
+            return {(worker + offset) % len(self.step_s) for offset in (-1, 1)}
+        return set(range(self.options.get("max_workers", len(self.step_s)))) - {worker}
 
 
 def draw(seed):
@@ -69,6 +110,28 @@ def draw(seed):
 
     step_s = tuple(draws.choice([0.4, 0.5, 0.5, 1.0]) for _ in range(workers))
     last_round = int(at_s / PASS_S) + draws.randint(1, 10) if draws.random() < 0.2 else None
-    return Scenario(
+    scenario = Scenario(
         options, step_s, faults, seed, draws.choice([0.001, 0.03, 0.15]), draws.choice([1e5, 1e8]), last_round
+    )
+    if "max_workers" not in options and workers <= 5 and draws.random() < 0.2:
+        scenario.options = _draw_mode(draws, options)
+        # Otherwise only three workers may lead, and the run keeps no history.
+        needs_all = (workers <= 3 or scenario.options.get("route") != "leader") and draws.random() < 0.5
+        scenario.bus = {} if needs_all else {"begin_with": draws.randint(1, 2)}
+    elif not options.keys() & {"parts", "max_workers"} and options["route"] == "direct" and workers > 3:
+        options["graph"] = "ring"
+    return scenario
+
+
+def _draw_mode(draws, options):
+    shared = {"codec": options["codec"].replace("int8", "float16"), "local_steps": 1}
+    exchange = {name: options.get(name, 1) for name in ("codec", "route", "slack", "parts")}
+    return draws.choice(
+        [
+            exchange | shared | {"name": "streaming_diloco"},
+            exchange | {"name": "partial_exchange", "exchange": draws.choice(["gradients", "parameters"])},
+            shared | {"name": "federated", "fraction": 1.0, "route": "leader"},
+            shared | {"name": "federated", "fraction": 1.0, "route": draws.choice(["leader", "all_reduce"])},
+            shared | {"name": "gossip", "graph": {"kind": "ring"}, "slack": options["slack"]},
+        ]
     )

@@ -293,7 +293,11 @@ class Local:
 
 
 STAND_INS = {
-    id(time): SimpleNamespace(monotonic=monotonic, sleep=sleep, time=lambda: EPOCH_S + current().scheduler.now),
+    id(time): SimpleNamespace(
+        monotonic=monotonic, perf_counter=monotonic, sleep=sleep, time=lambda: EPOCH_S + current().scheduler.now
+    ),
+    id(time.monotonic): monotonic,
+    id(time.sleep): sleep,
     id(threading): SimpleNamespace(
         Lock=Semaphore, RLock=RLock, Condition=Condition, Event=Event, Semaphore=Semaphore, Thread=Thread
     ),
@@ -315,6 +319,6 @@ def installed(*prefixes):
                 elif isinstance(value, threading.local):
                     patch.setattr(module, name, Local(type(value)))
                 elif inspect.isclass(value) and (defaults := getattr(value.__init__, "__defaults__", None)):
-                    clocked = tuple(monotonic if one is time.monotonic else one for one in defaults)
+                    clocked = tuple(STAND_INS.get(id(one), one) for one in defaults)
                     patch.setattr(value.__init__, "__defaults__", clocked)
         yield patch

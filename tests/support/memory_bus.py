@@ -361,6 +361,9 @@ class MemoryBus:
             self.received_bytes += sum(map(len, found.values()))
             return found
 
+    def echo(self, peer: int, size_bytes: int) -> None:
+        pass
+
     def refused(self) -> dict[str, int]:
         return {}
 

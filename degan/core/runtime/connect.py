@@ -94,6 +94,7 @@ def open_bus(
         # Every worker follows all, and no newcomer's node is needed at the start.
         peers = [peer for peer in range(settings.workers) if peer != worker]
         later = [peer for peer in range(settings.workers, settings.max_workers) if peer != worker]
+    guests = [] if directory is None else directory.guests()
     followed = None if peers is None else len(peers) + len(later)
 
     def check(url: str, client: Any, is_own: bool) -> None:
@@ -108,15 +109,17 @@ def open_bus(
         peers=tuple(peer for peer in range(settings.workers) if peer != worker) if peers is None else peers,
         later=later,
         connect_timeout_s=connect_timeout_s,
-        patience_s=max(settings.bus.lease_s, settings.connect_timeout_s),
+        # A guest moves to another Redis instead of waiting for its own.
+        patience_s=max(settings.bus.lease_s, 0 if worker in guests else settings.connect_timeout_s),
         full_patience_s=settings.bus.stall_timeout_s,
         log=log,
         may_take_over=may_take_over,
         access=access,
         run_key=run_key,
         admit=check,
-        needs_all=begin_with(settings) is None,
-        guests=() if directory is None else directory.guests(),
+        # A later incarnation checks no node: it must rejoin even if a peer's host has died meanwhile.
+        needs_all=begin_with(settings) is None and needs is not None,
+        guests=guests,
     )
     if settings.splits_one_dataset and not outgoing.sends("digest"):
         log("with noise, workers send no digest of their dataset, so they cannot check that they use the same data")

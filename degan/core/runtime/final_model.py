@@ -57,6 +57,7 @@ class Account(NamedTuple):
     unit: Unit | None = None
     epsilon: float | None = None
     attendance: str = ""
+    final: bytes = b""
 
 
 class OfferedModel(NamedTuple):
@@ -168,6 +169,17 @@ def vote(bus: Bus, settings: Experiment, board: str = BOARD) -> Vote:
 def leader_records(bus: Bus, settings: Experiment) -> list[str]:
     """The `Provenance.attendance` of each finished worker."""
     return [one.attendance for one in _provenances(_matching_marks(bus, settings).values())]
+
+
+def final_marks(bus: Bus, settings: Experiment) -> dict[int, bytes]:
+    """The `Provenance.final` of each finished worker."""
+    return {slot: one.provenance.final for slot, one in _matching_marks(bus, settings).items() if one.provenance}
+
+
+def take_from_worker(bus: Bus, settings: Experiment, learner: Learner, facts: dict[str, Any], worker: int) -> bool:
+    """Load the final model of one worker; returns whether it offers one."""
+    publishers = {slot: one for slot, one in marks(bus, settings).items() if slot == worker}
+    return bool(take_from(bus, settings, publishers, _layout(settings, learner, facts).fingerprint, learner, None))
 
 
 def mark(

@@ -38,6 +38,8 @@ Pattern = TypeVar("Pattern", bound="Exchange | Neighbours | LeaderRounds | Group
 
 # Smaller initial weights stay at the node, for a worker that starts again without its folder.
 KEPT_INITIAL_BYTES = 2**26
+# A worker that has lost its lease, such as a laptop that wakes, waits so many connect timeouts for its network.
+REJOIN_TIMEOUTS = 10
 
 
 def step_to_load(start: Start, checkpoints: list[int]) -> int:
@@ -65,8 +67,8 @@ class Meeting(Generic[Pattern]):
         is_awaited: whether peers wait for this worker's steps. If not, it continues after its lease has expired or its
             peers have finished.
         sum_of: creates this worker's side of a sum over all sites.
-        slack: for workers that share one model without a leader, their staleness bound. They keep a history, unless
-            they are the sites of a study, which have agreed to what a lease shows.
+        slack: for workers that share one model and follow all others, their staleness bound. They keep a history,
+            unless they are the sites of a study, which have agreed to what a lease shows.
     """
 
     def __init__(
@@ -138,6 +140,8 @@ class Meeting(Generic[Pattern]):
             also_agreed=undigested(agreed),
             history=None if slack is None or settings.seats else context.history,
         )
+        if not context.checks_nodes:
+            self.rendezvous.awaits_links_until += REJOIN_TIMEOUTS * options.timeout_s
 
     @property
     def lease(self) -> LeaseKeeper:

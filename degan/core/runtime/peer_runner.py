@@ -13,9 +13,7 @@ from degan.core.runtime.mode import Runner
 from degan.training.protocol import Counters, Vectors
 from peers.bus.interface import Bus
 from peers.types import MembershipView
-
-# The factor on `bus.norm_gate` from which a worker is also reset, and not only its update left out.
-DIVERGENCE_RATIO = 3
+from peers.vectors.divergence import Growth
 
 
 def connect(context: Context, peers: Sequence[int] | None = None, later: Sequence[int] = ()) -> Bus:
@@ -60,10 +58,11 @@ class PeerRunner(Runner, Generic[Pattern]):
     def bus(self) -> Bus:
         return self._bus
 
-    def watch_divergence(self, reduce: str) -> None:
+    def watch_divergence(self, reduce: str = "mean") -> Growth:
         """Leave out a worker that diverges, unless the aggregation is robust. An attacker does not measure itself."""
-        if self.context.history is not None and reduce == "mean" and not self.attack:
-            self.context.history.growth.limit = DIVERGENCE_RATIO * self._settings.bus.norm_gate
+        growth = Growth() if self.context.history is None else self.context.history.growth
+        growth.limit = self._settings.bus.divergence_limit if reduce in ("mean", "sum") and not self.attack else 0.0
+        return growth
 
     def take_over(self, vectors: Vectors, counters: Counters) -> None:
         """Load the state that a peer has sent to this joiner. Raises KeyError, ValueError."""

@@ -18,6 +18,7 @@ import torch
 from degan.core.runtime import final_average, final_model
 from degan.core.runtime.deployment import Deployment
 from degan.core.runtime.mode import Arrays, HasRounds, Mode
+from degan.core.runtime.peer_runner import PeerRunner
 from degan.core.worker.best_round import BestRound
 from degan.core.worker.hooks import Site
 from degan.core.worker.membership import Membership
@@ -44,7 +45,8 @@ class HandOver:
         best: BestRound,
         membership: Membership,
     ):
-        self._workload = site.workload
+        self._site, self._workload = site, site.workload
+        self._final = b""
         self._settings = site.workload.settings
         self._mode = mode
         self._deployment = deployment
@@ -56,19 +58,29 @@ class HandOver:
 
     # --- publishing ---------------------------------------------------------------------------
 
-    def give_final(self, step: int) -> None:
-        """After the last step, publish this worker's part of the result and its finish mark."""
+    def give_final(self, step: int, save_yielded: Callable[[int], None]) -> str:
+        """After the last step, publish this worker's part of the result and its finish mark; see `JointCheck.run`."""
+        from degan.core.worker import joint_check
+
         mode = self._mode
         settings = self._settings
-        self._agree_on_average(step)
-        if mode.ends_alike:
+
+        def publish(final: bytes = b"") -> None:
+            self._final = final
             saved = mode.state()[0] if settings.mode.traits.has_noise else {}
             self._publish_final(step, saved, is_needed=mode.is_first() or not mode.is_shared)
+
+        self._agree_on_average(step)
+        if isinstance(mode, PeerRunner) and not mode.attack and joint_check.applies(settings):
+            return joint_check.JointCheck(self._site, mode, step, publish).run(save_yielded)
+        if mode.ends_alike:
+            publish()
         elif mode.bus is not None and self._workload.outgoing.sends("final"):
             with self._logging_bus_errors(
                 "the organiser did not receive this site's model; repeat the command to send it"
             ):
                 self._publish_site_model(mode.bus)
+        return ""
 
     def publish_best(self, step: int, is_needed: bool = False, is_taken: bool = False) -> None:
         """Publish the best round's model, unless it is the final one, and list both in the finish mark.
@@ -219,7 +231,7 @@ class HandOver:
             final_model.mark_fetched(bus, self._settings, self._workload.facts, models, self._account(), ttl_s)
 
     def _account(self) -> final_model.Account:
-        return final_model.Account(attendance=self._membership.leader_record)
+        return final_model.Account(attendance=self._membership.leader_record, final=self._final)
 
     # --- the models ---------------------------------------------------------------------------
 

@@ -18,6 +18,7 @@ from typing import Any
 import degan.settings
 from degan.core.runtime.checkpoint_lag import saves_each_evaluation
 from degan.core.runtime.mode import DesertedError, HasRounds, Mode
+from degan.core.runtime.peer_runner import PeerRunner
 from degan.core.worker import describe
 from degan.core.worker.best_round import BestRound
 from degan.core.worker.hooks import Site
@@ -41,6 +42,7 @@ from degan.utils.command_names import resume_option
 from peers.bus.interface import Bus
 from peers.errors import AbsentError, BusError, LeaseExpiredError, OutrankedError, StalledError
 from peers.session import activity, timesheet
+from peers.vectors.divergence import DivergedError
 
 
 class Loop:
@@ -138,6 +140,9 @@ class Loop:
         except (BusError, LeaseExpiredError) as error:
             if isinstance(error, OutrankedError):
                 self._save_yielded(error.step)
+            if isinstance(error, DivergedError) and isinstance(self._mode, PeerRunner):
+                self._checkpoints.forget_after((error.round - 1) // self._mode.rounds_per_step)
+                self._workload.learner.note_diverged()
             has_result = self._mode.ends_alike and self._settings.bus.keep_result_h
             if isinstance(error, LeaseExpiredError) and not has_result and self._mode.company().has_finished:
                 self.has_left = True
@@ -242,7 +247,7 @@ class Loop:
         mode = self._mode
         monitor = self._monitor
         mode.finish()
-        self._hand_over.give_final(step)
+        difference = self._hand_over.give_final(step, self._save_yielded)
         if step < self._settings.run.steps:
             # The round was evaluated, but the final exchange may have changed the model since.
             monitor.evaluate_early_end(step)
@@ -254,6 +259,8 @@ class Loop:
             self._save(step)
         self._best.end()
         self._hand_over.publish_best(step)
+        if difference:
+            raise IsolatedError(difference)
         self._log(f"finished after {step} {self._settings.unit}s and {self._trained_s:.1f} s")
         return step
 

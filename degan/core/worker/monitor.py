@@ -121,7 +121,8 @@ class Monitor:
         """Start the first interval of statistics after `step`."""
         self._since = step
         activity.current().timesheet.take()
-        self._interval_timers = self._timers(trained_s, self._mode.stats())
+        stats = self._mode.stats()
+        self._interval_timers, self._void_rounds = self._timers(trained_s, stats), stats.get("void_rounds", 0)
         self._initial_totals = trained_s, self._workload.wait_s, self._workload.drawn
 
     def note_step(self, step: int, losses: dict[str, float], company: MembershipView) -> None:
@@ -141,6 +142,10 @@ class Monitor:
             name: (total - self._interval_timers[name]) / (step - self._since) for name, total in seconds.items()
         }
         spent_s = activity.current().timesheet.take()
+        # The steps of a void round have not entered the model.
+        before, self._void_rounds = self._void_rounds, stats.get("void_rounds", 0)
+        spent_s["void"] = spent_s[timesheet.TRAINING] * min(1.0, (self._void_rounds - before) / (step - self._since))
+        spent_s[timesheet.TRAINING] -= spent_s["void"]
         record["exchange_s"] = spent_s.get(timesheet.EXCHANGE, 0.0) / (step - self._since)
         record["spent_s"] = {entry: rounded for entry, total in spent_s.items() if (rounded := round(total, 6))}
         if isinstance(self._mode, Runner) and (training := self._mode.driver.training).time_s is not None:

@@ -75,6 +75,9 @@ class KeptState:
     def __init__(self, keep: Any, device: torch.device):
         self.objects = as_list(keep)
         self._device = device
+        self._began_empty = [
+            one for one in self.objects if isinstance(one, torch.optim.Optimizer) and not getattr(one, "state", True)
+        ]
         for obj in self.objects:
             has_state = hasattr(obj, "state_dict") and hasattr(obj, "load_state_dict")
             if not has_state and not isinstance(obj, torch.Generator | np.random.Generator):
@@ -125,6 +128,11 @@ class KeptState:
         np.random.set_state(numpy)
         for generator, state in zip(generators_of(self._device), torch_states, strict=False):
             generator.set_state(state)
+
+    def reset_optimisers(self) -> None:
+        """Clear the state of the optimisers that began without one; the others could not make it again."""
+        for optimiser in self._began_empty:
+            optimiser.state.clear()
 
     def reseed(self, secret: int) -> None:
         """Reseed the global generators and any in `keep`, so that only the secret's holder can predict them."""

@@ -174,6 +174,7 @@ class ScriptLearner(SharedWeights):
 
     Attributes:
         keep_initial: receives the shared tensors with which the run has begun.
+        has_diverged: whether the script's optimisers must be reset before its next pass.
 
     Raises:
         UsageError: a shared value is not finite.
@@ -183,11 +184,15 @@ class ScriptLearner(SharedWeights):
         super().__init__(tensors.layout)
         self.tensors, self.samples, self.own_pass, self._is_alone = tensors, samples, own_pass, is_alone
         self.keep_initial: Callable[[State], None] = lambda tensors: None
+        self.has_diverged = False
         self.pull()
 
     @property
     def facts(self) -> dict[str, Any]:
         return super().facts | (self.carried.facts if self.carried else {})
+
+    def note_diverged(self) -> None:
+        self.has_diverged = True
 
     def note_initial(self) -> None:
         if not self._is_alone:

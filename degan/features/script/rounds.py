@@ -165,10 +165,13 @@ class WorkerRounds(Rounds):
                 self._kept.load(self._ranks.select_own(restored))
                 state = LoopState(*self._ranks.tell(self.site.loop_state if self.site else None))
                 self.schedules.resume(state.done, state.counts)
+            if self._ranks.tell(self.site is not None and self.site.learner.has_diverged):
+                self._kept.reset_optimisers()
             if self._carried is not None and (received := self._ranks.tell(self._carried.received)) is not None:
                 self._carried.load(received)
             # After `keep`, which may hold this site's own EMA.
             if self.site is not None:
+                self.site.learner.has_diverged = False
                 self.site.learner.push()
             self._ranks.share(self._tensors.now(), self._mutable_names)
             if restored or not has_trained:

@@ -77,6 +77,8 @@ class SecureProtocol(RoundProtocol):
         sum_of = functools.partial(MaskedSumOverSites, lambda: self._sites)
         roles = functools.partial(self._roles, keyring, context.learner)
         peer_info = peer_info_of(keyring)
+        if not self.settings.has_epsilon:
+            context.log("a secure sum hides each update, so a site whose training diverges cannot be left out")
         if self._noise is not None:
             peer_info[NOISE] = self._noise.noise_identity()
             keyring.least = self.settings.workers

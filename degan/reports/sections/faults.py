@@ -10,7 +10,7 @@ from degan.reports.labels import Labels
 from degan.reports.matrix import Matrix
 from degan.reports.text import count, many
 from degan.settings.seats import with_seat_names
-from degan.storage.runs import facts, state
+from degan.storage.runs import facts, final_weights, state
 from degan.storage.runs.events import hangs_of
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import WorkerRecord
@@ -36,6 +36,8 @@ def section(run: Run) -> list[Block]:
 
 def fault_sentences(run: Run) -> Iterator[str]:
     """Yield a sentence for each worker fault, lost peer and void round."""
+    if difference := final_weights.disagreement(run.folder):
+        yield f"There is no joint model: {difference}."
     reached = facts.steps(run) or 0
     behind = facts.lagging_workers(run)
     present = [worker for worker in run.workers.values() if worker.number not in run.absent]
@@ -57,7 +59,9 @@ def fault_sentences(run: Run) -> Iterator[str]:
     for seen, by in observers.items():
         yield f"{labels.names(by)} saw {seen}."
     if void := facts.void_rounds(run):
-        yield f"{many(void, 'round')} had no effect: too few {labels.worker}s answered in time."
+        is_stream = run.experiment is not None and run.experiment.mode.traits.streams
+        why = "the shared weights differed" if is_stream else f"too few {labels.worker}s answered in time"
+        yield f"{many(void, 'round')} had no effect: {why}."
 
 
 def _events(run: Run) -> Table | None:

@@ -11,6 +11,8 @@ from degan.settings.schema.base import Added, Name, Natural, Positive, Private, 
 
 # As `peers.types.MAX_SEATS`; importing that would load NumPy into every command.
 MAX_SEATS = 256
+# A stream pauses at a death for as long as the lease outlasts its slack, and nobody waits for a rejoin.
+STREAM_LEASE_S = 10.0
 
 
 class Bus(Settings, frozen=True):
@@ -21,7 +23,8 @@ class Bus(Settings, frozen=True):
     """
 
     lease_s: Annotated[float, msgspec.Meta(ge=1, le=1e6)] = 30.0
-    """How long a lease lasts. When it expires, the other workers continue without its worker."""
+    """How long a lease lasts. When it expires, the other workers continue without its worker. For
+    `streaming_diloco` in a script or by the clock, the default is 10, except in a study."""
     replay_bytes: Natural | None = None
     """The most bytes of a worker's past rounds that its Redis keeps, so that a restarted peer can replay them from its
     checkpoint. Without a value: 512 MiB where slack is 0, else 64 MiB."""
@@ -58,6 +61,9 @@ class Bus(Settings, frozen=True):
     max_workers: Added[Annotated[int, msgspec.Meta(ge=2, le=MAX_SEATS)] | None] = None
     """How many worker numbers the run can give out, those of `peers` included. With it,
     [workers that were not planned](newcomers.md) can join, and `begin_with` defaults to 2."""
+    divergence_limit: Private[Weight] = 30.0
+    """A worker whose update grows this many times, far beyond the others', is left out and reset. 0 disables the check.
+    See [Divergence](reliability.md#divergence)."""
 
     def share_of(self, worker: int) -> float:
         """A worker's share of the chunks. A list has none for a worker that was not planned, which gets 1."""
@@ -85,6 +91,8 @@ class Bus(Settings, frozen=True):
             raise SettingsError(
                 f"bus.share: expected a share for each of the {workers} workers, found {len(self.share)}"
             )
+        if 0 < self.divergence_limit < 1:
+            raise SettingsError("bus.divergence_limit: a value below 1 is no growth; use 1 or more, or 0 for no check")
         if 0 < self.norm_gate < 1:
             raise SettingsError(
                 "bus.norm_gate: a value below 1 would reject normal updates; use 1 or more, or 0 to disable the filter"

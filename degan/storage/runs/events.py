@@ -7,6 +7,7 @@
 | a worker's | failed | why | it has ended with an error |
 | a worker's | activity | activity, done, part | an `evaluation`, its `baseline` or a `hang`, until the next event |
 | a worker's | warning | why | a script's worker has warned |
+| a worker's | weights | see `final_weights` | the digest with which it has finished |
 | the launcher's | lost | worker | it was killed, or ended alone; the others are not stopped |
 | the launcher's | failed | worker, why | it is the cause of the run's exit code |
 | the launcher's | stopped | worker | it was ended on request, before it could save |
@@ -85,7 +86,7 @@ class ActivityTracker:
         self.part = str(line.get("part", ""))
 
 
-def _read(folder: Path, ignored: tuple[str, ...] = ("activity", "warning")) -> list[LifecycleEvent] | None:
+def _read(folder: Path, ignored: tuple[str, ...] = ("activity", "warning", "weights")) -> list[LifecycleEvent] | None:
     try:
         lines = read_lines(folder / EVENTS)
     except OSError:

@@ -27,7 +27,7 @@ from degan.storage.runs.records import Records, SeriesPoint, Sum, WorkerRecord, 
 
 # The entries of `spent_s` that name no peer: work, and the causes of waiting. `peers.session.timesheet` writes them.
 WORK = "training", "exchange", "evaluation"
-CAUSES, OTHER = ("link", "upload", "leader", "quorum"), "other"
+CAUSES, OTHER = ("link", "upload", "leader", "quorum", "void"), "other"
 # The current rate is computed over this many of a worker's log records.
 RATE_WINDOW = 10
 # If a worker has more events of one kind, its time is divided into this many intervals with one event each.

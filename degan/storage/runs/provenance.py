@@ -77,6 +77,7 @@ class Provenance(msgspec.Struct, frozen=True, omit_defaults=True):
         epsilon: what its ledger has charged for these sums; None in the mark of an earlier release.
         attendance: the packed `degan.storage.runs.leader_record.LeaderRecord`; "" if it has none.
         rates: the digest of the settings that the other digests omit; "" in a record of degan 0.4.0 or earlier.
+        final: the packed `peers.session.digests.Mark`; empty in a run without a history, such as a study.
     """
 
     experiment: str
@@ -89,6 +90,7 @@ class Provenance(msgspec.Struct, frozen=True, omit_defaults=True):
     epsilon: Annotated[float, msgspec.Meta(ge=0)] | None = None
     attendance: str = ""
     rates: str = ""
+    final: bytes = b""
 
     def is_of(self, current: Provenance) -> bool:
         """Whether this result belongs to the experiment of `current`."""

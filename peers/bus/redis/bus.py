@@ -414,6 +414,11 @@ class RedisBus:
                     return msgspec.structs.replace(lease, side=side)
         return lease
 
+    def echo(self, peer: int, size_bytes: int) -> None:
+        reader = self._reader_of[peer]
+        with as_bus_errors(reader.client, reader.name):
+            reader.client.execute_command("PING", bytes(size_bytes))
+
     def get_state(self, peer: int, incarnation: str, names: Sequence[str]) -> dict[str, bytes]:
         key = self._keys.state(peer, incarnation)
         reader = self._reader_of[peer]

@@ -4,7 +4,9 @@ import random
 
 import pytest
 
-from peers.all_reduce.agreement import Agreement, Ballot, Decision, Operation, Vote, is_outranked
+from peers.all_reduce.agreement import Agreement, Ballot, Decision, Operation, Vote
+from peers.errors import LeaseExpiredError
+from peers.session.sides import check_size
 
 OPERATION = Operation(7)
 
@@ -99,4 +101,6 @@ def test_a_decision_of_a_peer_is_adopted_after_the_view_has_shrunk():
 
 @pytest.mark.parametrize(("weaker", "stronger"), [([0], [1, 2]), ([1, 2], [0, 3]), ([1], [0])])
 def test_the_larger_side_stays_or_the_one_with_the_lower_numbers(weaker, stronger):
-    assert is_outranked(weaker, stronger) and not is_outranked(stronger, weaker)
+    check_size(stronger, weaker)
+    with pytest.raises(LeaseExpiredError):
+        check_size(weaker, stronger)

@@ -28,14 +28,14 @@ class Time:
         return self.now_s
 
 
-def begin(slack=0, peers=(1, 2), lead=None, min_peers=0, **more):
+def begin(slack=0, peers=(1, 2), min_peers=0, **more):
     """A bound whose peers all take part, with its roster, and the lines of the log."""
     lines = []
     roster = Roster(peers, Options(stall_timeout_s=100.0, min_peers=min_peers), lines.append, **more)
     for peer in peers:
         roster.admit(peer, 0)
     lines.clear()
-    return Bound(roster, slack, lead, min_peers), roster, lines
+    return Bound(roster, slack), roster, lines
 
 
 def test_a_wait_ends_when_the_last_clock_arrives():
@@ -114,7 +114,7 @@ def test_a_peer_that_returns_stands_where_it_stood():
 
 
 def test_a_worker_that_finds_the_others_too_far_ahead_has_been_dropped():
-    bound, roster, _ = begin(slack=2, lead=10)
+    bound, roster, _ = begin(slack=2)
     roster.note(1, 15)
     roster.note(2, 15)
     # The others may be that far ahead during the replay after a restart.
@@ -253,7 +253,7 @@ def test_a_peer_that_never_came_is_not_lost():
     assert roster.company(9) == MembershipView((1,), (), False)
 
 
-# --- minorities and replays -------------------------------------------------------------------------
+# --- minorities -------------------------------------------------------------------------------------
 
 
 class Waits(Exception):
@@ -274,49 +274,16 @@ def waits(bound, roster, round):
 
 
 def test_the_bound_is_in_rounds():
-    bound, roster, _ = begin(slack=3, peers=(1, 2, 3), lead=3 + 2 + 1)
+    bound, roster, _ = begin(slack=3, peers=(1, 2, 3))
     assert not waits(bound, roster, 3) and waits(bound, roster, 4)
 
 
 def test_a_minority_waits():
-    bound, roster, _ = begin(slack=3, peers=(1, 2, 3), lead=3 + 2 + 1, min_peers=2)
+    bound, roster, _ = begin(slack=3, peers=(1, 2, 3), min_peers=2)
     roster.drop(1, "gone")
     assert not waits(bound, roster, 1)
     roster.drop(2, "gone")
     assert waits(bound, roster, 2)
-
-
-def test_being_left_behind_takes_a_majority_that_is_more_than_a_minority():
-    """The peers that are ahead must be more than half of all, and more than a minority."""
-    bound, roster, _ = begin(slack=0, peers=(1, 2, 3), lead=0 + 2 + 1, min_peers=2)
-    for peer in (1, 2, 3):
-        roster.note(peer, 1)
-    bound.wait(1)
-    lead = 0 + 2 + 1
-    roster.note(1, 2 + lead + 1)
-    roster.note(2, 2 + lead + 1)
-    roster.note(3, 2)
-    bound.wait(2)
-    roster.note(3, 2 + lead + 1)
-    with pytest.raises(LeaseExpiredError, match="continued without it"):
-        bound.wait(2)
-
-
-def test_the_others_may_be_ahead_during_a_replay():
-    bound, roster, _ = begin(slack=0, peers=(1, 2, 3), lead=0 + 2 + 1)
-    bound.is_replaying = True
-    for round in (1, 50):
-        for peer in (1, 2, 3):
-            roster.note(peer, round)
-        bound.wait(1)
-    bound.is_replaying = False
-    for peer in (1, 2, 3):
-        roster.note(peer, 50)
-    bound.wait(49)
-    for peer in (1, 2, 3):
-        roster.note(peer, 90)
-    with pytest.raises(LeaseExpiredError):
-        bound.wait(50)
 
 
 def test_a_peer_that_comes_back_after_a_goodbye_is_awaited_again():

@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 
 from peers.errors import MessageError, StalledError
-from peers.exchange.bound import Bound
 from peers.exchange.inbox import Inbox
 from peers.exchange.parameters import ParameterRule
 from peers.options import Options
@@ -98,7 +97,7 @@ def test_a_malformed_message_is_an_offence_and_a_damaged_one_is_none(monkeypatch
     fleet.exchanges[0].exchange(ONES.copy())
     assert fleet.exchanges[0].stats()["offences"] == {"1": 1}
     refused, roster = [], Roster([1], Options())
-    feed = Feed(layout, inbox := Inbox(0, roster, Bound(roster, 0), refused=lambda *who: refused.append(who)))
+    feed = Feed(layout, inbox := Inbox(0, roster, refused=lambda *who: refused.append(who)))
     ((header, payload),) = encode_vector(layout, "part", 1, WHOLE, ONES)
     feed(StreamEntry(1, "a", 1, True, header, bytes(payload)[:-1] + b"\x01"))
     assert inbox.counts() == {"checksum": 1} and not refused
@@ -154,12 +153,9 @@ def test_a_replaying_worker_reads_and_publishes_again_the_rounds_since_its_check
     again = fleet.exchanges[1]
     again.load_state(*state)
     assert again.start(Start("replay", 4, fleet.incarnations([0])), 4) == 4
-    # The worker reads all published entries of the other, which may be ahead by more than the bound until then.
-    assert again.bound.is_replaying
     assert fleet.exchanges[0].roster.members() == (1,) and fleet.exchanges[0].roster.peers[1].clock == 6
     for step in (5, 6):
         np.testing.assert_array_equal(again.exchange(gradients[step - 1, 1].copy()), found[step - 1])
-    assert not again.bound.is_replaying
     # Round 4 was in flight at the checkpoint, so it is published again too.
     assert fleet.dropped() == [{"replayed": 3}, {}]
     # The run goes on: in step 7 both apply step 6.

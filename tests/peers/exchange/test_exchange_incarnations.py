@@ -4,13 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from peers.exchange.bound import Bound
-from peers.exchange.inbox import Inbox
-from peers.options import Options
-from peers.session.roster import Roster
-from peers.types import StreamEntry
 from peers.wire.encode import encode_fields
-from tests.support.feeds import Feed
 from tests.support.fleets import in_threads, make_layout
 from tests.support.lockstep import Lockstep, rules
 
@@ -77,20 +71,6 @@ def test_rounds_gone_before_the_first_was_read_are_counted(monkeypatch):
     fleet.deaf = set()
     fleet.deliver()
     assert fleet.dropped()[1] == {"overrun": 30}
-
-
-def test_a_replay_ends_with_the_newest_entry_of_then():
-    layout, roster = make_layout(SIZE), Roster([1], Options())
-    bound = Bound(roster, 0)
-    inbox = Inbox(0, roster, bound)
-    roster.admit(1, 0, "a")
-    inbox.replay({1: 5})
-    for number, is_replaying in ((4, True), (5, False)):
-        ((header, payload),) = encode_fields(layout, "goodbye", 0, {})
-        Feed(layout, inbox)(StreamEntry(1, "a", number, True, header, payload))
-        assert bound.is_replaying == is_replaying
-    inbox.replay({1: 0})
-    assert not bound.is_replaying, "a peer without entries has nothing to read"
 
 
 def test_without_a_bound_the_newest_buffers_of_each_peer_count(monkeypatch):

@@ -12,8 +12,7 @@ from degan.core.runtime.on_all.exchange_options import keep_rounds, layout_of, m
 from peers.bus.busy import BusyTimer
 from peers.codecs.registry import build
 from peers.exchange.auto import AutoParts
-from peers.exchange.bound import Bound
-from peers.exchange.exchange import make_rule, max_lead_rounds
+from peers.exchange.exchange import make_rule
 from peers.exchange.inbox import Inbox
 from peers.options import Options
 from peers.session.roster import Roster
@@ -56,7 +55,7 @@ def test_a_clock_that_moves_has_its_contribution_and_its_proposal():
     """A worker that passes the bound because of that clock must find the contribution for which it waited."""
     layout, proposals, seen = make_layout(SIZE, "auto"), Proposals(), []
     roster = Roster([1], Options())
-    inbox = Inbox(0, roster, Bound(roster, 0), proposals)
+    inbox = Inbox(0, roster, proposals)
     roster.admit(1, 0, "a")
     note = roster.note
 
@@ -75,7 +74,7 @@ def test_a_clock_that_moves_has_its_contribution_and_its_proposal():
 def test_the_number_of_the_last_entry_goes_with_a_contribution():
     """The number becomes a part of a cursor: a joiner, or a resumed worker, begins to read there."""
     layout, roster = make_layout(SIZE, state_size=2), Roster([1], Options())
-    inbox = Inbox(0, roster, Bound(roster, 0))
+    inbox = Inbox(0, roster)
     roster.admit(1, 4, "a")
     ((header, payload),) = encode_vector(layout, "part", 5, Slice(0, SIZE), np.ones(SIZE, np.float32))
     Feed(layout, inbox)(StreamEntry(1, "a", 17, True, header, bytes(payload)))
@@ -234,8 +233,6 @@ def test_the_outbox_of_a_run():
     assert (outbox.entries, outbox.least_entries) == (46, 10 + (10 // 5 + 2) + (10 // 10 + 2) + 16)
     auto = make_layout(SIZE, "auto", state_size=3)
     assert auto.outbox(settings).entries == 20 + 64 + 10 + 16
-    assert max_lead_rounds(settings, layout) == 2 + 2 + 2
-    assert max_lead_rounds(settings, auto) == 2 + 2 + 64 and max_lead_rounds(rules(slack=None), auto) is None
 
 
 # --- changing parts -----------------------------------------------------------------------------

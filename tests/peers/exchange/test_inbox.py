@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from peers.exchange.bound import Bound
 from peers.exchange.inbox import Inbox
 from peers.options import Options
 from peers.rules.gradients import GradientRule
@@ -57,7 +56,7 @@ def test_a_late_peer_is_logged_once_whenever_its_admission_arrives(position):
     """The helper's admission and the joiner's hellos come from different streams, in any order."""
     lines = []
     roster = Roster((1, 2), Options(), lines.append)
-    inbox = Inbox(0, roster, Bound(roster, 0, None, 0))
+    inbox = Inbox(0, roster)
     messages = [
         PeerMessage("hello", 2, "late", round, fields={"is_joining": is_joining, "is_replaying": False})
         for round, is_joining in ((0, True), (7, False))
@@ -99,7 +98,7 @@ class Box:
         self.roster = Roster((1, 2), Options(), self.lines.append)
         for peer in (1, 2):
             self.roster.admit(peer, 0, "a")
-        self.inbox = Inbox(0, self.roster, Bound(self.roster, slack))
+        self.inbox = Inbox(0, self.roster)
         self.feed = Feed(self.layout, self.inbox)
 
     def publish(self, sender, kind, round, fields=None, incarnation="a", is_direct=False, skip=0):

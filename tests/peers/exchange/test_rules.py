@@ -11,7 +11,7 @@ import config
 from degan.core.runtime.on_all.exchange_options import keep_rounds, min_keep_rounds
 from peers.errors import LeaseExpiredError, StalledError
 from peers.exchange import exchange
-from peers.exchange.exchange import Exchange, make_rule, max_lead_rounds
+from peers.exchange.exchange import Exchange, make_rule
 from peers.exchange.options import Options
 from peers.types import Slice
 from peers.vectors import reduce as robust
@@ -87,15 +87,6 @@ def test_a_checkpoint_is_saved_with_every_snapshot_by_default():
 
 
 # --- the size of an outbox ---------------------------------------------------------------------
-
-
-def test_how_far_a_peer_may_be_ahead():
-    one = make_layout(10, 3)
-    assert max_lead_rounds(Options(slack=None), one) is None
-    # The lead is the bound, one step on each side of it, and one step a part after the last one.
-    assert [max_lead_rounds(Options(slack=slack), one) for slack in (0, 4)] == [5, 9]
-    # With "auto" the largest number of parts counts.
-    assert max_lead_rounds(Options(slack=1), make_layout(10, "auto")) == 1 + 2 + max(make_layout(10, "auto").parts)
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,6 @@ from hypothesis import strategies as st
 
 from peers.bus.redis.cipher import Cipher, ReplayDetector
 from peers.codecs.registry import CODECS
-from peers.exchange.bound import Bound
 from peers.exchange.inbox import Inbox
 from peers.options import Options
 from peers.rounds.deadline import AdaptiveDeadline
@@ -50,7 +49,7 @@ class Partial:
     def __init__(self, codec):
         self.layout = make_layout(PART.size, 1, codec)
         self.roster = Roster((1, 2), Options())
-        self.inbox = Inbox(0, self.roster, Bound(self.roster, 3))
+        self.inbox = Inbox(0, self.roster)
         self.feed, self.counts = Feed(self.layout, self.inbox), self.inbox.counts
 
     def check(self, rounds):
@@ -149,7 +148,7 @@ def test_chunks_out_of_order_make_no_message(order):
     size = 600_000
     layout = make_layout(size)
     roster = Roster((1,), Options())
-    inbox = Inbox(0, roster, Bound(roster, None))
+    inbox = Inbox(0, roster)
     feed = Feed(layout, inbox)
     pairs = list(encode_vector(layout, "part", 1, Slice(0, size), np.ones(size, np.float32)))
     assert len(pairs) == 3

@@ -151,6 +151,17 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         cursors = {int(peer): Cursor.from_plain(fields) for peer, fields in saved.get("followed", {}).items()}
         followed = {peer: (cursor.incarnation, cursor.sequence) for peer, cursor in cursors.items()}
         start = self.meeting.meet(checkpoints, followed)
+        if (
+            self._clock
+            and self._mode.local_time_s
+            and self.bus.worker >= self._settings.workers
+            and self.context.checks_nodes
+        ):
+            from peers.session.link_check import check_link
+
+            share = self._settings.bus.share_of(self.bus.worker) if self._mode.traits.all_reduces else None
+            part_bytes = self._layout.codec.encoded_bytes(self._layout.largest.size)
+            check_link(self.bus, start, part_bytes, self._mode.local_time_s, share)
         self.meeting.pattern = self._new_exchange(self._learner.parameters((0, self._learner.size)))
         self.meeting.attach()
         self._training.pending = self._exchange.pending

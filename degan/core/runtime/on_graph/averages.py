@@ -43,6 +43,9 @@ from peers.neighbours.sharing import MODEL, SharingOffer
 from peers.neighbours.states import NeighbourState
 from peers.neighbours.weighing import AcceptedStates
 from peers.session.references import KEPT_REFERENCES
+from peers.types import Slice
+from peers.vectors.divergence import Growth
+from peers.vectors.reduce import norm
 from peers.wire.header import MAX_HEADER_BYTES
 
 # The most that a vector's differences add to a header, without its name.
@@ -136,6 +139,7 @@ class Averages:
         self.rounds = mode.averaging_rounds
         self.round = 0
         self.keeps_own = False
+        self.growth = Growth()
         seed = spawn_seed(settings.seed, "dropout")
         self._churn = Churn(settings.workers, mode.dropout.rate, mode.dropout.correlation, seed)
         self._gap = gap
@@ -240,7 +244,10 @@ class Averages:
         if isinstance(self._mode.noise, Zip):
             return self._post_per_neighbour(step, index, own, self._mode.noise)
         offers = {name: self._channels[name].offer(self.round, parts) for name, parts in own.items()}
-        self._states.post(self.round, *_joined(offers.values()))
+        vectors, extras = _joined(offers.values())
+        if self.growth.limit and MODEL in own:
+            extras |= self.growth.measure(Slice(0, own[MODEL].values.size), norm(own[MODEL].values)).extras()
+        self._states.post(self.round, vectors, extras)
         return own, {name: offer.public for name, offer in offers.items()}
 
     def _post_per_neighbour(

@@ -224,6 +224,9 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         start = self.meeting.meet(checkpoints)
         lease = self.meeting.lease
         self.meeting.pattern = Neighbours(self.bus, self._layout, self.graph, self._options, lease, self._log)
+        # A norm would pass the noise by, and the sites of a study have not agreed to send it.
+        if isinstance(transport, Averages) and not (self._settings.mode.traits.has_noise or self._settings.seats):
+            transport.growth = self._states.roster.growth = self.watch_divergence()
         step = step_to_load(start, checkpoints)
         arrays, values = load(step) if step else ({}, {})
         keeps_checkpoint = step > 0 and transport.keeps_own

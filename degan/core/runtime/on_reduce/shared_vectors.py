@@ -67,7 +67,7 @@ class ReducedVectors(HeldVectors):
         """All-reduce a concatenated answer. The first result has the means. Raises as `Group.collect`."""
         term = encode_term(self.feedback, self.plan, answer, self._reference, weight)
         term.check, term.note = checksum(as_bytes(self.model)), note
-        term.measure = measure(group, term, answer)
+        term.measure = measure(group, term, answer, self._reference)
         del answer
         results = [reduce_now(group, round, term)]
         if len({vote.check for vote in results[0].votes.values()}) > 1:

@@ -17,7 +17,8 @@ import abc
 import dataclasses
 import itertools
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
+from types import MappingProxyType
 from typing import NamedTuple, NoReturn
 
 import numpy as np
@@ -32,6 +33,7 @@ from degan.training import names
 from peers.types import PeerMessage, Slice
 from peers.vectors import reduce as robust
 from peers.vectors.buffers import BufferPool
+from peers.vectors.divergence import Growth, Measure, diverged
 from peers.vectors.update_filter import UpdateFilter
 
 NO_VALUES = np.zeros(0, np.float32)
@@ -74,6 +76,7 @@ class Aggregation(NamedTuple):
         screen: the update filter, which remembers earlier rounds.
         choices: provides the weights of the answers.
         buffers: provides the memory for sums.
+        growths: measures each worker's answers; those without an entry are not checked for divergence.
     """
 
     settings: Experiment
@@ -82,6 +85,7 @@ class Aggregation(NamedTuple):
     choices: CohortPolicy
     buffers: BufferPool
     log: Callable[[str], None] = lambda line: None
+    growths: Mapping[int, Growth] = MappingProxyType({})
 
     def begin(self, shared: np.ndarray, cohort: Collection[int], needs_only_means: bool = False) -> Aggregator:
         """Create the aggregator of a round; `shared` is the concatenated shared vectors."""
@@ -104,9 +108,13 @@ class PlainAggregator(Aggregator):
         self._whole = Slice(0, sum(self._rehearsal.answer.values()))
         self._answers: dict[int, PeerMessage] = {}
         self._weights: dict[int, float] = {}
+        self._growths = aggregation.growths
+        self._measures: dict[int, Measure] = {}
 
     def add(self, answer: PeerMessage) -> None:
         self._answers[answer.sender] = dataclasses.replace(answer, norm=self._norm(answer.values))
+        if (growth := self._growths.get(answer.sender)) is not None:
+            self._measures[answer.sender] = growth.measure(self._whole, self._answers[answer.sender].norm)
 
     def _norm(self, answer: np.ndarray) -> float:
         """The norm of an answer, or its distance from the shared vectors if it has the same names and sizes."""
@@ -130,7 +138,13 @@ class PlainAggregator(Aggregator):
         return len(self.counted) >= max(1, self._quorum)
 
     def _usable(self) -> set[int]:
-        return self._screen.usable(self._whole, [self._answers[worker] for worker in sorted(self._answers)])
+        usable = self._screen.usable(self._whole, [self._answers[worker] for worker in sorted(self._answers)])
+        for worker in diverged(self._measures):
+            self._growths[worker].note_diverged(self._measures)
+            if worker in usable:
+                usable.remove(worker)
+                self._screen.counts["diverging"] += 1
+        return usable
 
     def _counted_weights(self) -> dict[int, float]:
         return self._cohort_policy.weights(self.counted, {one: work_of(self._answers[one]) for one in self.counted})
@@ -184,7 +198,8 @@ class SummingAggregator(PlainAggregator):
             self._add_to_sum(ready, self._factors)
 
     def _is_ready(self, worker: int) -> bool:
-        return worker in self._answers and self._screen.is_sure_to_accept(self._whole, self._answers[worker])
+        is_sound = worker in self._answers and worker not in diverged(self._measures)
+        return is_sound and self._screen.is_sure_to_accept(self._whole, self._answers[worker])
 
     def _add_to_sum(self, workers: list[int], factors: dict[int, float]) -> None:
         for worker in workers:

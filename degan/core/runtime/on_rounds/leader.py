@@ -14,9 +14,11 @@ from degan.core.runtime.on_rounds.peer_fields import mean_losses
 from degan.core.runtime.on_rounds.reminders import DECLINE
 from degan.data.base import Batch
 from degan.errors import UsageError
+from degan.settings.schema.modes.federated import Federated
 from peers.rounds.rounds import AwaitedAnswers, term_of
 from peers.session import activity, timesheet
 from peers.types import PeerMessage
+from peers.vectors.divergence import Growth
 
 # How many times as long as the leader a member may take to evaluate.
 MAX_EVALUATION_RATIO = 20
@@ -74,7 +76,13 @@ class Leader:
         self._holds_rounds_open, self._joiners = parts.holds_rounds_open, parts.joiners
         self._needs_a_peer = link.settings.bus.waits_when_alone(link.settings.workers)
         rounds = link.rounds
-        self._aggregation = Aggregation(link.settings, link.rehearsal, rounds.screen, cohort, rounds.buffers, link.log)
+        settings = link.settings
+        # The feedback of discriminators and the stages of a private recipe have no usual size.
+        has_updates = isinstance(self._mode, Federated) and self._mode.reduce == "mean" and not settings.has_epsilon
+        growths = {one: Growth(settings.bus.divergence_limit) for one in range(settings.max_workers) if has_updates}
+        self._aggregation = Aggregation(
+            settings, link.rehearsal, rounds.screen, cohort, rounds.buffers, link.log, growths
+        )
         is_replicated = len(self._rounds.leadership.leaders) == 1 or self._mode.standby == 1 or cohort.has_all
         # Whether a successor may lack the newest model, and could then request it from the cohort's members.
         self._may_recall = not (is_replicated or shared.is_separate)
@@ -285,6 +293,8 @@ class Leader:
             self._withdraw(step)
 
         self._state.note_gathered(len(aggregator.counted), aggregator.left_out, is_void=not has_result)
+        if self._me in aggregator.left_out:
+            self._shared.note_left_out()
         self._announcements.note_attendance(step, {self._me, *aggregator.counted, *aggregator.left_out})
         if has_result:
             if set(self._rounds.roster.live()) <= gathered.messages.keys():

@@ -67,6 +67,7 @@ from degan.data.base import Batch
 from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import as_round_settings
+from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.optional import optional_settings
 from degan.training.protocol import Learner
 from degan.utils.seeds import spawn_seed
@@ -154,8 +155,20 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
 
         # A worker that may lead follows all others.
         follows_all = len(leaders) == settings.workers
+        # A round of a secure sum or a private recipe needs most sites, so no two sides train apart.
+        may_split = isinstance(settings.mode, Federated) and not (
+            settings.privacy.has_secure_sum or settings.has_epsilon
+        )
+        slack = 0 if may_split and len(leaders) >= settings.workers else None
         self.meeting = Meeting(
-            self.context, bus, agreed, options, follows_all=follows_all, peer_info=peer_info, sum_of=side.sum_of
+            self.context,
+            bus,
+            agreed,
+            options,
+            follows_all=follows_all,
+            peer_info=peer_info,
+            sum_of=side.sum_of,
+            slack=slack,
         )
         self.meeting.pattern = rounds
         references = References(bus, rounds.session.submit, layout.fingerprint)
@@ -178,6 +191,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
 
     def begin(self, checkpoints: list[int], saved: dict[str, Any], load: Load) -> int:
         start = self.meeting.meet(checkpoints)
+        self.meeting.attach()
         # These initial shared vectors are replaced if a checkpoint or a leader has newer ones.
         self._shared.start(self.driver)
         self._cohort.note(start)
@@ -185,6 +199,10 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         self._state.move_to(step_to_load(start, checkpoints))
         if self._state.step:
             arrays, values = load(self._state.step)
+            term, round, *_ = values.get("version") or (0, 0)
+            if start.kind == "join" and self._rounds.roster.arbiter is not None and term > start.term:
+                # This term is that of a side with less work. With it, this worker would ignore the leader.
+                values = values | {"version": [0, round]}
             self._load_state(arrays, values)
 
         self._rounds.start(start, self._state.step)
@@ -244,6 +262,11 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
     # --- a round ------------------------------------------------------------------------------
 
     def step(self, step: int, next_batch: Callable[[], Batch], is_sync_point: bool) -> dict[str, float]:
+        losses = self._run_round(step, next_batch, is_sync_point)
+        self._rounds.roster.note_round(step)
+        return losses
+
+    def _run_round(self, step: int, next_batch: Callable[[], Batch], is_sync_point: bool) -> dict[str, float]:
         self._state.move_to(step)
         self._next_batch = next_batch
         self.meeting.lease.progress(step)

@@ -194,6 +194,10 @@ class HeldVectors:
 
     # --- with the answers of a round ----------------------------------------------------------
 
+    def note_left_out(self) -> None:
+        """The next round replaces this worker's weights, but its optimiser's momentum would ruin them again."""
+        self._learner.note_diverged()
+
     def answer(self, driver: Driver, asked: Mapping[str, np.ndarray], steps: int) -> Mapping[str, np.ndarray]:
         """Compute this worker's answer; `steps` is the number of local steps that have been merged so far."""
         self.release()

@@ -1,0 +1,99 @@
+"""Checks the claim that a worker has finished with the joint model; see `peers.session.digests`.
+
+A worker that finds a model with more work takes it. Each also records its digest, from which a launcher and the report
+compare the workers that could not reach each other (`degan.storage.runs.final_weights`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from degan.core.runtime import final_model
+from degan.core.runtime.peer_runner import PeerRunner
+from degan.core.worker.hooks import Site
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.modes.federated import Federated
+from degan.settings.schema.modes.partial_exchange import PartialExchange
+from degan.storage.runs.final_weights import FinalWeights
+from peers.errors import DisagreementError
+from peers.session import digests
+from peers.session.session import names
+
+BLOCK_VALUES = 2**22
+
+
+def applies(settings: Experiment) -> bool:
+    """Whether the mode promises bitwise equal weights. The sites of a study vote on their result instead."""
+    mode = settings.mode
+    if settings.seats or settings.max_workers == 1 or mode.is_own:
+        return False
+    if isinstance(mode, PartialExchange):
+        # The clipping rules may round differently on other processors.
+        is_exact = mode.reduce not in ("clipped_mean", "centered_clip")
+        return mode.exchange == "parameters" and mode.slack is not None and is_exact
+    return isinstance(mode, Federated)
+
+
+class JointCheck:
+    """One worker's check, after its last step. `publish` writes its model, and a finish mark with these bytes."""
+
+    def __init__(self, site: Site, runner: PeerRunner[Any], step: int, publish: Callable[[bytes], None]):
+        self._workload, self._console = site.workload, site.console
+        self._runner, self._step, self._publish = runner, step, publish
+        self._side = runner.meeting.pattern.roster.side()
+        self._marks: dict[int, digests.Mark] = {}
+
+    def run(self, save_yielded: Callable[[int], None]) -> str:
+        """Returns why this worker's model is not the run's result; empty if it is."""
+        workload = self._workload
+        try:
+            self._compare()
+        except DisagreementError as error:
+            assert error.peer is not None and self._side is not None, "the comparison names the winner"
+            save_yielded(self._step)
+            if not final_model.take_from_worker(
+                self._runner.bus, workload.settings, workload.learner, workload.facts, error.peer
+            ):
+                return str(error)
+            self._console.warn_launcher(f"warning: {error}, and this worker has taken it")
+            self._side = msgspec.structs.replace(self._side, work=self._marks[error.peer].work)
+            self._record(self._mark(), (error.peer,))
+        return ""
+
+    def _compare(self) -> None:
+        ours, bus = self._mark(), self._workload.settings.bus
+        same: tuple[int, ...] = ()
+        try:
+            if self._side is not None and bus.keep_result_h:
+                same = digests.compare(
+                    self._runner.bus, self._side, ours, self._read_marks, bus.lease_s, self._console.log
+                )
+        finally:
+            self._record(ours, same)
+        if same:
+            self._console.log(f"the final weights equal those of worker {names(same)}")
+        if unseen := set(self._runner.company().lost) - self._marks.keys():
+            self._console.log(
+                f"worker {names(unseen)} was lost before the end; if it has trained on, its weights differ"
+            )
+
+    def _mark(self) -> digests.Mark:
+        learner, side = self._workload.learner, self._side
+        starts = range(0, learner.size, BLOCK_VALUES)
+        digest = digests.digest_of(
+            learner.parameters((start, min(start + BLOCK_VALUES, learner.size))) for start in starts
+        )
+        history, work = (side.history, side.work) if side else ("", 0.0)
+        mark = digests.Mark(self._runner.bus.incarnation, history, self._step, work, digest)
+        self._publish(msgspec.msgpack.encode(mark) if side else b"")
+        return mark
+
+    def _read_marks(self) -> dict[int, digests.Mark]:
+        self._marks |= digests.decode_marks(final_model.final_marks(self._runner.bus, self._workload.settings))
+        return self._marks
+
+    def _record(self, mark: digests.Mark, same: tuple[int, ...]) -> None:
+        self._console.record_weights(msgspec.to_builtins(FinalWeights(self._step, mark.digest.hex(), mark.work, same)))

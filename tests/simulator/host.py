@@ -1,0 +1,49 @@
+"""A simulated machine, on which the faults act."""
+
+from tests.simulator.scheduler import Process, Task, sleep
+
+MAX_WEIGHT = 100.0
+
+
+class Host:
+    """A machine with its program and its disk. A subclass has the program, as `_main`.
+
+    Attributes:
+        worker, round, peers: as the running program has last shown them; `worker` is None until it has started.
+        outcome: None while it runs, then "finished" or an error.
+        weights, joint_with: with which it has finished, and the workers that it claims to have the same.
+    """
+
+    def __init__(self, simulation, step_s):
+        self._simulation, self.step_s = simulation, step_s
+        self.name = f"host{len(simulation.hosts)}"
+        self.process = self.outcome = self.worker = self.weights = None
+        self.hangs_s = 0.0
+        self.diverges = self.has_diverged = False
+        self.peers = self.joint_with = ()
+        self.lines = []
+        self.round = self.joins = self.calm_rounds = 0
+
+    @property
+    def is_running(self):
+        return self.outcome is None and not self.process.is_dead
+
+    def boot(self):
+        self.process = Process(self._simulation.scheduler, self.name)
+        self.worker, self.outcome, self.peers, self.calm_rounds = None, None, (), 0
+        Task(self.process, self._main)
+
+    def log(self, line):
+        self.lines.append(line)
+        self._simulation.log(line)
+
+    def compute(self, steps=1):
+        """Take the time of some steps. Returns the factor by which they multiply the weights."""
+        hangs_s, self.hangs_s = self.hangs_s, 0.0
+        sleep(steps * self.step_s + hangs_s)
+        diverges, self.diverges = self.diverges, False
+        self.has_diverged |= diverges
+        return 1e8 if diverges else 1.0
+
+    def check_weights(self, weights):
+        self._simulation.check(self.has_diverged or abs(weights).max() < MAX_WEIGHT, "ruined weights")
