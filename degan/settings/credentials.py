@@ -30,8 +30,13 @@ def access_of(settings: Experiment, worker: int) -> tuple[Access, bytes | None]:
             )
     is_site = settings.security.study is not None
     return Access(
-        secrets.user, secrets.password, secrets.ca, secrets.certificate, secrets.key, is_site
+        secrets.user, secrets.password, secrets.ca, secrets.certificate, secrets.key, is_site, planned_urls(settings)
     ), secrets.run_key
+
+
+def planned_urls(settings: Experiment) -> tuple[str, ...]:
+    """The value of `Access.planned`; empty if the run takes no newcomers, or has no addresses."""
+    return tuple(settings.peers) if settings.bus.max_workers and isinstance(settings.peers, list) else ()
 
 
 def first_with_secrets(settings: Experiment, workers: Sequence[int]) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import msgspec
@@ -12,7 +13,7 @@ import msgspec
 from degan.core.runtime import newcomers
 from degan.errors import UsageError
 from degan.settings import Experiment, redis_urls
-from degan.settings.credentials import access_of
+from degan.settings.credentials import access_of, planned_urls
 from degan.settings.security import NEWCOMER
 from degan.utils.paths import expand
 from peers.errors import SetupError
@@ -50,10 +51,11 @@ def join(
 
     worker = None if number is None else int(number)
     access, run_key = access_of(msgspec.structs.replace(settings, peers=[member]), worker or 0)
-    if own and access.user == NEWCOMER:
+    access = replace(access, planned=planned_urls(settings))
+    if own and access.user == NEWCOMER and access.ca and not Path(access.ca).with_name("redis.conf").exists():
         raise UsageError(
-            "--redis: a secured run has no server certificate for a new machine; leave it out, and this worker "
-            "publishes on the member's Redis"
+            f"--redis: {settings.security.folder} has no redis.conf (degan 0.4.0 wrote no files for a new machine's "
+            "Redis); leave out --redis to publish on the member's, or resume the run with new secrets"
         )
     contact = Contact(settings.name, member, own, access, run_key, settings.connect_timeout_s)
     try:

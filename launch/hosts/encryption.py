@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 from msgspec.structs import replace
 
 from degan.errors import UsageError
-from degan.settings import Experiment, dump
+from degan.settings import Experiment, changed, dump
 from degan.settings.loading import FILE as SETTINGS
 from degan.settings.security import NEWCOMER, PASSWORD, RUN_KEY, USER
 from launch.hosts import nodes, secure
@@ -91,23 +91,27 @@ def invite(
     experiment: Experiment,
     host: Host,
     folder: str,
-    url: str,
+    urls: Sequence[str],
     files: Mapping[str, str],
     code: Mapping[str, str],
     words: Sequence[str],
-) -> str:
+) -> list[str]:
     """Put all that a new machine needs into one private folder on worker 0's host, and return the instructions.
 
     Args:
-        folder, url: the run's folder on that host, and worker 0's Redis.
+        folder, urls: the run's folder on that host, and each worker's Redis.
         files: the result of `send_secrets`.
         code, words: the project's files in Base64, and the arguments with which a newcomer runs them.
     """
-    parts = urlsplit(url)
+    parts = urlsplit(urls[0])
     if parts.password:
         files = {USER: "default", PASSWORD: parts.password}
+    else:
+        # At these addresses a new machine refuses the newcomers' certificate.
+        experiment = changed(experiment, peers=list(urls))
     settings = replace(experiment, security=replace(experiment.security, folder=NEWCOMER))
     place = host.ask("write_newcomer", folder=folder, files={**files, SETTINGS: dump(settings)}, code=code)["folder"]
     member = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}"
     command = secure.join_command(member, ["--config", f"{NEWCOMER}/{SETTINGS}", *words])
-    return f"to add a machine, copy the private folder {place} from {host.target} to it, and run beside it: {command}"
+    line = f"to add a machine, copy the private folder {place} from {host.target} to it, and run beside it: {command}"
+    return [line] if parts.password else [line, secure.OWN_REDIS]

@@ -357,7 +357,7 @@ def _start(
     if settings.bus.max_workers:
         first = plan.hosts[0]
         folder, words = folders[first.target], plan.packed.words(f"{NEWCOMER}/{project_copy.FOLDER}")
-        instructions = [encryption.invite(plan.experiment, first, folder, urls[0], newcomer, code_files, words)]
+        instructions = encryption.invite(plan.experiment, first, folder, urls, newcomer, code_files, words)
     runs_alone = needs_of(plan.experiment).runs_alone
     workers = []
 

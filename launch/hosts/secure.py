@@ -26,8 +26,15 @@ from launch.hosts.certificates import Authority, is_local
 from launch.hosts.listing import check_redis_host
 from launch.hosts.nodes import CA_KEY
 from launch.options import split_hosts
+from peers.bus.redis.tls import NEWCOMER_HOST, password_at_newcomers
 
 MAX_DAYS = 3650
+# Not 6379, where a Redis that a package manager has installed is listening already.
+NEWCOMER_NODE = nodes.NodeAddress(NEWCOMER_HOST, 6380)
+OWN_REDIS = (
+    f"to give it its own Redis, first run in another terminal there `cd {NEWCOMER} && redis-server {nodes.CONF}`, "
+    f"and add `--redis rediss://ITS_ADDRESS:{NEWCOMER_NODE.port}`"
+)
 
 
 def run(file: str, out: str, days: int, hosts: str, log: Log) -> int:
@@ -81,6 +88,7 @@ def run(file: str, out: str, days: int, hosts: str, log: Log) -> int:
         words = ["--config", SETTINGS, "--set", f"security.folder={NEWCOMER}"]
         command = join_command(replace(addresses[0], socket="").url, words)
         log.log(f"to add a machine, copy {folder / NEWCOMER} and {folder / SETTINGS} to it, and run there: {command}")
+        log.log(OWN_REDIS)
     return 0
 
 
@@ -120,7 +128,7 @@ def worker_files(
     """Generate the files of each worker's folder, except for redis.conf, and with `bus.max_workers` of the newcomers'.
 
     Args:
-        servers: the workers that start a Redis, with its host names. Only their certificates are valid for a server.
+        servers: the workers that start a Redis, with its host names. Only their certificates are valid for these.
 
     Raises:
         ValueError: a host name is invalid.
@@ -130,12 +138,16 @@ def worker_files(
     shared = {CA: authority.certificate.decode(), RUN_KEY: new_run_key()}
     folders = []
     for worker, user in enumerate(users):
-        certificate, key = authority.issue(user, servers.get(worker, ()))
+        certificate, key = authority.issue(user, [NEWCOMER_HOST] if user == NEWCOMER else servers.get(worker, ()))
         files = shared | {CERTIFICATE: certificate.decode(), KEY: key.decode(), PASSWORD: f"{passwords[worker]}\n"}
         if worker in servers:
             files[nodes.USERS] = nodes.users(experiment.name, addresses, addresses[worker].place, passwords)
+        elif user == NEWCOMER:
+            derived = [password_at_newcomers(password) for password in passwords]
+            files[nodes.USERS] = nodes.users(experiment.name, addresses, NEWCOMER_NODE.place, derived)
+            files |= {USER: f"{NEWCOMER}\n", nodes.CONF: nodes.conf(NEWCOMER_NODE, is_local=False)}
         folders.append(files)
-    newcomer = folders.pop() | {USER: f"{NEWCOMER}\n"} if NEWCOMER in users else {}
+    newcomer = folders.pop() if NEWCOMER in users else {}
     return folders, newcomer
 
 

@@ -1,7 +1,7 @@
 """Mutual authentication of a worker and a Redis: user, password, certificates, and TLS for `rediss://`.
 
 This module builds its own SSL context, because redis-py's would also trust every system CA. It accepts only a
-certificate that the run's own CA issued for the host in the URL.
+certificate that the run's own CA issued for the host in the URL or, at an unplanned address, for `NEWCOMER_HOST`.
 
 A run without its own CA may use redis-py's `ssl_` options in its URLs, as hosted Redis providers supply them. These
 options can neither replace nor weaken the run's own CA and certificate.
@@ -10,6 +10,7 @@ options can neither replace nor weaken the run's own CA and certificate.
 from __future__ import annotations
 
 import contextlib
+import hmac
 import os
 import socket
 import ssl
@@ -25,6 +26,8 @@ from peers.errors import SetupError
 
 # Smaller buffers are concatenated before sending, because TLS makes one record per send.
 SMALL_BYTES = 8 * 1024
+# The name in the certificate of every newcomer's Redis, whose address is unknown when that is issued.
+NEWCOMER_HOST = "newcomer.degan.invalid"
 _FILE_OPTIONS = {"ssl_ca_certs": "ca", "ssl_ca_path": "ca_folder", "ssl_certfile": "certificate", "ssl_keyfile": "key"}
 _TRUE_VALUES = dict.fromkeys(("true", "yes", "1"), True)
 # For a client "optional" means "required".
@@ -102,6 +105,7 @@ class Access:
         certificate, key: the files of the client certificate; None to send none.
         is_for_relay: whether the Redis is a study's relay. Only relays fall back to an HTTP proxy when there is no
             direct route (`peers.bus.redis.proxy`).
+        planned: the planned workers' URLs. With them and `ca`, any other address may have the newcomers' certificate.
     """
 
     user: str = ""
@@ -110,6 +114,7 @@ class Access:
     certificate: str | None = None
     key: str | None = None
     is_for_relay: bool = False
+    planned: Sequence[str] = field(default=(), repr=False)
 
     def is_used_for(self, url: str) -> bool:
         """Whether these credentials, which have only a worker's permissions, are used to log in at `url`."""
@@ -125,6 +130,8 @@ class Access:
         if not url.startswith("rediss:"):
             return login
         connection_class = RelayConnection if self.is_for_relay else TlsConnection
+        if self.ca and self.planned and str(RedisUrl.of(url)) not in map(str, map(RedisUrl.of, self.planned)):
+            connection_class = UnplannedConnection
         return {**login, "connection_class": connection_class, "context": self.tls(url).context()}
 
     def tls(self, url: str) -> Tls:
@@ -154,6 +161,7 @@ class TlsConnection(redis.Connection):
 
     def __init__(self, *, context: ssl.SSLContext, **options: Any):
         self._context = context
+        self._own_password = options.get("password")
         super().__init__(**options)  # type: ignore[no-untyped-call]
 
     def _connect(self) -> ssl.SSLSocket:
@@ -163,9 +171,9 @@ class TlsConnection(redis.Connection):
         raw_socket: socket.socket = super()._connect()  # type: ignore[no-untyped-call]
         return raw_socket
 
-    def _secure(self, raw_socket: socket.socket) -> ssl.SSLSocket:
+    def _secure(self, raw_socket: socket.socket, name: str = "") -> ssl.SSLSocket:
         try:
-            return self._context.wrap_socket(raw_socket, server_hostname=self.host)
+            return self._context.wrap_socket(raw_socket, server_hostname=name or self.host)
         except TimeoutError:
             raw_socket.close()
             raise OSError("it does not answer in TLS") from None
@@ -179,6 +187,22 @@ class RelayConnection(TlsConnection):
 
     def _connect(self) -> ssl.SSLSocket:
         return route_to(self.host, self.port).open(self._connect_directly, self._secure, self.socket_timeout)
+
+
+class UnplannedConnection(TlsConnection):
+    """A `TlsConnection` to a server whose certificate names either `NEWCOMER_HOST` or its own host."""
+
+    def _connect(self) -> ssl.SSLSocket:
+        with contextlib.suppress(ssl.SSLError):
+            self.password = self._own_password and password_at_newcomers(self._own_password)
+            return self._secure(self._connect_directly(), NEWCOMER_HOST)
+        self.password = self._own_password
+        return super()._connect()
+
+
+def password_at_newcomers(password: str) -> str:
+    """A server sees the passwords of its clients, so a newcomer's gets one that opens no planned node."""
+    return hmac.new(password.encode(), NEWCOMER_HOST.encode(), "sha256").hexdigest()
 
 
 class TlsLink:

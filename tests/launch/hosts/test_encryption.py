@@ -59,7 +59,9 @@ def check_logins(hosts, workers, files, newcomer):
             is_own_node = server.target == (host.publishes_on or host.target)
             assert re.findall(r"W~(\S+)", rule) == ([f"degan:run:{worker}:*"] if is_own_node else [])
     if newcomer:
-        assert newcomer.keys() == {CA, CERTIFICATE, KEY, PASSWORD, RUN_KEY, USER} and not server_names(newcomer)
+        assert newcomer.keys() == {CA, CERTIFICATE, KEY, PASSWORD, RUN_KEY, USER, nodes.USERS, nodes.CONF}
+        assert server_names(newcomer) == ["newcomer.degan.invalid"]
+        assert not any(own[PASSWORD].strip() in text for own in files for text in newcomer.values())
         assert not any(newcomer[PASSWORD].strip() in host.received for host in hosts)
 
 
@@ -89,9 +91,11 @@ def test_a_host_gets_only_the_secrets_of_its_workers_and_new_ones_at_each_start(
             check_logins(hosts, workers, list(map(read, homes)), newcomer)
         if has_room:
             url = "rediss://a0.invalid:1" if has_tls else f"redis://:{start}-login@a0.invalid:1"
-            line = encryption.invite(experiment, workers[0], names[workers[0].target], url, newcomer, {}, [])
+            urls = [url] * len(workers)
+            lines = encryption.invite(experiment, workers[0], names[workers[0].target], urls, newcomer, {}, [])
             homes.append(homes[0].with_name(NEWCOMER))
-            assert read(homes[-1])[PASSWORD].strip() not in line
+            assert read(homes[-1])[PASSWORD].strip() not in "".join(lines)
+            assert ("--redis" in lines[-1]) == (url in read(homes[-1])["experiment.yaml"]) == has_tls
 
         private = [home / name for home in homes for name in (KEY, PASSWORD, RUN_KEY) if (home / name).exists()]
         assert not any(path.stat().st_mode & 0o077 for path in private)

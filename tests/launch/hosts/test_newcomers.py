@@ -1,5 +1,7 @@
 """Adding a machine to a run of `degan secure` or `degan hosts`, by the line that the command prints."""
 
+import contextlib
+import hashlib
 import os
 import re
 import shlex
@@ -7,19 +9,29 @@ import shutil
 import signal
 import subprocess
 import sys
+from dataclasses import replace
+from functools import partial
 
 import pytest
 
+from degan.errors import UsageError
+from degan.settings import load
+from degan.settings.credentials import access_of
 from degan.settings.security import read_secrets
 from degan.storage.runs.folder import read_run
+from degan.worker.join import join as join_run
 from launch.__main__ import main
 from peers.bus.redis.client import connect
-from peers.bus.redis.tls import Access
+from peers.bus.redis.tls import password_at_newcomers
+from peers.bus.redis.url import RedisUrl
+from peers.errors import UnreachableError
 from tests.launch.hosts.test_hosts_run import Launch, needs_tls
 from tests.launch.hosts.test_secure import is_refused, urls_of
-from tests.support.secured import servers
+from tests.peers.test_newcomers import Run
+from tests.support.fleets import in_threads
+from tests.support.secured import server, servers
 from tests.support.servers import free_port
-from tests.support.workers import Worker, experiment, paced, read_text, wait_for
+from tests.support.workers import Worker, experiment, read_text, wait_for
 
 ENDLESS = ["--set", "run.steps=100000"]
 # Slows the members down until the newcomer trains, so that the run neither ends before nor lasts long after.
@@ -37,9 +49,30 @@ def at_sync(point):
 
 def secure(folder, workers):
     file = experiment(folder, "open", [f"redis://localhost:{free_port()}" for _ in range(workers)])
-    file.write_text(file.read_text() + "bus: {max_workers: 4}\n")
+    file.write_text(file.read_text() + "bus: {max_workers: 5}\n")
     assert main(["secure", str(file), "--out", str(folder / "made")]) == 0
     return folder / "made"
+
+
+def settings_in(made, name, overrides=()):
+    return load(made / "experiment.yaml", [f"security.folder={made / name}", *overrides])
+
+
+def access_in(made, name):
+    return access_of(settings_in(made, name), 0 if name == "newcomer" else int(name[1:]))[0]
+
+
+def join_with(made, member, own):
+    return join_run(partial(settings_in, made, "newcomer"), None, member, own, made / "run", print)
+
+
+@contextlib.contextmanager
+def redis_in(folder, port=None):
+    """Start a folder's Redis on another port, and yield its URL."""
+    conf = folder / "redis.conf"
+    conf.write_text(re.sub(r"tls-port \d+", f"tls-port {port or free_port()}", conf.read_text()))
+    with server(folder) as port:
+        yield f"rediss://localhost:{port}"
 
 
 def join_words(text):
@@ -51,9 +84,9 @@ def test_the_newcomers_write_only_claims_and_the_keys_of_unplanned_numbers(tmp_p
     made = secure(tmp_path, 2)
     own = read_secrets(str(made / "newcomer"), 0)
     assert own.run_key == read_secrets(str(made / "w0"), 0).run_key
-    with servers(made):
-        for url in urls_of(made):
-            with connect(url, 5, access=Access(own.user, own.password, own.ca, own.certificate, own.key)) as client:
+    with servers(made), redis_in(made / "newcomer") as own_url:
+        for url in (*urls_of(made), own_url):
+            with connect(url, 5, access=access_in(made, "newcomer")) as client:
                 assert [k for k in range(256) if is_refused(client, f"SET degan:open:{k}:lease x")] == [0, 1]
                 assert client.set("degan:open:join:2", "x") and client.get("degan:open:0:lease") is None
                 for line in ("SET degan:open:0:2:out x", "GET degan:other:2:lease", "FLUSHALL"):
@@ -61,31 +94,95 @@ def test_the_newcomers_write_only_claims_and_the_keys_of_unplanned_numbers(tmp_p
 
 
 @pytest.mark.slow
-def test_a_newcomer_joins_a_secured_run_on_a_members_redis(processes, tmp_path, capsys):
+def test_a_newcomers_redis_learns_no_password_of_a_planned_node(tmp_path):
+    made = secure(tmp_path, 2)
+    member = access_in(made, "w0")
+    with server(made / "w0"), redis_in(made / "newcomer") as url, connect(url, 5, access=member) as client:
+        assert client.get("degan:open:2:lease") is None and is_refused(client, "SET degan:open:2:lease x")
+        # Only the derived password has a hash there, so that is what the server has seen.
+        assert hashlib.sha256(member.password.encode()).hexdigest() not in (made / "newcomer/users.acl").read_text()
+        with pytest.raises(UnreachableError, match="password"):
+            connect(urls_of(made)[0], 0, access=replace(member, password=password_at_newcomers(member.password)))
+
+
+@pytest.mark.slow
+def test_the_newcomers_certificate_is_refused_at_a_planned_address_and_in_another_run(tmp_path):
+    (tmp_path / "other").mkdir()
+    made, other = secure(tmp_path, 2), secure(tmp_path / "other", 2)
+    with redis_in(made / "newcomer", RedisUrl.of(urls_of(made)[0]).place.port) as url:
+        for access in (access_in(made, "w1"), access_in(made, "newcomer"), access_in(other, "w1")):
+            for spelling in (url, f"{url}/1", url.replace("localhost", "LOCALHOST")):
+                with pytest.raises(UnreachableError, match="certificate is refused"):
+                    connect(spelling, 0, access=access)
+        with pytest.raises(UsageError, match="certificate is refused"):
+            join_with(made, url, None)
+
+
+@pytest.mark.slow
+def test_a_certificate_for_its_own_host_serves_at_an_unplanned_address(tmp_path):
+    made = secure(tmp_path, 2)
+    with redis_in(made / "w0") as url, connect(url, 5, access=access_in(made, "w1")) as client:
+        assert client.ping()
+
+
+def test_an_own_redis_is_refused_without_tls_or_without_its_files(tmp_path):
+    made = secure(tmp_path, 2)
+    member, own = urls_of(made)
+    with pytest.raises(UsageError, match="scheme"):
+        join_with(made, member, own.replace("rediss", "redis"))
+    (made / "newcomer/redis.conf").unlink()
+    with pytest.raises(UsageError, match="--redis: .*redis.conf"):
+        join_with(made, member, own)
+
+
+@pytest.mark.slow
+def test_averaging_takes_a_newcomer_with_its_own_tls_redis(tmp_path):
+    made, group = secure(tmp_path, 2), Run(3, route="all_reduce")
+    urls = urls_of(made)
+    with servers(made), redis_in(made / "newcomer") as own:
+        members = [partial(group.work, "open", k, urls, max_workers=4, access=access_in(made, f"w{k}")) for k in (0, 1)]
+        newcomer = partial(group.work, "open", None, [own], join=urls[0], access=access_in(made, "newcomer"))
+        assert [mean for _, _, mean, _ in in_threads([*members, newcomer])] == [1, 1, 1]
+
+
+@pytest.mark.slow
+def test_a_secured_run_outlives_its_first_hosts(processes, tmp_path, capsys):
     made = secure(tmp_path, 2)
     join = [word.replace("=newcomer", f"={made}/newcomer") for word in join_words(capsys.readouterr().out)]
     workers = []
 
     def start(*words):
         words = [*words, "--config", made / "experiment.yaml", "--out", tmp_path / f"run{len(workers)}", *ENDLESS]
-        workers.append(Worker(words, tmp_path / f"{len(workers)}.log", paced(2, 300, tmp_path / "gate")))
+        words += ["--set", "bus.lease_s=4"]
+        script = dict.fromkeys(range(1, 5000), f"slow:0.2:{tmp_path / 'gate'}")
+        workers.append(Worker(words, tmp_path / f"{len(workers)}.log", script))
+        stack.callback(workers[-1].kill)
         return workers[-1]
 
-    with servers(made):
-        try:
+    with contextlib.ExitStack() as stack:
+        own = stack.enter_context(redis_in(made / "newcomer"))
+        with servers(made):
             members = [start(0), start(1)]
-            refused = start(*join, "--redis", "rediss://localhost:1")
-            assert refused.end() == 2 and len(refused.text.splitlines()) == 1 and "--redis: " in refused.text
             members[0].until("begins at")
-            newcomer = start(*join)
-            newcomer.until("joins at")
-            members[1].until("worker 2 takes part")
-            (tmp_path / "gate").touch()
-            members[1].signal(signal.SIGUSR2)
-            assert [one.end() for one in (*members, newcomer)] == [0, 0, 0], newcomer.text
-        finally:
-            for one in workers:
+            host = start(*join, "--redis", own)
+            host.until("joins at")
+            # It moves after this timeout.
+            guest = start(*join, "--set", "connect_timeout_s=8")
+            guest.until("joins at")
+            host.until("worker 3 takes part")
+            for one in members:
                 one.kill()
+
+        guest.until("moving to that of worker 2")
+        wait_for(lambda: guest.text.count("joins at") > 1 or not guest.is_alive, "the guest's return")
+        last = start(*join, "--join", own)
+        for one in (host, guest):
+            one.until("worker 4 takes part")
+        last.until("joins at")
+        (tmp_path / "gate").touch()
+        host.signal(signal.SIGUSR2)
+        assert [one.end() for one in (host, guest, last)] == [0, 0, 0], [one.text for one in workers]
+    assert len({read_run(tmp_path / f"run{k}").workers[k].step for k in (2, 3, 4)}) == 1
 
 
 @pytest.mark.release(in_ci=["tls"])
