@@ -559,6 +559,11 @@ class Averaging:
         return state
 
     @property
+    def void_rounds(self) -> int:
+        """How many rounds of a stream have not moved the shared weights, since this worker last started or joined."""
+        return 0 if self._stream is None else int(self._stream.exchange.stats()["void_rounds"])
+
+    @property
     def sent_bytes(self) -> int:
         """Total bytes sent since this worker started."""
         return self._sent_before + self._bus.sent_bytes

@@ -196,11 +196,8 @@ class LeaseKeeper:
             self._renew()
 
     def show_side(self) -> None:
-        """Renew at once if the side has changed in more than its work."""
-        old, new = self._lease.side, self.side()
-        if old is None or new is None or self._outage.is_on:
-            return
-        if (old.members, old.lost, old.silent, old.bid) != (new.members, new.lost, new.silent, new.bid):
+        """Renew at once, because the side has changed. During an outage the heartbeat does."""
+        if not self._outage.is_on:
             self._renew()
 
     def show_activity(self, is_blocked: bool, is_busy: bool) -> None:

@@ -78,14 +78,17 @@ class Membership:
 
     Attributes:
         peers: by worker, the record of its latest incarnation that has taken part or asked to.
+        lost: all workers and incarnations that are lost.
+        moves: how many changes there have been.
     """
 
     def __init__(self, numbers: Iterable[int]):
         self.peers = {number: Peer() for number in sorted(numbers)}
-        self._lost: set[tuple[int, str]] = set()
+        self.moves = 0
+        self.lost: set[tuple[int, str]] = set()
 
     def state(self, number: int, incarnation: str) -> State:
-        if (number, incarnation) in self._lost:
+        if (number, incarnation) in self.lost:
             return State.LOST
         peer = self.peers.get(number)
         return peer.state if peer is not None and peer.incarnation == incarnation else State.UNKNOWN
@@ -96,10 +99,11 @@ class Membership:
         if state not in NEXT[self.state(number, incarnation)]:
             return False
         if state is State.LOST:
-            self._lost.add((number, incarnation))
+            self.lost.add((number, incarnation))
             if peer.incarnation != incarnation:
                 return False
 
+        self.moves += 1
         peer.incarnation, peer.state, peer.last = incarnation, state, None
         peer.is_joining = state is State.ASKING or peer.is_joining and peer.is_lost
         return True

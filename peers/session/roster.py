@@ -97,7 +97,7 @@ class Roster:
         lock: held while a record is read or changed, and while `until` calls its two functions.
         peers: the record of each peer, by its number.
         arbiter: decides who yields; None unless all workers keep a history.
-        publish_side: renews this worker's lease if its side has changed. Call it without the lock.
+        publish_side: renews this worker's lease. Call it without the lock.
         waiting: a context manager that times the main thread's waits for the peers.
         sent_at: when each peer sent the message that is arriving from it, as its reader thread estimates.
         stop_at: the step after which the run stops; None to run to the end.
@@ -237,14 +237,20 @@ class Roster:
                     self.arbiter.judge(number, lease)
             except PeersError as error:
                 self.fail(error)
-        self.publish_side()
+        self._publish_news()
 
     def note_silent(self, numbers: Iterable[int]) -> None:
         """Record that the node of these peers does not answer."""
         with self.lock:
             if self.arbiter is not None:
                 self.arbiter.silent.update(numbers)
-        self.publish_side()
+        self._publish_news()
+
+    def _publish_news(self) -> None:
+        with self.lock:
+            has_news = self.arbiter is not None and self.arbiter.has_news()
+        if has_news:
+            self.publish_side()
 
     def is_apart(self, lease: Lease) -> bool:
         """Whether a lease's incarnation must not be followed."""

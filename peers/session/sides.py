@@ -115,6 +115,7 @@ class Arbiter:
         self._origin = start.origin
         self._step, self._pace = start.step, start.pace
         self._bid, self._bid_until = 0.0, -math.inf
+        self._shown: object = None
         # By peer: its latest lease, if its node has one.
         self._leases: dict[int, Lease] = {}
         self._excluded: dict[tuple[int, str], float] = {}
@@ -137,6 +138,11 @@ class Arbiter:
             silent=tuple(sorted(self.silent)),
             origin=self._origin,
         )
+
+    def has_news(self) -> bool:
+        """Whether the side has changed since the last call, in more than its work."""
+        before, self._shown = self._shown, (self._table.moves, frozenset(self.silent), self._bid_until)
+        return before != self._shown
 
     def _members(self) -> dict[int, str]:
         unknown = {peer: one for peer, one in self._expected.items() if self._table.state(peer, one) is State.UNKNOWN}
@@ -233,9 +239,9 @@ class Arbiter:
     def _check_hearing(self, member: int, theirs: Side) -> None:
         before, now_s = self._kept.get(member, {}), self._now()
         kept = self._kept[member] = {}
-        for peer, incarnation in theirs.members.items():
+        for peer, incarnation in sorted(theirs.members.items() & self._table.lost):
             may_live = peer in self.silent or peer in self._leases and self._leases[peer].incarnation == incarnation
-            if may_live and peer not in theirs.silent and self._table.state(peer, incarnation) is State.LOST:
+            if may_live and peer not in theirs.silent:
                 since_s, beats = before.get(peer, (now_s, -1))
                 kept[peer] = since_s, beats + 1
 

@@ -1,5 +1,7 @@
 """A simulated machine, on which the faults act."""
 
+import math
+
 from tests.simulator.scheduler import Process, Task, sleep
 
 MAX_WEIGHT = 100.0
@@ -18,7 +20,7 @@ class Host:
         self._simulation, self.step_s = simulation, step_s
         self.name = f"host{len(simulation.hosts)}"
         self.process = self.outcome = self.worker = self.weights = None
-        self.hangs_s = 0.0
+        self.hangs_s, self.added_at_s, self.killed_at_s = 0.0, simulation.scheduler.now, math.inf
         self.diverges = self.has_diverged = False
         self.peers = self.joint_with = ()
         self.lines = []

@@ -52,7 +52,9 @@ class LoopHost(Host):
         simulation = self._simulation
         self.passes.append([])
         while mean.round < simulation.last_round:
+            void_rounds = mean.void_rounds
             before, steps = work[0], self._run_pass(mean)
+            steps = steps if mean.void_rounds == void_rounds else 0
             self.round = mean.round
             self.peers = () if mean.has_joined else mean.peers
             self.calm_rounds = 0 if mean.has_joined else self.calm_rounds + 1

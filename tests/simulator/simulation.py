@@ -66,13 +66,20 @@ class Simulation:
             patch.setattr("peers.session.enrolment.Visitor", partial(SimulatedVisitor, self.network))
             patch.setattr("peers.session.lease.this_host", lambda: current().process.identity)
             # These polls would take most of the CPU time.
-            for name in ("session.rendezvous", "session.joining", "all_reduce.reducer"):
-                patch.setattr(f"peers.{name}.POLL_S", 0.4)
+            for name in (
+                "session.rendezvous",
+                "session.joining",
+                "session.enrolment",
+                "session.digests",
+                "all_reduce.reducer",
+            ):
+                patch.setattr(f"peers.{name}.POLL_S", max(0.4, self.scenario.options.get("seconds", 0) / 15))
             self.scheduler.run(self._direct)
         return self
 
     def log(self, line):
         if not self.scheduler.is_over:
+            line = line.replace(str(self.folder), "run")
             self.timeline.append(f"{self.scheduler.now:7.2f} {current().process.name}: {line}")
 
     def _direct(self):
@@ -88,7 +95,9 @@ class Simulation:
                 host.calm_rounds = 0
             self._await(self._are_together, RECOVERY_S, "no recovery")
             self.last_round = max((host.round for host in self._running()), default=0) + 2
-        self._await(lambda: not self._running(), END_S, "no end")
+        self._await(
+            lambda: not self._running(), END_S + self.last_round * self.scenario.options.get("seconds", 0), "no end"
+        )
         self._check_end()
 
     def _add(self, step_s, **place):
@@ -115,8 +124,15 @@ class Simulation:
 
     def kill(self, seconds, host):
         """The host is gone for good."""
-        host.process.is_dead = True
+        host.process.is_dead, host.killed_at_s = True, self.scheduler.now
         self.network.down[host.name] += 1
+
+    def replace(self, seconds, host):
+        """A newcomer of the same speed joins through the newest member."""
+        self.kill(seconds, host)
+        self.newcomer(
+            seconds, [one for one in self.hosts if one.is_running and one.worker is not None][-1], host.step_s
+        )
 
     def restart(self, seconds, host):
         """The program dies, and starts again from its checkpoint."""
@@ -162,8 +178,8 @@ class Simulation:
     def diverge(self, seconds, host):
         host.diverges = True
 
-    def newcomer(self, seconds, member):
-        self._add(0.5, worker=None, urls=[url_of(f"host{len(self.hosts)}")], join=url_of(member.name))
+    def newcomer(self, seconds, member, step_s=0.5):
+        self._add(step_s, worker=None, urls=[url_of(f"host{len(self.hosts)}")], join=url_of(member.name))
 
     def guest(self, seconds, member):
         """A newcomer without a Redis."""

@@ -2,7 +2,8 @@
 
 import pytest
 
-from peers.errors import AbsentError, DisagreementError
+from peers.errors import AbsentError, DisagreementError, SetupError
+from tests.simulator.churn import churn, goodput
 from tests.simulator.scenario import PASS_S, Fault, Scenario, draw
 from tests.simulator.simulation import Simulation, ViolationError
 
@@ -10,19 +11,24 @@ STREAM = {"parts": 2, "slack": 2, "seconds": PASS_S}
 on_both_routes = pytest.mark.parametrize("route", ["direct", "all_reduce"])
 
 
-def simulated(route, step_s, *faults, last_round=None, **options):
+def simulated(route, step_s, *faults, last_round=None, size=12, **options):
     faults = [Fault(*one) for one in faults]
-    return Simulation(Scenario(STREAM | options | {"route": route}, step_s, faults, last_round=last_round)).run().hosts
+    return (
+        Simulation(Scenario(STREAM | options | {"route": route}, step_s, faults, last_round=last_round, size=size))
+        .run()
+        .hosts
+    )
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(100), 112, 153, 334, 499])
+@pytest.mark.parametrize("seed", [*range(100), 112, 153, 183, 254, 334, 380, 478, 499])
 def test_the_invariants_hold(seed):
     Simulation(draw(seed)).run()
 
 
-def test_a_seed_replays_exactly():
-    first, second = (Simulation(draw(38)).run() for _ in range(2))
+@pytest.mark.parametrize("seed", [38, pytest.param(254, marks=pytest.mark.slow)])
+def test_a_seed_replays_exactly(seed):
+    first, second = (Simulation(draw(seed)).run() for _ in range(2))
     assert first.timeline == second.timeline
     assert first.scheduler.random.getstate() == second.scheduler.random.getstate()
 
@@ -94,3 +100,29 @@ def test_two_established_histories_do_not_mix():
     first, _, late = simulated("direct", (1,) * 3, *faults, max_workers=3)
     assert isinstance(late.outcome, DisagreementError) and not first.joins
     assert all(host.checkpoint[2]["history"]["identity"] in str(late.outcome) for host in (first, late))
+
+
+@on_both_routes
+@pytest.mark.parametrize(("model_s", "is_admitted"), [(20, False), (1, True)])
+def test_a_newcomers_thin_link_slows_nobody(route, model_s, is_admitted):
+    first, _, new = simulated(route, (0.5, 0.5), (6, "thin", (0,), model_s), last_round=30, size=2**15, max_workers=3)
+    assert new.joint_with == (0, 1) if is_admitted else type(new.outcome) is SetupError
+    assert first.passes[0][-1][0] < 32 * PASS_S
+
+
+@on_both_routes
+def test_a_newcomer_may_be_as_slow_as_the_members(route):
+    options = STREAM | {"route": route, "max_workers": 3, "lease_s": 60, "stall_timeout_s": 600}
+    scenario = Scenario(options, (0.5, 0.5), [Fault(6, "thin", (0,), 6)], bytes_per_s=3000, last_round=25, size=2**15)
+    assert Simulation(scenario).run().hosts[2].joint_with == (0, 1)
+
+
+@pytest.mark.slow
+def test_a_run_outlives_all_its_planned_hosts():
+    simulation = churn(workers=3, seconds=600, route="all_reduce", pass_s=10).run()
+    assert simulation.hosts[3].joint_with == (4, 5) and 0.8 < goodput(simulation) < 1
+
+
+def test_on_a_ring_a_worker_that_is_far_behind_takes_a_neighbours_values():
+    scenario = Scenario({"route": "direct", "graph": "ring"}, (1, 0.4, 0.4, 0.4), [Fault(10, "partition", (0,), 50)])
+    assert [host.joins for host in Simulation(scenario).run().hosts] == [1, 0, 0, 0]

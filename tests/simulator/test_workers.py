@@ -1,0 +1,83 @@
+"""Scripted faults of whole workers under a virtual clock."""
+
+import numpy as np
+import pytest
+
+from degan.reports.assessment import assess_run
+from degan.reports.sections.faults import fault_sentences
+from degan.storage.artifacts.checkpoints import read
+from degan.storage.runs import facts, final_weights
+from degan.storage.runs.folder import read_run
+from tests.simulator.scenario import Fault, Scenario
+from tests.simulator.simulation import Simulation, ViolationError
+
+pytestmark = pytest.mark.slow
+STREAM = {"name": "streaming_diloco", "local_steps": 1, "parts": 2, "slack": 2}
+LEADER = {"name": "federated", "local_steps": 1, "fraction": 1.0}
+WEIGHTS = {"name": "partial_exchange", "exchange": "parameters", "parts": 2, "slack": 1}
+GOSSIP = {"name": "gossip", "local_steps": 1, "graph": {"kind": "ring"}}
+REDUCED = {"route": "all_reduce"}
+
+
+def simulated(mode, *faults, folder=None, step_s=(0.5, 0.5, 0.5), last_round=25, **bus):
+    scenario = Scenario(mode, step_s, [Fault(*one) for one in faults], last_round=last_round, bus=bus)
+    return Simulation(scenario).run(folder).hosts
+
+
+@pytest.mark.parametrize(
+    ("mode", "at_s"),
+    [
+        (STREAM, 20),
+        (LEADER, 0.1),
+        (LEADER, 20),
+        (LEADER | REDUCED, 0.1),
+        (WEIGHTS, 20),
+        (WEIGHTS | REDUCED, 0.1),
+        (GOSSIP, 20),
+    ],
+)
+def test_a_diverging_worker_is_left_out_and_reset_without_the_update_filter(mode, at_s, tmp_path):
+    hosts = simulated(mode, (at_s, "diverge", (0,)), folder=tmp_path, norm_gate=0)
+    assert all(host.outcome == "finished" and np.abs(host.weights).max() < 5 for host in hosts)
+    assert any(worker.dropped.get("diverging") for worker in read_run(tmp_path).workers.values())
+
+
+def test_a_diverging_gradient_is_left_out_of_an_all_reduce():
+    hosts = simulated({"name": "partial_exchange", "parts": 1, "slack": 1} | REDUCED, (20, "diverge", (0,)))
+    assert [host.joins for host in hosts] == [1, 0, 0]
+
+
+@pytest.mark.parametrize("mode", [STREAM, LEADER])
+def test_the_limit_0_turns_the_check_off(mode):
+    with pytest.raises(ViolationError, match="ruined"):
+        simulated(mode, (5, "diverge", (0,)), norm_gate=0, divergence_limit=0)
+
+
+def test_a_lone_leaders_higher_term_does_not_erase_the_others_work():
+    hosts = simulated(LEADER, (10, "partition", (2,), 40), last_round=40)
+    assert [host.joins for host in hosts] == [0, 0, 1] and hosts[2].joint_with == (0, 1)
+
+
+@pytest.mark.parametrize("mode", [STREAM, LEADER])
+def test_sides_that_end_apart_are_reported(mode, tmp_path):
+    hosts = simulated(mode, (10, "partition", (0, 1), 300), folder=tmp_path, step_s=(0.5,) * 5, begin_with=2)
+    assert [host.joint_with for host in hosts[:3]] == [(1,), (0,), (3, 4)]
+    assert "w2, w3, w4 against w0, w1" in (difference := final_weights.disagreement(tmp_path))
+    assert difference in next(fault_sentences(read_run(tmp_path))) and assess_run(read_run(tmp_path)).tone == "bad"
+
+
+def test_a_side_that_ends_later_with_less_work_takes_the_others_model(tmp_path):
+    hosts = simulated(STREAM, (10, "partition", (0, 1), 110), folder=tmp_path, step_s=(1.5, 1.5, 0.5, 0.5, 0.5))
+    assert [host.outcome for host in hosts] == ["finished"] * 5 and not final_weights.disagreement(tmp_path)
+    taken, given_up, theirs = (
+        read(tmp_path / one / "000025").model for one in ("w0/checkpoints", "w0/yielded", "w2/checkpoints")
+    )
+    assert all(taken[name].equal(theirs[name]) for name in theirs)
+    assert not all(given_up[name].equal(theirs[name]) for name in theirs)
+
+
+def test_a_broken_links_void_rounds_are_counted_and_are_no_training(tmp_path):
+    simulated(STREAM, (10, "cut", (1, 2), 30), folder=tmp_path, last_round=40)
+    run = read_run(tmp_path)
+    shares, void = facts.time_shares(run.workers[0]), run.workers[0].last("void_rounds")
+    assert void and shares["void"] / (shares["void"] + shares["training"]) == pytest.approx(void / 40, rel=0.01)
