@@ -3,6 +3,7 @@
 from tests.mutants.mutant import Mutant
 
 SIDES, TESTS = "peers/session/sides.py", "tests/simulator/test_simulator.py::"
+WORKERS = "tests/simulator/test_workers.py::"
 
 MUTANTS = (
     Mutant(
@@ -53,5 +54,54 @@ MUTANTS = (
         "np.ascontiguousarray(block).data",
         "b''",
         f"{TESTS}test_a_worker_that_wakes_after_the_end_does_not_pass_its_model_off_as_joint",
+    ),
+    Mutant(
+        "an old poll drops a new incarnation, in the simulator",
+        "peers/session/reader.py",
+        'expired", known.get(peer, ""))',
+        'expired")',
+        f"{TESTS}test_an_old_poll_does_not_drop_a_new_incarnation",
+    ),
+    Mutant(
+        "a thin link is admitted",
+        "peers/session/link_check.py",
+        "least_s > pass_s and",
+        "False and",
+        f"{TESTS}test_a_newcomers_thin_link_slows_nobody",
+    ),
+    Mutant(
+        "a link as thin as the members' is refused",
+        "peers/session/link_check.py",
+        " and _is_faster(bus, helper, least_s)",
+        "",
+        f"{TESTS}test_a_newcomer_may_be_as_slow_as_the_members",
+    ),
+    Mutant(
+        "a leader's term decides a partition",
+        "degan/core/runtime/on_rounds/runner.py",
+        "0 if may_split and",
+        "0 if False and",
+        f"{WORKERS}test_a_lone_leaders_higher_term_does_not_erase_the_others_work",
+    ),
+    Mutant(
+        "a diverged answer is summed early",
+        "degan/core/runtime/on_rounds/aggregator.py",
+        " and worker not in diverged(self._measures)",
+        "",
+        "tests/degan/features/script/test_divergence.py",
+    ),
+    Mutant(
+        "a diverged script keeps its momentum",
+        "degan/features/script/kept_state.py",
+        "optimiser.state.clear()",
+        "pass",
+        "tests/degan/features/script/test_divergence.py",
+    ),
+    Mutant(
+        "void rounds count as training",
+        "degan/core/worker/monitor.py",
+        '-= spent_s["void"]',
+        "-= 0",
+        f"{WORKERS}test_a_broken_links_void_rounds_are_counted_and_are_no_training",
     ),
 )

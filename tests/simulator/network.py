@@ -38,14 +38,15 @@ class Node(MemoryHub):
 class Network:
     """`cuts` counts the faults on each pair of a client's host and a server's, and `down` those of each server.
 
-    `thin` has the bytes per second of each host whose links share one thin line.
+    `thin` has the bytes per second of each host whose links share one thin line. On a host in `starved`, the
+    next thread that finds a lease missing pauses for so many seconds before it acts.
     """
 
     def __init__(self, scheduler, delay_s, bytes_per_s):
         self._scheduler, self._delay_s, self._bytes_per_s = scheduler, delay_s, bytes_per_s
         self._nodes, self._links, self._free_at = {}, {}, {}
         self.cuts, self.down = Counter(), Counter()
-        self.thin = {}
+        self.thin, self.starved = {}, {}
 
     def node(self, host):
         if host not in self._nodes:
@@ -183,7 +184,10 @@ class SimulatedBus:
         self._views[self.servers[server][0]].rest(0)
 
     def leases(self, server, peers=None):
-        return self._read(self.servers[server][0], lambda view: view.leases(0, peers))
+        leases = self._read(self.servers[server][0], lambda view: view.leases(0, peers))
+        if peers is None and not all(leases.values()):
+            sleep(self._network.starved.pop(current().process.name, 0))
+        return leases
 
     def receive(self, server, timeout_s):
         return self._read(self.servers[server][0], lambda view: view.receive(0, timeout_s))

@@ -120,6 +120,8 @@ def draw(seed):
         scenario.bus = {} if needs_all else {"begin_with": draws.randint(1, 2)}
     elif not options.keys() & {"parts", "max_workers"} and options["route"] == "direct" and workers > 3:
         options["graph"] = "ring"
+    if draws.random() < 0.2:
+        faults.append(Fault(5, "starve", (draws.randrange(workers),), round(draws.uniform(1, LEASE_S), 2)))
     return scenario
 
 

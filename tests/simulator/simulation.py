@@ -175,6 +175,9 @@ class Simulation:
         self.network.thin[f"host{len(self.hosts)}"] = 4 * self.scenario.size / seconds
         self.newcomer(seconds, member)
 
+    def starve(self, seconds, host):
+        self.network.starved[host.name] = seconds
+
     def diverge(self, seconds, host):
         host.diverges = True
 

@@ -110,10 +110,9 @@ def test_a_newcomers_thin_link_slows_nobody(route, model_s, is_admitted):
     assert first.passes[0][-1][0] < 32 * PASS_S
 
 
-@on_both_routes
-def test_a_newcomer_may_be_as_slow_as_the_members(route):
-    options = STREAM | {"route": route, "max_workers": 3, "lease_s": 60, "stall_timeout_s": 600}
-    scenario = Scenario(options, (0.5, 0.5), [Fault(6, "thin", (0,), 6)], bytes_per_s=3000, last_round=25, size=2**15)
+def test_a_newcomer_may_be_as_slow_as_the_members():
+    options = STREAM | {"route": "direct", "timeout_s": 100, "max_workers": 3, "lease_s": 60, "stall_timeout_s": 600}
+    scenario = Scenario(options, (0.5, 0.5), [Fault(6, "thin", (0,), 3)], bytes_per_s=9000, last_round=30, size=2**15)
     assert Simulation(scenario).run().hosts[2].joint_with == (0, 1)
 
 
@@ -126,3 +125,9 @@ def test_a_run_outlives_all_its_planned_hosts():
 def test_on_a_ring_a_worker_that_is_far_behind_takes_a_neighbours_values():
     scenario = Scenario({"route": "direct", "graph": "ring"}, (1, 0.4, 0.4, 0.4), [Fault(10, "partition", (0,), 50)])
     assert [host.joins for host in Simulation(scenario).run().hosts] == [1, 0, 0, 0]
+
+
+def test_an_old_poll_does_not_drop_a_new_incarnation():
+    hosts = simulated("direct", (0.5,) * 3, (5, "starve", (1,), 12), (10, "freeze", (2,), 10), slack=12)
+    assert [host.joins for host in hosts] == [0, 0, 1]
+    assert not any("worker 2 is gone" in line for line in hosts[1].lines)

@@ -176,10 +176,10 @@ def final_marks(bus: Bus, settings: Experiment) -> dict[int, bytes]:
     return {slot: one.provenance.final for slot, one in _matching_marks(bus, settings).items() if one.provenance}
 
 
-def take_from_worker(bus: Bus, settings: Experiment, learner: Learner, facts: dict[str, Any], worker: int) -> bool:
-    """Load the final model of one worker; returns whether it offers one."""
+def take_from_worker(bus: Bus, settings: Experiment, learner: Learner, facts: dict[str, Any], worker: int) -> None:
+    """Load the final model of one worker, if it offers one."""
     publishers = {slot: one for slot, one in marks(bus, settings).items() if slot == worker}
-    return bool(take_from(bus, settings, publishers, _layout(settings, learner, facts).fingerprint, learner, None))
+    take_from(bus, settings, publishers, _layout(settings, learner, facts).fingerprint, learner, None)
 
 
 def mark(

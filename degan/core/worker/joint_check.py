@@ -43,34 +43,40 @@ class JointCheck:
     def __init__(self, site: Site, runner: PeerRunner[Any], step: int, publish: Callable[[bytes], None]):
         self._workload, self._console = site.workload, site.console
         self._runner, self._step, self._publish = runner, step, publish
-        self._side = runner.meeting.pattern.roster.side()
         self._marks: dict[int, digests.Mark] = {}
 
     def run(self, save_yielded: Callable[[int], None]) -> str:
         """Returns why this worker's model is not the run's result; empty if it is."""
-        workload = self._workload
         try:
             self._compare()
         except DisagreementError as error:
-            assert error.peer is not None and self._side is not None, "the comparison names the winner"
             save_yielded(self._step)
-            if not final_model.take_from_worker(
-                self._runner.bus, workload.settings, workload.learner, workload.facts, error.peer
-            ):
+            if error.peer is None or not self._take(error.peer):
                 return str(error)
             self._console.warn_launcher(f"warning: {error}, and this worker has taken it")
-            self._side = msgspec.structs.replace(self._side, work=self._marks[error.peer].work)
-            self._record(self._mark(), (error.peer,))
         return ""
 
+    def _take(self, peer: int) -> bool:
+        workload, bus, theirs = self._workload, self._runner.bus, self._marks[peer]
+        final_model.take_from_worker(bus, workload.settings, workload.learner, workload.facts, peer)
+        if self._digest() != theirs.digest:
+            return False
+        # Only the first post on a board counts.
+        bus.clear(final_model.BOARD)
+        self._publish(msgspec.msgpack.encode(msgspec.structs.replace(theirs, incarnation=bus.incarnation)))
+        self._record(theirs, (peer,))
+        return True
+
     def _compare(self) -> None:
-        ours, bus = self._mark(), self._workload.settings.bus
+        side, bus = self._runner.meeting.pattern.roster.side(), self._workload.settings.bus
+        history, work = (side.history, side.work) if side else ("", 0.0)
+        ours = digests.Mark(self._runner.bus.incarnation, history, self._step, work, self._digest())
+        self._publish(msgspec.msgpack.encode(ours) if side else b"")
+
         same: tuple[int, ...] = ()
         try:
-            if self._side is not None and bus.keep_result_h:
-                same = digests.compare(
-                    self._runner.bus, self._side, ours, self._read_marks, bus.lease_s, self._console.log
-                )
+            if side is not None and bus.keep_result_h:
+                same = digests.compare(self._runner.bus, side, ours, self._read_marks, bus.lease_s, self._console.log)
         finally:
             self._record(ours, same)
         if same:
@@ -80,16 +86,10 @@ class JointCheck:
                 f"worker {names(unseen)} was lost before the end; if it has trained on, its weights differ"
             )
 
-    def _mark(self) -> digests.Mark:
-        learner, side = self._workload.learner, self._side
-        starts = range(0, learner.size, BLOCK_VALUES)
-        digest = digests.digest_of(
-            learner.parameters((start, min(start + BLOCK_VALUES, learner.size))) for start in starts
-        )
-        history, work = (side.history, side.work) if side else ("", 0.0)
-        mark = digests.Mark(self._runner.bus.incarnation, history, self._step, work, digest)
-        self._publish(msgspec.msgpack.encode(mark) if side else b"")
-        return mark
+    def _digest(self) -> bytes:
+        learner = self._workload.learner
+        sections = ((start, min(start + BLOCK_VALUES, learner.size)) for start in range(0, learner.size, BLOCK_VALUES))
+        return digests.digest_of(map(learner.parameters, sections))
 
     def _read_marks(self) -> dict[int, digests.Mark]:
         self._marks |= digests.decode_marks(final_model.final_marks(self._runner.bus, self._workload.settings))

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgspec
 
+from degan.storage.runs.folder import worker_folders
 from degan.storage.runs.lines import read_lines
 from degan.utils.logs import EVENTS
 
@@ -32,8 +33,7 @@ def read(home: Path) -> FinalWeights | None:
 
 def disagreement(run: Path) -> str:
     """Which workers have finished the run's last step with which weights; empty if all have the same."""
-    homes = {int(home.name[1:]): home for home in run.glob("w*") if home.name[1:].isdecimal()}
-    finals = {worker: final for worker, home in sorted(homes.items()) if (final := read(home))}
+    finals = {worker: final for worker, home in worker_folders(run).items() if (final := read(home))}
     last = max((final.step for final in finals.values()), default=0)
     holders: dict[str, list[int]] = {}
     for worker, final in finals.items():
@@ -44,6 +44,4 @@ def disagreement(run: Path) -> str:
 
     sides = sorted(holders.values(), key=lambda side: (-finals[side[0]].work, -len(side)))
     listed = " against ".join(", ".join(f"w{worker}" for worker in side) for side in sides)
-    return (
-        f"the workers have finished with different weights ({listed}); use those of w{sides[0][0]}, with the most work"
-    )
+    return f"the workers have finished with different weights ({listed}); use those of w{sides[0][0]}"
