@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterator
 WORK = TRAINING, EXCHANGE, EVALUATION = "training", "exchange", "evaluation"
 # Waiting for data in transit, this worker's own sending, the leader's next round, enough peers, and anything else.
 LINK, UPLOAD, LEADER, QUORUM, OTHER = "link", "upload", "leader", "quorum", "other"
+# The part of `TRAINING` that went into void rounds.
+VOID = "void"
 
 
 class Timesheet:

@@ -100,7 +100,7 @@ MUTANTS = (
     Mutant(
         "void rounds count as training",
         "degan/core/worker/monitor.py",
-        '-= spent_s["void"]',
+        "-= spent_s[timesheet.VOID]",
         "-= 0",
         f"{WORKERS}test_a_broken_links_void_rounds_are_counted_and_are_no_training",
     ),

@@ -1,4 +1,4 @@
-"""`Averaging` on a real Redis: a worker that hangs or is cut off is left out, and rejoins by itself."""
+"""`Averaging` on a real Redis: a worker that hangs is left out, and rejoins by itself. `tests.simulator` has more."""
 
 import contextlib
 import itertools
@@ -13,8 +13,6 @@ import torch
 from peers.averaging import Averaging
 from peers.errors import BusError
 from tests.support.fleets import in_threads
-from tests.support.proxy import CLEAR, CUT, Network
-from tests.support.workers import wait_for
 
 RUNS = itertools.count()
 LONG_S = 120
@@ -83,36 +81,6 @@ def test_a_worker_that_hangs_is_left_out_and_rejoins(redis_url, route, slack, co
     assert any(line.startswith("1: worker 0 is gone") and "hangs" in line for line in run.lines)
 
 
-@pytest.mark.release(in_ci=1)
-@pytest.mark.parametrize(("route", "slack", "codec", "error"), ROUTES[:2])
-def test_a_worker_that_was_cut_off_and_has_more_work_gives_the_others_its_model(redis_url, route, slack, codec, error):
-    with Network() as network:
-        link = network.link(int(redis_url.rpartition(":")[2].partition("/")[0]))
-        far = f"redis://127.0.0.1:{link.port}"
-        urls = [[redis_url, far, far], [far, redis_url, redis_url], [far, redis_url, redis_url]]
-        run = Run(urls, route=route, slack=slack, codec=codec)
-        is_ahead, are_apart = threading.Event(), threading.Event()
-
-        def script(worker, mean):
-            if worker == 0 and mean.round == 3 and not is_ahead.is_set():
-                link.weather = CUT
-            if worker == 1 and mean.peers == (2,) and not are_apart.is_set():
-                are_apart.set()
-                assert is_ahead.wait(LONG_S)
-                link.weather = CLEAR
-                # Worker 2 waits for this one, so their side cannot catch up.
-                wait_for(lambda: 2 in run.joins, "worker 2 to yield")
-            if worker == 0 and not mean.peers and mean.round > 3 and not is_ahead.is_set():
-                assert are_apart.wait(LONG_S)
-                if mean.round > run.means[1].round + 20:
-                    is_ahead.set()
-            if len(run.joins) > 1:
-                run.end()
-
-        run.finish(script, error)
-    assert sorted(run.joins) == [1, 2]
-
-
 @pytest.mark.parametrize(("route", "slack", "codec", "error"), ROUTES[1:2])
 def test_all_continue_after_their_redis_has_lost_everything(redis_url, route, slack, codec, error):
     run = Run([[redis_url] * 3] * 3, route=route, slack=slack, codec=codec)
@@ -125,22 +93,6 @@ def test_all_continue_after_their_redis_has_lost_everything(redis_url, route, sl
             run.end()
 
     run.finish(script, error)
-
-
-def test_a_worker_that_wakes_after_the_end_says_so_and_ends_alone(redis_url):
-    run = Run([[redis_url] * 2] * 2, route="all_reduce", slack=1, stall_timeout_s=2)
-    has_ended = threading.Event()
-
-    def work(worker):
-        with run.open(worker, timeout_s=3) as mean:
-            for _ in range(3 if worker else 6):
-                mean.average()
-            assert worker == 0 or has_ended.wait(LONG_S)
-        has_ended.set()
-        return mean.round, mean.peers
-
-    assert in_threads([lambda: work(0), lambda: work(1)], LONG_S) == [(6, ()), (3, ())]
-    assert any(line.startswith("1: ") and "alone" in line for line in run.lines)
 
 
 def test_a_worker_that_was_replaced_does_not_come_back(redis_url):

@@ -131,3 +131,9 @@ def test_an_old_poll_does_not_drop_a_new_incarnation():
     hosts = simulated("direct", (0.5,) * 3, (5, "starve", (1,), 12), (10, "freeze", (2,), 10), slack=12)
     assert [host.joins for host in hosts] == [0, 0, 1]
     assert not any("worker 2 is gone" in line for line in hosts[1].lines)
+
+
+def test_a_worker_that_hangs_until_after_the_end_says_so_and_ends_alone():
+    scenario = Scenario({"route": "all_reduce", "slack": 1}, (0.5, 0.5), [Fault(5, "hang", (1,), 90)], last_round=10)
+    late = Simulation(scenario).run().hosts[1]
+    assert (late.outcome, late.peers) == ("finished", ()) and any("alone" in line for line in late.lines)

@@ -58,6 +58,7 @@ def open_bus(
     home: Path | None = None,
     *,
     outgoing: Outgoing,
+    is_rejoining: bool = False,
 ) -> Bus:
     """Connect to this worker's Redis and to its peers'; every outgoing message is checked by `Gate`.
 
@@ -68,6 +69,7 @@ def open_bus(
         later: further workers that it may follow in later rounds.
         home: this worker's folder, where outgoing messages are recorded.
         outgoing: what the gate lets out.
+        is_rejoining: whether this worker has trained before, so that a peer's host may have died since.
 
     Raises:
         degan.settings.UsageError: `peers` is only a number, so there are no addresses; or a secret cannot be used.
@@ -94,7 +96,7 @@ def open_bus(
         # Every worker follows all, and no newcomer's node is needed at the start.
         peers = [peer for peer in range(settings.workers) if peer != worker]
         later = [peer for peer in range(settings.workers, settings.max_workers) if peer != worker]
-    guests = [] if directory is None else directory.guests()
+    guests = () if directory is None else directory.guests()
     followed = None if peers is None else len(peers) + len(later)
 
     def check(url: str, client: Any, is_own: bool) -> None:
@@ -117,8 +119,7 @@ def open_bus(
         access=access,
         run_key=run_key,
         admit=check,
-        # A later incarnation checks no node: it must rejoin even if a peer's host has died meanwhile.
-        needs_all=begin_with(settings) is None and needs is not None,
+        needs_all=begin_with(settings) is None and not is_rejoining,
         guests=guests,
     )
     if settings.splits_one_dataset and not outgoing.sends("digest"):

@@ -41,6 +41,7 @@ class Context(NamedTuple):
         tell: called with the mode's current stage after the last step, for the progress line.
         attack: makes this worker byzantine; None to use the attack in `DEGAN_FAULTS`, if any.
         history: that of this worker's model; None to keep none.
+        is_rejoining: whether this process has had an earlier incarnation.
     """
 
     settings: Experiment
@@ -62,3 +63,4 @@ class Context(NamedTuple):
     tell: Callable[[str], None] = lambda stage: None
     attack: Attack | None = None
     history: History | None = None
+    is_rejoining: bool = False

@@ -140,7 +140,7 @@ class Meeting(Generic[Pattern]):
             also_agreed=undigested(agreed),
             history=None if slack is None or settings.seats else context.history,
         )
-        if not context.checks_nodes:
+        if context.is_rejoining:
             self.rendezvous.awaits_links_until += REJOIN_TIMEOUTS * options.timeout_s
 
     @property

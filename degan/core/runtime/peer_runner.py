@@ -28,6 +28,7 @@ def connect(context: Context, peers: Sequence[int] | None = None, later: Sequenc
         later,
         context.home,
         outgoing=context.outgoing,
+        is_rejoining=context.is_rejoining,
     )
 
 

@@ -144,8 +144,10 @@ class Monitor:
         spent_s = activity.current().timesheet.take()
         # The steps of a void round have not entered the model.
         before, self._void_rounds = self._void_rounds, stats.get("void_rounds", 0)
-        spent_s["void"] = spent_s[timesheet.TRAINING] * min(1.0, (self._void_rounds - before) / (step - self._since))
-        spent_s[timesheet.TRAINING] -= spent_s["void"]
+        spent_s[timesheet.VOID] = spent_s[timesheet.TRAINING] * min(
+            1.0, (self._void_rounds - before) / (step - self._since)
+        )
+        spent_s[timesheet.TRAINING] -= spent_s[timesheet.VOID]
         record["exchange_s"] = spent_s.get(timesheet.EXCHANGE, 0.0) / (step - self._since)
         record["spent_s"] = {entry: rounded for entry, total in spent_s.items() if (rounded := round(total, 6))}
         if isinstance(self._mode, Runner) and (training := self._mode.driver.training).time_s is not None:

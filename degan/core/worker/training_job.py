@@ -68,6 +68,7 @@ class TrainingJob:
             check_cancelled=site.signals.check_cancelled,
             tell=progress.tell,
             history=site.history,
+            is_rejoining=not site.is_first,
         )
         mode = self._mode = self._plan.open_runner(context)
         progress.start()

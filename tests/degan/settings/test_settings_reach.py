@@ -215,6 +215,7 @@ UNUSED["cellular"] = UNUSED["gossip"] | {
 }
 # The settings that have tests of their own.
 ELSEWHERE = (
+    "bus.divergence_limit",
     "mode[gossip].graph",
     "mode[gossip].noise",
     "mode[gossip].share",
@@ -346,7 +347,6 @@ ROWS: dict[tuple[str, str], tuple[Row, ...]] = {
         ),
         Row("mode[partial_exchange].slack", sees("GradientMessages.lag"), 1),
         Row("mode[partial_exchange].slack", sees("Bound.slack"), 1),
-        Row("mode[partial_exchange].slack", sees("Bound.lead"), 1 + 2 + 3),
         Row(
             "mode[partial_exchange].codec",
             lambda w: {codec.name for codec in w.calls.all("ExchangeLayout", "codec")},

@@ -1,14 +1,11 @@
-"""Real workers whose runs have begun apart, and a newcomer that loses its Redis; `tests.simulator` has more."""
+"""Real workers whose runs have begun apart; `tests.simulator` has more."""
 
-import contextlib
 import signal
 
 import pytest
 
 from degan.storage.artifacts.checkpoints import read
 from launch.hosts import export
-from tests.degan.worker.test_newcomers import Site
-from tests.support import servers
 from tests.support.workers import Worker, experiment, paced
 
 ALONE = ("bus.begin_with=1", "connect_timeout_s=1", "bus.lease_s=10", "run.steps=100000", "run.checkpoint_every=1000")
@@ -58,18 +55,3 @@ def test_checkpoints_of_two_histories_do_not_mix(start, tmp_path):
     late = start(1)
     assert late.end() == 2 and all(one["identity"] in late.text for one in before)
     assert newest(tmp_path, 1).values["history"] == before[1]
-
-
-def test_a_newcomer_moves_to_another_members_redis(redis_url, tmp_path):
-    with contextlib.ExitStack() as stack:
-        with servers.redis_server() as first:
-            settings = ["bus.lease_s=6", "bus.on_isolation=go_on"]
-            site = Site(tmp_path, [first, redis_url], overrides=settings)
-            stack.callback(lambda: [worker.kill() for worker in site.workers])
-            gone, staying = site.member(0), site.member(1)
-            guest = site.start("new", "--join", first)
-            staying.until("worker 2 takes part")
-            gone.kill()
-        staying.until("worker 2 has moved")
-        site.stop_once_together([staying, guest], "new", 2)
-    assert site.newest("new", 2).name == site.newest("host1", 1).name

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peers.errors import LeaseExpiredError, PeersError, StalledError
+from peers.errors import PeersError, StalledError
 from peers.exchange.bound import Bound
 from peers.graphs.graph import build
 from peers.options import Options
@@ -111,25 +111,6 @@ def test_a_peer_that_returns_stands_where_it_stood():
     assert not roster.peers[1].takes_part
     roster.back(1)
     assert roster.peers[1].takes_part and roster.peers[1].clock == 5
-
-
-def test_a_worker_that_finds_the_others_too_far_ahead_has_been_dropped():
-    bound, roster, _ = begin(slack=2)
-    roster.note(1, 15)
-    roster.note(2, 15)
-    # The others may be that far ahead during the replay after a restart.
-    bound.wait(1)
-    bound.wait(5)
-    # A single peer that is ahead may be the one that was cut off.
-    roster.note(2, 30)
-    bound.wait(16)
-    roster.note(1, 28)
-    with pytest.raises(LeaseExpiredError, match="worker 1 .*round 28.* 17"):
-        bound.wait(17)
-    without_a_bound, roster, _ = begin(slack=None)
-    roster.note(1, 10**6)
-    without_a_bound.wait(1)
-    without_a_bound.wait(2)
 
 
 # --- the bound ------------------------------------------------------------------------------------

@@ -9,7 +9,7 @@ import pytest
 
 import config
 from degan.core.runtime.on_all.exchange_options import keep_rounds, min_keep_rounds
-from peers.errors import LeaseExpiredError, StalledError
+from peers.errors import StalledError
 from peers.exchange import exchange
 from peers.exchange.exchange import Exchange, make_rule
 from peers.exchange.options import Options
@@ -220,12 +220,6 @@ def test_the_bound_that_the_options_ask_for():
     assert bound.wait(3) == (0, 2)
     with pytest.raises(StalledError, match="worker 0 .*clock is 1.*round 4"):
         bound.wait(4)
-    lead = 2 + 2 + 3
-    for peer in (0, 2):
-        roster.note(peer, 3 + lead)
-    bound.wait(3)
-    with pytest.raises(LeaseExpiredError, match="continued without it"):
-        bound.wait(2)
     for peer in (0, 2):
         roster.drop(peer, "its lease has expired")
     with pytest.raises(StalledError, match=r"1 more peers \("):

@@ -119,4 +119,4 @@ def test_a_reader_learns_when_its_first_reply_began(monkeypatch):
 
 def test_the_run_folder_knows_the_entries():
     assert (facts.WORK, facts.OTHER) == (timesheet.WORK, timesheet.OTHER)
-    assert facts.CAUSES == (timesheet.LINK, timesheet.UPLOAD, timesheet.LEADER, timesheet.QUORUM)
+    assert facts.CAUSES == (timesheet.LINK, timesheet.UPLOAD, timesheet.LEADER, timesheet.QUORUM, timesheet.VOID)

@@ -155,7 +155,7 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
             self._clock
             and self._mode.local_time_s
             and self.bus.worker >= self._settings.workers
-            and self.context.checks_nodes
+            and not self.context.is_rejoining
         ):
             from peers.session.link_check import check_link
 
