@@ -115,6 +115,9 @@ def draw(seed):
     )
     if "max_workers" not in options and workers <= 5 and draws.random() < 0.2:
         scenario.options = _draw_mode(draws, options)
+        if scenario.options.get("exchange") == "gradients" and faults[0].kind == "diverge":
+            # The gradients of a saturated network do not show that its weights are ruined.
+            del faults[0]
         # Otherwise only three workers may lead, and the run keeps no history.
         needs_all = (workers <= 3 or scenario.options.get("route") != "leader") and draws.random() < 0.5
         scenario.bus = {} if needs_all else {"begin_with": draws.randint(1, 2)}

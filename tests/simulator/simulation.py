@@ -23,6 +23,7 @@ from degan.core.worker.isolation import IsolatedError
 from degan.errors import UsageError
 from peers.errors import SetupError
 from peers.vectors.pool import POOL
+from tests.simulator.host import MAX_WEIGHT
 from tests.simulator.loop_host import LoopHost
 from tests.simulator.network import Network, SimulatedVisitor, url_of
 from tests.simulator.scenario import PASS_S
@@ -227,6 +228,8 @@ class Simulation:
         for host in self.hosts:
             if isinstance(host.outcome, Exception):
                 self.check(self._may_fail(host), f"a healthy worker failed: {host.outcome}")
+            elif host.outcome == "finished":
+                self.check(abs(host.weights).max() < MAX_WEIGHT, "a diverged worker was not reset")
         is_calm = self.scenario.last_round is None
         for one, other in itertools.permutations([host for host in self.hosts if host.outcome == "finished"], 2):
             are_equal = np.array_equal(one.weights, other.weights)

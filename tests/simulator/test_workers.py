@@ -81,3 +81,18 @@ def test_a_broken_links_void_rounds_are_counted_and_are_no_training(tmp_path):
     run = read_run(tmp_path)
     shares, void = facts.time_shares(run.workers[0]), run.workers[0].last("void_rounds")
     assert void and shares["void"] / (shares["void"] + shares["training"]) == pytest.approx(void / 40, rel=0.01)
+
+
+@pytest.mark.parametrize(("kind", "seconds"), [("kill", 0), ("restart", 1), ("freeze", 20)])
+def test_a_leader_that_fails_costs_one_round_and_returns_as_a_follower(kind, seconds, tmp_path):
+    hosts = simulated(LEADER, (24, kind, (0,), seconds), folder=tmp_path, last_round=30)
+    assert hosts[2].joint_with == ((1,) if kind == "kill" else (0, 1))
+    record = read_run(tmp_path).workers[2]
+    assert record.last("leader") == 1 and record.last("void_rounds") <= 1
+
+
+def test_a_second_succession(tmp_path):
+    faults = (9, "kill", (0,)), (30, "kill", (2,))
+    hosts = simulated(LEADER | {"leaders": [0, 2, 1]}, *faults, folder=tmp_path, step_s=(0.5,) * 4)
+    assert np.array_equal(hosts[1].weights, hosts[3].weights)
+    assert any("leads from" in line for line in hosts[2].lines) and read_run(tmp_path).workers[3].last("leader") == 1

@@ -45,6 +45,8 @@ class HostConsole(Console):
         self._host = host
 
     def write(self, kind, text, **fields):
+        if kind == "error":
+            self.failure = text
         if not text.startswith(("data", "device")):
             self._host.log(text)
 
@@ -109,7 +111,7 @@ class WorkerHost(Host):
         )
         try:
             code = first.run()
-            self.outcome = RuntimeError(self.lines[-1]) if code else "finished"
+            self.outcome = RuntimeError(console.failure) if code else "finished"
         except (UsageError, IsolatedError) as error:
             self.outcome = error
         finally:
@@ -122,7 +124,7 @@ class WorkerHost(Host):
         return self._learner.parameters((0, self._learner.size))
 
     def _note_learner(self, loop, _, site, *rest):
-        self._learner = site.workload.learner
+        self._learner, self.calm_rounds = site.workload.learner, 0
 
     def _note_start(self, meeting, start, *_):
         before, source = self.work[self.round], self if start.helper is None else self._simulation.hosts[start.helper]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 from pathlib import Path
 
@@ -19,7 +18,6 @@ FEDERATED = (
 )
 # Without a death the lease is long, so that no lease expires on a busy machine.
 CALM = (*FEDERATED, "bus.lease_s=20")
-SLOWLY = (*FEDERATED, "mode.local_steps=40")
 
 
 @pytest.fixture
@@ -58,29 +56,6 @@ def test_when_the_leader_is_killed_the_next_one_goes_on(make):
     assert "worker 0 is gone" in incarnations[1].text
 
 
-@pytest.mark.release
-def test_a_leader_killed_in_the_middle_of_a_round_costs_that_round_only(make, tmp_path):
-    run = make(SLOWLY)
-    # The leader must not finish before it is killed.
-    incarnations = [run.start(0, script={STEPS - 1: f"hold:{tmp_path / 'never'}"}), run.start(1), run.start(2)]
-    wait_for(lambda: run.step(0) >= 4, "some rounds")
-    os.kill(incarnations[0].pid, signal.SIGKILL)
-    ends(incarnations[1:])
-    assert hold_the_same(run, (1, 2))
-    line = last(run, 1)
-    assert line["leader"] == 1 and line["void_rounds"] <= 1
-
-
-@pytest.mark.slow
-def test_a_second_succession(make):
-    run = make((*FEDERATED, "run.steps=14", "mode.leaders=[0, 2, 1]"), workers=4)
-    incarnations = [run.start(0, script={4: "kill"}), run.start(1), run.start(2, script={8: "kill"}), run.start(3)]
-    ends([incarnations[1], incarnations[3]])
-    assert "leads from round" in incarnations[2].text and "leads from round" in incarnations[1].text
-    assert hold_the_same(run, (1, 3), 14)
-    assert last(run, 3)["leader"] == 1
-
-
 @pytest.mark.slow
 def test_a_member_that_dies_is_missing_from_its_round_only_and_returns(make, tmp_path):
     run, joined = make((*FEDERATED, "run.steps=60", "run.checkpoint_every=5")), tmp_path / "joined"
@@ -93,20 +68,6 @@ def test_a_member_that_dies_is_missing_from_its_round_only_and_returns(make, tmp
     ends([incarnations[0], incarnations[1], back])
     assert hold_the_same(run, (0, 1, 2), 60)
     assert last(run, 0)["void_rounds"] == 0
-
-
-@pytest.mark.slow
-def test_a_leader_that_returns_follows_the_one_that_leads(make, tmp_path):
-    run, joined = make((*FEDERATED, "run.steps=60", "run.checkpoint_every=5")), tmp_path / "joined"
-    incarnations = [run.start(0, script={6: "kill"}), run.start(1, script=paced(7, 60, joined)), run.start(2)]
-    assert incarnations[0].end() == -signal.SIGKILL
-    # The worker returns at once, before its lease expires and the others notice.
-    back = run.start(0, "--resume", "latest")
-    back.until("joins at round")
-    joined.touch()
-    ends([back, incarnations[1], incarnations[2]])
-    assert hold_the_same(run, (0, 1, 2), 60)
-    assert last(run, 0)["leader"] == 1
 
 
 @pytest.mark.release(in_ci=1)
@@ -146,24 +107,6 @@ def test_a_run_that_is_resumed_ends_like_the_undisturbed_one(make, extra):
     ends([interrupted.start(number, "--resume", "latest") for number in range(3)])
     for number in range(3):
         assert same(plain.weights(number), interrupted.weights(number))
-
-
-@pytest.mark.slow
-def test_a_leader_frozen_for_longer_than_its_lease_comes_back_as_a_follower(make, tmp_path):
-    run, joined = make((*FEDERATED, "run.steps=60", "run.checkpoint_every=5")), tmp_path / "joined"
-    slowly = paced(7, 60, joined)
-    incarnations = [run.start(0, script={6: "freeze"} | slowly), *(run.start(n, script=slowly) for n in (1, 2))]
-    try:
-        wait_for(lambda: "leads from round" in incarnations[1].text, "another leader")
-        wait_for(lambda: run.step(1) >= 10, "the others to go on")
-    finally:
-        incarnations[0].signal(signal.SIGCONT)
-    incarnations[0].until("joins at round")
-    joined.touch()
-    ends(incarnations)
-    assert "rejoining them" in incarnations[0].text
-    assert hold_the_same(run, (0, 1, 2), 60)
-    assert last(run, 0)["leader"] == last(run, 2)["leader"] == 1
 
 
 def test_a_worker_that_is_told_to_leave_is_not_missed(make):
