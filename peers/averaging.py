@@ -214,9 +214,14 @@ class Averaging:
         self.has_joined = False
         self._carry = Carry([] if carry is None else carry, self.values.nbytes)
         self._saved_rounds = arguments.parse_saved_rounds(resume)
-        # Unlike weights or updates, the workers' own arrays may rightly be of any size at first.
-        starts_alike = module is not None or stream is not None
-        growth = divergence.Growth(float(divergence_limit) if reduce == "mean" else 0.0, starts_alike)
+        # Running statistics follow a site's data, whatever its scale.
+        weights = [one.place for one in self._segments(codec_of("raw")) if not one.is_statistic]
+        scale = (
+            0.0
+            if module is None and stream is None
+            else divergence.rms(self.values.reshape(-1)[one] for one in weights)
+        )
+        growth = divergence.Growth(float(divergence_limit) if reduce == "mean" else 0.0, scale)
         self._history = History(growth=growth)
         self._history.load_state(resume and resume.get("history"))
         self._work = 1.0
@@ -275,7 +280,9 @@ class Averaging:
                 options = ExchangeOptions(**limits, exchange="parameters", reduce=reduce, byzantine=byzantine)
                 return self._open_stream(stream, None if route == "direct" else len(urls), encoding, options)
             if route == "direct":
-                return GraphAverage(self._bus, topology, encoding, dtypes, Options(**limits), lease, log, growth)
+                on_graph = GraphAverage(self._bus, topology, encoding, dtypes, Options(**limits), lease, log, weights)
+                on_graph.roster.growth = growth.begin()
+                return on_graph
             plan = Plan(self._segments(encoding), len(urls))
             rule = weighted_mean if reduce == "mean" else unweighted(reduce, byzantine)
             shared = self._bus, plan, rule, float(weight), ExchangeOptions(**limits, exchange="parameters"), log

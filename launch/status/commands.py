@@ -19,7 +19,7 @@ from rich.text import Text
 from degan.errors import UsageError
 from degan.features.study.stop_message import stop_message
 from degan.reports.labels import Labels
-from degan.storage.runs import facts, polled, state
+from degan.storage.runs import facts, final_weights, polled, state
 from degan.storage.runs.folder import METRICS, Run, RunReader, check_single_run
 from degan.utils.durations import duration
 from degan.utils.logs import Log
@@ -136,6 +136,8 @@ def _run_snapshot(run: Run) -> Snapshot:
         text += f"\nnot in this folder: {Labels.of(run.experiment).names(sorted(run.absent))}"
     if behind := facts.lagging_workers(run):
         text += f"\nbehind: {', '.join(map(Labels.of(run.experiment).name, sorted(behind)))}"
+    if difference := final_weights.disagreement(run.folder):
+        text += f"\n{difference}"
     run_state = state.run_state(run)
     if run_state.left_s is not None:
         text += f"\nabout {duration(run_state.left_s)} left"

@@ -95,11 +95,14 @@ class Ballots(Mailbox):
             del self.requests[peer]
         self.roster.admit(peer, round, incarnation, is_late=since is not None)
 
-    def keep_only(self, staying: Collection[int]) -> None:
-        """Record a decision, after which only these peers are members."""
-        for peer in self.members.keys() - set(staying):
-            incarnation = self.members.pop(peer)
-            if self.roster.arbiter is not None:
+    def keep_only(self, staying: Collection[int], round: int) -> None:
+        """Record a decision, after which only these peers are members. Another side's joiner has only said hello."""
+        apart = {peer: self.members.pop(peer) for peer in self.members.keys() - set(staying)}
+        apart |= {
+            peer: self.roster.peers[peer].incarnation for peer in self.roster.members(round) if peer not in staying
+        }
+        if self.roster.arbiter is not None:
+            for peer, incarnation in apart.items():
                 self.roster.arbiter.exclude(peer, incarnation)
 
     def admitted_after(self, operation: Operation) -> set[int]:

@@ -41,7 +41,7 @@ class GradientTerms:
         # Honest gradients spike and vanish. The root squares every limit, and a small norm counts as 1.
         measure = self.growth.measure(plan.span, math.sqrt(1 + norm(outgoing)) if self.growth.limit else 0.0)
         term = encode_term(self._rule.feedback, plan, outgoing)
-        term.measure = measure
+        term.measure = measure._replace(excess=0.0)
         del outgoing
         due += submit(term)
         is_whole_and_fresh = not self.needs_flush and plan.is_exact and len(due) == 1 and due[0].term is term

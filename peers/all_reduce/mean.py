@@ -71,7 +71,7 @@ def measure(group: Group, term: Term, values: np.ndarray, reference: Reference =
         return Measure()
     pairs = ((values[plan.local(one)], reference(one)) for one in plan.chunks if not one.is_statistic)
     norms = (robust.norm(own) if known is None else robust.distance(own, known) for own, known in pairs)
-    return growth.measure(plan.span, math.hypot(*norms))
+    return (growth.measure_weights if reference is no_reference else growth.measure)(plan.span, math.hypot(*norms))
 
 
 def reduce_now(group: Group, round: int, term: Term) -> Result:

@@ -218,7 +218,7 @@ class Reducer:
         with self._roster.lock:
             self.residuals = result.residuals
             staying = {*decision.view, *self._ballots.admitted_after(result.operation)}
-            self._ballots.keep_only(staying)
+            self._ballots.keep_only(staying, result.operation.round)
             self._running.remove(run)
             for later in self._running:
                 later.agreement.restrict(staying)

@@ -169,7 +169,10 @@ class WeightChunks:
                 payloads += [payload for payload in encoded if payload is not None]
         if len(payloads) < len(plan.chunks):
             return Term(plan, [], 0.0, note=note, is_finite=False)
-        measure = self.growth.measure(plan.span, math.hypot(*norms), label.weight)
+        if self.weights.shared is None:
+            measure = self.growth.measure_weights(plan.span, math.hypot(*norms))
+        else:
+            measure = self.growth.measure(plan.span, math.hypot(*norms), label.weight)
         return Term(plan, payloads, label.weight, label.check, note, measure=measure)
 
     def _apply(self, values: Values, result: Result, sent: Sent | None, is_fresh: bool) -> None:

@@ -197,7 +197,8 @@ class ParameterRule:
     def _measure(self, leaving: OutgoingPart) -> None:
         is_ordinary = self._reference is None or not leaving.is_whole
         if self.roster is not None and self.roster.growth.limit and is_ordinary:
-            leaving.extras.update(self.roster.growth.measure(leaving.part, norm(leaving.values)).extras())
+            measure = self.roster.growth.measure_weights if self._reference is None else self.roster.growth.measure
+            leaving.extras.update(measure(leaving.part, norm(leaving.values)).extras())
 
     def _without_diverged(self, round: int, mine: PeerMessage | None, items: list[PeerMessage]) -> list[PeerMessage]:
         """The peers' terms that may count. Raises as `Roster.leave_out`."""

@@ -27,7 +27,6 @@ from peers.session.references import References
 from peers.session.rendezvous import Start
 from peers.session.sides import LEAD_ROUNDS
 from peers.types import Slice
-from peers.vectors.divergence import Growth
 from peers.vectors.reduce import norm
 
 KIND = "values"
@@ -49,6 +48,7 @@ class GraphAverage:
 
     Args:
         dtypes: the size and dtype of each tensor in the values.
+        weights: where the values are no running statistics.
     """
 
     def __init__(
@@ -60,14 +60,14 @@ class GraphAverage:
         options: Options,
         lease: LeaseKeeper,
         log: Callable[[str], None],
-        growth: Growth,
+        weights: list[slice],
     ):
         self._bus, self._graph, self._codec, self._dtypes = bus, graph, codec, dtypes
         self._size = sum(size for size, _ in dtypes)
         self._layout = StateLayout(b"averages", {KIND: (self._size, codec)})
         self._neighbours = Neighbours(bus, self._layout, graph, options, lease, log)
         self.roster = self._neighbours.roster
-        self.roster.growth = growth
+        self._weights = weights
         hops = graph.diameter if graph.is_directed or graph.is_dynamic else 1
         self._lead = math.inf if options.slack is None else (1 + options.slack) * hops + LEAD_ROUNDS
         self._sharing = FullSharing(self._size, codec)
@@ -91,7 +91,8 @@ class GraphAverage:
         return self._sharing.read(peer, state._replace(vectors={MODEL: state.vectors[KIND]}))
 
     def average(self, round: int, values: np.ndarray, give: Give = dict) -> tuple[np.ndarray, tuple[int, ...]]:
-        measure = self.roster.growth.measure(Slice(0, self._size), norm(values))
+        total = math.hypot(*(norm(values[one]) for one in self._weights))
+        measure = self.roster.growth.measure_weights(Slice(0, self._size), total)
         offer = self._sharing.offer(round, values)
         self._neighbours.post(round, {KIND: offer.vectors[MODEL]}, {**offer.extras, **measure.extras()})
         accepted = self._neighbours.take(round, offer.public, self._read)

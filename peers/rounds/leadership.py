@@ -57,6 +57,11 @@ class Leadership:
             self.term, self._holder = self.term + 1, worker
         return self.term
 
+    def vacate(self, term: int) -> None:
+        """Record that the leader of a term is gone, unless a later term has begun."""
+        if term >= self.term:
+            self.term, self._holder = term, None
+
     def raise_term(self, term: int) -> None:
         """Advance to this term if it is higher. Announcements of lower terms are then ignored."""
         self.term = max(self.term, term)

@@ -460,6 +460,12 @@ class LeaderRounds:
         may_lead = self._is_caught_up and len(self.roster.live_or_finished(0)) >= self._options.min_peers
         return self.leadership.leader({*self.roster.members(), *([self._bus.worker] if may_lead else [])})
 
+    def outbid(self) -> None:
+        """Before this worker leads: a member may follow a later term, of a leader that this worker has lost."""
+        with self.roster.lock:
+            if self.roster.arbiter and (term := self.roster.arbiter.highest_term()) > self.leadership.term:
+                self.leadership.vacate(term)
+
     def newest(self) -> tuple[int, PeerMessage] | None:
         """Return the sender of the latest valid announcement and the announcement itself, or None."""
         self._process_claims()
@@ -471,6 +477,15 @@ class LeaderRounds:
         if self.messages.arrivals == self._processed_count:
             return
         self._processed_count = self.messages.arrivals
+        last = self._newest
+        if (
+            last
+            and self.roster.arbiter
+            and self.has_best_claim(last.sender, last)
+            and not self.messages.is_from_member(last)
+        ):
+            # A rival of the same term, which could not hear it, may lead on.
+            self.leadership.vacate(term_of(last))
         for received in self.messages.since(self._processed_at, ANNOUNCEMENTS):
             self._processed_at = max(self._processed_at, received.at_s)
             if not self.leadership.note(received.sender, term_of(received)):

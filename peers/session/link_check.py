@@ -15,7 +15,7 @@ from peers.session import activity
 from peers.session.lease import live_leases
 from peers.session.rendezvous import Start
 
-BLOCK_BYTES, MAX_BLOCKS = 2**15, 128
+BLOCK_BYTES, MAX_BLOCKS = 2**12, 1024
 # A round may take a newcomer so many times as long as it takes the members.
 MAX_SLOWDOWN = 1.25
 # For how long the members' pace is watched, at least. A lease shows a step a few seconds late.
@@ -29,9 +29,16 @@ def check_link(bus: Bus, start: Start, part_bytes: int, pass_s: float, share: fl
     peers = len(start.incarnations)
     round_bytes = part_bytes * (peers if share is None else 1 + (peers - 1) * share / (peers + share))
 
+    is_fast_enough = False
+
     def echo(blocks: int) -> int:
+        nonlocal is_fast_enough
+        if is_fast_enough:
+            return 0
         activity.current().note_waiting()
+        sent_s = time.monotonic()
         bus.echo(helper, blocks * BLOCK_BYTES)
+        is_fast_enough = 2 * blocks * BLOCK_BYTES * pass_s > (time.monotonic() - sent_s) * round_bytes
         return 2 * blocks * BLOCK_BYTES
 
     # The join itself reports a helper that is gone.
@@ -42,8 +49,8 @@ def check_link(bus: Bus, start: Start, part_bytes: int, pass_s: float, share: fl
         least_s = round_bytes / bytes_s / MAX_SLOWDOWN
         if least_s > pass_s and _is_faster(bus, helper, least_s):
             raise SetupError(
-                f"this worker's link to worker {helper} carries {8e-6 * bytes_s:,.1f} Mbit/s, but the stream needs "
-                f"{8e-6 * round_bytes / pass_s:,.1f}, so all would wait for it; use a faster link, or a run with "
+                f"this worker's link to worker {helper} carries {8e-6 * bytes_s:,.2f} Mbit/s, but the stream needs "
+                f"{8e-6 * round_bytes / pass_s:,.2f}, so all would wait for it; use a faster link, or a run with "
                 "longer passes, more parts or a smaller codec"
             )
 

@@ -209,7 +209,7 @@ class Rendezvous:
         """After `meet`: let work decide who yields, if this worker and its peers keep a history."""
         roster.arbiter = self._arrival.arbiter(roster.table, slack, self._lease_s, self._log)
         if roster.arbiter is not None:
-            roster.growth, roster.publish_side = roster.arbiter.history.growth, self.lease.show_side
+            roster.growth, roster.publish_side = roster.arbiter.history.growth.begin(), self.lease.show_side
         self.lease.side = roster.side
 
     def wait_for_peers_to_start(self) -> None:
@@ -381,9 +381,11 @@ class Rendezvous:
                 return self._start_together(checkpoints[-1], {}) if is_current else None
             if (members := arrival.join(top)) is None:
                 return None
-            training_peers = {peer: one for peer, one in training_peers.items() if members.get(peer) == one.incarnation}
+            present = {peer: one for peer, one in present.items() if members.get(peer) == one.incarnation}
+            training_peers = {peer: one for peer, one in training_peers.items() if peer in present}
         helper = max(training_peers, key=lambda peer: (training_peers[peer].step, -peer))
-        self.lease.show(phase="joining", step=0)
+        # A waiting worker that finds itself in `seen` would take this for a common start.
+        self.lease.show(phase="joining", step=0, seen={})
         furthest = max(lease.step for lease in training_peers.values())
         term = max(lease.term for lease in training_peers.values())
         seen = {peer: lease.incarnation for peer, lease in present.items()}

@@ -20,6 +20,7 @@ import contextlib
 import math
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
@@ -103,7 +104,7 @@ class Roster:
         stop_at: the step after which the run stops; None to run to the end.
         moved_bytes: returns the bytes that this worker has read and written; the session sets it.
         growth: measures this worker's terms, if its peers can judge them.
-        diverging: how many terms were left out because their worker had diverged.
+        diverging: how many terms were left out because their worker had diverged, by a reason that names it.
     """
 
     def __init__(
@@ -122,7 +123,7 @@ class Roster:
         self.sent_at: dict[int, float] = {}
         self.stop_at: int | None = None
         self.moved_bytes: Callable[[], int] = lambda: 0
-        self.growth, self.diverging = Growth(), 0
+        self.growth, self.diverging = Growth(), Counter[str]()
         self._options = options
         self._log = log
         self._now = now
@@ -349,7 +350,7 @@ class Roster:
         if worker in found:
             raise self.growth.error(round, measures)
         for number in found:
-            self.diverging += 1
+            self.diverging[f"worker {number} diverged"] += 1
             self._log(f"round {round}: the training of worker {number} has diverged; left out")
         return found
 

@@ -196,13 +196,13 @@ class Session:
             screen: the update filter.
             dropped: the caller's additional counts of unused messages, by reason.
         """
-        if self._roster.diverging:
-            dropped += ({"diverging": self._roster.diverging},)
         return {
             "sent_bytes": self._bus.sent_bytes,
             "received_bytes": self._bus.received_bytes,
             "live_peers": len(self._roster.company(0).live),
-            "dropped": total(*dropped, self._mailbox.counts(), screen.counts, self._bus.refused()),
+            "dropped": total(
+                *dropped, self._roster.diverging, self._mailbox.counts(), screen.counts, self._bus.refused()
+            ),
             **screen.stats(),
             "retries": self._bus.retries,
             "wait_s": self._roster.wait_s,

@@ -144,6 +144,11 @@ class Arbiter:
         before, self._shown = self._shown, (self._table.moves, frozenset(self.silent), self._bid_until)
         return before != self._shown
 
+    def highest_term(self) -> int:
+        """That of the leaders whom the members follow."""
+        members = self._table.having(State.MEMBER).items()
+        return max((one.term for peer, one in self._leases.items() if (peer, one.incarnation) in members), default=0)
+
     def _members(self) -> dict[int, str]:
         unknown = {peer: one for peer, one in self._expected.items() if self._table.state(peer, one) is State.UNKNOWN}
         return unknown | self._table.having(State.MEMBER) | {self._worker: self._incarnation}
@@ -239,7 +244,11 @@ class Arbiter:
     def _check_hearing(self, member: int, theirs: Side) -> None:
         before, now_s = self._kept.get(member, {}), self._now()
         kept = self._kept[member] = {}
-        for peer, incarnation in sorted(theirs.members.items() & self._table.lost):
+        missed = self._table.lost
+        if self.silent and max(theirs.step, self._leases[member].step - 1) > self._step:
+            # A follower that cannot hear its leader takes no round, in which it would lose it.
+            missed = missed | self._table.having(State.UNREACHABLE).items()
+        for peer, incarnation in sorted(theirs.members.items() & missed):
             may_live = peer in self.silent or peer in self._leases and self._leases[peer].incarnation == incarnation
             if may_live and peer not in theirs.silent:
                 since_s, beats = before.get(peer, (now_s, -1))

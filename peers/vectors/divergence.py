@@ -12,16 +12,24 @@ Invariant: the verdict is a function of one round's measures, so all workers tha
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from statistics import median_low
 from typing import NamedTuple
 
+import numpy as np
+
 from peers.errors import LeaseExpiredError, PeersError
 from peers.types import MAX_WEIGHT, Slice
+from peers.vectors import reduce
 
 LIMIT, APART = 30.0, 10.0
 # A worker's usual norm may itself come from a diverged term. So its early terms are also judged by their norm alone.
 EARLY_TERMS, EARLY_APART = 16, 1e6
+# A first term has also diverged if it is `APART` times the initial weights, and so many times the others', which are
+# not larger than those weights.
+FIRST_APART = 100.0
+# Where only the weights' norm is known, an update counts as at least this share of it.
+MIN_CHANGE = 0.03
 # The usual norm is the largest so far, but follows a rise only by this factor a round.
 MAX_RISE = 1.2
 # The norm of few values varies more: for this many, the limit is twice as high.
@@ -31,11 +39,17 @@ MAX_RESETS, CALM_ROUNDS = 5, 100
 
 
 class Measure(NamedTuple):
-    """`growth` is a multiple of the limit, and 0 for a first term. A term with the norm 0 is not judged."""
+    """A term with the norm 0 is not judged.
+
+    Attributes:
+        growth: as a multiple of the limit; 0 for a first term.
+        excess: for a first term of more than `APART` times the initial weights, that factor; else 0.
+    """
 
     norm: float = 0.0
     growth: float = 0.0
     is_early: bool = False
+    excess: float = 0.0
 
     @property
     def is_suspect(self) -> bool:
@@ -47,7 +61,7 @@ class Measure(NamedTuple):
 
     @classmethod
     def of(cls, extras: Mapping[str, float]) -> Measure:
-        return cls(extras.get("norm", 0.0), extras.get("growth", 0.0), "is_early" in extras)
+        return cls(extras.get("norm", 0.0), extras.get("growth", 0.0), "is_early" in extras, extras.get("excess", 0.0))
 
 
 def diverged(measures: Mapping[int, Measure]) -> list[int]:
@@ -57,7 +71,8 @@ def diverged(measures: Mapping[int, Measure]) -> list[int]:
         if own.is_suspect and (others := [one for peer, one in measures.items() if peer != worker and one.norm > 0]):
             norm, growth = median_low(one.norm for one in others), median_low(one.growth for one in others)
             has_grown = own.growth > max(1, APART * growth) and own.norm > APART * norm
-            if has_grown or own.is_early and own.norm > EARLY_APART * norm:
+            has_exploded = own.excess and own.norm > max(FIRST_APART, own.excess) * norm
+            if has_grown or has_exploded or own.is_early and own.norm > EARLY_APART * norm:
                 found.append(worker)
     return found
 
@@ -70,26 +85,62 @@ class DivergedError(LeaseExpiredError):
         self.round = round
 
 
-class Growth:
-    """One worker's usual norms. A `limit` of 0 turns the check off; that of early terms needs `starts_alike`."""
+def rms(blocks: Iterable[np.ndarray]) -> float:
+    """The root mean square of all values."""
+    pairs = [(reduce.norm(block), block.size) for block in blocks]
+    return math.hypot(*(norm for norm, _ in pairs)) / math.sqrt(max(1, sum(size for _, size in pairs)))
 
-    def __init__(self, limit: float = 0.0, starts_alike: bool = True):
-        self.limit, self._starts_alike = limit, starts_alike
+
+class Growth:
+    """One worker's usual norms.
+
+    Attributes:
+        limit: 0 turns the check off.
+        scale: the `rms` of the initial weights; 0 for values that may rightly be of any size.
+    """
+
+    def __init__(self, limit: float = 0.0, scale: float = 0.0):
+        self.limit, self.scale = limit, scale
         self._usual: dict[Slice, float] = {}
         self._before_rise: dict[Slice, float] = {}
+        self._weights: dict[Slice, float] = {}
         self._resets = self._calm_rounds = 0
 
+    def begin(self) -> Growth:
+        """Begin an incarnation, which may have other weights. Returns this object."""
+        self._weights = {}
+        return self
+
     def measure(self, span: Slice, norm: float, work: float = 1.0) -> Measure:
-        """Record a term's norm. Steps add up roughly as a random walk, so it counts by the root of their number."""
+        """Record an update's norm. Steps add up roughly as a random walk, so it counts by the root of their number."""
         if not (self.limit and 0 < norm < math.inf and work):
             return Measure()
-        norm = min(norm / math.sqrt(max(1.0, work)), MAX_WEIGHT)
-        usual = self._usual.get(span)
-        self._usual[span] = norm if usual is None else min(max(usual, norm), MAX_RISE * usual)
-        self._before_rise = {} if usual is None else {span: usual}
+        excess, norm = self._excess(span, norm), min(norm / math.sqrt(max(1.0, work)), MAX_WEIGHT)
         self._calm_rounds += 1
-        growth = 0.0 if usual is None else norm / usual / self.limit / (1 + FEW_VALUES / span.size)
-        return Measure(norm, growth, self._starts_alike and (usual is None or self._calm_rounds <= EARLY_TERMS))
+        if (usual := self._usual.get(span)) is None:
+            self._usual |= {} if excess else {span: norm}
+            return Measure(norm, 0.0, True, excess)
+        self._usual[span], self._before_rise = min(max(usual, norm), MAX_RISE * usual), {span: usual}
+        return Measure(norm, norm / usual / self.limit / (1 + FEW_VALUES / span.size), self._calm_rounds <= EARLY_TERMS)
+
+    def measure_weights(self, span: Slice, norm: float) -> Measure:
+        """Like `measure`, from the norm of the weights: it has changed by no more than the update's."""
+        if not (self.limit and self.scale and 0 < norm < math.inf):
+            return self.measure(span, norm)._replace(is_early=False)
+        initial = self.scale * math.sqrt(span.size)
+        before = self._weights.get(span, initial)
+        change = abs(norm - before) + MIN_CHANGE * max(before, initial)
+        if span in self._weights:
+            measure = self.measure(span, change)
+        else:
+            measure = Measure(min(change, MAX_WEIGHT), 0.0, True, self._excess(span, change))
+        if measure.growth <= 1 and not measure.excess:
+            self._weights[span] = norm
+        return measure
+
+    def _excess(self, span: Slice, norm: float) -> float:
+        initial = self.scale * math.sqrt(span.size)
+        return min(norm / initial, MAX_WEIGHT) if 0 < APART * initial < norm else 0.0
 
     def note_diverged(self, measures: Mapping[int, Measure]) -> None:
         """A term that has diverged must not become the usual one, also if it was the first."""

@@ -48,8 +48,8 @@ class Scenario:
 
     @property
     def stall_s(self):
-        """After a partition of a graph, the side that is ahead waits until the other has caught up."""
-        return STALL_S if self.has_history else 5 * STALL_S
+        """After a partition a worker that is ahead waits: on a graph for the other side, else for 3 deadlines."""
+        return STALL_S * (5 if "graph" in self.options else 1.5 if self.options.get("route") == "leader" else 1)
 
     @property
     def calm_at_s(self):

@@ -39,7 +39,7 @@ def simulated(mode, *faults, folder=None, step_s=(0.5, 0.5, 0.5), last_round=25,
 def test_a_diverging_worker_is_left_out_and_reset_without_the_update_filter(mode, at_s, tmp_path):
     hosts = simulated(mode, (at_s, "diverge", (0,)), folder=tmp_path, norm_gate=0)
     assert all(host.outcome == "finished" and np.abs(host.weights).max() < 5 for host in hosts)
-    assert any(worker.dropped.get("diverging") for worker in read_run(tmp_path).workers.values())
+    assert any(worker.dropped.get("worker 0 diverged") for worker in read_run(tmp_path).workers.values())
 
 
 def test_a_diverging_gradient_is_left_out_of_an_all_reduce():
@@ -64,6 +64,7 @@ def test_sides_that_end_apart_are_reported(mode, tmp_path):
     assert [host.joint_with for host in hosts[:3]] == [(1,), (0,), (3, 4)]
     assert "w2, w3, w4 against w0, w1" in (difference := final_weights.disagreement(tmp_path))
     assert difference in next(fault_sentences(read_run(tmp_path))) and assess_run(read_run(tmp_path)).tone == "bad"
+    assert final_weights.read(tmp_path / "w0").unseen == (2, 3, 4)
 
 
 def test_a_side_that_ends_later_with_less_work_takes_the_others_model(tmp_path):

@@ -178,7 +178,7 @@ def final_marks(bus: Bus, settings: Experiment) -> dict[int, bytes]:
 
 def take_from_worker(bus: Bus, settings: Experiment, learner: Learner, facts: dict[str, Any], worker: int) -> None:
     """Load the final model of one worker, if it offers one."""
-    publishers = {slot: one for slot, one in marks(bus, settings).items() if slot == worker}
+    publishers = {slot: one.incarnation for slot, one in _matching_marks(bus, settings).items() if slot == worker}
     take_from(bus, settings, publishers, _layout(settings, learner, facts).fingerprint, learner, None)
 
 
@@ -446,10 +446,10 @@ class FinishWatch:
         marks: the workers that had finished then, with their incarnations.
     """
 
-    def __init__(self, bus: Bus, settings: Experiment):
+    def __init__(self, bus: Bus, settings: Experiment, is_rejoining: bool = False):
         self._bus = bus
         self._settings = settings
-        self._is_enabled = attendance.has_dynamic_membership(settings)
+        self._is_enabled = is_rejoining or attendance.has_dynamic_membership(settings)
         self.marks = self._finished() if self._is_enabled else {}
         self._next_poll_s = 0.0
 

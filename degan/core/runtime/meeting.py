@@ -13,8 +13,10 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from degan.core.runtime.connect import directory_of, fingerprint, node_addresses
 from degan.core.runtime.context import Context
+from degan.core.runtime.final_model import FinishWatch
 from degan.core.runtime.first_weights import InitialWeights
 from degan.core.runtime.sums import SumOverSites
+from degan.storage.runs.attendance import has_dynamic_membership
 from degan.storage.runs.outgoing_fields import has_unchecked_range
 from degan.storage.runs.provenance import INITIAL, digested, undigested
 from degan.training.total import Summed
@@ -111,6 +113,8 @@ class Meeting(Generic[Pattern]):
                 "compare with its peers'; declare data.window, so that all scale alike"
             )
         finished = deployment.watch(bus, is_awaited)
+        if context.is_rejoining and is_awaited and not has_dynamic_membership(settings):
+            finished = FinishWatch(bus, settings, is_rejoining=True)
 
         def watch() -> Collection[int]:
             context.check_cancelled()

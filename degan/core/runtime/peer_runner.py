@@ -2,18 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Generic
+
+import numpy as np
 
 from degan.core.runtime.carry import Carry
 from degan.core.runtime.connect import injected_attack, open_bus
 from degan.core.runtime.context import Context
 from degan.core.runtime.meeting import Meeting, Pattern
 from degan.core.runtime.mode import Runner
-from degan.training.protocol import Counters, Vectors
+from degan.training.protocol import Counters, Learner, Vectors
 from peers.bus.interface import Bus
 from peers.types import MembershipView
-from peers.vectors.divergence import Growth
+from peers.vectors.divergence import Growth, rms
+
+BLOCK_VALUES = 2**22
+
+
+def weight_blocks(learner: Learner) -> Iterator[np.ndarray]:
+    """The exchanged weights, without a copy of all at once."""
+    for start in range(0, learner.size, BLOCK_VALUES):
+        yield learner.parameters((start, min(start + BLOCK_VALUES, learner.size)))
 
 
 def connect(context: Context, peers: Sequence[int] | None = None, later: Sequence[int] = ()) -> Bus:
@@ -63,7 +73,8 @@ class PeerRunner(Runner, Generic[Pattern]):
         """Leave out a worker that diverges, unless the aggregation is robust. An attacker does not measure itself."""
         growth = Growth() if self.context.history is None else self.context.history.growth
         growth.limit = self._settings.bus.divergence_limit if reduce in ("mean", "sum") and not self.attack else 0.0
-        return growth
+        growth.scale = growth.scale or rms(weight_blocks(self._learner))
+        return growth.begin()
 
     def take_over(self, vectors: Vectors, counters: Counters) -> None:
         """Load the state that a peer has sent to this joiner. Raises KeyError, ValueError."""

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from degan.core.runtime import final_model
-from degan.core.runtime.peer_runner import PeerRunner
+from degan.core.runtime.peer_runner import PeerRunner, weight_blocks
 from degan.core.worker.hooks import Site
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.federated import Federated
@@ -21,8 +21,6 @@ from degan.storage.runs.final_weights import FinalWeights
 from peers.errors import DisagreementError
 from peers.session import digests
 from peers.session.session import names
-
-BLOCK_VALUES = 2**22
 
 
 def applies(settings: Experiment) -> bool:
@@ -81,19 +79,19 @@ class JointCheck:
             self._record(ours, same)
         if same:
             self._console.log(f"the final weights equal those of worker {names(same)}")
-        if unseen := set(self._runner.company().lost) - self._marks.keys():
-            self._console.log(
-                f"worker {names(unseen)} was lost before the end; if it has trained on, its weights differ"
-            )
 
     def _digest(self) -> bytes:
-        learner = self._workload.learner
-        sections = ((start, min(start + BLOCK_VALUES, learner.size)) for start in range(0, learner.size, BLOCK_VALUES))
-        return digests.digest_of(map(learner.parameters, sections))
+        return digests.digest_of(weight_blocks(self._workload.learner))
 
     def _read_marks(self) -> dict[int, digests.Mark]:
         self._marks |= digests.decode_marks(final_model.final_marks(self._runner.bus, self._workload.settings))
         return self._marks
 
     def _record(self, mark: digests.Mark, same: tuple[int, ...]) -> None:
-        self._console.record_weights(msgspec.to_builtins(FinalWeights(self._step, mark.digest.hex(), mark.work, same)))
+        if unseen := tuple(sorted(set(self._runner.company().lost) - self._marks.keys())):
+            self._console.log(
+                f"not compared with worker {names(unseen)}: a lost worker that trains on has other weights"
+            )
+        self._console.record_weights(
+            msgspec.to_builtins(FinalWeights(self._step, mark.digest.hex(), mark.work, same, unseen))
+        )

@@ -167,6 +167,9 @@ class WorkerRounds(Rounds):
                 self.schedules.resume(state.done, state.counts)
             if self._ranks.tell(self.site is not None and self.site.learner.has_diverged):
                 self._kept.reset_optimisers()
+                self._warn(
+                    "this site's training has diverged, and was reset; lower its learning rate, or check its data"
+                )
             if self._carried is not None and (received := self._ranks.tell(self._carried.received)) is not None:
                 self._carried.load(received)
             # After `keep`, which may hold this site's own EMA.

@@ -15,12 +15,13 @@ EVENT = "weights"
 
 
 class FinalWeights(msgspec.Struct, frozen=True):
-    """`joint_with` has the peers that had finished with the same digest, as far as this worker could see."""
+    """`joint_with` has the peers that had finished with the same digest, and `unseen` those lost without a mark."""
 
     step: int
     digest: str
     work: float
     joint_with: tuple[int, ...] = ()
+    unseen: tuple[int, ...] = ()
 
 
 def read(home: Path) -> FinalWeights | None:

@@ -218,12 +218,11 @@ def read_marks(settings: Experiment, raw_marks: Mapping[int, bytes]) -> dict[int
     # The marks of stored studies include the batch size.
     ours = _fingerprint(degan.settings.between_workers(settings)), _fingerprint(degan.settings.agreed(settings))
     expected = of(settings, 0)
-    seats = seats_of(settings)
     marks = {}
     for slot, raw in sorted(raw_marks.items()):
         incarnation, _, text = raw[FINGERPRINT_BYTES:].partition(b"\n")
         fits = raw.startswith(ours)
-        provenance = msgspec.structs.replace(expected, seat=seats[slot]) if fits else None
+        provenance = msgspec.structs.replace(expected, seat=seat_of(settings, slot)) if fits else None
         if text:
             try:
                 provenance = msgspec.json.decode(text, type=Provenance)

@@ -13,6 +13,7 @@ from degan.core.worker import describe
 from degan.errors import SettingsError
 from degan.reports.sections.faults import fault_sentences
 from degan.settings import dump
+from degan.storage.runs import final_weights
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.lines import read_lines
 from launch.status import commands
@@ -107,6 +108,15 @@ def test_a_newcomer_trains_with_the_others_and_resumes_with_those_who_are_there(
     site.stop_once_together(again, "new", 2)
     assert site.newest("new", 2).name == site.newest("host0", 0).name > stopped.name
     assert f" {int(stopped.name)} with worker 2" in again[0].text
+
+
+def test_a_newcomer_finishes_with_the_joint_model(open_site, tmp_path):
+    site = open_site("federated", [*MODES["leader"][1], "run.steps=100"])
+    workers = [site.member(0), site.member(1), site.start("new", "--join", site.urls[0])]
+    workers[2].until("joins at")
+    (tmp_path / "never").touch()
+    assert [one.end() for one in workers] == [0, 0, 0]
+    assert final_weights.read(tmp_path / "new/w2").joint_with == (0, 1)
 
 
 def test_without_the_run_key_a_newcomer_is_refused_and_leaves_no_trace(open_site):

@@ -33,3 +33,27 @@ def test_a_worker_that_keeps_diverging_stops():
     growth = Growth(LIMIT)
     errors = [growth.error(7, {0: Measure(1.0)}) for _ in range(MAX_RESETS)]
     assert [isinstance(one, DivergedError) for one in errors] == [True] * (MAX_RESETS - 1) + [False]
+
+
+def verdicts(method, first, others):
+    """For initial weights with the norm 10."""
+    measures = [getattr(Growth(LIMIT, scale=0.01), method) for _ in range(2)]
+    rounds = (
+        {k: measures[k](Slice(0, 10**6), norms[k]) for k in range(2)} for norms in zip(first, others, strict=True)
+    )
+    return [t for t, one in enumerate(rounds) if diverged(one)]
+
+
+@pytest.mark.parametrize(
+    ("first", "others", "expected"), [(200, 0.4, [0, 1]), (90, 0.01, []), (200, 3, []), (9e3, 20, [])]
+)
+def test_a_first_update_is_compared_with_the_initial_weights(first, others, expected):
+    assert verdicts("measure", [first] * 2, [others] * 2) == expected
+
+
+@pytest.mark.parametrize(
+    ("first", "expected"),
+    [([10.2, 10.4, 40, 41], [2, 3]), ([500] * 4, [0, 1, 2, 3]), ([30, 50, 70, 90], []), ([10, 10, 15, 15], [])],
+)
+def test_the_change_of_the_weights_norm_stands_in_for_the_update(first, expected):
+    assert verdicts("measure_weights", first, [10.2, 10.4, 10.6, 10.8]) == expected

@@ -246,7 +246,7 @@ class Averages:
         offers = {name: self._channels[name].offer(self.round, parts) for name, parts in own.items()}
         vectors, extras = _joined(offers.values())
         if self.growth.limit and MODEL in own:
-            extras |= self.growth.measure(Slice(0, own[MODEL].values.size), norm(own[MODEL].values)).extras()
+            extras |= self.growth.measure_weights(Slice(0, own[MODEL].values.size), norm(own[MODEL].values)).extras()
         self._states.post(self.round, vectors, extras)
         return own, {name: offer.public for name, offer in offers.items()}
 

@@ -93,7 +93,9 @@ class ReducedProgram(Program):
         for size, is_state in self._spans(learner, sizes):
             start = segments[-1].span.stop if segments else 0
             if size:
-                segments.append(Segment(Slice(start, start + size), raw if is_state and not codec.is_exact else codec))
+                segments.append(
+                    Segment(Slice(start, start + size), raw if is_state and not codec.is_exact else codec, is_state)
+                )
         return Plan(segments, self.settings.workers)
 
     def _spans(self, learner: Learner, sizes: Sizes) -> Iterator[tuple[int, bool]]:

@@ -77,6 +77,7 @@ class Aggregation(NamedTuple):
         choices: provides the weights of the answers.
         buffers: provides the memory for sums.
         growths: measures each worker's answers; those without an entry are not checked for divergence.
+        size: the number of weights. Running statistics may follow them in a vector.
     """
 
     settings: Experiment
@@ -86,6 +87,7 @@ class Aggregation(NamedTuple):
     buffers: BufferPool
     log: Callable[[str], None] = lambda line: None
     growths: Mapping[int, Growth] = MappingProxyType({})
+    size: int = 0
 
     def begin(self, shared: np.ndarray, cohort: Collection[int], needs_only_means: bool = False) -> Aggregator:
         """Create the aggregator of a round; `shared` is the concatenated shared vectors."""
@@ -108,13 +110,25 @@ class PlainAggregator(Aggregator):
         self._whole = Slice(0, sum(self._rehearsal.answer.values()))
         self._answers: dict[int, PeerMessage] = {}
         self._weights: dict[int, float] = {}
-        self._growths = aggregation.growths
+        self._growths, self._size = aggregation.growths, aggregation.size
         self._measures: dict[int, Measure] = {}
 
     def add(self, answer: PeerMessage) -> None:
         self._answers[answer.sender] = dataclasses.replace(answer, norm=self._norm(answer.values))
         if (growth := self._growths.get(answer.sender)) is not None:
-            self._measures[answer.sender] = growth.measure(self._whole, self._answers[answer.sender].norm)
+            self._measures[answer.sender] = growth.measure(Slice(0, self._size), self._update_norm(answer.sender))
+
+    def _update_norm(self, worker: int) -> float:
+        """That of the first vector with weights, without running statistics, which follow a site's data."""
+        if self._whole.size == self._size:
+            return self._answers[worker].norm
+        given = names.split(self._shared, self._rehearsal.given, self._rehearsal.given)
+        for name, vector in self._vectors(worker).items():
+            if vector.size >= self._size:
+                is_shared = name in given and given[name].size == vector.size
+                weights = vector[: self._size]
+                return robust.distance(weights, given[name][: self._size]) if is_shared else robust.norm(weights)
+        return 0.0
 
     def _norm(self, answer: np.ndarray) -> float:
         """The norm of an answer, or its distance from the shared vectors if it has the same names and sizes."""
@@ -143,7 +157,7 @@ class PlainAggregator(Aggregator):
             self._growths[worker].note_diverged(self._measures)
             if worker in usable:
                 usable.remove(worker)
-                self._screen.counts["diverging"] += 1
+                self._screen.counts[f"worker {worker} diverged"] += 1
         return usable
 
     def _counted_weights(self) -> dict[int, float]:

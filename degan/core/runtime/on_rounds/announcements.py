@@ -90,6 +90,8 @@ class Announcements:
 
         def poll() -> bool:
             newest = self._rounds.newest()
+            # The leader must learn of a later term, even if this worker skips that term's rounds.
+            self._link.rendezvous.lease.follow_term(self._state.term)
             announced = select(newest)
             matches[:] = [announced] if announced else []
             unanswered[:] = [newest[1]] if newest and not matches and reminders.is_due(newest[1]) else []
@@ -152,6 +154,7 @@ class Announcements:
         """Claim the lead, and return the fields that every announcement carries."""
         self._link.check_unfinished()
         state = self._state
+        self._rounds.outbid()
         is_new = state.claim()
         term = state.term
         if is_new:

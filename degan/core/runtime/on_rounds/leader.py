@@ -12,13 +12,14 @@ from degan.core.runtime.on_rounds.aggregator import Aggregation, Aggregator
 from degan.core.runtime.on_rounds.member import UNREAD, Member, RoundParts
 from degan.core.runtime.on_rounds.peer_fields import mean_losses
 from degan.core.runtime.on_rounds.reminders import DECLINE
+from degan.core.runtime.peer_runner import weight_blocks
 from degan.data.base import Batch
 from degan.errors import UsageError
 from degan.settings.schema.modes.federated import Federated
 from peers.rounds.rounds import AwaitedAnswers, term_of
 from peers.session import activity, timesheet
 from peers.types import PeerMessage
-from peers.vectors.divergence import Growth
+from peers.vectors.divergence import Growth, rms
 
 # How many times as long as the leader a member may take to evaluate.
 MAX_EVALUATION_RATIO = 20
@@ -79,9 +80,13 @@ class Leader:
         settings = link.settings
         # The feedback of discriminators and the stages of a private recipe have no usual size.
         has_updates = isinstance(self._mode, Federated) and self._mode.reduce == "mean" and not settings.has_epsilon
-        growths = {one: Growth(settings.bus.divergence_limit) for one in range(settings.max_workers) if has_updates}
+        learner = parts.driver.training.learner
+        scale = rms(weight_blocks(learner)) if has_updates else 0.0
+        growths = {
+            one: Growth(settings.bus.divergence_limit, scale) for one in range(settings.max_workers) if has_updates
+        }
         self._aggregation = Aggregation(
-            settings, link.rehearsal, rounds.screen, cohort, rounds.buffers, link.log, growths
+            settings, link.rehearsal, rounds.screen, cohort, rounds.buffers, link.log, growths, learner.size
         )
         is_replicated = len(self._rounds.leadership.leaders) == 1 or self._mode.standby == 1 or cohort.has_all
         # Whether a successor may lack the newest model, and could then request it from the cohort's members.

@@ -59,6 +59,9 @@ def of_models(run: Path, settings: Experiment, worker: int | None = None) -> lis
         return [f"w{worker}'s own model, which may differ from the others', is in {_shown(newest)}"]
     frozen = ", without the frozen parameters, which degan export adds" if has_frozen else ""
     lines = [f"{name_of(_round_of(newest), newest.parents[2].name)} is in {_shown(newest)}{frozen}"]
+    if worker is not None and (final := final_weights.read(homes[0])) and final.unseen:
+        lost = ", ".join(f"w{number}" for number in final.unseen)
+        lines = [f"the model of the workers that were left is in {_shown(newest)}{frozen}; {lost} may have another"]
     saved = [(one.round, home, one.path) for home in homes for one in _joint_files(home)]
     if saved:
         number, home, _ = max(saved, key=lambda one: one[0])

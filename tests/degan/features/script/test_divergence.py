@@ -23,5 +23,5 @@ def test_its_update_is_left_out_and_its_momentum_is_cleared(sites):  # noqa: F81
     assert run.train() == [0, 0]
     assert_equal(run.saved("final", 0), run.saved("final", 1))
     assert run.saved("end2", 1)["3.bias"].abs() > 1000 and run.saved("top3", 0)["3.bias"].abs() < 2
-    assert read_run(run.run).workers[0].dropped["diverging"] == 1
+    assert read_run(run.run).workers[0].dropped["worker 1 diverged"] == 1
     assert final_weights.read(run.run / "w0").joint_with == (1,)
