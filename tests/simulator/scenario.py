@@ -99,8 +99,9 @@ def draw(seed):
 
     faults, at_s = [], 8.0
     if draws.random() < 0.1:
-        # Only a worker with peers can be found to diverge, so the other faults come later.
-        faults, at_s = [Fault(round(draws.uniform(5, 15), 2), "diverge", (draws.randrange(workers),))], 40.0
+        # Only a worker with peers can be found to diverge, so the other faults come later. The first
+        # round of plain arrays is not checked.
+        faults, at_s = [Fault(max(7, round(draws.uniform(5, 15), 2)), "diverge", (draws.randrange(workers),))], 40.0
     for _ in range(draws.choice([1, 1, 2, 2, 3])):
         at_s += draws.choice([1, 10, 25]) * draws.random()
         kind = draws.choice(kinds)
