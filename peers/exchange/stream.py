@@ -149,3 +149,11 @@ class StreamedParameters(ParameterRule):
     def load_state(self, arrays: State, values: dict[str, Any]) -> None:
         super().load_state(arrays, values)
         self._stream.state[:] = arrays.get("stream", 0)
+
+    def shared(self) -> tuple[State, dict[str, Any]]:
+        arrays, values = super().shared()
+        return arrays, values | {"aligns": self._stream.diverged_parts()}
+
+    def load_shared(self, arrays: State, values: dict[str, Any], helper: int, round: int, applied: int) -> None:
+        super().load_shared(arrays, values, helper, round, applied)
+        self._stream.note_diverged(values.get("aligns", ()))

@@ -51,6 +51,13 @@ class Stream:
         # By part: the work of its latest pass, whether it has diverged, and the round of an alignment in flight.
         self._work, self._has_diverged, self._aligned_in = self.state.reshape(3, -1)
 
+    def diverged_parts(self) -> list[int]:
+        """The parts whose next round is an alignment. A joiner that sent an ordinary term would make it void."""
+        return [part for part, has_diverged in enumerate(self._has_diverged) if has_diverged]
+
+    def note_diverged(self, parts: Collection[int]) -> None:
+        self._has_diverged[:] = [part in parts for part in range(len(self._parts))]
+
     def label(self, round: int, work: float) -> Label:
         """The label of this worker's term, after a pass with so much work."""
         part = (round - 1) % len(self._parts)

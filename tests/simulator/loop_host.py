@@ -57,7 +57,7 @@ class LoopHost(Host):
             steps = steps if mean.void_rounds == void_rounds else 0
             self.round = mean.round
             self.peers = () if mean.has_joined else mean.peers
-            self.calm_rounds = 0 if mean.has_joined else self.calm_rounds + 1
+            self.calm_rounds = 0 if mean.has_joined or not steps else self.calm_rounds + 1
             if mean.has_joined:
                 self.joins += 1
                 self.passes.append([])

@@ -2,7 +2,7 @@
 
 1. `joint_with` is never wrong. After a recovery all workers end with equal weights, where the mode promises that.
 2. A worker gives up work only if it was in flight, or for a model with more.
-3. `RECOVERY_S` after the last fault, every living worker averages with all others.
+3. `RECOVERY_S` after the last fault, every living worker averages with all others, in rounds that are not void.
 4. No healthy worker fails, has ruined weights, or waits for ever.
 
 The work in each model is counted here, independently of the product.

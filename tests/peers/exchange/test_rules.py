@@ -13,7 +13,8 @@ from peers.errors import StalledError
 from peers.exchange import exchange
 from peers.exchange.exchange import Exchange, make_rule
 from peers.exchange.options import Options
-from peers.types import Slice
+from peers.rules.outer import OuterStep
+from peers.types import PeerMessage, Slice
 from peers.vectors import reduce as robust
 from peers.vectors.buffers import BufferPool
 from peers.vectors.update_filter import UpdateFilter
@@ -225,3 +226,16 @@ def test_the_bound_that_the_options_ask_for():
     with pytest.raises(StalledError, match=r"1 more peers \("):
         bound.wait(3)
     whole.close()
+
+
+def test_a_joiner_of_a_stream_takes_part_in_the_alignment_that_is_due():
+    options, layout = Options(exchange="parameters", slack=0, outer=OuterStep()), make_layout(4, 1)
+    helper, apart, joiner = (make_rule(options, k, layout, np.full(4, k, np.float32), BufferPool()) for k in range(3))
+    values, part = np.ones(4, np.float32), layout.schedule.whole
+    list(helper.encode(helper.offer(1, part, values), {}))
+    theirs = apart.offer(1, part, values)
+    helper.collect(1, values, [PeerMessage("part", 1, "a", 1, part, theirs.values, extras=theirs.extras)], 1)
+    assert helper.void_rounds == 1
+
+    joiner.load_shared(*helper.shared(), 0, 1, 1)
+    assert helper.offer(2, part, values).is_whole and joiner.offer(2, part, values).is_whole
