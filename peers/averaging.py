@@ -222,7 +222,7 @@ class Averaging:
             else divergence.rms(self.values.reshape(-1)[one] for one in weights)
         )
         growth = divergence.Growth(float(divergence_limit) if reduce == "mean" else 0.0, scale)
-        self._history = History(growth=growth)
+        self._history = History(trusts_work=reduce == "mean", growth=growth)
         self._history.load_state(resume and resume.get("history"))
         self._work = 1.0
         self.yielded: np.ndarray | None = None

@@ -12,10 +12,12 @@ import msgspec
 
 from peers.all_reduce.agreement import Operation, Vote
 from peers.all_reduce.layout import LANES
+from peers.errors import LeaseExpiredError
 from peers.session.mailbox import Mailbox
 from peers.session.membership import State
 from peers.session.roster import Roster
-from peers.session.sides import check_size
+from peers.session.session import names
+from peers.session.sides import is_smaller
 from peers.types import PeerMessage
 
 # A `state` message is read in its own round, and a peer is at most one evaluation ahead.
@@ -145,13 +147,13 @@ class Ballots(Mailbox):
             return [peer for peer in voters if not votes[peer].has_decided(operation)]
 
     def check_rank(self, view: Collection[int], since: Operation) -> None:
-        """Call `check_size` for each group that has continued without this worker, a member after `since`."""
+        """Raise LeaseExpiredError if a larger group has continued without this worker, a member after `since`."""
         for peer, (incarnation, kept) in self._votes.items():
             vote = kept[max(kept)]
             other = vote.ballot.view
             is_apart = self._worker not in other and peer not in view and vote.operation > since
-            if is_apart and self.is_alive(peer, incarnation):
-                check_size(view, other)
+            if is_apart and self.is_alive(peer, incarnation) and is_smaller(view, other):
+                raise LeaseExpiredError(f"workers {names(other)} have continued without this one")
 
 
 def _vote_in(operation: Operation, kept: dict[Operation, Vote]) -> Vote:

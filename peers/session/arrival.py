@@ -56,7 +56,7 @@ class Arrival:
     def outranks(self, peer: int) -> bool:
         """Whether a training peer should take this worker's model. Raises DisagreementError: neither may be lost."""
         ours, theirs = self._sides[self._worker], self._sides[peer]
-        has_more = ours.work > theirs.work + theirs.lead
+        has_more = self._history is not None and self._history.trusts_work and ours.work > theirs.work + theirs.lead
         if are_foreign(ours, theirs) and not ours.is_young and not (has_more and theirs.is_young):
             raise foreign_error(self._worker, ours, peer, theirs)
         return has_more

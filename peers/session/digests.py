@@ -16,14 +16,14 @@ from peers.session import activity
 from peers.session.lease import live_leases
 from peers.session.rendezvous import POLL_S
 from peers.session.session import names
-from peers.types import Side
+from peers.types import Side, Work
 
 
 class Mark(msgspec.Struct, frozen=True):
     incarnation: str
     history: str
     round: int
-    work: float
+    work: Work
     digest: bytes
 
 

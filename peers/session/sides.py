@@ -49,12 +49,14 @@ class History:
         work: the sum over all rounds and workers: of their steps in a stream, else of 1.
         young_until: on the monotonic clock.
         is_left_out: whether the worker's latest attempt to join has failed for a broken link.
+        trusts_work: False with robust aggregation, where a compromised worker could claim any work.
     """
 
     identity: str = ""
     work: float = 0.0
     young_until: float = -math.inf
     is_left_out: bool = False
+    trusts_work: bool = True
     growth: Growth = field(default_factory=Growth)
 
     def state(self) -> dict[str, Any]:
@@ -79,10 +81,9 @@ def foreign_error(worker: int, ours: Side, peer: int, theirs: Side) -> Disagreem
     )
 
 
-def check_size(ours: Collection[int], theirs: Collection[int]) -> None:
-    """In a study no site's claim of work is trusted: the smaller side of an all-reduce gets LeaseExpiredError."""
-    if (-len(theirs), sorted(theirs)) < (-len(ours), sorted(ours)):
-        raise LeaseExpiredError(f"workers {', '.join(map(str, theirs))} have continued without this one")
+def is_smaller(ours: Collection[int], theirs: Collection[int]) -> bool:
+    """Decides where no claim of work is trusted, as in a study. Of equal sides, that with the lower numbers stays."""
+    return (-len(theirs), sorted(theirs)) < (-len(ours), sorted(ours))
 
 
 class Arbiter:
@@ -225,7 +226,10 @@ class Arbiter:
             return
         if ours.bid is None:
             self._bid, self._bid_until = ours.work + ours.lead, self._now() + 2 * self._lease_s
-        if ours.bid is not None and theirs.bid is not None:
+        if not self.history.trusts_work:
+            apart = [one.worker for one in self._leases.values() if one.worker in theirs.members and self.is_apart(one)]
+            is_weaker = is_smaller(ours.members, apart)
+        elif ours.bid is not None and theirs.bid is not None:
             is_weaker = (ours.bid, -min(ours.members)) < (theirs.bid, -min(theirs.members))
         else:
             is_weaker = ours.work + ours.lead < theirs.work

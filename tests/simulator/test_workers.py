@@ -1,5 +1,7 @@
 """Scripted faults of whole workers under a virtual clock."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 
@@ -8,6 +10,12 @@ from degan.reports.sections.faults import fault_sentences
 from degan.storage.artifacts.checkpoints import read
 from degan.storage.runs import facts, final_weights
 from degan.storage.runs.folder import read_run
+from degan.storage.runs.lines import Tail
+from launch.local.run import conclude
+from launch.local.supervise import RunOutcome
+from launch.output import Output
+from launch.status.commands import show
+from launch.status.progress import ProgressBoard
 from tests.simulator.scenario import Fault, Scenario
 from tests.simulator.simulation import Simulation, ViolationError
 
@@ -59,12 +67,17 @@ def test_a_lone_leaders_higher_term_does_not_erase_the_others_work():
 
 
 @pytest.mark.parametrize("mode", [STREAM, LEADER])
-def test_sides_that_end_apart_are_reported(mode, tmp_path):
+def test_sides_that_end_apart_are_reported(mode, tmp_path, capsys):
     hosts = simulated(mode, (10, "partition", (0, 1), 300), folder=tmp_path, step_s=(0.5,) * 5, begin_with=2)
     assert [host.joint_with for host in hosts[:3]] == [(1,), (0,), (3, 4)]
     assert "w2, w3, w4 against w0, w1" in (difference := final_weights.disagreement(tmp_path))
     assert difference in next(fault_sentences(read_run(tmp_path))) and assess_run(read_run(tmp_path)).tone == "bad"
-    assert final_weights.read(tmp_path / "w0").unseen == (2, 3, 4)
+    assert final_weights.read(tmp_path / "w0").unconfirmed == (2, 3, 4)
+
+    assert show(str(tmp_path), False, False, Output()) == 0 and difference in capsys.readouterr().out
+    worker = SimpleNamespace(number=0, stats=Tail(tmp_path / "w0/stats.jsonl"), state=lambda seen: "finished")
+    board = ProgressBoard(SimpleNamespace(path=tmp_path), [worker], 25)
+    assert conclude("", tmp_path, board, Output(), RunOutcome(0), lambda: None) == 3
 
 
 def test_a_side_that_ends_later_with_less_work_takes_the_others_model(tmp_path):
@@ -97,3 +110,9 @@ def test_a_second_succession(tmp_path):
     hosts = simulated(LEADER | {"leaders": [0, 2, 1]}, *faults, folder=tmp_path, step_s=(0.5,) * 4)
     assert np.array_equal(hosts[1].weights, hosts[3].weights)
     assert any("leads from" in line for line in hosts[2].lines) and read_run(tmp_path).workers[3].last("leader") == 1
+
+
+@pytest.mark.parametrize(("reduce", "joins"), [("mean", [1, 1, 0]), ("median", [0, 0, 1])])
+def test_with_robust_aggregation_no_single_workers_claim_of_work_is_trusted(reduce, joins):
+    hosts = simulated(STREAM | {"reduce": reduce}, (10, "partition", (2,), 30), step_s=(1, 1, 0.2), last_round=50)
+    assert [host.joins for host in hosts] == joins

@@ -16,6 +16,8 @@ from degan.core.runtime.context import Context
 from degan.core.runtime.final_model import FinishWatch
 from degan.core.runtime.first_weights import InitialWeights
 from degan.core.runtime.sums import SumOverSites
+from degan.settings.schema.modes.federated import Federated
+from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.storage.runs.attendance import has_dynamic_membership
 from degan.storage.runs.outgoing_fields import has_unchecked_range
 from degan.storage.runs.provenance import INITIAL, digested, undigested
@@ -120,6 +122,8 @@ class Meeting(Generic[Pattern]):
             context.check_cancelled()
             return finished()
 
+        if context.history is not None and isinstance(settings.mode, PartialExchange | Federated):
+            context.history.trusts_work = settings.mode.reduce in ("mean", "sum")
         keeper = None
         if (directory := directory_of(settings, context.home)) is not None:
             from degan.core.runtime.newcomers import keeper_of

@@ -6,6 +6,7 @@ compare the workers that could not reach each other (`degan.storage.runs.final_w
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -41,6 +42,7 @@ class JointCheck:
     def __init__(self, site: Site, runner: PeerRunner[Any], step: int, publish: Callable[[bytes], None]):
         self._workload, self._console = site.workload, site.console
         self._runner, self._step, self._publish = runner, step, publish
+        self._trusts_work = site.history.trusts_work
         self._marks: dict[int, digests.Mark] = {}
 
     def run(self, save_yielded: Callable[[int], None]) -> str:
@@ -67,6 +69,9 @@ class JointCheck:
 
     def _compare(self) -> None:
         side, bus = self._runner.meeting.pattern.roster.side(), self._workload.settings.bus
+        if side is not None and not self._trusts_work:
+            # Then the number of holders decides.
+            side = msgspec.structs.replace(side, lead=math.inf)
         history, work = (side.history, side.work) if side else ("", 0.0)
         ours = digests.Mark(self._runner.bus.incarnation, history, self._step, work, self._digest())
         self._publish(msgspec.msgpack.encode(ours) if side else b"")
@@ -88,10 +93,8 @@ class JointCheck:
         return self._marks
 
     def _record(self, mark: digests.Mark, same: tuple[int, ...]) -> None:
-        if unseen := tuple(sorted(set(self._runner.company().lost) - self._marks.keys())):
-            self._console.log(
-                f"not compared with worker {names(unseen)}: a lost worker that trains on has other weights"
-            )
-        self._console.record_weights(
-            msgspec.to_builtins(FinalWeights(self._step, mark.digest.hex(), mark.work, same, unseen))
-        )
+        equal = {peer for peer, one in self._marks.items() if one.digest == mark.digest}
+        if unconfirmed := tuple(sorted(set(self._runner.company().lost) - equal)):
+            self._console.log(f"lost before the end, and may have other weights: worker {names(unconfirmed)}")
+        final = FinalWeights(self._step, mark.digest.hex(), mark.work, same, unconfirmed)
+        self._console.record_weights(msgspec.to_builtins(final))

@@ -15,13 +15,13 @@ EVENT = "weights"
 
 
 class FinalWeights(msgspec.Struct, frozen=True):
-    """`joint_with` has the peers that had finished with the same digest, and `unseen` those lost without a mark."""
+    """`joint_with` has the peers that had finished with the same digest, and `unconfirmed` the other lost ones."""
 
     step: int
     digest: str
     work: float
     joint_with: tuple[int, ...] = ()
-    unseen: tuple[int, ...] = ()
+    unconfirmed: tuple[int, ...] = ()
 
 
 def read(home: Path) -> FinalWeights | None:

@@ -5,8 +5,7 @@ import random
 import pytest
 
 from peers.all_reduce.agreement import Agreement, Ballot, Decision, Operation, Vote
-from peers.errors import LeaseExpiredError
-from peers.session.sides import check_size
+from peers.session.sides import is_smaller
 
 OPERATION = Operation(7)
 
@@ -101,6 +100,4 @@ def test_a_decision_of_a_peer_is_adopted_after_the_view_has_shrunk():
 
 @pytest.mark.parametrize(("weaker", "stronger"), [([0], [1, 2]), ([1, 2], [0, 3]), ([1], [0])])
 def test_the_larger_side_stays_or_the_one_with_the_lower_numbers(weaker, stronger):
-    check_size(stronger, weaker)
-    with pytest.raises(LeaseExpiredError):
-        check_size(weaker, stronger)
+    assert is_smaller(weaker, stronger) and not is_smaller(stronger, weaker)

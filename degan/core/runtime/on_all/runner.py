@@ -151,12 +151,8 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         cursors = {int(peer): Cursor.from_plain(fields) for peer, fields in saved.get("followed", {}).items()}
         followed = {peer: (cursor.incarnation, cursor.sequence) for peer, cursor in cursors.items()}
         start = self.meeting.meet(checkpoints, followed)
-        if (
-            self._clock
-            and self._mode.local_time_s
-            and self.bus.worker >= self._settings.workers
-            and not self.context.is_rejoining
-        ):
+        is_newcomer = self.bus.worker >= self._settings.workers and not self.context.is_rejoining
+        if is_newcomer and self._clock and self._mode.local_time_s:
             from peers.session.link_check import check_link
 
             share = self._settings.bus.share_of(self.bus.worker) if self._mode.traits.all_reduces else None

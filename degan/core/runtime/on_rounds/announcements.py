@@ -136,7 +136,7 @@ class Announcements:
         fields = received.fields
         self._state.adopt(fields)
         if isinstance(fields.get("left_out"), list) and self._me in fields["left_out"]:
-            self._shared.note_left_out()
+            self._shared.note_left_out(self._rounds.screen.is_gating)
             self._log(
                 f"worker {received.sender} has left this worker's answer out: its answers are not finite, or "
                 "far larger than the others'; check this worker's data and losses"

@@ -299,7 +299,7 @@ class Leader:
 
         self._state.note_gathered(len(aggregator.counted), aggregator.left_out, is_void=not has_result)
         if self._me in aggregator.left_out:
-            self._shared.note_left_out()
+            self._shared.note_left_out(self._rounds.screen.is_gating)
         self._announcements.note_attendance(step, {self._me, *aggregator.counted, *aggregator.left_out})
         if has_result:
             if set(self._rounds.roster.live()) <= gathered.messages.keys():

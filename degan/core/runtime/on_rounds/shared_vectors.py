@@ -194,9 +194,11 @@ class HeldVectors:
 
     # --- with the answers of a round ----------------------------------------------------------
 
-    def note_left_out(self) -> None:
-        """The next round replaces this worker's weights, but its optimiser's momentum would ruin them again."""
-        self._learner.note_diverged()
+    def note_left_out(self, has_gate: bool) -> None:
+        """The next round replaces a diverged worker's weights, but its optimiser's momentum would ruin them again."""
+        # The norm gate also leaves out an honest worker's spikes.
+        if not has_gate:
+            self._learner.note_diverged()
 
     def answer(self, driver: Driver, asked: Mapping[str, np.ndarray], steps: int) -> Mapping[str, np.ndarray]:
         """Compute this worker's answer; `steps` is the number of local steps that have been merged so far."""

@@ -16,7 +16,7 @@ from degan.features.script.files.layout import ADVICE, Kind, Note, OwnVersions, 
 from degan.features.script.files.writers import Writers
 from degan.settings import Experiment
 from degan.settings.script import has_own_files
-from degan.storage.runs import events, final_weights
+from degan.storage.runs import final_weights
 from degan.storage.runs.folder import SETTINGS, WITHOUT_PEERS
 
 MAX_NAMES = 4
@@ -50,18 +50,11 @@ def of_models(run: Path, settings: Experiment, worker: int | None = None) -> lis
     is_alone = len(homes) > 1 and len({model.parents[2] for model in models}) == 1
     name_of = functools.partial(_name_of_model, settings, is_alone)
     has_frozen = any(newest.parents[2].glob("frozen-*.safetensors"))
-    if (
-        worker is not None
-        and (end := events.worker_end_event(homes[0]))
-        and end.name == "failed"
-        and final_weights.read(homes[0])
-    ):
-        return [f"w{worker}'s own model, which may differ from the others', is in {_shown(newest)}"]
     frozen = ", without the frozen parameters, which degan export adds" if has_frozen else ""
     lines = [f"{name_of(_round_of(newest), newest.parents[2].name)} is in {_shown(newest)}{frozen}"]
-    if worker is not None and (final := final_weights.read(homes[0])) and final.unseen:
-        lost = ", ".join(f"w{number}" for number in final.unseen)
-        lines = [f"the model of the workers that were left is in {_shown(newest)}{frozen}; {lost} may have another"]
+    if worker is not None and (final := final_weights.read(homes[0])) and final.unconfirmed:
+        others = ", ".join(f"w{number}" for number in final.unconfirmed)
+        lines = [f"w{worker}'s final model is in {_shown(newest)}{frozen}; {others} may have another"]
     saved = [(one.round, home, one.path) for home in homes for one in _joint_files(home)]
     if saved:
         number, home, _ = max(saved, key=lambda one: one[0])
