@@ -249,10 +249,7 @@ def _describe_joiner_state(settings: Experiment, terms: Terms) -> list[str]:
 def _describe_lease(settings: Experiment, terms: Terms) -> list[str]:
     start = " and start time" if terms.has_start_time else ""
     host = "a pseudonym" if settings.seats else "the name"
-    work = "" if settings.seats else " work,"
-    return [
-        f"a heartbeat: its step,{work} clock, process ID{start}, the workers that it sees, and {host} of this machine"
-    ]
+    return [f"a heartbeat: its step, clock, process ID{start}, the workers that it sees, and {host} of this machine"]
 
 
 # --- the kinds ------------------------------------------------------------------------------------------

@@ -90,8 +90,9 @@ class Announcements:
 
         def poll() -> bool:
             newest = self._rounds.newest()
-            # The leader must learn of a later term, even if this worker skips that term's rounds.
-            self._link.rendezvous.lease.follow_term(self._state.term)
+            if self._state.term:
+                # The leader must learn of a later term, even if this worker skips that term's rounds.
+                self._link.rendezvous.lease.follow_term(self._state.term)
             announced = select(newest)
             matches[:] = [announced] if announced else []
             unanswered[:] = [newest[1]] if newest and not matches and reminders.is_due(newest[1]) else []
