@@ -87,8 +87,12 @@ class DivergedError(LeaseExpiredError):
 
 def rms(blocks: Iterable[np.ndarray]) -> float:
     """The root mean square of all values."""
-    pairs = [(reduce.norm(block), block.size) for block in blocks]
-    return math.hypot(*(norm for norm, _ in pairs)) / math.sqrt(max(1, sum(size for _, size in pairs)))
+    norm = 0.0
+    size = 0
+    for block in blocks:
+        norm = math.hypot(norm, reduce.norm(block))
+        size += block.size
+    return norm / math.sqrt(max(1, size))
 
 
 class Growth:

@@ -1,9 +1,10 @@
 """Which courses of three workers' norms count as a divergence of the first."""
 
+import numpy as np
 import pytest
 
 from peers.types import Slice
-from peers.vectors.divergence import LIMIT, MAX_RESETS, DivergedError, Growth, Measure, diverged
+from peers.vectors.divergence import LIMIT, MAX_RESETS, DivergedError, Growth, Measure, diverged, rms
 
 COURSES = {
     "a site with larger updates": (lambda t: 1000, lambda t: 1, None),
@@ -57,3 +58,9 @@ def test_a_first_update_is_compared_with_the_initial_weights(first, others, expe
 )
 def test_the_change_of_the_weights_norm_stands_in_for_the_update(first, expected):
     assert verdicts("measure_weights", first, [10.2, 10.4, 10.6, 10.8]) == expected
+
+
+def test_the_rms_of_unequal_blocks_is_that_of_all_values():
+    values = np.arange(10, dtype=np.float32)
+    assert rms(np.split(values, [3])) == pytest.approx(np.sqrt(np.mean(values**2)))
+    assert rms([]) == 0
