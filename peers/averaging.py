@@ -595,7 +595,7 @@ class Averaging:
         self._activity.note_progress()
         self._lease.leaving()
         self._route.finish(self.round, lambda change: self._set_values(change(self._read_values())))
-        if self._stream is not None and (side := self._route.roster.side()) is not None:
+        if self._stream is not None and (side := self._history.at_end(self._route.roster.side())) is not None:
             ours = digests.Mark(
                 self._bus.incarnation, side.history, self.round, side.work, digests.digest_of([self.values])
             )

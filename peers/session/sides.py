@@ -21,6 +21,8 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from msgspec.structs import replace
+
 from peers.errors import DisagreementError, LeaseExpiredError, OutrankedError
 from peers.session.membership import Membership, State
 from peers.types import Lease, Side
@@ -58,6 +60,10 @@ class History:
     is_left_out: bool = False
     trusts_work: bool = True
     growth: Growth = field(default_factory=Growth)
+
+    def at_end(self, side: Side | None) -> Side | None:
+        """The side for `digests.compare`. If no claim of work is trusted, the number of holders decides."""
+        return side if side is None or self.trusts_work else replace(side, lead=math.inf)
 
     def state(self) -> dict[str, Any]:
         return {"identity": self.identity, "work": self.work}

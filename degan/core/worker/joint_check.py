@@ -6,7 +6,6 @@ compare the workers that could not reach each other (`degan.storage.runs.final_w
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from typing import Any
 
@@ -42,7 +41,7 @@ class JointCheck:
     def __init__(self, site: Site, runner: PeerRunner[Any], step: int, publish: Callable[[bytes], None]):
         self._workload, self._console = site.workload, site.console
         self._runner, self._step, self._publish = runner, step, publish
-        self._trusts_work = site.history.trusts_work
+        self._history = site.history
         self._marks: dict[int, digests.Mark] = {}
 
     def run(self, save_yielded: Callable[[int], None]) -> str:
@@ -68,10 +67,7 @@ class JointCheck:
         return True
 
     def _compare(self) -> None:
-        side, bus = self._runner.meeting.pattern.roster.side(), self._workload.settings.bus
-        if side is not None and not self._trusts_work:
-            # Then the number of holders decides.
-            side = msgspec.structs.replace(side, lead=math.inf)
+        side, bus = self._history.at_end(self._runner.meeting.pattern.roster.side()), self._workload.settings.bus
         history, work = (side.history, side.work) if side else ("", 0.0)
         ours = digests.Mark(self._runner.bus.incarnation, history, self._step, work, self._digest())
         self._publish(msgspec.msgpack.encode(ours) if side else b"")

@@ -212,6 +212,10 @@ class SummingAggregator(PlainAggregator):
             self._add_to_sum(ready, self._factors)
 
     def _is_ready(self, worker: int) -> bool:
+        measure = self._measures.get(worker, Measure())
+        if measure.growth > 1 or measure.excess:
+            # The answers that have arrived may all have diverged.
+            return False
         is_sound = worker in self._answers and worker not in diverged(self._measures)
         return is_sound and self._screen.is_sure_to_accept(self._whole, self._answers[worker])
 

@@ -13,6 +13,7 @@ from degan.core.runtime.on_rounds.selection import CohortPolicy
 from degan.core.runtime.rehearsal import Rehearsal
 from peers.types import PeerMessage
 from peers.vectors.buffers import BufferPool
+from peers.vectors.divergence import Growth
 from peers.vectors.update_filter import UpdateFilter
 from tests.support.federations import experiment
 
@@ -100,3 +101,21 @@ def test_a_banned_worker_is_heard_again_in_a_new_incarnation():
         aggregator.close()
         found.append(aggregator.counted)
     assert found == [[], [], [1]] and aggregation.screen.counts == {"not_finite": 1, "banned": 1}
+
+
+def test_two_diverged_answers_that_arrive_first_do_not_enter_the_running_sum():
+    settings = experiment(5, weighting="uniform", quorum=0.5)
+    aggregation = aggregation_of([])._replace(
+        settings=settings,
+        screen=UpdateFilter(0, 0.0, 9),
+        choices=CohortPolicy(settings, {worker: {"samples": 1} for worker in range(5)}),
+        growths={worker: Growth(30.0) for worker in range(5)},
+        size=SIZE,
+    )
+    for round, changes in enumerate([[1] * 5, [1] * 5, [1e5, 1e5, 1, 2, 3]], 1):
+        aggregator = aggregation.begin(SHARED, range(5), needs_only_means=True)
+        for worker, change in enumerate(changes):
+            aggregator.add(PeerMessage("result", worker, "a", round, values=SHARED + np.float32(change)))
+        assert aggregator.close()
+    assert aggregator.left_out == [0, 1]
+    assert aggregator.result().mean("model") == pytest.approx(SHARED + 2)
