@@ -92,6 +92,11 @@ def parse_option(given: str) -> tuple[str, dict[str, str]]:
     return file + SUFFIX, {name: user_name for name, _, user_name in pairs}
 
 
+def with_file(given: str, file: str) -> str:
+    """The same `--code` value for another file."""
+    return file + given[len(parse_option(given)[0]) :]
+
+
 def overrides(given: str | None) -> list[str]:
     """The `--set` overrides that a `--code` file implies; empty without a file.
 

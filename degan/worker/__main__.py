@@ -19,7 +19,7 @@ from degan.core.worker.isolation import IsolatedError
 from degan.core.worker.process.origin import OWN_PROCESS, ProcessContext
 from degan.core.worker.process.signals import Signals, ThreadSignals
 from degan.errors import UsageError
-from degan.settings import code_option, default_file
+from degan.settings import code_option, default_file, project_copy
 from degan.settings.peers_wording import degan_wording
 from degan.storage.runs import events, next_command
 from degan.utils.console import ISOLATED, USAGE_ERROR, Parser, open_streams
@@ -117,7 +117,6 @@ def _run(
     is_script = code_option.is_script(arguments.code)
     if is_script:
         from degan.features.script import starting
-        from degan.settings import project_copy
 
         starting.check_number(arguments.number)
     out = run_folder(arguments.out, settings.name)
@@ -129,8 +128,8 @@ def _run(
         load = partial(_load_settings, file, arguments)
         settings, number = join(load, arguments.number, arguments.join, arguments.redis, out, console.log)
     console.set_worker(number, settings.seats)
-    # A script may change the working folder.
-    console.adopt((out.absolute() if is_script else out) / f"w{number}")
+    # User code may change the working folder.
+    console.adopt((out.absolute() if arguments.code else out) / f"w{number}")
     if arguments.number is None and arguments.join is None:
         console.log(f"this is worker {number}, from {source}")
     if notice := default_file.script_notice(arguments.config, os.environ, arguments.code):
@@ -145,10 +144,10 @@ def _run(
         console.warn(line)
 
     start = Path.cwd()
-    if is_script and (entered := project_copy.enter(code_option.parse_option(arguments.code)[0], out, settings)):
+    if arguments.code and (entered := project_copy.enter(code_option.parse_option(arguments.code)[0], out, settings)):
         out = start / out
-        arguments.code, settings = code_option.as_script(entered[0]), entered[1]
-        console.log(f"the script works in {Path.cwd()}, a copy of its project")
+        arguments.code, settings = code_option.with_file(arguments.code, entered[0]), entered[1]
+        console.log(f"the {'script' if is_script else 'code'} works in {Path.cwd()}, a copy of its project")
     startup_lock = starting.lock(out / f"w{number}") if is_script else None
     # Torch takes seconds to load; a mistyped key is reported before that.
     console.write("stage", "starting: importing torch")

@@ -22,6 +22,7 @@ from types import FrameType
 
 import degan.settings
 from degan.errors import UsageError
+from degan.settings import code_option, project_copy
 from degan.settings.loading import FILE as SETTINGS
 from degan.storage.runs import choice
 from degan.storage.runs.folder import STATS
@@ -52,6 +53,8 @@ def _run(run: Path, worker_args: list[str]) -> int:
         signal.signal(signum, _exit_unfinished)
     settings = degan.settings.load(run / JOB)
     number, _ = worker_number(None, settings.places, os.environ, socket.gethostname())
+    if number == 0 and worker_args:
+        warn_of_edits(run, code_option.parse_option(worker_args[-1])[0])
     # A requeued job has new addresses.
     rendezvous = run / NODES / "-".join(os.environ.get(name, "0") for name in ("SLURM_JOB_ID", "SLURM_RESTART_COUNT"))
     rendezvous.mkdir(parents=True, exist_ok=True)
@@ -83,6 +86,17 @@ def _run(run: Path, worker_args: list[str]) -> int:
     finally:
         agent.end(str(local_folder), is_done=False)
         shutil.rmtree(local_folder, ignore_errors=True)
+
+
+def warn_of_edits(run: Path, file: str) -> None:
+    """Name the files that have changed since the plan listed them, if the job cannot work in its copy."""
+    found = project_copy.layout_of(file)
+    if not (found and found[1].links_start) and (names := project_copy.edited(run / project_copy.FOLDER, Path.cwd())):
+        print(
+            f"warning: {', '.join(names)} changed after the job was written; it imports the earlier modules, "
+            f"but opens the files in {Path.cwd()}",
+            file=sys.stderr,
+        )
 
 
 def _last_logged_step(run: Path, number: int) -> int:

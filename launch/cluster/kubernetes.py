@@ -62,7 +62,7 @@ def run(
             raise UsageError(f"--mount {mount}: {claims[path]} is at {path} already; give each claim a path of its own")
 
     target = Path(out or f"{name}.yaml")
-    packed = project.pack(code, experiment)
+    packed = project.pack(code, experiment, MAX_PROJECT_BYTES / 1e6)
     if (size_bytes := sum(map(len, packed.files.values()))) > MAX_PROJECT_BYTES:
         raise UsageError(
             f"the project has {size_bytes / 1e6:.3g} MB, and a Secret holds 1 MB; install its packages in the image, "

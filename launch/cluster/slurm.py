@@ -73,7 +73,7 @@ def run(
         raise UsageError(f"--sbatch: {not_options[0]!r} is not an option; write --partition=gpu, with an equals sign")
     if any("\n" in word for word in (str(folder), *options)):
         raise UsageError("--out or --sbatch has a line break, which a job script cannot hold; remove it")
-    packed = project.pack(code, experiment)
+    packed = project.pack(code, experiment, is_shared=True)
     # The workers' settings have the password of the nodes.
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_atomically(folder / batch.PASSWORD, new_password(), mode=PRIVATE)

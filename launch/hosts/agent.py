@@ -35,6 +35,7 @@ from typing import IO, Any, cast
 from degan.errors import UsageError
 from degan.settings import project_copy
 from degan.settings.loading import FILE as SETTINGS
+from degan.settings.project_copy import EARLIER_FILES
 from degan.settings.security import NEWCOMER, RUN_KEY, read_secrets
 from degan.storage.runs.folder import ELSEWHERE, FILES, METRICS, OUT, STATS
 from degan.utils.atomic import PRIVATE, write_atomically
@@ -46,8 +47,6 @@ from launch.hosts.reach import reach
 from launch.local import servers
 
 HOME = Path("~/.degan")
-# In a run that an earlier release began, files/w0 is the working directory of worker 0's script.
-EARLIER_FILES = "files"
 START_S = 20.0
 # The maximum file content in one response; the rest follows in the next one.
 MAX_RESPONSE_BYTES = 4_000_000

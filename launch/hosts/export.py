@@ -10,13 +10,14 @@ from pathlib import Path
 from degan.errors import UsageError
 from degan.features.script.files import writers
 from degan.features.secure_sum import identities
-from degan.settings import parse, relative_paths
+from degan.settings import parse, project_copy, relative_paths
 from degan.storage.runs.audit_log import AuditLog
 from degan.storage.runs.folder import ELSEWHERE, FILE_NOTES, FILES, OUT, SENT, SETTINGS, WITHOUT_PEERS, YIELDED
 from degan.storage.runs.model_names import PER_WORKER
 from degan.storage.runs.outgoing import kind_of_file
 from degan.storage.runs.outgoing_kinds import BY_NAME
 
+HOST_FOLDERS = (identities.FOLDER, writers.FOLDER, project_copy.FOLDER)
 SCRIPT_FOLDERS = (OUT, FILES, ELSEWHERE, WITHOUT_PEERS)
 
 
@@ -33,7 +34,7 @@ def choose(folder: Path, real_images: bool) -> tuple[list[Path], list[Path]]:
     sent, withheld = list[Path](), list[Path]()
     for home, subfolders, names in os.walk(folder):
         if Path(home) == folder:
-            subfolders[:] = [name for name in subfolders if name not in (identities.FOLDER, writers.FOLDER)]
+            subfolders[:] = [name for name in subfolders if name not in HOST_FOLDERS]
             names = [name for name in names if name != relative_paths.FILE]
         if Path(home).parent == folder:
             subfolders[:] = [name for name in subfolders if name not in (*PER_WORKER, YIELDED, *SCRIPT_FOLDERS)]

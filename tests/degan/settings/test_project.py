@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 import sys
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import pytest
 
 import degan.settings
 from degan.errors import UsageError
-from degan.settings import code_option, project, project_copy
+from degan.settings import code_option, project, project_copy, project_files
 from degan.settings.script import arguments_override
 
 
@@ -30,8 +31,12 @@ def settings_of(main, *overrides):
     return degan.settings.load(None, ["run.steps=1", *overrides], code=code_option.as_script(main))
 
 
-def pack(*overrides, main="train.py"):
-    return project.pack(code_option.as_script(main), settings_of(main, *overrides))
+def pack(*overrides, main="train.py", **options):
+    return project.pack(code_option.as_script(main), settings_of(main, *overrides), **options)
+
+
+def for_study(*overrides):
+    return project.collect(code_option.as_script("train.py"), settings_of("train.py", *overrides), [])
 
 
 def names(packed):
@@ -151,10 +156,11 @@ def with_secrets():
 @pytest.mark.usefixtures("with_secrets")
 def test_data_and_secrets_stay_even_if_the_script_names_them():
     write({"train.py": f"import lib\nNAMES = {[*WITHHELD, 'lib/vocab.json', '../outside', 'lib/out/a.py']}"})
-    packed = pack("data.root=[lib/scans, elsewhere]")
+    assert names(pack("data.root=[lib/scans, elsewhere]")) == {"train.py", "lib/__init__.py", "lib/vocab.json"}
+    packed = for_study("data.root=[lib/scans, elsewhere]")
     assert names(packed) == {"train.py", "lib/__init__.py"}
     reasons = {name: why for why, listed in packed.left_out.items() for name in listed}
-    assert reasons["lib/scans"] == "the data root" and reasons["lib/wandb.yaml"] == project.SECRET
+    assert reasons["lib/scans"] == "the data root" and reasons["lib/wandb.yaml"] == project_files.SECRET
     assert reasons["lib/vocab.json"] == project.OTHER_TYPE and "lib/vocab.json" in "\n".join(packed.plan)
 
 
@@ -169,7 +175,9 @@ def test_data_and_secrets_stay_even_if_the_script_names_them():
     ],
 )
 def test_only_its_own_path_sends_a_secret_or_a_link(include, added):
-    assert names(pack(f"project.include=[{include}]", "data.root=lib/scans")) == {"train.py", "lib/__init__.py", *added}
+    overrides = f"project.include=[{include}]", "data.root=lib/scans"
+    assert names(for_study(*overrides)) == {"train.py", "lib/__init__.py", *added}
+    assert names(pack(*overrides)) == {"train.py", "lib/__init__.py", "lib/vocab.json", *added}
 
 
 def test_a_data_root_that_is_a_package_sends_only_its_modules():
@@ -232,3 +240,121 @@ def test_a_script_that_opens_its_files_works_in_a_copy_in_its_run():
     script, entered = project_copy.enter("job/project/train.py", Path("run"), settings)
     assert Path.cwd() == here / "run/project" == Path(script).parent and Path("conf/a.yaml").read_text() == "rate: 2"
     assert (entered.data.root, entered.security.folder) == (str(here / "scans"), str(here / "keys"))
+
+
+def git(*words):
+    subprocess.run(["git", "-c", "user.name=a", "-c", "user.email=a@b", *words], check=True, capture_output=True)
+
+
+def track(texts, folder="."):
+    write(texts)
+    for words in (["init"], ["add", "."], ["commit", "-m", "a"]):
+        git("-C", folder, *words)
+
+
+def test_packages_and_named_sources_travel_whole_but_not_to_a_study():
+    code = {"train.py": "import speech; load('ops/act.cu'); open(f'configs/{name}.json')", "speech/__init__.py": ""}
+    extras = dict.fromkeys(["speech/data/words", "ops/act.cu", "ops/act.h", "a.json", "configs/b.json"], "{}")
+    write(code | extras | {"rows.json": '[{"age": 3}]', "text.txt": "", "scans/1.json": "{}", "idle.json": "{}"})
+    packed = pack(arguments_override(["--config=a.json", "rows.json", "text.txt", "scans"]))
+    assert names(packed) == {*code, *extras} and not packed.notes and "speech" not in str(packed.left_out)
+    assert for_study().files.keys() == code.keys()
+
+
+def test_a_checkout_sends_what_git_tracks_but_no_secrets_or_data():
+    travelling = {
+        "tools/train.py": "import lib",
+        "lib/__init__.py": "",
+        "prompts/ä b.txt": "",
+        "vocab.json": '{"token": 5}',
+        "data/prepare.py": "token = next(words)",
+    }
+    staying = {
+        **dict.fromkeys([*WITHHELD, "gone.txt", "a.CSV", "a.png", "data/notes.txt", "fast.so", "a\nb"], ""),
+        **WITHHELD,
+        ".gitignore": "local.json",
+        "lib/local.json": "",
+        "weights": "\0",
+        "kaggle.json": '{"key": "0123456789abcdef0123456789abcdef"}',
+        "upload.py": "PASSWORD = 'hunter2'",
+        "job.sh": "export HF_TOKEN=abc",
+    }
+    track({"third/ops/kernel.cu": ""}, "third/ops")
+    git("init")
+    git("submodule", "add", "./third/ops", "third/ops")
+    track(travelling | staying)
+    write({"lib/new.json": "", "untracked.txt": ""})
+    os.remove("gone.txt")
+    packed = pack("data.root=lib/scans", main="tools/train.py")
+    assert names(packed) == {*travelling, "third/ops/kernel.cu", "lib/new.json"}
+    assert {"kaggle.json", "upload.py", "job.sh"} < set(packed.left_out[project_files.SECRET])
+
+
+def test_extras_that_do_not_fit_or_that_git_cannot_list_are_no_error(monkeypatch):
+    track({"train.py": "open('z.txt')", "z.txt": "a" * 900, "a.txt": "a" * 800, "old/a.py": "", "old/b.py": "#" * 900})
+    for packed in pack("project.max_mb=0.002"), pack(room_mb=0.002):
+        assert names(packed) == {"train.py", "z.txt"} and "project.max_mb): a.txt, old/a.py" in str(packed.plan)
+    assert names(for_study()) == {"train.py"}
+    monkeypatch.setenv("PATH", "")
+    assert names(pack()) == {"train.py"} and "git" in pack().plan[-1]
+
+
+@pytest.mark.parametrize("installed", ["mel.py", "unrelated.py"])
+def test_an_installed_package_completes_its_copy(monkeypatch, installed):
+    write({"train.py": "import speech", "speech/__init__.py": "", "speech/mel.py": "", "speech/a/mel.npy": ""})
+    write({f"../site/speech/{name}": "installed" for name in ("__init__.py", installed, "a/mel.npy")})
+    copy = Path("../copy").resolve()
+    project_copy.write(copy, pack().files)
+    monkeypatch.setattr(sys, "path", [str(copy), "../site", *sys.path])
+    project_copy.extend_import_path("../copy/train.py")
+    assert (copy / "speech/a/mel.npy").exists() == (installed == "mel.py") and "speech" in pack().plan[-1]
+    assert not (copy / "speech/mel.py").read_text()
+    project_copy.remove(copy)
+    assert not os.listdir(copy) and Path("../site/speech/a/mel.npy").exists()
+
+
+def test_a_result_survives_an_upload_of_the_same_name():
+    copy = Path("copy")
+    write({f"copy/{project_copy.RECORD}": '["a.json"]', "copy/a.json": "0.4.0", "copy/state.json": "result"})
+    files = dict.fromkeys(["a.json", "state.json", "scores.json"], b"first")
+    project_copy.write(copy, files)
+    assert (copy / "a.json").read_text() == "first"
+    write({"copy/scores.json": "result", "copy/a.json": "result"})
+    project_copy.write(copy, files | {"a.json": b"edited"})
+    assert (copy / "a.json").read_text() == "edited"
+    project_copy.remove(copy)
+    assert {path.name: path.read_text() for path in copy.iterdir()} == {"state.json": "result", "scores.json": "result"}
+
+
+@pytest.mark.parametrize(("copy", "is_shared"), [("runs/job/project", True), ("../mounted", False)])
+def test_a_job_reads_the_listed_files_and_finds_the_rest_where_it_started(copy, is_shared):
+    rest = dict.fromkeys(["data/cats/1.png", "scans/1.png", "runs/earlier/best.pt"], "")
+    write({"tools/train.py": "import data.load; open('a.json')", "a.json": "1", "data/load.py": "", **rest})
+    write({"unbuilt/__init__.py": ""})
+    here, settings = Path.cwd(), settings_of("tools/train.py")
+    project_copy.write(Path(copy), pack(main="tools/train.py", is_shared=is_shared).files)
+    write({"a.json": "2"})
+    for _ in range(2):
+        os.chdir(here)
+        project_copy.enter(f"{copy}/tools/train.py", Path("runs/job"), settings)
+        assert Path("a.json").read_text() == "1" and all(map(os.path.exists, rest)) and any(Path("data").rglob("*.png"))
+        assert not Path("runs/job").exists() and not Path("unbuilt").exists()
+
+
+@pytest.mark.parametrize(
+    ("line", "setting"),
+    [
+        ("'../scans'", "seed=1"),
+        ("join('..', 'scans')", "seed=1"),
+        ("", "data.root=../scans"),
+        ("import many", "seed=1"),
+    ],
+)
+def test_a_job_that_would_miss_its_data_in_the_copy_stays_and_says_so(monkeypatch, line, setting):
+    monkeypatch.setattr(project, "MAX_LINKS", 1)
+    write({"train.py": f"open('a.yaml'); {line}", "a.yaml": "1", "../scans/a": "", "many/a.py": "", "many/a.png": ""})
+    packed = pack(setting, is_shared=True)
+    project_copy.write(Path("job/project"), packed.files)
+    write({"a.yaml": "2"})
+    assert project_copy.enter("job/project/train.py", Path("job"), settings_of("train.py")) is None
+    assert packed.plan[-1].startswith("warning") and project_copy.edited(Path("job/project"), Path()) == ["a.yaml"]

@@ -10,6 +10,7 @@ import yaml
 
 import degan.settings
 from launch.__main__ import main
+from launch.cluster import batch
 from launch.hosts import agent, export
 
 SCRIPT = ["--script", "train.py", "--set", "run.steps=3", "--", "--lr", "a b"]
@@ -28,6 +29,16 @@ def test_slurm(capsys):
     assert f"--script {Path('run/project/train.py').absolute()}\n" in Path("run/job.sh").read_text()
     assert degan.settings.load("run/job.yaml").script.arguments == ("--lr", "a b")
     assert Path("run/project/models/net.py").exists() and "models/net.py" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("data", ["./data", "../data"])
+def test_a_slurm_job_warns_of_edits_unless_it_works_in_its_copy(capsys, data):
+    Path("a.yaml").write_text(f"root: {data}")
+    assert main(["slurm", "--out", "run", *SCRIPT, "a.yaml"]) == 0
+    capsys.readouterr()
+    Path("a.yaml").write_text("edited")
+    batch.warn_of_edits(Path("run"), "run/project/train.py")
+    assert ("a.yaml" in capsys.readouterr().err) == (data == "../data")
 
 
 @pytest.mark.slow
@@ -85,7 +96,7 @@ def test_what_a_script_has_written_stays_on_its_host(tmp_path, monkeypatch):
     home = Path(agent.prepare("a", None)["folder"])
     agent.write_run(str(home), "", {"train.py": "", "models/net.py": ""})
     results = ["project/models/model.pt", "files/w1/earlier.pt", "run/w0/out/best.pt", "run/w0/files/own.pt"]
-    for name in (*results, "project/__pycache__/a.pyc", "run/w0/without-peers/alone/model.pt"):
+    for name in (*results, "project/__pycache__/a.pyc", "run/project/a.csv", "run/w0/without-peers/alone/model.pt"):
         (home / name).parent.mkdir(parents=True, exist_ok=True)
         (home / name).touch()
 
