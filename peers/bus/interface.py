@@ -27,6 +27,7 @@ class Bus(Protocol):
         worker, incarnation: this worker's number and incarnation.
         may_take_over: whether the user asked to replace a live worker that has the same number.
         servers: for each followed server, the peers that write to it.
+        vacant: the peers that have no node until `locate` gives them one. Each has its own entry in `servers`.
         written_bytes, received_bytes: total payload and header bytes, including states.
         sent_bytes: like `written_bytes`, but with each message once per reader: an entry of the outbox for each live
             peer, and any other once unless `read_by` says otherwise.
@@ -46,6 +47,9 @@ class Bus(Protocol):
 
     @property
     def servers(self) -> Sequence[tuple[int, ...]]: ...
+
+    @property
+    def vacant(self) -> Collection[int]: ...
 
     @property
     def here(self) -> Collection[int]: ...

@@ -188,7 +188,7 @@ class DirectoryKeeper:
             self._thread.join(1.0)
 
     def _serve(self) -> None:
-        while not self._closing.wait(POLL_S * max(1.0, len(self._bus.servers) / 8)):
+        while not self._closing.wait(POLL_S * max(1.0, (len(self._bus.servers) - len(self._bus.vacant)) / 8)):
             self._refresh()
 
     def _refresh(self) -> None:

@@ -312,5 +312,6 @@ def poll_leases(bus: Bus, peers: Collection[int] | None = None) -> dict[int, Lea
         return {}
 
     watched = [[peer for peer in group if peers is None or peer in peers] for group in bus.servers]
-    answers = ask_all(read, [server for server, group in enumerate(watched) if group])
-    return {peer: lease for leases in answers for peer, lease in leases.items()}
+    vacant: dict[int, Lease | None] = {peer: None for group in watched for peer in group if peer in bus.vacant}
+    answers = ask_all(read, [server for server, group in enumerate(watched) if group and group[0] not in vacant])
+    return vacant | {peer: lease for leases in answers for peer, lease in leases.items()}

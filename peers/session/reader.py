@@ -51,6 +51,7 @@ class ServerReader:
 
     Attributes:
         poll_s: the interval between polls of the leases.
+        last_answer: when the server last answered, or its thread began, on the monotonic clock.
     """
 
     def __init__(
@@ -74,9 +75,9 @@ class ServerReader:
         self._processes: dict[int, tuple[str, int, str]] = {}
         # By stream: the latest entry that was reread.
         self._reread: dict[tuple[int, bool], tuple[str, int]] = {}
-        self.poll_s = min(max(1.0, len(bus.servers) / MAX_FULL_RATE_SERVERS), lease_s / 4)
+        self.poll_s = min(max(1.0, (len(bus.servers) - len(bus.vacant)) / MAX_FULL_RATE_SERVERS), lease_s / 4)
         self._next_poll = self._grace_until = 0.0
-        self._last_answer = time.monotonic()
+        self.last_answer = time.monotonic()
         # The shortest poll of the leases, and the estimated time at which the latest reply's entries were sent.
         self._round_trip_s = math.inf
         self._sent_at = 0.0
@@ -108,7 +109,7 @@ class ServerReader:
                 self._watch(leases, known)
                 self._next_poll = time.monotonic() + self.poll_s
             self._read(timeout_s)
-            self._last_answer = time.monotonic()
+            self.last_answer = time.monotonic()
             # End the outage only after both the poll and the read have succeeded: they use separate connections, each
             # of which fails once after an outage.
             self._outage.record_success()
@@ -127,7 +128,7 @@ class ServerReader:
 
     def _drop_unreachable(self) -> None:
         """Drop all of the server's peers if it has been failing for a lease duration."""
-        if self._outage.is_on and time.monotonic() - self._last_answer > self._lease_s:
+        if self._outage.is_on and time.monotonic() - self.last_answer > self._lease_s:
             for peer in self._bus.servers[self._server]:
                 self._drop(peer, f"its Redis has not answered for {self._lease_s:g} s")
 
@@ -254,20 +255,38 @@ class ReaderThreads:
     Args:
         readers: one for each server.
         fail: called with an error that ends a thread.
+        is_vacant: whether a server has no address yet. It gets its thread when it has one.
     """
 
-    def __init__(self, readers: Sequence[ServerReader], fail: Callable[[PeersError], None]):
+    def __init__(
+        self,
+        readers: Sequence[ServerReader],
+        fail: Callable[[PeersError], None],
+        is_vacant: Callable[[int], bool] = lambda server: False,
+    ):
         self._readers = readers
         self._fail = fail
+        self._is_vacant = is_vacant
         self._closing = threading.Event()
-        self._threads = [
-            threading.Thread(target=self._run, args=(reader,), name=f"degan-reader-{number}", daemon=True)
-            for number, reader in enumerate(readers)
-        ]
-        for thread in self._threads:
-            thread.start()
+        self._threads: dict[int, threading.Thread] = {}
+        if self._start_located():
+            threading.Thread(target=self._await_vacant, name="degan-vacancies", daemon=True).start()
+
+    def _start_located(self) -> bool:
+        """Returns whether a server is still vacant."""
+        for server, reader in enumerate(self._readers):
+            if server not in self._threads and not self._is_vacant(server):
+                thread = threading.Thread(target=self._run, args=(reader,), name=f"degan-reader-{server}", daemon=True)
+                thread.start()
+                self._threads[server] = thread
+        return len(self._threads) < len(self._readers)
+
+    def _await_vacant(self) -> None:
+        while not self._closing.wait(RETRY_DELAY_S) and self._start_located():
+            pass
 
     def _run(self, reader: ServerReader) -> None:
+        reader.last_answer = time.monotonic()
         try:
             while not self._closing.is_set():
                 # Shorter timeouts cost extra requests; with 64 workers on one machine, half of its CPU time.
@@ -282,5 +301,5 @@ class ReaderThreads:
         self._closing.set()
         for reader in self._readers:
             reader.stop()
-        for thread in self._threads:
+        for thread in list(self._threads.values()):
             thread.join(timeout_s)

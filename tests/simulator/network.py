@@ -160,6 +160,10 @@ class SimulatedBus:
     def repeat_claim(self, peer, claim):
         self._network.reach(self._hosts[peer]).claims[self.worker] = claim
 
+    @property
+    def vacant(self):
+        return [peer for group in self.servers for peer in group if self._hosts[peer] is None]
+
     def locate(self, peer, url):
         if peer in self._views and peer != self.worker:
             self._hosts[peer] = urlsplit(url).hostname

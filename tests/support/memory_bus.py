@@ -50,6 +50,7 @@ class MemoryBus:
 
     def __init__(self, hub: MemoryHub, worker: int, peers: tuple[int, ...], incarnation: str):
         self.worker, self.incarnation, self.may_take_over = worker, incarnation, False
+        self.vacant = ()
         self.servers = (tuple(peers),) if peers else ()
         self.received_bytes = self.retries = 0
         self._traffic = Traffic()

@@ -75,7 +75,7 @@ class SumOverSites:
             self._post_own_term()
 
     def _post_own_term(self) -> None:
-        with self._bus.read_by(sum(map(len, self._bus.servers))):
+        with self._bus.read_by(sum(map(len, self._bus.servers)) - len(self._bus.vacant)):
             self._post(f"{BOARD}.{self._bus.worker}", self._own, {})
 
     def _post_total(self, total: Total) -> None:

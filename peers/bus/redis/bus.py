@@ -109,14 +109,14 @@ class RedisBus:
         own_url = RedisUrl.of(urls[worker])
         by_url: dict[str, list[int]] = {}
         self._own_url, self._access = own_url, access
-        self._unlocated = {peer for peer in (*peers, *later) if not urls[peer] or peer in guests}
-        self._movable = frozenset(self._unlocated)
+        self.vacant = {peer for peer in (*peers, *later) if not urls[peer] or peer in guests}
+        self._movable = frozenset(self.vacant)
         for peer in (peer for peer in (*peers, *later) if peer not in self._movable):
             peer_url = RedisUrl.of(urls[peer]).far
             # A peer on this worker's own node is read through the local address too.
             by_url.setdefault(own_url.near if peer_url == own_url.far else peer_url, []).append(peer)
         startup_urls = [url for url, group in by_url.items() if not set(group) <= set(later)]
-        self.servers = (*map(tuple, by_url.values()), *((peer,) for peer in sorted(self._unlocated)))
+        self.servers = (*map(tuple, by_url.values()), *((peer,) for peer in sorted(self.vacant)))
         deadline = time.monotonic() + connect_timeout_s
         self._may_inspect = not access.is_used_for(own_url.far)
         # The name identifies this worker's connections in CLIENT LIST.
@@ -178,7 +178,7 @@ class RedisBus:
         ]
         self._readers += [
             OutboxReader(unlocated_client(), f"the node of worker {peer}", self._read_busy, self._authenticator)
-            for peer in sorted(self._unlocated)
+            for peer in sorted(self.vacant)
         ]
         self._reader_of = {peer: self._readers[k] for k, group in enumerate(self.servers) for peer in group}
         # The client and node name for each worker whose finish mark and retained boards (`keep`) are readable.
@@ -267,10 +267,10 @@ class RedisBus:
             client = self._node_of[peer][0]
             assert isinstance(client, NodeClient)
             before, client.connection_pool, client.fails_fast = client.connection_pool, located.connection_pool, True
-            if peer not in self._unlocated:
+            if peer not in self.vacant:
                 before.disconnect(inuse_connections=False)
                 self.rest(self.servers.index((peer,)))
-            self._unlocated.discard(peer)
+            self.vacant.discard(peer)
 
     def repeat_claim(self, peer: int, claim: bytes) -> None:
         key, (client, name) = self._keys.claim(self.worker), self._node_of[peer]
@@ -383,7 +383,7 @@ class RedisBus:
 
     def leases(self, server: int, peers: Collection[int] | None = None) -> Mapping[int, Lease | None]:
         group = self.servers[server] if peers is None else tuple(peers)
-        if self._unlocated.intersection(group):
+        if self.vacant.intersection(group):
             return dict.fromkeys(group)
         reader = self._readers[server]
         keys = [

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import os
+import queue
 import signal
 import threading
 import time
+from types import SimpleNamespace
 
 import pytest
 import redis
@@ -117,3 +119,17 @@ def test_a_failure_in_a_thread_is_told(error, told):
     threads.close()
     (found,) = peers.failures
     assert isinstance(found, PeersError) and str(found) == told
+
+
+def test_a_vacant_server_gets_its_thread_when_it_is_located():
+    served, vacant, closing = queue.Queue(), set(range(1, 20)), threading.Event()
+
+    def reader(server):
+        return SimpleNamespace(poll_s=0, serve=lambda _: served.put(server) or closing.wait(20), stop=closing.set)
+
+    before = set(threading.enumerate())
+    threads = ReaderThreads([reader(server) for server in range(20)], served.put, vacant.__contains__)
+    assert served.get(timeout=20) == 0 and len(set(threading.enumerate()) - before) == 2
+    vacant.remove(7)
+    assert served.get(timeout=20) == 7
+    threads.close()

@@ -155,7 +155,7 @@ class RoundProtocol(Program, ABC):
             check_board(layout.states[name] for name in board if name in layout.states)
         sizes = {name: layout.board_layout.payload_bytes(name) for name in layout.states}
         streams: list[tuple[str, ...]] = [(self.answer_kind,)] * min(
-            len(leaders_of(settings)), settings.max_workers - 1
+            len(leaders_of(settings)), settings.max_workers - 1, settings.workers
         )
         if swaps.SWAP in kinds:
             streams = [(RESULT, swaps.SWAP)] * (settings.workers - 1)
