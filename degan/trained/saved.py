@@ -106,7 +106,7 @@ class Saved:
 
         Args:
             run: the run folder, or a .safetensors or .pt file written by `degan export`.
-            worker: None for the lowest-numbered worker with a checkpoint or, for a mixture, the best cell.
+            worker: None for the lowest-numbered worker with the newest checkpoint or, for a mixture, the best cell.
             model: None for the newest intact checkpoint.
 
         Raises:
@@ -128,7 +128,9 @@ class Saved:
             _check_one_owner(
                 run, stored, [number for number, worker_dir in worker_dirs.items() if (worker_dir / stored).is_dir()]
             )
-        for number, worker_dir in worker_dirs.items():
+        # A worker that was lost has an older model than the others.
+        newest = {number: Checkpoints(home / "checkpoints", 1).steps()[-1:] for number, home in worker_dirs.items()}
+        for number, worker_dir in sorted(worker_dirs.items(), key=lambda one: newest[one[0]], reverse=True):
             if (saved := cls._load_stored(settings.at_site(number), number, worker_dir, stored)) is not None:
                 return replace(saved, name=model, origin=run)
         raise _missing_model_error(run, settings, worker, stored)

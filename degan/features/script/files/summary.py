@@ -55,6 +55,8 @@ def of_models(run: Path, settings: Experiment, worker: int | None = None) -> lis
     if worker is not None and (final := final_weights.read(homes[0])) and final.unconfirmed:
         others = ", ".join(f"w{number}" for number in final.unconfirmed)
         lines = [f"w{worker}'s final model is in {_shown(newest)}{frozen}; {others} may have another"]
+    if _round_of(newest) < settings.run.steps:
+        lines[0] = f"not the final model (round {settings.run.steps}): {lines[0]}"
     saved = [(one.round, home, one.path) for home in homes for one in _joint_files(home)]
     if saved:
         number, home, _ = max(saved, key=lambda one: one[0])
