@@ -167,6 +167,7 @@ mutants: $(VENV)/ready
 
 simulate: $(VENV)/ready
 	$(BIN)/python -m tests.simulator 0 10000
+	DEGAN_REGROUPINGS=200 $(BIN)/python -m pytest -q --tier=all tests/simulator/test_regrouping.py
 
 # All of them, also after one that missed a bar; thin_wire needs root, and says so.
 bench: $(VENV)/bench-ready

@@ -54,6 +54,7 @@ nav:
       - Two cloud machines: cloud.md
       - Several hosts: hosts.md
       - Distant, unequal machines: streaming.md
+      - Resuming on other machines: resuming.md
       - Adding a machine: newcomers.md
       - Clusters: clusters.md
       - GPUs: gpu.md

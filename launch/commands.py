@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import importlib
 import inspect
+import itertools
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -174,6 +175,11 @@ def _run(name: str, args: Sequence[str]) -> int:
 
     _, by_name = build_parsers()
     command_args, script_words = code_option.split_script_args(args)
+    if name in ("hosts", "slurm", "sweep") and not os.path.exists("latest"):
+        # A worker's messages name its own form of the option.
+        command_args = [
+            word for before, word in itertools.pairwise(["", *command_args]) if (before, word) != ("--resume", "latest")
+        ]
     arguments = vars(by_name[name].parse_args(_join_pass_through(command_args)))
     log = Output(is_quiet=arguments.pop("quiet", False), is_json=arguments.pop("log_json", False))
     command_line = [*program(), name, *map(without_passwords, args)]

@@ -30,9 +30,14 @@ def _add_workers(parser: ArgumentParser) -> None:
     parser.add_argument("--workers", metavar="N", type=int, help="number of workers; default: from peers")
 
 
+def _add_resume(parser: ArgumentParser) -> None:
+    parser.add_argument("--resume", action="store_true", help="continue the run in the folder FILE")
+
+
 def _add_container_options(parser: ArgumentParser, mount: str, help_text: str) -> None:
     parser.add_argument("--mount", dest="mounts", metavar=mount, action="append", default=[], help=help_text)
     parser.add_argument("--gpus", metavar="N", type=int, default=0, help="GPUs per worker; default: 0")
+    _add_resume(parser)
 
 
 def _add_training_options(parser: ArgumentParser, dry: str) -> None:
@@ -106,7 +111,13 @@ def local(parser: ArgumentParser) -> None:
         help="one Redis per worker process (default), or one for all",
     )
     parser.add_argument("--port", metavar="BASE", type=int, help="the first Redis port; default: any free ports")
-    parser.add_argument("--resume", choices=("latest",), help="resume the run in DIR from its newest checkpoints")
+    parser.add_argument(
+        "--resume",
+        nargs="?",
+        const="latest",
+        choices=("latest",),
+        help="resume the run in DIR from its newest checkpoints",
+    )
     parser.add_argument(
         "--isolated", action="store_true", help="do not fork; each worker loads the libraries and data itself"
     )
@@ -127,7 +138,7 @@ def hosts(parser: ArgumentParser) -> None:
     parser.add_argument("--out", metavar="DIR", help="the run folder on this machine; default: runs/NAME")
     _add_ssh(parser)
     _add_sync(parser)
-    parser.add_argument("--resume", action="store_true", help="resume the stopped run in DIR")
+    parser.add_argument("--resume", action="store_true", help="watch or resume the run in DIR, on any hosts")
     parser.add_argument(
         "--encryption",
         choices=("auto", "tls", "key", "off"),
@@ -202,7 +213,7 @@ def slurm(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--wait", dest="is_awaited", action="store_true", help="submit the job, and wait until it leaves the queue"
     )
-    parser.add_argument("--resume", action="store_true", help="resubmit the job in DIR")
+    parser.add_argument("--resume", action="store_true", help="resubmit the job in DIR, or continue any run there")
 
 
 def kubernetes(parser: ArgumentParser) -> None:
@@ -224,6 +235,7 @@ def grid5000(parser: ArgumentParser) -> None:
     _add_experiment(parser)
     parser.add_argument("--cluster", metavar="NAME", required=True, help="the nodes' cluster, such as paravance")
     parser.add_argument("--out", metavar="FILE", help="a new file; default: NAME-grid5000.py")
+    _add_resume(parser)
     _add_workers(parser)
     parser.add_argument(
         "--walltime", metavar="HH:MM:SS", default="02:00:00", help="length of the reservation; default: 02:00:00"

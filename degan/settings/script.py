@@ -196,6 +196,15 @@ def with_local_timeout(settings: Experiment) -> Experiment:
     return msgspec.structs.replace(settings, connect_timeout_s=LOCAL_START_TIMEOUT_S) if is_default else settings
 
 
+def for_other_machines(settings: Experiment) -> Experiment:
+    """The stored settings of `degan local`, with the usual timeout, and with the script's last number of passes."""
+    if not settings.is_script:
+        return settings
+    timeout_s = START_TIMEOUT_S if settings.connect_timeout_s == LOCAL_START_TIMEOUT_S else settings.connect_timeout_s
+    fixed = msgspec.structs.replace(settings.script, sets_steps=False)
+    return msgspec.structs.replace(settings, connect_timeout_s=timeout_s, script=fixed)
+
+
 def verdict_notice(settings: Experiment) -> list[str]:
     """What a verdict may cost, for a site that reviews a study; only the running script shows whether it tests."""
     if not settings.is_script or not settings.run.has_verdict or settings.max_workers == 1:

@@ -140,7 +140,7 @@ def _work(
     worker_args: list[str],
     note_signal: Callable[[int], None] = lambda number: None,
 ) -> int:
-    resume = ["--resume", "latest"] if any((run / f"w{number}" / "checkpoints").glob("[0-9]*")) else []
+    resume = ["--resume", "latest"] if any(run.glob("w*/checkpoints/[0-9]*")) else []
     files = ["--config", str(settings), "--out", str(run)]
     command = [sys.executable, "-m", "degan.worker", str(number), *files, *worker_args, *resume]
     received_signals = list[int]()

@@ -26,7 +26,7 @@ from degan.settings.loading import FILE as SETTINGS
 from launch import package
 from launch.cluster import manifests
 from launch.hosts.nodes import new_password, password_conf
-from launch.local.plan import load_experiment, needs_of
+from launch.local.plan import needs_of
 
 # The image's own user, used if root writes the folder.
 USER = "1000:1000"
@@ -40,6 +40,7 @@ def run(
     mounts: Sequence[str],
     gpus: int,
     code: str | None,
+    resume: bool = False,
 ) -> int:
     """Write the folder; returns the exit code.
 
@@ -52,12 +53,15 @@ def run(
         UsageError: a value is invalid, or the folder already exists.
     """
     manifests.check_gpus(gpus)
-    experiment = load_experiment(file, workers, overrides, code)
+    stored = Path(file or ".") if resume else None
+    experiment = manifests.load(file, workers, overrides, code, stored)
     if invalid := [mount for mount in mounts if [part[:1] for part in mount.split(":")] != ["/", "/"]]:
         raise UsageError(f"--mount {invalid[0]}: expected /HOST/PATH:/PATH")
     target = Path(out or f"{experiment.name}-compose")
     user = f"{os.getuid()}:{os.getgid()}" if os.getuid() else USER
     packed = project.pack(code, experiment)
+    if stored and not target.exists():
+        experiment = manifests.prepare(stored, experiment)
     texts = files(experiment, new_password(), mounts, gpus, user, packed.words(f"/{project_copy.FOLDER}"))
     try:
         target.mkdir(mode=0o700, parents=True)
@@ -67,8 +71,11 @@ def run(
         if packed.files:
             project_copy.write(target / project_copy.FOLDER, packed.files)
         # The containers may run as a different user than the folder's owner.
-        (target / "runs").mkdir()
-        (target / "runs").chmod(0o777)
+        (runs := target / "runs").mkdir()
+        if stored:
+            shutil.copytree(stored, runs, symlinks=True, ignore=shutil.ignore_patterns(target.name), dirs_exist_ok=True)
+        for path in (path for path in (runs, *runs.rglob("*")) if not path.is_symlink()):
+            path.chmod(0o777 if path.is_dir() else 0o666)
     except FileExistsError:
         raise UsageError(f"{target} exists already; choose another --out") from None
     except OSError as error:

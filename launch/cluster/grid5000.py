@@ -17,7 +17,6 @@ import degan.settings
 from degan.errors import UsageError
 from degan.settings import code_option, project
 from launch.cluster import manifests
-from launch.local.plan import load_experiment
 
 # Seconds before the end of the reservation at which the workers save, and their folders are copied.
 EARLY_S = 300
@@ -32,6 +31,7 @@ def run(
     walltime: str,
     network: str,
     code: str | None,
+    resume: bool = False,
 ) -> int:
     """Write the program into a new file; returns the exit code.
 
@@ -43,7 +43,8 @@ def run(
         UsageError: a value is invalid, or the file already exists.
     """
     file = degan.settings.file_for(file, os.environ, code)
-    experiment = load_experiment(file, workers, overrides, code)
+    stored = Path(file or ".") if resume else None
+    experiment = manifests.load(file, workers, overrides, code, stored)
     packed = project.pack(code, experiment)
     if not re.fullmatch(r"[a-z0-9-]+", cluster):
         raise UsageError(f"--cluster {cluster}: expected the name of a cluster, such as paravance")
@@ -54,7 +55,7 @@ def run(
         raise UsageError(f"--network {network}: expected DELAY,RATE, such as 10ms,100mbit")
     target = Path(out or f"{experiment.name}-grid5000.py")
     args = [part for setting in overrides for part in ("--set", setting)]
-    args += code_option.to_args(code)
+    args += [*code_option.to_args(code), *(["--resume"] if resume else [])]
     manifests.write_new(target, program(experiment, [*([file] if file else []), *args], cluster, walltime, network))
     manifests.show_plan(packed)
     print(f"python {shlex.quote(str(target))}")

@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 import re
 import shlex
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -18,7 +19,7 @@ from degan.settings.loading import FILE as SETTINGS
 from degan.utils.atomic import PRIVATE
 from launch.cluster import manifests
 from launch.hosts.nodes import new_password
-from launch.local.plan import load_experiment, needs_of
+from launch.local.plan import needs_of
 
 # A pod may have to wait for a node.
 CONNECT_TIMEOUT_S = 3600.0
@@ -35,6 +36,7 @@ def run(
     mounts: Sequence[str],
     gpus: int,
     code: str | None,
+    resume: bool = False,
 ) -> int:
     """Write the manifests into a new file; returns the exit code.
 
@@ -48,7 +50,8 @@ def run(
         UsageError: the name is invalid for a Kubernetes object, a value is invalid, or the file already exists.
     """
     manifests.check_gpus(gpus)
-    experiment = load_experiment(file, workers, overrides, code)
+    stored = Path(file or ".") if resume else None
+    experiment = manifests.load(file, workers, overrides, code, stored)
     name = experiment.name
     if not re.fullmatch(r"[a-z]([a-z0-9-]{0,40}[a-z0-9])?", name):
         raise UsageError(f"name: {name} cannot name a Job; use lowercase letters, digits and dashes: --set name=my-run")
@@ -68,6 +71,11 @@ def run(
             f"the project has {size_bytes / 1e6:.3g} MB, and a Secret holds 1 MB; install its packages in the image, "
             "and add them to project.exclude"
         )
+    if stored and "/runs" not in claims:
+        raise UsageError("--resume: the pods read the run from a volume; add --mount CLAIM:/runs")
+    if stored and not target.exists():
+        experiment = manifests.prepare(stored, experiment)
+        print(f"first copy {stored} to the volume {claims['/runs']}, as its folder `run`", file=sys.stderr)
     manifests.write_new(target, render_manifests(experiment, image, new_password(), claims, gpus, packed), PRIVATE)
     manifests.show_plan(packed)
     print(f"kubectl {'apply' if size_bytes <= MAX_APPLIED_BYTES else 'create'} -f {shlex.quote(str(target))}")

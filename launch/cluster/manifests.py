@@ -11,18 +11,26 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import re
 import shlex
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 import jinja2
 import yaml
 
 from degan.errors import UsageError
+from degan.settings import Experiment, script
 from degan.settings.project import PackedCode
+from degan.storage.runs import lock
+from degan.storage.runs.folder import SETTINGS
 from degan.utils.atomic import write_atomically
+from launch.hosts.control import resume_here
+from launch.local.plan import check_folder, load_experiment
+from launch.output import Output
 
 # The port of the Redis in each container.
 PORT = 6379
@@ -74,6 +82,26 @@ def show_plan(packed: PackedCode) -> None:
     """List the files that travel, on stderr: stdout has only the command to run."""
     for line in packed.plan:
         print(line, file=sys.stderr)
+
+
+def load(
+    file: str | None, workers: int | None, overrides: Sequence[str], code: str | None, run: Path | None
+) -> Experiment:
+    """The settings of a new run, or those with which the one in `run` resumes. Raises UsageError."""
+    if run is None:
+        return load_experiment(file, workers, overrides, code)
+    if not (run / SETTINGS).is_file():
+        raise UsageError(f"--resume: {run} holds no run (no {SETTINGS}); give a run folder, or leave out --resume")
+    experiment = script.for_other_machines(load_experiment(file, workers, overrides, code, True, str(run)))
+    check_folder(run, experiment, resume=True)
+    return experiment
+
+
+def prepare(run: Path, experiment: Experiment) -> Experiment:
+    """Like `resume_here`, with its lines on stderr."""
+    log = Output()
+    with contextlib.redirect_stdout(sys.stderr), lock.held(run, log.warn):
+        return resume_here(run, experiment, log)
 
 
 def check_gpus(gpus: int) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 import degan.settings
 from degan.errors import UsageError
 from degan.settings import project, project_copy
-from degan.storage.runs.folder import read_latest
+from degan.storage.runs.folder import SETTINGS, read_latest
 from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.logs import Log
 from degan.utils.paths import run_folder
@@ -19,7 +19,7 @@ from launch import processes
 from launch.cluster import batch, manifests
 from launch.hosts.nodes import new_password
 from launch.interrupts import Interrupts
-from launch.local.plan import load_experiment
+from launch.local.plan import folder_to_resume, load_experiment
 
 SCRIPT, OUTPUT = "job.sh", "slurm.txt"
 POLL_S = 5.0
@@ -44,41 +44,51 @@ def run(
         sbatch: more options of sbatch, such as `--partition=gpu --time=8:00:00`.
         code: a file with custom networks and data.
         is_awaited: return when the job has left the queue, with 1 if the run is unfinished.
-        resume: submit the job that is in the folder again.
+        resume: submit the job that is in the folder again, or a new one for its run.
 
     Raises:
         UsageError: the folder has a run already, or Slurm is missing or refuses the job.
     """
-    experiment = load_experiment(file, workers, overrides, code)
+    out = folder_to_resume(file, out) if resume else out
+    experiment = load_experiment(file, workers, overrides, code, resume, out)
     folder = run_folder(out, experiment.name).absolute()
     script = folder / SCRIPT
     is_submitted = is_submitted or is_awaited or resume
     if is_submitted and shutil.which("sbatch") is None:
         raise UsageError("sbatch is not on PATH; leave out --submit, and submit the script where Slurm is")
-    if resume:
-        if not script.exists():
-            raise UsageError(f"{folder} holds no job to submit again (no {SCRIPT}); leave out --resume")
-        job = _queued_job(folder)
-        if job is None:
-            return _submit(script, folder, is_awaited, log)
+    if resume and (job := _queued_job(folder)):
         if not is_awaited:
             raise UsageError(f"job {job} of {folder} is still in the queue; wait for its end, or scancel {job}")
         log.show(f"job {job} is still in the queue; its output is {folder / OUTPUT}")
         return _wait(job, folder, log)
-    if folder.exists() and any(folder.iterdir()):
+    if resume and (folder / SETTINGS).exists():
+        stored = degan.settings.load(folder / SETTINGS)
+        before = degan.settings.load(folder / batch.JOB) if script.exists() else None
+        steps = experiment.run.steps if overrides or _has_finished(folder) else stored.run.steps
+        if before and (before.places, before.run.steps) == (workers or stored.places, steps):
+            log.show(f"the job is submitted as it was written; delete {script} to change its code, settings or options")
+            _write_settings(folder, manifests.prepare(folder, before))
+            return _submit(script, folder, is_awaited, log)
+        experiment = manifests.load(file, workers or stored.places, overrides, code, folder)
+    elif resume:
+        if not script.exists():
+            raise UsageError(f"{folder} holds no job to submit again (no {SCRIPT}); leave out --resume")
+        return _submit(script, folder, is_awaited, log)
+    elif folder.exists() and any(folder.iterdir()):
         resume_hint = ", or resume its job: --resume" if script.exists() else ""
         raise UsageError(f"{folder} is not empty; choose another --out{resume_hint}")
-    options = processes.split_args("--sbatch", sbatch)
+    options = processes.split_args("--sbatch", sbatch) or _options_of(script)
     if not_options := [option for option in options if not option.startswith("-")]:
         raise UsageError(f"--sbatch: {not_options[0]!r} is not an option; write --partition=gpu, with an equals sign")
     if any("\n" in word for word in (str(folder), *options)):
         raise UsageError("--out or --sbatch has a line break, which a job script cannot hold; remove it")
     packed = project.pack(code, experiment, is_shared=True)
+    if resume:
+        experiment = manifests.prepare(folder, experiment)
     # The workers' settings have the password of the nodes.
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_atomically(folder / batch.PASSWORD, new_password(), mode=PRIVATE)
-    settings = degan.settings.changed(experiment, peers=experiment.places)
-    (folder / batch.JOB).write_text(degan.settings.dump(settings), encoding="utf-8")
+    _write_settings(folder, experiment)
     if packed.files:
         project_copy.write(folder / project_copy.FOLDER, packed.files)
     manifests.show_plan(packed)
@@ -88,6 +98,19 @@ def run(
         log.show(f"sbatch {shlex.quote(str(script))}")
         return 0
     return _submit(script, folder, is_awaited, log)
+
+
+def _write_settings(folder: Path, experiment: degan.settings.Experiment) -> None:
+    write_atomically(
+        folder / batch.JOB, degan.settings.dump(degan.settings.changed(experiment, peers=experiment.places))
+    )
+
+
+def _options_of(script: Path) -> list[str]:
+    """The user's options in an earlier job script, which follow its `--output`."""
+    text = script.read_text(encoding="utf-8") if script.exists() else ""
+    lines = [one for one in text.partition("#SBATCH --output=")[2].splitlines() if one.startswith("#SBATCH ")]
+    return [word.replace("\\\\", "\\") for line in lines for word in shlex.split(line, comments=False)[1:]]
 
 
 def render_script(
@@ -141,11 +164,15 @@ def _wait(job: str, folder: Path, log: Log) -> int:
             interrupts.wait(POLL_S)
         if interrupts.count:
             return interrupts.exit_code
-    run = read_latest(folder) if any(folder.glob("w[0-9]*")) else None
-    if run is not None and all((one.step or 0) >= (run.planned_steps or 0) for one in run.workers.values()):
+    if _has_finished(folder):
         return 0
     log.error(f"job {job} ended before the run had finished: {' '.join(processes.last_lines(folder / OUTPUT, 1))}")
     return 1
+
+
+def _has_finished(folder: Path) -> bool:
+    run = read_latest(folder) if any(folder.glob("w[0-9]*")) else None
+    return run is not None and all((one.step or 0) >= (run.planned_steps or 0) for one in run.workers.values())
 
 
 def _queued_job(folder: Path) -> str | None:

@@ -5,7 +5,7 @@ The processes that it starts outlive it, and a later agent finds all state in th
     ~/.degan/NAME-abc123/
     experiment.yaml         the settings; without TLS, with the passwords of all nodes
     secrets/w0/             worker 0's `security.folder`, until the run ends or stops
-    secrets/newcomer/       with `bus.max_workers`, on worker 0's host: what a new machine needs, for as long
+    secrets/newcomer/       on worker 0's host and on added ones: what a new machine needs, for as long
     redis/                  redis.conf, its log, and `pid`
     run/                    the run folder
     project/                the user's code, and the working directory of the workers
@@ -33,15 +33,16 @@ from pathlib import Path
 from typing import IO, Any, cast
 
 from degan.errors import UsageError
-from degan.settings import project_copy
+from degan.settings import load, project_copy
 from degan.settings.loading import FILE as SETTINGS
 from degan.settings.project_copy import EARLIER_FILES
 from degan.settings.security import NEWCOMER, RUN_KEY, read_secrets
-from degan.storage.runs.folder import ELSEWHERE, FILES, METRICS, OUT, STATS
+from degan.storage.runs.folder import DIRECTORY, ELSEWHERE, FILES, METRICS, OUT, STATS
+from degan.storage.runs.lines import read_object
 from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.logs import EVENTS, LOG
 from degan.utils.pid_files import hand_over, hold, holder
-from launch import processes
+from launch import placement, processes
 from launch.hosts import boot, export, links, nodes
 from launch.hosts.reach import reach
 from launch.local import servers
@@ -75,6 +76,7 @@ def describe() -> dict[str, Any]:
         "reached_from": client,
         "measures_links": True,
         "takes_projects": True,
+        "resumes_anywhere": True,
     }
 
 
@@ -88,17 +90,32 @@ def _free_bytes() -> int | None:
 
 def prepare(name: str, folder: str | None) -> dict[str, Any]:
     """Create a run's folder or, when resuming, find it and kill whatever still runs in it."""
-    if folder is None:
+    if folder is None or not Path(folder, "run").is_dir():
         home = HOME.expanduser()
         home.mkdir(mode=0o700, exist_ok=True)
         folder = tempfile.mkdtemp(prefix=f"{name}-", dir=home)
         (Path(folder) / "run").mkdir()
-    elif not (Path(folder) / "run").is_dir():
-        raise UsageError(f"{folder} no longer exists, so the run cannot resume there; start a new run")
     else:
-        # A launcher that was killed leaves its processes running.
+        # The run may have continued without this host.
         end(folder, is_done=False)
     return {"folder": folder}
+
+
+def arrange(folder: str, numbers: dict[str, int], is_regrouped: bool) -> dict[str, Any]:
+    """See `placement.arrange`."""
+    placement.arrange(Path(folder, "run"), numbers, is_regrouped)
+    Path(folder, "run", SETTINGS).unlink(missing_ok=True)
+    return {}
+
+
+def write_file(folder: str, name: str, start: int, data: str, time_s: float) -> dict[str, Any]:
+    """Write the next block of a file of the run folder, in Base64."""
+    path = Path(folder, "run", name)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with open(path, "ab" if start else "wb") as file:
+        file.write(base64.b64decode(data))
+    os.utime(path, (time_s, time_s))
+    return {}
 
 
 def write_secrets(folder: str, files: dict[str, dict[str, str]], key_folder: str | None) -> dict[str, Any]:
@@ -125,6 +142,23 @@ def write_newcomer(folder: str, files: dict[str, str], code: dict[str, str]) -> 
     return {"folder": str(secrets / NEWCOMER)}
 
 
+def read_newcomer(folder: str) -> dict[str, Any]:
+    """Return the newcomers' files, if this host has them, and how many worker numbers are free."""
+    secrets = Path(folder, nodes.SECRETS, NEWCOMER)
+    files = {one.name: one.read_text(encoding="utf-8") for one in secrets.glob("*") if one.is_file()}
+    settings = load(Path(folder, SETTINGS), is_start=False)
+    joined = (len(read_object(one).get("newcomers", ())) for one in Path(folder).glob(f"run/w*/{DIRECTORY}"))
+    return {"files": files, "room": settings.max_workers - settings.workers - max(joined, default=0)}
+
+
+def enrol(folder: str, override: str, member: str, own: str | None) -> dict[str, Any]:
+    """Get a worker number from a running run; see `degan.worker.join`."""
+    from degan.worker.join import join
+
+    file, run = Path(folder, SETTINGS), Path(folder, "run")
+    return {"number": join(lambda more: load(file, [override, *more]), None, member, own, run, lambda line: None)[1]}
+
+
 def write_run(folder: str, settings: str, code: dict[str, str]) -> dict[str, Any]:
     """Write the settings, and the project's files, which are in Base64 and replace those of an earlier start."""
     write_atomically(Path(folder, SETTINGS), settings, mode=PRIVATE)
@@ -137,11 +171,11 @@ def _write_code(parent: Path, code: dict[str, str]) -> None:
 
 
 def start_redis(
-    folder: str, program: str, password: str = "", port: int = 0, worker: int | None = None
+    folder: str, program: str, password: str = "", port: int = 0, worker: int | str | None = None
 ) -> dict[str, Any]:
     """Start a Redis that all hosts can reach, on a free port if `port` is 0, and return the port.
 
-    It has either a `password`, or TLS and the users in the secrets of `worker`.
+    It has either a `password`, or TLS and the users in the secrets of `worker`, which may be `NEWCOMER`.
     """
     home = Path(folder) / "redis"
     home.mkdir(exist_ok=True)
@@ -153,7 +187,7 @@ def start_redis(
     if worker is None:
         conf = nodes.password_conf(port, password) + f'dir "{home}"\n'
     else:
-        secrets = Path(folder, nodes.SECRETS, f"w{worker}")
+        secrets = Path(folder, nodes.SECRETS, NEWCOMER if worker == NEWCOMER else f"w{worker}")
         conf = nodes.conf(nodes.NodeAddress("", port), is_local=False) + f'dir "{secrets}"\n'
     write_atomically(home / "redis.conf", f"{conf}daemonize no\n", mode=PRIVATE)
     # A scheduler sends the workers' checkpoint signal to all processes of a job, so Redis must ignore it.
@@ -207,16 +241,27 @@ def look(folder: str, workers: list[int], known: dict[str, Sequence[int]]) -> di
                 new_lines[name] = {"file": inode, "start": start, "data": base64.b64encode(data).decode()}
     has_redis = holder(home / "redis" / "pid") is not None
     redis_log = None if has_redis else processes.last_lines(home / "redis" / "log.txt", 3)
-    return {"states": states, "redis": redis_log, "news": new_lines}
+    return {
+        "states": states,
+        "redis": redis_log,
+        "news": new_lines,
+        "has_more": remaining_bytes < MAX_RESPONSE_BYTES / 2,
+    }
 
 
 def _worker_state(home: Path, number: int) -> dict[str, Any]:
-    code = None
+    # A worker leaves no exit code if its machine goes down, or is replaced.
+    code = None if holder(home / f"w{number}.session") else 128 + signal.SIGKILL
     with contextlib.suppress(OSError, ValueError):
         code = int((home / f"w{number}.exit").read_text())
     pid = holder(home / "run" / f"w{number}" / "pid")
     # Convert to Python's convention: a shell's 137 is signal 9, or -9.
     return {"code": 128 - code if code and 128 < code < 128 + signal.NSIG else code, "pid": pid}
+
+
+def newest(folder: str) -> dict[str, Any]:
+    """Return the newest checkpoint of each worker."""
+    return {"checkpoints": export.checkpoints_in(Path(folder, "run"), newest=1)}
 
 
 def send(folder: str, number: int, signal_number: int) -> dict[str, Any]:
@@ -266,10 +311,11 @@ def _host_only_results(home: Path) -> dict[str, Path]:
         whose = "your code" if folder.name == project_copy.FOLDER else folder.name
         results[f"the files that {whose} has written"] = folder
     for name in (OUT, FILES, ELSEWHERE):
-        results |= {f"the script's files of {one.parent.name}/{name}": one for one in home.glob(f"run/w*/{name}")}
+        found = (*home.glob(f"run/w*/{name}"), *home.glob(f"run/{placement.FORMER}/*/w*/{name}"))
+        results |= {f"the script's files of {one.relative_to(home / 'run')}": one for one in found}
     results = {what: folder for what, folder in results.items() if any(folder.glob("*"))}
     # A personal model is loaded through its run folder.
-    return results | ({"the personal models": home / "run"} if any(home.glob("run/w*/personal")) else {})
+    return results | ({"the personal models": home / "run"} if any(home.glob("run/**/w*/personal")) else {})
 
 
 def _remove(path: Path, kept: set[Path]) -> None:
@@ -289,7 +335,10 @@ def _remove(path: Path, kept: set[Path]) -> None:
 ACTIONS: dict[str, Callable[..., dict[str, Any]]] = {
     one.__name__: one
     for one in (describe, prepare, write_secrets, write_newcomer, start_redis, reach, start_worker, look, send, end)
-} | {"write_run": write_run, "listen": links.listen, "probe": links.probe}
+} | {
+    one.__name__: one
+    for one in (arrange, write_file, write_run, read_newcomer, enrol, newest, links.listen, links.probe)
+}
 
 
 def _start_detached(
@@ -306,19 +355,30 @@ def _start_detached(
     return process
 
 
-def _pack(folder: str, output: int, real_images: bool = False) -> dict[str, Any]:
-    """Send a run folder as a tar archive, and return the withheld files. Files may change in the meantime."""
-    message = boot.Message(output)
-    try:
-        names, withheld = export.choose(Path(folder), real_images)
-        export.record(Path(folder), names)
+def _pack(
+    folder: str, output: int, real_images: bool = False, known: dict[str, str] | None = None, is_backup: bool = False
+) -> dict[str, Any]:
+    """Send a run folder, or `export.changed` of it, as a tar archive. Return the withheld files and all checkpoints."""
+    message, run = boot.Message(output), Path(folder)
+    with contextlib.ExitStack() as stack:
+        stack.callback(message.end)
+        names, withheld = export.choose(run, real_images)
+        names = names if known is None else export.changed(run, names, known, is_backup)
+        checkpoints = export.checkpoints_in(run)
+        export.record(run, names)
+        # On a slow link a worker deletes its checkpoint before that is sent, but an open file stays readable.
+        opened, recent = {}, export.checkpoints_in(run, newest=2)
+        for name in (name for name in names if str(name.parent) in recent):
+            with contextlib.suppress(OSError):
+                opened[name] = stack.enter_context(open(run / name, "rb"))
         with tarfile.open(fileobj=cast("Any", message), mode="w|") as archive:
             for name in names:
                 with contextlib.suppress(FileNotFoundError):
-                    archive.add(Path(folder, name), str(name), recursive=False)
-    finally:
-        message.end()
-    return {"kept": list(map(str, withheld))}
+                    if name in opened:
+                        archive.addfile(archive.gettarinfo(arcname=str(name), fileobj=opened[name]), opened[name])
+                    else:
+                        archive.add(run / name, str(name), recursive=False)
+    return {"kept": list(map(str, withheld)), "checkpoints": checkpoints}
 
 
 def main() -> int:

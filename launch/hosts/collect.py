@@ -4,8 +4,8 @@ Each host has the folders `wN` of its own workers. Each worker is taken from the
 records of metrics.jsonl are merged by step, and the shards' class counts by worker. Files that exist once per run come
 from the folder with the lowest worker, which wrote them.
 
-Invariants: the source folders are not modified. The new folder appears atomically, by one rename. Two diverging
-histories of one worker are never mixed.
+Invariants: a source folder is modified only by what its hosts send. The new folder appears atomically, by one rename.
+Two diverging histories of one worker are never mixed.
 """
 
 from __future__ import annotations
@@ -43,14 +43,13 @@ from degan.storage.runs.folder import (
 from degan.storage.runs.lines import parse, read_lines, read_object
 from degan.storage.runs.model_names import PER_WORKER
 from degan.storage.runs.records import as_count
-from degan.utils.atomic import move_over, temporary_path
+from degan.utils.atomic import temporary_path
 from degan.utils.console import format_os_error
 from degan.utils.logs import EVENTS, LOG, Log, add_timestamps
 from degan.utils.paths import expand
 from degan.utils.pid_files import holder
-from launch.hosts import places
-
-CHECKPOINTS, MANIFEST = "checkpoints", "manifest.json"
+from launch.hosts import control
+from launch.placement import CHECKPOINTS, is_complete
 
 
 @dataclass(frozen=True)
@@ -69,17 +68,16 @@ class SourceRun:
 
 def command(runs: Sequence[str], out: str, no_checkpoints: bool, log: Log, real_images: bool = False) -> int:
     """The `collect` command: like `run`, but a run that still has folders on its hosts is first fetched from them."""
-    with places.local_copies(runs, real_images, log) as folders:
+    with contextlib.ExitStack() as stack:
+        folders = [str(stack.enter_context(control.fetched(Path(one), real_images, log))) for one in runs]
         return run(folders, out, not no_checkpoints, log)
 
 
-def run(folders: Sequence[str], out: str, has_checkpoints: bool, log: Log, is_update: bool = False) -> int:
+def run(folders: Sequence[str], out: str, has_checkpoints: bool, log: Log) -> int:
     """Merge `folders` into the new run folder `out`, and write its report.
 
     Args:
         has_checkpoints: whether the checkpoints are copied too.
-        is_update: whether `out` holds an older copy of the run. Its files are replaced once the new ones are complete;
-            other files in it stay.
 
     Returns:
         The exit code: 0.
@@ -89,8 +87,7 @@ def run(folders: Sequence[str], out: str, has_checkpoints: bool, log: Log, is_up
     """
     target = expand(out, "--out")
     all_sources = [_read(path) for path in {Path(name).resolve(): Path(name) for name in folders}.values()]
-    if not is_update:
-        _check_target(target, all_sources)
+    _check_target(target, all_sources)
     for source in all_sources[1:]:
         _check_same_run(all_sources[0], source)
     chosen = _choose_sources(all_sources)
@@ -99,28 +96,15 @@ def run(folders: Sequence[str], out: str, has_checkpoints: bool, log: Log, is_up
     try:
         temporary.mkdir(parents=True)
         _merge_into(temporary, all_sources, chosen, has_checkpoints)
-        for name in (LOG, EVENTS):
-            if is_update and (resolved / name).is_file():
-                # The launcher that followed the run keeps its own log and events.
-                shutil.copyfile(resolved / name, temporary / name)
         merged = read_run(temporary)
         merged.folder = target
         write_page(temporary / "report.html", run_page(merged))
-        if is_update:
-            for path in temporary.iterdir():
-                move_over(path, resolved / path.name)
-        else:
-            os.replace(temporary, resolved)
+        os.replace(temporary, resolved)
     except OSError as error:
         raise UsageError(f"cannot collect into {target}: {format_os_error(error)}") from None
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
-    # The launcher that updates its copy has shown the workers' steps, and its sources are temporary.
-    for line in [
-        *([] if is_update else _summary(merged, chosen)),
-        *_absent(merged, chosen),
-        *_unreadable_notes(all_sources),
-    ]:
+    for line in [*_summary(merged, chosen), *_absent(merged, chosen), *_unreadable_notes(all_sources)]:
         log.show(line)
     log.show(f"report: {target / 'report.html'}")
     return 0
@@ -163,7 +147,8 @@ def _check_same_run(first: SourceRun, other: SourceRun) -> None:
         if not settings:
             raise UsageError(f"{source.folder} has no readable {SETTINGS}, which identifies its run")
     for key in {**mine, **theirs}:
-        if mine.get(key) != theirs.get(key):
+        # A launcher's copy does not have the room for newcomers that it has given its workers.
+        if mine.get(key) != theirs.get(key) and key not in ("bus.max_workers", "bus.begin_with"):
             one, two = (json.dumps(settings.get(key), default=str) for settings in (mine, theirs))
             raise UsageError(f"{both}: {key} is {one} in the first and {two} in the second")
     shards = first.run.shards, other.run.shards
@@ -261,7 +246,7 @@ def _copy_worker(home: Path, target: Path, has_checkpoints: bool) -> None:
         # A worker that is still training may delete its old checkpoints.
         with contextlib.suppress(FileNotFoundError):
             _copy(source, copied)
-        if copied.is_dir() and not _is_complete(copied):
+        if copied.is_dir() and not is_complete(copied):
             shutil.rmtree(copied)
 
 
@@ -275,11 +260,6 @@ def _copy(source: Path, target: Path) -> None:
             _copy(path, target / path.name)
     elif source.is_file():
         shutil.copy2(source, target)
-
-
-def _is_complete(checkpoint: Path) -> bool:
-    files = read_object(checkpoint / MANIFEST).get("files")
-    return isinstance(files, dict) and bool(files) and all((checkpoint / name).is_file() for name in files)
 
 
 def _drop_partial_line(path: Path) -> None:

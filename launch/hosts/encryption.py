@@ -87,6 +87,11 @@ def send_secrets(
     return newcomer
 
 
+def without_login(url: str) -> str:
+    parts = urlsplit(url)
+    return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}"
+
+
 def invite(
     experiment: Experiment,
     host: Host,
@@ -111,7 +116,9 @@ def invite(
         experiment = changed(experiment, peers=list(urls))
     settings = replace(experiment, security=replace(experiment.security, folder=NEWCOMER))
     place = host.ask("write_newcomer", folder=folder, files={**files, SETTINGS: dump(settings)}, code=code)["folder"]
-    member = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}"
-    command = secure.join_command(member, ["--config", f"{NEWCOMER}/{SETTINGS}", *words])
-    line = f"to add a machine, copy the private folder {place} from {host.target} to it, and run beside it: {command}"
+    command = secure.join_command(without_login(urls[0]), ["--config", f"{NEWCOMER}/{SETTINGS}", *words])
+    line = (
+        f"to add a machine, run this command again with it in --hosts and with --resume; or copy the private folder "
+        f"{place} from {host.target} to it, and run beside it: {command}"
+    )
     return [line] if parts.password else [line, secure.OWN_REDIS]

@@ -1,13 +1,14 @@
 """Remote workers as the launcher's table and supervisor see them: states, signals, and local copies of their files.
 
 One thread per host polls its agent once a second, and appends the new lines of the small files to a local copy of the
-run folder. A broken connection is reopened; the workers do not depend on it.
+run folder. A broken connection is reopened; the workers do not depend on it. A second thread, with its own connection,
+fetches the newest checkpoints.
 """
 
 from __future__ import annotations
 
-import base64
 import contextlib
+import dataclasses
 import shlex
 import signal
 import threading
@@ -19,35 +20,56 @@ from typing import Any
 
 from degan.errors import UsageError
 from degan.settings import project_copy
-from degan.storage.runs.folder import STATS
+from degan.storage.runs.folder import SETTINGS, STATS
 from degan.storage.runs.lines import Tail
-from degan.utils.atomic import write_atomically
 from degan.utils.console import USAGE_ERROR
 from degan.utils.logs import LOG, Log
 from launch import processes
-from launch.hosts.ssh import ConnectionLostError, Host
+from launch.hosts.copies import RunCopy
+from launch.hosts.places import Place
+from launch.hosts.ssh import ConnectionLostError
 from launch.local.fleet import BaseFleet, WorkerProcess
 
 POLL_S = 1.0
 FINAL_POLL_TIMEOUT_S = 30.0
+# Once the other workers have ended, a host that has been silent for so long is lost.
+LOST_AFTER_S = 20.0
+# The backups of all hosts together take at most this share of the time.
+BACKUP_SHARE = 0.1
+BACKUP_POLL_S, MAX_FAILED_BACKUPS = 1.0, 3
 
 
 class HostWorker(WorkerProcess):
-    """A worker on a host. `there` is the run's folder on that host, and `pid` is the remote process."""
+    """A worker on a host. `pid` is the remote process, and `seen_at` the monotonic time of its host's last answer."""
 
-    def __init__(self, number: int, host: Host, there: str, folder: Path, words: Sequence[str]) -> None:
+    def __init__(self, number: int, place: Place, folder: Path) -> None:
         self.number = number
         self.folder = folder
         self.log = folder / LOG
-        self.host = host
-        self.there = there
+        self.place = place
         self.pid: int | None = None
+        self.seen_at = time.monotonic()
         self.stats = Tail(folder / STATS)
+        self.is_newcomer = "--join" in place.words
         self._log_start = 0
-        command = shlex.join(["-m", "degan.worker", str(number), *words, "--resume", "latest"])
-        place = shlex.quote(f"{there}/{project_copy.FOLDER}")
-        self.restart_command = shlex.join([*host.ssh, host.target, f"cd {place} && {host.interpreter} {command}"])
+        words = [str(number), "--config", f"{place.folder}/{SETTINGS}", *place.words, "--resume", "latest"]
+        command = f"{place.host.interpreter} -m degan.worker {shlex.join(words)}"
+        there = shlex.quote(f"{place.folder}/{project_copy.FOLDER}")
+        self.restart_command = shlex.join([*place.host.ssh, place.host.target, f"cd {there} && {command}"])
         self._code: int | None = None
+
+    @property
+    def is_silent(self) -> bool:
+        return time.monotonic() - self.seen_at > LOST_AFTER_S
+
+    def state(self, seen: bool) -> str:
+        is_unknown = self.lost_because or self.code is None and self.place.problem
+        return "unreachable" if is_unknown else super().state(seen)
+
+    def give_up(self) -> None:
+        self.lost_because = f"{self.place.host.target} does not answer"
+        self.place.problem = self.place.problem or self.lost_because
+        self.pid, self._code = None, -signal.SIGKILL
 
     @property
     def code(self) -> int | None:
@@ -67,50 +89,69 @@ class HostWorker(WorkerProcess):
 
     def note(self, state: dict[str, Any]) -> None:
         """Update from the state that the agent reported."""
+        self.seen_at = time.monotonic()
         self.pid = state["pid"]
         self._code = state["code"]
 
     def send(self, number: signal.Signals) -> None:
         """Send a signal; no effect while the host cannot be reached."""
         with contextlib.suppress(ConnectionLostError, UsageError):
-            self.host.ask("send", folder=self.there, number=self.number, signal_number=int(number))
+            if not self.is_silent:
+                self.place.ask("send", number=self.number, signal_number=int(number))
 
 
 class HostFleet(BaseFleet[HostWorker]):
     """All workers of a run, on their hosts."""
 
-    def __init__(self, workers: Sequence[HostWorker], run: Path, log: Log) -> None:
-        super().__init__(workers)
-        self._run = run
+    def __init__(self, places: Sequence[Place], copy: RunCopy, log: Log) -> None:
+        workers = [HostWorker(number, place, copy.run / f"w{number}") for place in places for number in place.workers]
+        super().__init__(sorted(workers, key=lambda worker: worker.number))
+        self.copy = copy
+        self._places = places
         self._log = log
         self._closing = threading.Event()
-        self._has_write_failed = False
-        hosts = list({id(worker.host): worker.host for worker in workers}.values())
-        self._threads = [
-            (host, threading.Thread(target=self._watch, args=(host,), name=f"watch {host.target}", daemon=True))
-            for host in hosts
-        ]
+        self._threads: list[tuple[Place, threading.Thread]] = []
 
     def start(self) -> None:
-        """Start polling the hosts."""
-        for _, thread in self._threads:
-            thread.start()
+        """Start polling the hosts, and backing them up."""
+        for place in self._places:
+            second = dataclasses.replace(place, host=place.host.another_connection())
+            for job, one in ((self._back_up, second), (self._watch, place)):
+                thread = threading.Thread(target=job, args=(one,), name=f"watch {one.host.target}", daemon=True)
+                self._threads.append((one, thread))
+                thread.start()
 
     def close(self) -> None:
         """Stop polling, after one last poll. No thread writes to the run folder afterwards."""
         self._closing.set()
         deadline = time.monotonic() + FINAL_POLL_TIMEOUT_S
-        for host, thread in self._threads:
-            thread.join(max(0.0, deadline - time.monotonic()))
+        for place, thread in self._threads:
+            if place in self._places and not place.problem:
+                thread.join(max(0.0, deadline - time.monotonic()))
             while thread.is_alive():
-                host.cut()
+                place.host.cut()
                 thread.join(processes.POLL_S)
+
+    def newly_ended(self) -> list[HostWorker]:
+        self._give_up_silent()
+        return super().newly_ended()
+
+    def _give_up_silent(self) -> None:
+        """If no host answers, the fault may be this machine's, so the launcher keeps waiting."""
+        awaited = [*self.running, *self.adopted]
+        if all(worker.is_silent for worker in awaited) and not all(worker.is_silent for worker in self.workers):
+            for worker in awaited:
+                worker.give_up()
 
     def _stop(self, number: signal.Signals, grace_s: float, tick: Callable[[], bool]) -> list[HostWorker]:
         self._send([*self.running, *self.adopted], number)
         deadline = time.monotonic() + grace_s
         while (self.running or self.adopted) and time.monotonic() < deadline and not tick():
+            self._give_up_silent()
             time.sleep(processes.POLL_S)
+        for worker in self.running:
+            if worker.is_silent or worker.place.problem:
+                worker.give_up()
         remaining = self.running
         self._send(remaining, signal.SIGKILL)
         return remaining
@@ -121,53 +162,50 @@ class HostFleet(BaseFleet[HostWorker]):
             with ThreadPoolExecutor(len(workers)) as pool:
                 list(pool.map(lambda worker: worker.send(number), workers))
 
-    def _watch(self, host: Host) -> None:
-        host_workers = [worker for worker in self.workers if worker.host is host]
-        folder = host_workers[0].there
-        numbers = [worker.number for worker in host_workers]
-        # For each local copy: the remote file's inode, and the number of bytes (not characters) copied.
-        known: dict[str, tuple[int, int]] = {}
-        new_lines: dict[str, dict[str, Any]] = {}
-        is_lost = has_redis_ended = False
+    def _watch(self, place: Place) -> None:
+        host = place.host
+        has_news = has_redis_ended = False
+        place.problem = ""
         while True:
-            is_ending = self._closing.wait(0.0 if new_lines else POLL_S)
+            is_ending = self._closing.wait(0.0 if has_news else POLL_S)
             try:
-                response = host.ask("look", folder=folder, workers=numbers, known=known)
+                response = self.copy.poll(place)
             except (ConnectionLostError, UsageError) as error:
-                if is_ending:
+                if self._closing.is_set():
                     return
-                if not is_lost:
-                    self._log.log(f"{error}; its workers continue; retrying")
-                is_lost = True
-                new_lines = {}
+                if not place.problem:
+                    self._log.log(f"{error}; if the host is up, its workers continue; retrying")
+                place.problem, has_news = str(error), False
                 continue
-            if is_lost:
+            if place.problem:
                 self._log.log(f"{host.target}: the connection is back")
-                is_lost = False
-            new_lines = response["news"]
-            for name, chunk in new_lines.items():
-                data = base64.b64decode(chunk["data"])
-                self._write(name, data, is_new=name in known and chunk["start"] == 0)
-                known[name] = chunk["file"], chunk["start"] + len(data)
+            place.problem, has_news = "", bool(response["news"])
             if host.has_redis and response["redis"] is not None and not has_redis_ended and not is_ending:
                 self._log.log(
                     "\n  ".join([f"{host.target}: its Redis has ended; the end of its log:", *response["redis"]])
                 )
                 has_redis_ended = True
-            for worker in host_workers:
-                worker.note(response["states"][str(worker.number)])
-            if is_ending and not new_lines:
+            for worker in self.workers:
+                if worker.place is place:
+                    worker.note(place.states[worker.number])
+            if is_ending and (not has_news or place.live):
                 return
 
-    def _write(self, name: str, data: bytes, is_new: bool) -> None:
-        """Append to or replace a file of the run folder. A failure is not fatal: the hosts have the originals."""
-        try:
-            if is_new:
-                write_atomically(self._run / name, data)
-                return
-            with open(self._run / name, "ab") as file:
-                file.write(data)
-        except OSError as error:
-            if not self._has_write_failed:
-                self._log.log(f"cannot write to {self._run}: {error.strerror}; the run continues")
-            self._has_write_failed = True
+    def _back_up(self, place: Place) -> None:
+        """A failure is reported once, unless the whole host is away."""
+        watched = next(one for one in self._places if one.folder == place.folder)
+        busy_s, failures = 0.0, 0
+        with contextlib.closing(place.host):
+            while not self._closing.wait(max(BACKUP_POLL_S, busy_s * (len(self._places) / BACKUP_SHARE - 1))):
+                began_s = None
+                try:
+                    # The time to connect is no transfer.
+                    if not watched.problem and self.copy.has_new_checkpoint(place):
+                        began_s = time.monotonic()
+                        self.copy.fetch(place, is_backup=True)
+                        failures = 0
+                except (ConnectionLostError, UsageError) as error:
+                    failures += 1
+                    if failures == MAX_FAILED_BACKUPS and not self._closing.is_set():
+                        self._log.warn(f"no backup of the checkpoints: {error}; retrying")
+                busy_s = 0.0 if began_s is None else time.monotonic() - began_s

@@ -47,6 +47,7 @@ def reach(nodes: Sequence[Mapping[str, Any]], secrets: str | None = None, worker
 
     Args:
         nodes: `address`, `port`, and what identifies the server: its `password`, or with TLS its first `worker`.
+            Without either, only the port is tried.
         secrets, worker: with TLS, the `security.folder` and the number of a worker on this host.
     """
     login = read_secrets(secrets, worker)
@@ -59,6 +60,8 @@ def _probe(login: Secrets, address: str, port: int, password: str = "", worker: 
     try:
         with contextlib.ExitStack() as stack:
             connection = stack.enter_context(socket.create_connection((address, port), TIMEOUT_S))
+            if worker is None and not password:
+                return ""
             if worker is not None:
                 # The handshake already has large packets.
                 is_path_open = True
@@ -130,7 +133,7 @@ def find_addresses(
         UsageError: a Redis has none; the message has the cause and the fix.
     """
     hosts = list({host.target: host for host in workers}.values())
-    untried = {host.target: candidates(host, hosts, host_info) for host in hosts if host.has_redis}
+    untried = {host.target: candidates(host, hosts, host_info) for host in hosts if host.target in nodes}
     problems: dict[str, list[tuple[Host, str, str]]] = {target: [] for target in untried}
     found = dict[str, str]()
 

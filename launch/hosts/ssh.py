@@ -14,7 +14,7 @@ import tempfile
 import threading
 from collections import deque
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePosixPath
 from types import SimpleNamespace
 from typing import IO, Any
@@ -66,7 +66,7 @@ def _safe_members(archive: tarfile.TarFile) -> Iterator[tarfile.TarInfo]:
         yield member
 
 
-@dataclass
+@dataclass(eq=False)
 class Host:
     """One host.
 
@@ -111,13 +111,14 @@ class Host:
             self._send(do=do, **words)
             return self._answer(RESPONSE_TIMEOUT_S)
 
-    def fetch(self, folder: str, target: Path) -> None:
-        """Copy a run folder of the host. Raises UsageError."""
+    def fetch(self, folder: str, target: Path, **request: Any) -> dict[str, Any]:
+        """Copy a run folder of the host; `request` and the result are those of `agent._pack`. Raises UsageError."""
         problem: Exception | None = None
         try:
             with self._lock:
                 # A stopped run may have an older agent, which does not know this option.
-                self._send(do="pack", folder=folder, **({"real_images": True} if self.gives_real_images else {}))
+                request |= {"real_images": True} if self.gives_real_images else {}
+                self._send(do="pack", folder=folder, **request)
                 frames = self._frames()
                 packed: Any = SimpleNamespace(read=lambda size: next(frames, b""))
                 try:
@@ -129,11 +130,17 @@ class Host:
                     problem = UsageError(f"{self.target}: {error}")
                 # Drain the rest of the message after the archive. The agent's response, with any error, follows.
                 deque(frames, maxlen=0)
-                self.kept_images = list(self._answer(RESPONSE_TIMEOUT_S).get("kept", []))
+                response = self._answer(RESPONSE_TIMEOUT_S)
+                self.kept_images = list(response.get("kept", []))
         except (ConnectionLostError, UsageError) as error:
             problem = error
         if problem is not None:
             raise UsageError(f"cannot copy {folder} from {problem}")
+        return response
+
+    def another_connection(self) -> Host:
+        """For transfers that must not delay this connection's requests."""
+        return replace(self, _agent=None, _other_output=deque(maxlen=3), _lock=threading.Lock())
 
     def cut(self) -> None:
         """Kill the connection, even while a request is waiting for its response."""
@@ -146,6 +153,15 @@ class Host:
             if self._agent is not None:
                 self.cut()
                 self._close_and_explain()
+
+    @property
+    def line(self) -> str:
+        """Its entry in `--hosts`."""
+        address = (f"[{self.address}]" if ":" in self.address else self.address) + (
+            f":{self.port}" if self.port else ""
+        )
+        options = {"address": address if self.has_address else "", "python": self.python, "redis": self.publishes_on}
+        return " ".join([self.target, *(f"{name}={value}" for name, value in options.items() if value)])
 
     @property
     def has_redis(self) -> bool:

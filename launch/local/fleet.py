@@ -25,6 +25,10 @@ from launch.local.starters import make_starter
 class WorkerProcess:
     """One worker's process, its folder and its log."""
 
+    # On hosts: whether it was added to a running run, and why the launcher has given it up.
+    is_newcomer = False
+    lost_because = ""
+
     def __init__(self, plan: LocalPlan, number: int, folder: Path) -> None:
         self.number = number
         self.folder = folder

@@ -16,11 +16,13 @@ from typing import Any, NamedTuple
 import degan.settings
 from degan.errors import UsageError
 from degan.features.script import launching
-from degan.settings import Experiment, code_option, script
+from degan.settings import Experiment, code_option, newcomers, script
 from degan.settings.schema.bus import STREAM_LEASE_S, Bus
 from degan.storage.runs import lock
-from degan.storage.runs.folder import CODE, METRICS, SETTINGS, STATS
+from degan.storage.runs.folder import CODE, METRICS, SETTINGS, STATS, worker_folders
+from degan.storage.runs.provenance import FREE
 from degan.utils.command_names import program
+from degan.utils.locks import is_locked
 from degan.utils.paths import run_folder
 from degan.utils.pid_files import holder
 from launch import processes
@@ -166,7 +168,12 @@ def load_experiment(
     resumed = partial(run_folder, out) if resume else None
     file = degan.settings.version_for(file, overrides, code, resumed)
     peers_override = [f"peers={workers}"] if workers is not None else []
+    if resume and workers is not None and file is not None:
+        overrides = [*_limits_for(workers, file), *overrides]
     experiment = degan.settings.load(file, [*overrides, *peers_override], code=code, resumed=resumed)
+    if resumed and experiment.script.sets_steps and (stored := resumed(experiment.name) / SETTINGS).is_file():
+        # Keep the stored number of steps until the script sets it from its number of epochs.
+        experiment = script.with_steps(experiment, degan.settings.load(stored).run.steps)
     if experiment.is_script and not code_option.is_script(code):
         raise UsageError("classifier.name: script needs your own training script; give its file with --script FILE")
     if experiment.mode.is_own and code is None and file is not None:
@@ -175,6 +182,19 @@ def load_experiment(
         name = experiment.mode.__struct_config__.tag
         raise UsageError(f"mode.name: {name} is an algorithm of your own; give its file with --code FILE{copy}")
     return experiment
+
+
+def folder_to_resume(file: str | None, out: str | None) -> str | None:
+    """`--out`, or else the run folder that is given as the experiment."""
+    return out or (file if file and os.path.isdir(file) and worker_folders(Path(file)) else None)
+
+
+def _limits_for(workers: int, file: str) -> list[str]:
+    """The overrides that fit the stored limits of a run folder to another number of workers."""
+    if not (Path(file) / SETTINGS).is_file() or (stored := degan.settings.load(file)).places == workers:
+        return []
+    overrides = ["bus.max_workers=null"] if (stored.bus.max_workers or math.inf) <= workers else []
+    return overrides + ([f"bus.begin_with={workers}"] if (stored.bus.begin_with or 0) > workers else [])
 
 
 def make(
@@ -208,13 +228,11 @@ def make(
     Raises:
         UsageError: one line with the error and its fix.
     """
+    out = folder_to_resume(file, out) if resume else out
     experiment = script.with_local_timeout(load_experiment(file, workers, overrides, code, resume, out))
     code = code_option.for_workers(code, experiment)
     folder = run_folder(out, experiment.name)
     lock.check_free(folder)
-    if resume and experiment.script.sets_steps and (folder / SETTINGS).is_file():
-        # Keep the stored number of steps until the script sets it from its number of epochs.
-        experiment = script.with_steps(experiment, degan.settings.load(folder / SETTINGS).run.steps)
     check_folder(folder, experiment, resume)
     if experiment.is_script and per_process is not None:
         raise UsageError("--per-process: each worker of a script needs a process of its own; leave it out")
@@ -272,7 +290,11 @@ def check_folder(folder: Path, experiment: Experiment, resume: bool) -> None:
         return
     if not holds_run:
         raise UsageError(f"{folder} holds no run to resume (no {SETTINGS}); leave out --resume, or correct --out")
-    check_same_settings(degan.settings.load(folder / SETTINGS), experiment, folder)
+    before = degan.settings.load(folder / SETTINGS)
+    why = newcomers.why_fixed(before)
+    if why and before.places != experiment.places:
+        raise UsageError(f"peers: {experiment.places} workers, but {folder} must keep its {before.places}: {why}")
+    check_same_settings(before, experiment, folder, free=() if why else (*FREE, "bus.begin_with", "bus.min_peers"))
 
 
 def check_no_run(folder: Path, option: str) -> None:
@@ -294,18 +316,21 @@ def check_no_run(folder: Path, option: str) -> None:
 def _check_none_running(folder: Path) -> None:
     deadline = time.monotonic() + EXIT_TIMEOUT_S
     for file in sorted(folder.glob("w*/pid")):
-        while (pid := holder(file)) is not None:
+        while (pid := holder(file)) is not None or is_locked(file):
             if time.monotonic() > deadline:
-                raise UsageError(
-                    f"worker {file.parent.name[1:]} of {folder} is still running (pid {pid}); stop it first"
-                )
+                where = f"pid {pid}" if pid else "on another node"
+                raise UsageError(f"worker {file.parent.name[1:]} of {folder} is still running ({where}); stop it first")
             time.sleep(processes.POLL_S)
 
 
 def check_same_settings(
-    before: Experiment, now: Experiment, folder: Path, instead: str = "with a higher run.steps"
+    before: Experiment,
+    now: Experiment,
+    folder: Path,
+    instead: str = "with a higher run.steps",
+    free: Sequence[str] = (),
 ) -> None:
-    """Refuse to resume with different settings. Only `run.steps` may be raised, and a private run renamed.
+    """Refuse to resume with different settings, unless `free`. `run.steps` may be raised, and a private run renamed.
 
     Raises:
         UsageError: names the first key that differs, with both values.
@@ -317,7 +342,7 @@ def check_same_settings(
         old["bus.lease_s"] = now.bus.lease_s
     for key in {**old, **new}:
         was, value = old.get(key, MISSING), new.get(key, MISSING)
-        if was == value or (key == "run.steps" and value > was) or (key == "name" and now.has_epsilon):
+        if was == value or key in free or (key == "run.steps" and value > was) or (key == "name" and now.has_epsilon):
             continue
         fix = f"resume with the run's own settings, or {instead}"
         if key == "run.steps":

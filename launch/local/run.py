@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import shlex
 import tempfile
@@ -21,6 +22,7 @@ from degan.storage.runs.folder import DATA, ENVIRONMENT
 from degan.utils.console import ISOLATED, USAGE_ERROR
 from degan.utils.logs import EVENTS, LOG, WARNING_PREFIX, Log, strip_timestamp
 from launch import processes
+from launch.hosts.control import resume_here
 from launch.interrupts import Interrupted, Interrupts
 from launch.local import pages
 from launch.local.dry_run import check_data
@@ -30,6 +32,7 @@ from launch.local.plan import LocalPlan, check_folder, format_plan, make, needs_
 from launch.local.servers import Servers
 from launch.local.supervise import RunOutcome, Supervisor
 from launch.output import Output
+from launch.placement import place
 from launch.status import table
 from launch.status.display import open_display
 from launch.status.progress import ProgressBoard
@@ -42,7 +45,9 @@ def command(
     plan = make(one_server=servers == "one", resume=resume is not None, **options)
     if is_dry:
         check_data(plan.experiment, plan.code, plan.commands, log, plan.out if plan.resume else None)
-        log.show(format_plan(plan.tasks))
+        log.show(
+            "\n".join([format_plan(plan.tasks), *(place(plan.out, plan.experiment).lines() if plan.resume else ())])
+        )
         return 0
     return run(plan, log, command_line)
 
@@ -63,6 +68,8 @@ def run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
     with lock.held(plan.out, log.warn):
         # Another run may have ended there since the plan was made.
         check_folder(plan.out, plan.experiment, plan.resume)
+        if plan.resume:
+            plan = dataclasses.replace(plan, experiment=resume_here(plan.out, plan.experiment, log))
         return _run(plan, log, command_line)
 
 
@@ -232,16 +239,19 @@ def conclude(
         for text in summary.of_models(folder, with_steps(settings, board.rows[0].total)):
             log.log(text)
     # After `degan stop` all workers end with exit code 0, before the last step.
-    is_stopped = outcome.exit_code == 0 and any(
+    is_stopped = outcome.failed is None and any(
         (end := events.worker_end_event(folder / f"w{row.worker}")) and end.name == "stopped" for row in board.rows
     )
-    rows = [board.rows[worker.number] for worker in outcome.alone]
+    rows = [row for row in board.rows if any(worker.number == row.worker for worker in outcome.alone)]
+    has_result = (
+        outcome.exit_code == 0 or outcome.failed is None and any(row.record.step == row.total for row in board.rows)
+    )
     if outcome.exit_code > 128 or is_stopped or any((row.record.step or 0) < row.total for row in rows):
         if any(folder.glob("w*/checkpoints/*")):
             log.log(f"to resume: {resume_command}")
         else:
             log.log(f"no worker had saved a checkpoint; to start over in the same folder: {resume_command}")
-    elif outcome.exit_code == 0 and settings and (line := next_command.after_finish(folder, settings, code)):
+    elif has_result and settings and (line := next_command.after_finish(folder, settings, code)):
         log.log(line)
     for worker in outcome.alone:
         end = events.worker_end_event(worker.log.parent)

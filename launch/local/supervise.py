@@ -4,7 +4,7 @@
 | --- | --- | --- |
 | every worker exits with 0 | | 0 |
 | a worker exits with an error | are stopped at once | the worker's |
-| the same, in a run of a script | continue | the worker's |
+| the same, in a run of a script, or as a newcomer | continue | the worker's |
 | a worker loses all its peers and exits with 3 | continue, if there are any | 3 |
 | a worker is killed by a signal (a dead machine) | continue; it may be restarted by hand | 1 |
 | only workers that hang are left | have ended; those that hang are killed after `Limits.hung_s` | 1 |
@@ -84,7 +84,7 @@ class Supervisor:
                     self._log_alone(worker)
                 elif worker.code is not None and worker.code < 0:
                     self._log_died(worker)
-                elif worker.code and self._survives_errors:
+                elif worker.code and (self._survives_errors or worker.is_newcomer):
                     self._log_tolerated_failure(worker)
                 elif worker.code:
                     failed.append(worker)
@@ -133,6 +133,8 @@ class Supervisor:
     def _log_died(self, worker: WorkerProcess) -> None:
         self._lost.append(worker)
         self._log.record("lost", worker.number)
+        if worker.lost_because:
+            return
         others = self._others()
         self._log.log(
             f"worker {worker.number} died: {processes.describe_exit(worker.code)}{others}. "
@@ -170,7 +172,8 @@ class Supervisor:
 
     def _all_ended(self) -> RunOutcome:
         for worker in self._lost:
-            self._log_failed(worker, f"had died: {processes.describe_exit(worker.code)}")
+            how = f"had died: {processes.describe_exit(worker.code)}"
+            self._log_failed(worker, f"is lost: {worker.lost_because}" if worker.lost_because else how)
         for worker in self._failed[:1]:
             self._log_failed(worker, f"had failed ({processes.describe_exit(worker.code)})")
             return RunOutcome(worker.code or 1, worker)
@@ -215,7 +218,7 @@ class Supervisor:
                 self._log.log(f"worker {worker.number} was still starting; it had nothing to save")
                 self._log.record("stopped", worker.number)
             elif worker.code != 0 and worker.number not in ended_before:
-                how = processes.describe_exit(worker.code)
+                how = worker.lost_because or processes.describe_exit(worker.code)
                 self._log_failed(worker, f"did not end cleanly ({how})", f"; its log: {worker.log}")
         self._log_still_running()
         return RunOutcome(self._interrupts.exit_code)

@@ -1,6 +1,6 @@
 """`degan status` and `degan stop`, for a run folder or an experiment file that names nodes.
 
-A folder describes a run on this machine, or one that `degan hosts` follows. With a file, the nodes are queried.
+A folder describes a run on this machine, or names the hosts to ask. With a file, the nodes are queried.
 """
 
 from __future__ import annotations
@@ -10,8 +10,9 @@ import json
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
+from types import MappingProxyType
 
 from rich.live import Live
 from rich.text import Text
@@ -19,13 +20,13 @@ from rich.text import Text
 from degan.errors import UsageError
 from degan.features.study.stop_message import stop_message
 from degan.reports.labels import Labels
-from degan.storage.runs import facts, final_weights, polled, state
-from degan.storage.runs.folder import METRICS, Run, RunReader, check_single_run
+from degan.storage.runs import facts, final_weights, lock, polled, state
+from degan.storage.runs.folder import METRICS, Run, RunReader, check_single_run, read_latest
 from degan.utils.durations import duration
 from degan.utils.logs import Log
 from degan.utils.pid_files import holder
 from launch import processes
-from launch.hosts import places
+from launch.hosts import control, places
 from launch.status import table
 from launch.status.progress import WorkerRow
 from launch.status.watch import ChangePrinter, Snapshot, Summary
@@ -70,6 +71,9 @@ def _snapshots(target: str, is_watched: bool, numbers: Sequence[int]) -> Iterato
     folder = Path(target)
     if numbers or folder.is_file() and _has_queue(target):
         yield from _queue_snapshots(target, is_watched, numbers)
+        return
+    if folder.is_dir() and any(place.workers and not place.is_ended for place in places.read(folder)):
+        yield from _host_snapshots(folder, is_watched)
         return
     if folder.is_dir():
         check_single_run(folder)
@@ -125,9 +129,36 @@ def _explain_missing_target(target: str) -> Iterator[None]:
         raise error if Path(target).exists() else UsageError(f"no run folder {target}; {error}") from None
 
 
-def _run_snapshot(run: Run) -> Snapshot:
+def _host_snapshots(folder: Path, is_watched: bool) -> Iterator[Snapshot]:
+    """Ask the hosts, because the launcher that updates the folder may have ended."""
+    with control.viewed(folder, Log()) as remote:
+        while True:
+            remote.poll()
+            states = {number: "training" for place in remote.active for number in place.live}
+            states |= {number: "unreachable" for place in remote.active if place.problem for number in place.workers}
+            notes = [place.problem for place in remote.active if place.problem]
+            # When the run has ended, the hosts may have no folder any more.
+            is_ended = all(place.is_ended or not place.workers for place in places.read(folder))
+            if not is_ended and not lock.is_held(folder):
+                notes.append(f"no launcher fetches its checkpoints; to watch or resume it: {remote.resume_command}")
+            yield _run_snapshot(read_latest(folder if is_ended else remote.run), states, notes)
+            if not is_watched:
+                return
+            time.sleep(WATCH_S)
+            for place in remote.places:
+                place.problem = ""
+
+
+def _run_snapshot(run: Run, states: Mapping[int, str] = MappingProxyType({}), notes: Sequence[str] = ()) -> Snapshot:
+    """`states` are those that the folder cannot show."""
     rows = [
-        WorkerRow(worker, run.planned_steps or 0, run, state.worker_state(run, number), settings=run.experiment)
+        WorkerRow(
+            worker,
+            run.planned_steps or 0,
+            run,
+            states.get(number) or state.worker_state(run, number),
+            settings=run.experiment,
+        )
         for number, worker in run.workers.items()
     ]
     here = [row for row in rows if row.worker not in run.absent] or rows
@@ -138,15 +169,21 @@ def _run_snapshot(run: Run) -> Snapshot:
         text += f"\nbehind: {', '.join(map(Labels.of(run.experiment).name, sorted(behind)))}"
     if difference := final_weights.disagreement(run.folder):
         text += f"\n{difference}"
-    run_state = state.run_state(run)
+    text = "\n".join([text, *notes])
+    run_state = state.run_state(run, [row.worker for row in rows if row.state == "training"])
     if run_state.left_s is not None:
         text += f"\nabout {duration(run_state.left_s)} left"
     if run_state.why:
         text += f"\n{run_state.why}"
     workers = [{"worker": row.worker, "state": row.state, **row.record.line} for row in rows]
     data = {"run": run.name, "steps": run.planned_steps, "workers": workers}
-    summary = Summary.of(run_state.why).join(table.summary(rows))
-    return Snapshot(text, data, summary, all(row.state != "training" for row in rows))
+    summary = Summary.of(run_state.why, *notes).join(table.summary(rows))
+    return Snapshot(
+        text,
+        data,
+        summary,
+        all(row.state != "training" for row in rows) and {row.state for row in rows} != {"unreachable"},
+    )
 
 
 def stop(target: str, log: Log, numbers: Sequence[int] = ()) -> int:
@@ -176,7 +213,9 @@ def stop(target: str, log: Log, numbers: Sequence[int] = ()) -> int:
             raise UsageError(f"no worker of {target} is connected, so there is nothing to stop; see degan status")
     elif not (any(folder.glob("w[0-9]*")) or (folder / METRICS).exists()):
         raise UsageError(f"{folder} is not a run folder; name the folder that has experiment.yaml")
-    elif not _signal_local_worker(folder) and not places.ask_to_stop(folder):
+    elif not _signal_local_worker(folder):
+        if control.stop(folder, log):
+            return 0
         raise UsageError(
             f"no worker of {folder} trains on this machine; give the experiment file that lists the nodes instead"
         )

@@ -21,7 +21,14 @@ from launch.status.notebook import NotebookDisplay, is_kernel
 from launch.status.progress import BASELINE, ProgressBoard, RunProgress, WorkerRow
 
 REDRAW_S = 0.5
-COLOURS = {"starting": "yellow", "training": "cyan", "finished": "green", "alone": "magenta", "died": "bold red"}
+COLOURS = {
+    "starting": "yellow",
+    "training": "cyan",
+    "finished": "green",
+    "alone": "magenta",
+    "died": "bold red",
+    "unreachable": "red",
+}
 COLOURS |= {"stopped": "yellow"}
 # The lines of a live table other than rows: progress, two title lines, the count of hidden workers, the cursor.
 FRAME_LINES = 5
@@ -224,7 +231,7 @@ def _progress_text(progress: RunProgress) -> str:
 
 def _most_relevant(rows: Sequence[WorkerRow], max_rows: int) -> list[WorkerRow]:
     """At most `max_rows` rows, in worker order, preferring workers in trouble and then the slowest."""
-    ranked = sorted(rows, key=lambda row: (row.state not in ("died", "alone"), row.record.step or 0))
+    ranked = sorted(rows, key=lambda row: (row.state not in ("died", "alone", "unreachable"), row.record.step or 0))
     return sorted(ranked[:max_rows], key=lambda row: row.worker)
 
 

@@ -128,7 +128,7 @@ class ProgressBoard:
     def progress(self) -> RunProgress:
         """The progress of the slowest worker that has not died."""
         now_s = time.monotonic()
-        rows = [row for row in self.rows if row.state != "died"] or self.rows
+        rows = [row for row in self.rows if row.state not in ("died", "unreachable")] or self.rows
         step = min(row.record.step or 0 for row in rows)
         total = rows[0].total
         if self._first is None and step and all(row.state != "starting" for row in rows):

@@ -44,7 +44,6 @@ from degan.utils.pacing import Pacer
 from degan.utils.paths import run_folder
 from launch import processes
 from launch.cluster import slurm
-from launch.hosts import places
 from launch.interrupts import Interrupts
 from launch.local import pages
 from launch.local.dry_run import check_data
@@ -76,7 +75,7 @@ class RunLauncher(NamedTuple):
 
 
 LOCAL = RunLauncher("local", ("--resume", "latest"), SETTINGS)
-HOSTS = RunLauncher("hosts", ("--resume",), places.FILE)
+HOSTS = RunLauncher("hosts", ("--resume",), SETTINGS)
 SLURM = RunLauncher("slurm", ("--resume",), slurm.SCRIPT, ("--submit", "--wait"))
 
 

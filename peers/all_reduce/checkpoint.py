@@ -35,8 +35,8 @@ def load_group_state(
     group: Group, arrays: Vectors, values: dict[str, Any], plan_of: Callable[[int], Plan]
 ) -> list[tuple[int, Term]]:
     """The inverse of `group_state`, before `Group.start`. Returns the rounds and terms to submit after it."""
-    if values["seats"] != group.seats:
-        # The chunks have other bounds now. Each worker keeps its own progress, and sends it with its next term.
+    if values.get("drops_in_flight"):
+        # The chunks may have other bounds. Each worker keeps its own progress, and sends it with its next term.
         return []
 
     for start in values["residuals"]:

@@ -583,9 +583,11 @@ class Exchange:
         return arrays, values | {"followed": {str(peer): cursor.to_plain() for peer, cursor in cursors.items()}}
 
     def load_state(self, arrays: Vectors, values: dict[str, Any]) -> None:
-        """The inverse of `state`. Call it before `start`."""
+        """The inverse of `state`. Call it before `start`. Add `drops_in_flight` if the peers' numbers have changed."""
         self._load_parts(values["parts"])
         self._rule.load_state(arrays, values["rule"])
+        if values.get("drops_in_flight"):
+            return
         self._cursors = {int(peer): Cursor.from_plain(plain) for peer, plain in values["followed"].items()}
         if "in_flight" in values:
             self._restored = in_flight.from_state("in_flight", arrays, values["in_flight"])

@@ -13,7 +13,7 @@ FLEET, SHELLS, PROCESS, REACH, RUN = (
 MUTANTS = (
     Mutant(
         "characters of a log are counted for its bytes",
-        "launch/hosts/fleet.py",
+        "launch/hosts/copies.py",
         'chunk["start"] + len(data)',
         'chunk["start"] + len(data.decode("utf-8", "replace"))',
         FLEET + "test_all_bytes_of_a_log_come_also_those_of_a_character_in_two_parts",
@@ -35,7 +35,7 @@ MUTANTS = (
     Mutant(
         "a host is watched after the end of its run",
         "launch/hosts/fleet.py",
-        "                host.cut()\n",
+        "                place.host.cut()\n",
         "                break\n",
         FLEET + "test_nothing_is_written_after_the_end",
     ),
@@ -62,16 +62,16 @@ MUTANTS = (
     ),
     Mutant(
         "without TLS the workers get no run key",
-        "launch/hosts/run.py",
-        "secrets_in(remote_folder) if layers.has_key else None",
-        "secrets_in(remote_folder) if layers.has_tls else None",
+        "launch/hosts/starting.py",
+        "secrets_in(place.folder) if layers.has_key else None",
+        "secrets_in(place.folder) if layers.has_tls else None",
         RUN + "test_one_redis_without_tls_leaves_the_run_key_unless_its_host_needs_none",
     ),
     Mutant(
         "the passwords of the nodes are in the collected run",
-        "launch/hosts/places.py",
-        "text = without_passwords(",
-        "text = str(",
+        "launch/hosts/copies.py",
+        '("peers", "security", "bus")',
+        '("security", "bus")',
         RUN + "test_one_redis_without_tls_leaves_the_run_key_unless_its_host_needs_none",
     ),
     Mutant(

@@ -53,7 +53,7 @@ class Scenario:
 
     @property
     def calm_at_s(self):
-        return max(fault.at_s + fault.seconds for fault in self.faults)
+        return max((fault.at_s + fault.seconds for fault in self.faults), default=0)
 
     @property
     def begins_with_two(self):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import signal
 import socket
 import subprocess
 import time
@@ -101,6 +102,12 @@ class Sshds:
         process = self.processes[number]
         for child in subprocess.run(["pgrep", "-P", str(process.pid)], capture_output=True, text=True).stdout.split():
             os.kill(int(child), 15)
+
+    def shut_down(self, number: int) -> None:
+        """Let a host refuse all connections from now on."""
+        self.processes[number].send_signal(signal.SIGSTOP)
+        self.cut(number)
+        self.processes[number].kill()
 
     def close(self) -> None:
         """End all of them."""

@@ -32,7 +32,7 @@ from degan.core.worker.stop import Stop, StopDecision
 from degan.core.worker.workload import ModeState
 from degan.data.base import Batch
 from degan.errors import UsageError
-from degan.storage.artifacts.checkpoints import Checkpoints, check_same_experiment
+from degan.storage.artifacts.checkpoints import WORKER_COUNT_KEY, Checkpoints, check_same_experiment
 from degan.storage.runs import attendance, choice, leader_record
 from degan.storage.runs.folder import YIELDED
 from degan.training.protocol import LeftError
@@ -359,7 +359,12 @@ class Loop:
         check_same_experiment(checkpoint, degan.settings.agreed(self._settings), where)
         self._trained_s = float(checkpoint.values.get("trained_s", 0.0))
         self._best.choice = choice.from_checkpoint(checkpoint.values)
-        return self._workload.restore(checkpoint)
+        arrays, values = self._workload.restore(checkpoint)
+        is_resized = checkpoint.agreed.get(WORKER_COUNT_KEY, self._settings.workers) != self._settings.workers
+        # The number of workers sets the bounds of an all-reduce's chunks.
+        if checkpoint.is_regrouped or is_resized and self._settings.mode.traits.all_reduces:
+            values = values | {"drops_in_flight": True}
+        return arrays, values
 
     def _newest_values(self) -> dict[str, Any]:
         """The values of the newest usable checkpoint; empty at a fresh start."""

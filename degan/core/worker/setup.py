@@ -309,7 +309,8 @@ class Setup(Workload):
 
     def _has_same_shard(self, checkpoint: Checkpoint) -> bool:
         previous_workers = checkpoint.agreed.get(WORKER_COUNT_KEY, self.settings.workers)
-        return previous_workers == self.settings.workers or not self.settings.splits_one_dataset
+        is_same_split = previous_workers == self.settings.workers and not checkpoint.is_regrouped
+        return is_same_split or not self.settings.splits_one_dataset
 
     def restore(self, checkpoint: Checkpoint) -> ModeState:
         try:

@@ -21,6 +21,7 @@ from degan.storage.artifacts.checkpoints import (
     check_same_experiment,
     read,
 )
+from degan.storage.runs.folder import MOVED
 from degan.utils import advancing
 from peers.errors import DisagreementError, DuplicateError
 from peers.session import activity
@@ -123,5 +124,11 @@ def resumable_steps(site: Site, checkpoints: Checkpoints) -> list[int]:
     if previous_workers != settings.workers:
         note = "; the samples are split again" if settings.splits_one_dataset else ""
         log(f"the run had {previous_workers} workers, and has {settings.workers} from now on{note}")
+    has_other_data = newest.values.get("data_digest", workload.found.digest) != workload.found.digest
+    if has_other_data and not settings.splits_one_dataset and (checkpoints.path(newest.step) / MOVED).exists():
+        site.console.warn_launcher(
+            f"warning: this worker has moved, and has other data here: {workload.found.summary()}"
+        )
+        return steps
     check_same_data(newest.step, newest.values, workload.found, log, workload.history, workload.changes, settings.unit)
     return steps

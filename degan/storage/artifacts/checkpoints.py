@@ -34,6 +34,7 @@ from degan.settings.loading import ONLY_WHEN_SET
 from degan.settings.security import LEGACY_STUDY_PREFIX
 from degan.storage.artifacts.tensor_file import write_tensors
 from degan.storage.runs import choice
+from degan.storage.runs.folder import REGROUPED
 from degan.storage.runs.named_classes import CLASS_NAMES, as_metadata
 from degan.storage.runs.provenance import stored_in, undigested
 from degan.training.frozen import digest_of, frozen_parameters
@@ -65,6 +66,7 @@ class Checkpoint:
         frozen: the parameters that `model` omits, if they are to be saved separately; `values` has their digest.
         home: the worker's folder; set only if the checkpoint was read from disk.
         has_rates: whether `agreed` covers `degan.storage.runs.provenance.undigested`; not up to degan 0.4.0.
+        is_regrouped: whether workers have left the run or changed their numbers since.
     """
 
     step: int
@@ -75,6 +77,7 @@ class Checkpoint:
     frozen: dict[str, torch.Tensor] = field(default_factory=dict)
     home: Path | None = None
     has_rates: bool = True
+    is_regrouped: bool = False
 
     def with_frozen(self, network: torch.nn.Module) -> dict[str, torch.Tensor]:
         """Return `model` plus the frozen parameters that it omits, taken from `network` or else from disk.
@@ -308,6 +311,7 @@ def read(folder: Path) -> Checkpoint:
         manifest["agreed"],
         home=folder.parent.parent,
         has_rates=bool(manifest.get("has_rates")),
+        is_regrouped=(folder / REGROUPED).exists(),
     )
 
 

@@ -42,6 +42,8 @@ DATA, ENVIRONMENT, SHARDS, REALS = "data.json", "environment.json", "shards.json
 SENT = "sent.jsonl"
 # In a worker's folder, with `bus.max_workers`: the workers that have joined, and all nodes.
 DIRECTORY = "directory.json"
+# In a checkpoint, from `launch.placement`: its peers have other numbers or are gone; it comes from another machine.
+REGROUPED, MOVED = "regrouped", "moved"
 PRIVACY = "privacy.json"
 # In a worker's folder: the file with a custom algorithm, and the neighbouring files that it imports.
 CODE = "code"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Literal, NamedTuple
 
 from degan.storage.runs import events, facts, lock
@@ -29,11 +30,11 @@ class RunState(NamedTuple):
     changed_s: float
 
 
-def run_state(run: Run) -> RunState:
-    """Derive a run's state from the workers whose records are in its folder."""
+def run_state(run: Run, live: Collection[int] = ()) -> RunState:
+    """Derive a run's state from the workers whose records are in its folder; the `live` ones train elsewhere."""
     states = {number: worker_state(run, number) for number in run.workers if number not in run.absent}
     state = RunState("stopped", "", facts.steps(run) or 0, run.planned_steps, None, last_write_s(run.folder))
-    if training := [number for number, name in states.items() if name == "training"]:
+    if training := [number for number, name in states.items() if name == "training" or number in live]:
         return state._replace(name="running", left_s=_remaining_s(run, training))
     why = _failure_reason(run, [number for number, name in states.items() if name == "stopped"])
     if "finished" in states.values():

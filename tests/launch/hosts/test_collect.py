@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import fcntl
 import json
 import os
@@ -12,7 +11,6 @@ from pathlib import Path
 import pytest
 
 import config
-from config import UsageError
 from degan.cli import compare, report
 from degan.reports.pages.compare_data import groups, read
 from degan.reports.pages.compare_tables import as_json
@@ -20,7 +18,6 @@ from degan.storage.runs import facts
 from degan.storage.runs.folder import read_run
 from launch.__main__ import main
 from launch.hosts import collect
-from launch.output import Output
 from tests.support.run_folders import Page, make_leader_based_run, make_run, stats_line, write_lines
 
 CHECKPOINT = {"model.safetensors": "m", "optimiser.safetensors": "o"}
@@ -433,36 +430,6 @@ def test_a_failure_leaves_nothing(hosts, call, tmp_path, monkeypatch):
     monkeypatch.undo()
     monkeypatch.setattr(collect, "run_page", lambda run: (_ for _ in ()).throw(KeyboardInterrupt))
     assert call(*hosts)[0] == 130 and sorted(tmp_path.iterdir()) == before
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("has_room", [True, False])
-def test_a_folder_gets_the_joined_files_when_they_are_whole_and_keeps_all_others(
-    hosts, tmp_path, monkeypatch, has_room
-):
-    """A launcher that is killed meanwhile can go on by the file of the hosts."""
-    followed = tmp_path / "followed"
-    (followed / "w0").mkdir(parents=True)
-    (followed / "w0" / "old").touch()
-    (followed / "my notes").mkdir()
-    (followed / "my notes" / "1.txt").write_text("mine")
-    (followed / "hosts.json").write_text("{}")
-    make_page = collect.run_page
-
-    def run_page(run):
-        assert (followed / "hosts.json").exists()
-        if not has_room:
-            raise OSError(28, "No space left on device", "x")
-        return make_page(run)
-
-    monkeypatch.setattr(collect, "run_page", run_page)
-    before = sorted(tmp_path.iterdir())
-    with contextlib.nullcontext() if has_room else pytest.raises(UsageError, match="No space left"):
-        collect.run([*map(str, hosts)], str(followed), False, Output(), is_update=True)
-    assert (followed / "hosts.json").exists() and (followed / "my notes" / "1.txt").read_text() == "mine"
-    assert (followed / "report.html").exists() == (followed / "w0" / "log.txt").exists() == has_room
-    assert (followed / "w0" / "old").exists() != has_room
-    assert sorted(tmp_path.iterdir()) == before
 
 
 @pytest.mark.slow

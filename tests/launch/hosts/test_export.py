@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import io
+import shutil
 import tarfile
 
 import pytest
 
 from config import UsageError
+from degan.storage.runs import lock
 from degan.storage.runs.lines import read_lines
 from degan.utils.logs import Log
 from launch.commands import main
-from launch.hosts import places, run, ssh
+from launch.hosts import places, ssh
+from launch.hosts.control import RemoteRun
 from tests.launch.hosts.test_shells import shells  # noqa: F401
 from tests.support.run_folders import make_run
 
@@ -43,8 +46,11 @@ def files_in(folder):
 def test_real_images_of_own_data_come_only_when_asked_for(tmp_path, host, capsys, split, flag, is_copied):
     home, out = run_on(tmp_path, split), tmp_path / "out"
     (home / "run" / "w0" / "sent.jsonl").touch()
-    places.write(tmp_path, [host], {host.target: str(home)})
-    assert main(["collect", str(tmp_path), "--out", str(out), *flag]) == 0
+    places.write(tmp_path / "here", [places.Place(host, str(home), [0, 1])])
+    shutil.copy(home / "run" / "experiment.yaml", tmp_path / "here")
+    # The launcher still watches.
+    with lock.held(tmp_path / "here", print):
+        assert main(["collect", str(tmp_path / "here"), "--out", str(out), *flag]) == 0
 
     assert (out / "fakes-000020.png").exists()
     assert [(out / name).exists() for name in REAL if name != "report.html"] == [is_copied] * 3
@@ -56,7 +62,9 @@ def test_real_images_of_own_data_come_only_when_asked_for(tmp_path, host, capsys
 def test_of_a_finished_run_only_the_real_images_stay_on_the_host(tmp_path, host):
     home = run_on(tmp_path, "own")
     host.fetch(str(home / "run"), tmp_path / "copy")
-    run._end(host, {host.target: str(home)}, is_done=True, log=Log())
+    remote = RemoteRun(tmp_path / "copy", Log())
+    remote.places = [places.Place(host, str(home), [0, 1])]
+    remote.end(lambda place: True)
     assert files_in(home) == [f"run/{name}" for name in REAL]
     assert not set(REAL) & set(files_in(tmp_path / "copy"))
 

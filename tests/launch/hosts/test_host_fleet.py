@@ -9,7 +9,9 @@ import pytest
 
 from degan.utils.atomic import write_atomically
 from launch.hosts import agent, fleet
-from launch.hosts.fleet import HostFleet, HostWorker
+from launch.hosts.copies import RunCopy
+from launch.hosts.fleet import HostFleet
+from launch.hosts.places import Place
 from launch.hosts.ssh import ConnectionLostError, Host
 from launch.output import Output
 
@@ -26,16 +28,19 @@ class Near(Host):
     def before(self):
         """Nothing."""
 
+    def another_connection(self):
+        return Near(self.target, self.address)
+
 
 def followed(tmp_path, *hosts: Host) -> HostFleet:
     """A fleet with a worker on each host, whose folder is there/NAME."""
-    workers = []
+    places = []
     for number, host in enumerate(hosts):
         (tmp_path / "there" / host.target / "run" / f"w{number}").mkdir(parents=True)
         (tmp_path / "here" / f"w{number}").mkdir(parents=True)
         there = str(tmp_path / "there" / host.target)
-        workers.append(HostWorker(number, host, there, tmp_path / "here" / f"w{number}", []))
-    return HostFleet(workers, tmp_path / "here", Output())
+        places.append(Place(host, there, [number]))
+    return HostFleet(places, RunCopy(tmp_path / "here", Output()), Output())
 
 
 def test_all_bytes_of_a_log_come_also_those_of_a_character_in_two_parts(tmp_path, monkeypatch):
@@ -89,11 +94,11 @@ def test_lines_of_two_hosts_in_one_file_stay_whole(tmp_path, monkeypatch):
     for host in both:
         host.before = together.wait
     for name in "ab":
-        (tmp_path / "there" / name / "run" / "metrics.jsonl").write_bytes(LINES)
+        (tmp_path / "there" / name / "run" / "metrics.jsonl").write_bytes(LINES.replace(b"als", 3 * name.encode()))
     watched.start()
     watched.close()
     lines = (tmp_path / "here" / "metrics.jsonl").read_bytes().splitlines()
-    assert sorted(lines) == sorted(2 * LINES.splitlines())
+    assert sorted(lines) == sorted((LINES.replace(b"als", b"aaa") + LINES.replace(b"als", b"bbb")).splitlines())
 
 
 def test_the_reason_of_a_worker_is_in_its_last_words(tmp_path):

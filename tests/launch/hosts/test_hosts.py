@@ -20,10 +20,10 @@ from degan.storage.runs.folder import read_run
 from launch.__main__ import main
 from launch.hosts import agent, places
 from launch.hosts import run as hosts
+from launch.hosts.control import RemoteRun
 from launch.hosts.listing import parse_hosts
 from launch.hosts.ssh import ConnectionLostError, Host
 from launch.output import Output
-from tests.support.run_folders import make_run
 from tests.support.sshds import CAN_SERVE, Sshds, left_in
 from tests.support.wheels import CHECKOUT_PATH
 from tests.support.workers import DEADLINE_S, wait_for
@@ -129,11 +129,11 @@ def test_a_line_that_names_no_host(tmp_path, line):
 
 def test_a_run_that_cannot_begin_or_go_on(tmp_path):
     two = parse_hosts("a,b", "py", "ssh")
-    with pytest.raises(UsageError, match=r"no hosts\.json.*--resume"):
+    with pytest.raises(UsageError, match=r"no run to resume.*--resume"):
         hosts.make("smoke", two, str(tmp_path), resume=True)
     (tmp_path / "hosts.json").write_text('{"a": "/home/x/.degan/smoke-1"}')
     with pytest.raises(UsageError, match="hosts.json is damaged"):
-        places.ask_to_stop(tmp_path)
+        places.read(tmp_path)
     (tmp_path / "experiment.yaml").write_text("name: x")
     with pytest.raises(UsageError, match="already holds a run"):
         hosts.make("smoke", two, str(tmp_path))
@@ -184,39 +184,21 @@ def test_a_silent_host_does_not_hold_up_a_stop(tmp_path, monkeypatch):
             cut.set()
 
     monkeypatch.setattr(places, "Host", Recorded)
-    places.write(tmp_path, parse_hosts("silent,a,b", "py", "ssh"), dict.fromkeys(("silent", "a", "b"), "there"))
-    assert places.ask_to_stop(tmp_path) and len(signalled) == 1
-    places.write(tmp_path, parse_hosts("silent", "py", "ssh"), {"silent": "there"})
+    three = [places.Place(host, "there", [k]) for k, host in enumerate(parse_hosts("silent,a,b", "py", "ssh"))]
+    places.write(tmp_path, three)
+    assert RemoteRun(tmp_path, Output()).ask_to_stop() and len(signalled) == 1
+    places.write(tmp_path, three[:1])
     with pytest.raises(UsageError, match="silent: timed out"):
-        places.ask_to_stop(tmp_path)
+        RemoteRun(tmp_path, Output()).ask_to_stop()
 
 
 def test_the_hosts_are_copied_at_once(tmp_path):
     together = threading.Barrier(2, timeout=20)
-
-    class Slow(Host):
-        def fetch(self, source, target):
-            together.wait()
-
-    parts = [tmp_path / "a", tmp_path / "b"]
-    places.fetch(tmp_path, [Slow("a", "a"), Slow("b", "b")], {"a": "there", "b": "there"}, parts, Output())
-
-
-@pytest.mark.slow
-def test_a_run_in_the_folder_where_a_person_stands_is_gathered_there(tmp_path, monkeypatch):
-    run, here = make_run(tmp_path / "there"), tmp_path / "here"
-    here.mkdir()
-    (here / "notes.txt").touch()
-    monkeypatch.chdir(here)
-
-    class Near(Host):
-        def fetch(self, source, target):
-            shutil.copytree(run, target)
-
-    plan = hosts.make("smoke", [Near("a", "a")], ".")
-    assert hosts._collect_results(plan, plan.hosts, {"a": "home"}, Output())
-    assert Path("report.html").exists() and Path("notes.txt").exists()
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["here", "there"]
+    remote = RemoteRun(tmp_path, Output())
+    remote.places = [places.Place(Host(name, name), "there", [k]) for k, name in enumerate("ab")]
+    remote.copy.fetch = lambda place: together.wait()
+    remote.fetch()
+    assert not together.broken
 
 
 # --- over ssh -------------------------------------------------------------------------------------------

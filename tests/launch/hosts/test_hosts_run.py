@@ -131,10 +131,8 @@ def test_a_run_comes_whole_and_leaves_nothing(launch):
     assert "the loss is 0.25\na library warns\n" in (launch.folder / "run" / "w1" / "log.txt").read_text()
     assert launch.left == [] and ".run.0" not in text
 
-    # Neither refusal sends the user to the other.
-    for words in ([], ["--resume"]):
-        code, text = launch.run("end", "smoke", *words)
-        assert code == 2 and "another --out" in text and "resume it" not in text, text
+    code, text = launch.run("end")
+    assert code == 2 and "another --out, or resume it" in text, text
 
 
 def test_the_reason_of_a_worker_comes_before_its_folder_goes(launch):

@@ -166,11 +166,11 @@ def go_on(folder: Path, *words: str, resume: bool = True) -> LocalPlan:
 @pytest.mark.slow
 def test_a_run_goes_on_with_its_own_settings(run, no_search):
     assert go_on(run).resume and go_on(run, "run.steps=41").experiment.run.steps == 41
+    assert go_on(run, "peers=4", "bus.max_workers=6").workers == 4
     for words, said in (
         (("run.steps=39",), "run.steps: 39, but the run in .* has 40; it may be raised, not lowered"),
         (("mode.slack=5",), "mode.slack: 5, but the run in .* has 2; resume with the run's own settings"),
         (("mode.name=local",), "mode.name: local, but the run in .* has partial_exchange"),
-        (("peers=4",), r"peers \(how many\): 4, but the run in .* has 3"),
     ):
         with pytest.raises(UsageError, match=said):
             go_on(run, *words)

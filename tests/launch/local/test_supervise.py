@@ -21,6 +21,7 @@ class StandInWorker:
     def __init__(self, number: int):
         self.number, self.log, self.restart_command = number, Path(f"w{number}/log.txt"), f"restart {number}"
         self.folder = self.log.parent
+        self.is_newcomer, self.lost_because = False, ""
         self.code: int | None = None
         self.adopted_pid: int | None = None
 

@@ -247,6 +247,6 @@ class ReducedRoundsRunner(PeerRunner[Group]):
         self._shared.resume(self.driver, arrays)
         self._shared.load_own_networks(arrays)
         self._steps, self._void_rounds = int(values["steps_taken"]), int(values["void_rounds"])
-        load_group_state(self._group, arrays, values["all_reduce"], lambda round: self._shared.plan)
+        load_group_state(self._group, arrays, values | values["all_reduce"], lambda round: self._shared.plan)
         if RESIDUAL in arrays:
             self._shared.feedback.load_state(arrays[RESIDUAL])

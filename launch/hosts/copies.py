@@ -1,0 +1,150 @@
+"""Copies files between the user's run folder and the hosts, each host on its own.
+
+    poll     the workers' states, and the new lines of their logs and metrics
+    fetch    all files that differ; as a backup, without the older checkpoints
+    upload   a worker's folder, to a host that lacks it
+
+Invariants: a checkpoint appears atomically, and an old one is deleted only when a newer one is here.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import shutil
+import tempfile
+import threading
+from pathlib import Path
+from typing import Any
+
+from degan.errors import UsageError
+from degan.settings import yaml_text
+from degan.storage.runs.folder import DIRECTORY, METRICS, MOVED, SETTINGS, worker_folders
+from degan.storage.runs.lines import read_object
+from degan.utils.atomic import move_over, write_atomically
+from degan.utils.logs import EVENTS, LOG, Log
+from launch.hosts import export, places
+from launch.hosts.places import Place
+from launch.placement import CHECKPOINTS, MACHINE, checkpoints_of, mark
+
+UPLOAD_BYTES = 4_000_000
+
+
+class RunCopy:
+    """The local copy of a run on hosts. Threads may use it for different hosts. Methods raise as `Host.ask`."""
+
+    def __init__(self, run: Path, log: Log) -> None:
+        self.run = run
+        self._log = log
+        self._lock = threading.Lock()
+        self._has_write_failed = False
+        # By remote folder and file: its inode, and the number of bytes (not characters) copied.
+        self._known: dict[str, dict[str, tuple[int, int]]] = {}
+        self._metrics = set((run / METRICS).read_bytes().splitlines(True) if (run / METRICS).is_file() else ())
+
+    def poll(self, place: Place) -> dict[str, Any]:
+        """Returns the result of `agent.look`. A failed write is not fatal: the hosts have the originals."""
+        known = self._known.setdefault(place.folder, {})
+        response = place.ask("look", workers=place.workers, known=known)
+        for name, chunk in response["news"].items():
+            data = base64.b64decode(chunk["data"])
+            known[name] = chunk["file"], chunk["start"] + len(data)
+            try:
+                self._write(name, data, is_new=chunk["start"] == 0)
+            except OSError as error:
+                if not self._has_write_failed:
+                    self._log.log(f"cannot write to {self.run}: {error.strerror}; the run continues")
+                self._has_write_failed = True
+        place.states = {int(number): state for number, state in response["states"].items()}
+        return response
+
+    def _write(self, name: str, data: bytes, is_new: bool = False) -> None:
+        (self.run / name).parent.mkdir(exist_ok=True)
+        if is_new and name != METRICS:
+            write_atomically(self.run / name, data)
+            return
+        with self._lock, open(self.run / name, "ab") as file:
+            if name == METRICS:
+                # This file has the records of all hosts, present and past.
+                lines = [one for one in data.splitlines(True) if one.endswith(b"\n") and one not in self._metrics]
+                self._metrics.update(lines)
+                data = b"".join(lines)
+            file.write(data)
+
+    def has_new_checkpoint(self, place: Place) -> bool:
+        return not all((self.run / name).exists() for name in place.ask("newest")["checkpoints"])
+
+    def fetch(self, place: Place, is_backup: bool = False) -> None:
+        request = {}
+        # A stopped run may have an older agent, which sends all files.
+        if is_backup or "resumes_anywhere" in place.host.ask("describe"):
+            request = {"known": export.stamps(self.run), "is_backup": is_backup}
+        try:
+            with tempfile.TemporaryDirectory(prefix=".fetch-", dir=self.run) as folder:
+                part = Path(folder)
+                response = place.host.fetch(f"{place.folder}/run", part, **request)
+                place.checkpoints = response.get("checkpoints", export.checkpoints_in(part))
+                for number in place.workers:
+                    self._take_worker(part / f"w{number}", place)
+                self._take_shared(part, may_replace=0 in place.workers)
+        except OSError as error:
+            raise UsageError(f"{place.host.target}: cannot copy to {self.run}: {error.strerror or error}") from None
+
+    def _take_worker(self, source: Path, place: Place) -> None:
+        home = self.note_machine(source.name, place)
+        for file in [one for one in source.rglob("*") if one.is_file()]:
+            parts = file.relative_to(source).parts
+            # Hidden files are partly written.
+            if parts[0] not in (CHECKPOINTS, "pid") and not any(one.startswith(".") for one in parts):
+                home.joinpath(*parts[:-1]).mkdir(parents=True, exist_ok=True)
+                file.replace(home.joinpath(*parts))
+        for checkpoint in checkpoints_of(source).values():
+            (home / CHECKPOINTS).mkdir(exist_ok=True)
+            move_over(checkpoint, home / CHECKPOINTS / checkpoint.name)
+        if self.is_current(place, home):
+            for checkpoint in checkpoints_of(home).values():
+                if str(checkpoint.relative_to(self.run)) not in place.checkpoints:
+                    shutil.rmtree(checkpoint)
+
+    def note_machine(self, worker: str, place: Place) -> Path:
+        """Record where a worker runs, and return its folder."""
+        self._write(f"{worker}/{MACHINE}", place.host.target.encode(), is_new=True)
+        return self.run / worker
+
+    def is_current(self, place: Place, home: Path) -> bool:
+        """After `fetch`: whether the host has the newest checkpoint of a worker's folder."""
+        newest = list(checkpoints_of(home).values())[-1:]
+        return any(str(one.relative_to(self.run)) in place.checkpoints for one in newest)
+
+    def _take_shared(self, part: Path, may_replace: bool) -> None:
+        for file in [one for one in part.glob("[!.]*") if one.is_file()]:
+            if file.name == METRICS:
+                self._write(METRICS, file.read_bytes())
+            elif file.name == SETTINGS:
+                self.update_settings(file)
+            elif file.name not in (LOG, EVENTS, places.FILE) and (may_replace or not (self.run / file.name).exists()):
+                file.replace(self.run / file.name)
+
+    def update_settings(self, source: Path) -> None:
+        """Take the settings as the workers have completed them, without the launcher's secrets and its spare room."""
+        with self._lock, contextlib.suppress(ValueError, KeyError, TypeError, UsageError):
+            ours, theirs = (yaml_text.parse(one.read_text(encoding="utf-8")) for one in (self.run / SETTINGS, source))
+            homes = worker_folders(self.run)
+            joined = (one for home in homes.values() for one in read_object(home / DIRECTORY).get("newcomers", ()))
+            count = 1 + max([*homes, *(one["number"] for one in joined)])
+            if count > (ours["bus"].get("max_workers") or len(ours["peers"])):
+                ours["bus"]["max_workers"] = count
+            kept = {key: ours[key] for key in ("peers", "security", "bus")}
+            write_atomically(self.run / SETTINGS, yaml_text.dump(theirs | kept))
+
+    def upload(self, place: Place, worker: int) -> None:
+        """What never leaves a host does not leave this machine either."""
+        mark(self.run / f"w{worker}", MOVED)
+        for name in export.choose(self.run, real_images=False)[0]:
+            path = self.run / name
+            if name.parts[:1] == (f"w{worker}",) and name.name not in (MACHINE, "pid") and path.is_file():
+                with open(path, "rb") as file:
+                    status = path.stat()
+                    for start in range(0, status.st_size or 1, UPLOAD_BYTES):
+                        data = base64.b64encode(file.read(UPLOAD_BYTES)).decode()
+                        place.ask("write_file", name=str(name), start=start, data=data, time_s=status.st_mtime)

@@ -1,0 +1,83 @@
+"""Drawn lives of a run folder: whole workers crash, and resume on other machines, in other numbers."""
+
+import os
+import random
+import shutil
+
+import numpy as np
+import pytest
+
+import degan.settings
+from degan.storage.artifacts.checkpoints import read
+from launch.placement import MACHINE, checkpoints_of, place
+from tests.simulator.scenario import Scenario
+from tests.simulator.simulation import Simulation
+from tests.simulator.test_workers import LEADER, REDUCED, STREAM, WEIGHTS
+
+pytestmark = pytest.mark.slow
+GRADIENTS = {"name": "partial_exchange", "parts": 2, "slack": 1}
+MODES = [
+    *(mode | route for mode in (STREAM, LEADER, WEIGHTS, GRADIENTS) for route in ({}, REDUCED)),
+    LEADER | {"name": "diloco"},
+    LEADER | {"name": "scaffold"},
+]
+SEEDS = range(int(os.environ.get("DEGAN_REGROUPINGS", len(MODES))))
+
+
+def compressed(mode):
+    return mode | {"codec": "int8" if "parts" in mode else "float16"}
+
+
+def train(folder, mode, workers, steps, seed=0, **bus):
+    simulation = Simulation(Scenario(mode, (0.5,) * workers, [], last_round=steps, bus=bus, seed=seed)).run(folder)
+    assert [host.outcome for host in simulation.hosts] == ["finished"] * workers, "\n".join(simulation.timeline)
+    return simulation
+
+
+def crash(folder, worker, after):
+    for step, checkpoint in checkpoints_of(folder / f"w{worker}").items():
+        if step > after:
+            shutil.rmtree(checkpoint)
+    (folder / f"w{worker}" / "events.jsonl").unlink(missing_ok=True)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_run_continues_from_its_newest_checkpoint_on_any_machines(tmp_path, seed):
+    draw = random.Random(seed)
+    mode = draw.choice([dict, compressed])(MODES[seed % len(MODES)])
+    machines, steps = list("abc"), 20
+    train(tmp_path, mode, 3, steps, begin_with=1)
+    for _ in range(2):
+        reached = [draw.choice([0, steps - 10, steps - 10, steps]) for _ in machines]
+        reached[draw.randrange(len(machines))] = newest = max(*reached, steps - 10)
+        for worker, machine in enumerate(machines):
+            crash(tmp_path, worker, reached[worker])
+            (tmp_path / f"w{worker}" / MACHINE).write_text(machine)
+        saved = read(checkpoints_of(tmp_path / f"w{reached.index(newest)}")[newest])
+
+        machines, steps = draw.sample("abcde", draw.randint(1, 4)), newest + 30
+        placement = place(tmp_path, degan.settings.load(tmp_path, [f"peers={len(machines)}"]), machines)
+        placement.apply()
+        machines = placement.machines
+        simulation = train(tmp_path, mode, len(machines), steps, seed, begin_with=1)
+
+        timeline = "\n".join([*placement.lines(), *simulation.timeline])
+        assert placement.step == newest and " void" not in timeline, timeline
+        for host in simulation.hosts:
+            assert newest - 10 <= min(host.work.keys() - {0}) < newest + 10 and len(host.work) > 20, timeline
+            # Replicas that exchange gradients are only close.
+            distance = np.abs(host.weights - simulation.hosts[0].weights).max()
+            assert distance <= (0.01 if mode.items() >= GRADIENTS.items() else 0), timeline
+        before, after = saved.values["history"], read(checkpoints_of(tmp_path / "w0")[steps]).values["history"]
+        assert after["identity"] == before["identity"] and after["work"] > before["work"]
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_room_for_newcomers_changes_no_weight_also_across_a_resume(tmp_path, mode):
+    mode = compressed(mode)
+    expected = train(tmp_path, mode, 2, 14).hosts
+    for worker in range(2):
+        crash(tmp_path, worker, after=10)
+    for folder in (tmp_path, tmp_path / "new"):
+        for host, other in zip(train(folder, mode, 2, 14, max_workers=18).hosts, expected, strict=True):
+            assert np.array_equal(host.weights, other.weights)
