@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import msgspec
 
 from degan.errors import UsageError
 from degan.settings import Experiment, redis_urls
@@ -12,6 +16,9 @@ from peers.bus.redis.tls import Access
 
 # Loopback hosts, for which traffic stays on the machine.
 LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
+
+if TYPE_CHECKING:
+    from peers.session.enrolment import Contact
 
 
 def access_of(settings: Experiment, worker: int) -> tuple[Access, bytes | None]:
@@ -46,3 +53,12 @@ def first_with_secrets(settings: Experiment, workers: Sequence[int]) -> int:
             read_secrets(settings.security.folder, worker)
             return worker
     return workers[0]
+
+
+def contact_of(settings: Experiment, member: str, own: str | None, worker: int = 0) -> Contact:
+    """How a newcomer reaches the run through a member's Redis. Raises as `access_of`."""
+    from peers.session.enrolment import Contact
+
+    access, run_key = access_of(msgspec.structs.replace(settings, peers=[member]), worker)
+    access = dataclasses.replace(access, planned=planned_urls(settings))
+    return Contact(settings.name, member, own, access, run_key, settings.connect_timeout_s)

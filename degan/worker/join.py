@@ -5,19 +5,16 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
-
-import msgspec
 
 from degan.core.runtime import newcomers
 from degan.errors import UsageError
 from degan.settings import Experiment, redis_urls
-from degan.settings.credentials import access_of, planned_urls
+from degan.settings.credentials import contact_of
 from degan.settings.security import NEWCOMER
 from degan.utils.paths import expand
 from peers.errors import SetupError
-from peers.session.enrolment import Contact, enrol
+from peers.session.enrolment import enrol
 from peers.types import MAX_SEATS
 
 
@@ -50,14 +47,19 @@ def join(
     member, own = redis_urls.normalise_url(member, "--join"), own and redis_urls.normalise_url(own, "--redis")
 
     worker = None if number is None else int(number)
-    access, run_key = access_of(msgspec.structs.replace(settings, peers=[member]), worker or 0)
-    access = replace(access, planned=planned_urls(settings))
-    if own and access.user == NEWCOMER and access.ca and not Path(access.ca).with_name("redis.conf").exists():
+    contact = contact_of(settings, member, own, worker or 0)
+    access = contact.access
+    if (
+        own
+        and access
+        and access.user == NEWCOMER
+        and access.ca
+        and not Path(access.ca).with_name("redis.conf").exists()
+    ):
         raise UsageError(
             f"--redis: {settings.security.folder} has no redis.conf (degan 0.4.0 wrote no files for a new machine's "
             "Redis); leave out --redis to publish on the member's, or resume the run with new secrets"
         )
-    contact = Contact(settings.name, member, own, access, run_key, settings.connect_timeout_s)
     try:
         worker, directory = enrol(contact, log, worker, None if worker is None else newcomers.read(out / f"w{worker}"))
     except SetupError as error:

@@ -152,11 +152,16 @@ def read_newcomer(folder: str) -> dict[str, Any]:
 
 
 def enrol(folder: str, override: str, member: str, own: str | None) -> dict[str, Any]:
-    """Get a worker number from a running run; see `degan.worker.join`."""
-    from degan.worker.join import join
+    """Get a worker number from a running run. The worker then starts as a newcomer that returns."""
+    from degan.settings.credentials import contact_of
+    from peers.errors import PeersError
+    from peers.session import enrolment
 
-    file, run = Path(folder, SETTINGS), Path(folder, "run")
-    return {"number": join(lambda more: load(file, [override, *more]), None, member, own, run, lambda line: None)[1]}
+    contact = contact_of(load(Path(folder, SETTINGS), [override]), member, own)
+    try:
+        return {"number": enrolment.enrol(contact, lambda line: None)[0]}
+    except PeersError as error:
+        raise UsageError(str(error)) from None
 
 
 def write_run(folder: str, settings: str, code: dict[str, str]) -> dict[str, Any]:
