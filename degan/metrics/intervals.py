@@ -37,13 +37,11 @@ class Uncertainty(NamedTuple):
     doubt: str = ""
 
 
-def of(statistic: Statistic, patients: np.ndarray) -> Bounds | None:
-    """Return the interval; None for too few patients or events, a mean of batches, or one value in all resamples."""
-    return with_doubt(statistic, patients).bounds
-
-
 def with_doubt(statistic: Statistic, patients: np.ndarray) -> Uncertainty:
-    """Return the interval, and the caveat that is shown with it."""
+    """Return the interval, and the caveat that is shown with it.
+
+    There is no interval for too few patients or events, a mean of batches, or one value in all resamples.
+    """
     if isinstance(statistic, PerCase):
         is_kept = ~np.isnan(statistic.values)
         return Uncertainty(mean_interval(statistic.values[is_kept], patients[is_kept]))

@@ -23,11 +23,6 @@ ABSENT_CLASS_MARGIN = 100.0
 MIN_RELATIVE_VARIANCE = 1e-12
 
 
-def size_of(classes: int, features: int) -> int:
-    """Return the length of the statistics vector."""
-    return classes * (1 + features) + features * (features + 1) // 2
-
-
 def sums_of(batches: Iterable[tuple[np.ndarray, np.ndarray]], classes: int, features: int) -> np.ndarray:
     """Compute the statistics vector from batches of features (n, features) and labels (n,)."""
     counts, totals, moment = np.zeros(classes), np.zeros((classes, features)), np.zeros((features, features))

@@ -5,7 +5,7 @@ import pytest
 from scipy.special import softmax
 from sklearn.discriminant_analysis import LinearDiscriminantAnalysis
 
-from degan.models.discriminant import size_of, solve_head, sums_of
+from degan.models.discriminant import solve_head, sums_of
 
 FEATURES = 12
 
@@ -30,7 +30,7 @@ def test_any_split_gives_the_pooled_classifier(counts, offset, shrinkage):
     pooled = LinearDiscriminantAnalysis(solver="lsqr", shrinkage=shrinkage).fit(np.float64(rows), labels)
     for order in (np.arange(len(rows)), np.random.default_rng(2).permutation(len(rows))):
         total = sum(sums_of([(rows[site], labels[site])], 3, FEATURES) for site in np.array_split(order, 4))
-        assert total.shape == (size_of(3, FEATURES),)
+        assert total.shape == (3 * (1 + FEATURES) + FEATURES * (FEATURES + 1) // 2,)
         found = softmax(logits(rows, total, 3, shrinkage), axis=1)
         np.testing.assert_allclose(found, pooled.predict_proba(np.float64(rows)), atol=1e-5)
 
