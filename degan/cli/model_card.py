@@ -48,6 +48,7 @@ from degan.storage.runs.folder import METRICS
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.records import as_count, as_finite
 from degan.trained.saved import Saved
+from degan.utils.spelling import short_list
 
 _MAX_CLASSES = 30
 _RESAMPLING_TIMEOUT_S = 60.0
@@ -152,8 +153,7 @@ def _usage_section(described: Description) -> Iterator[str]:
             f"writes {described.units}."
         )
     if names := described.class_names:
-        more = f" and {len(names) - _MAX_CLASSES:,} more" if len(names) > _MAX_CLASSES else ""
-        yield f"Classes, in order: {', '.join(map(_escape, names[:_MAX_CLASSES]))}{more}."
+        yield f"Classes, in order: {short_list([_escape(name) for name in names], _MAX_CLASSES)}."
         if unseen := described.training.unseen:
             verb = "generate" if described.kind == "generator" else "recognise"
             yield f"**It has seen no {_escape(few(unseen))}** in training, and cannot {verb} these."

@@ -105,9 +105,8 @@ def _small_class_warning(summary: DatasetSummary) -> list[str]:
     ]
     if not small:
         return []
-    listing = ", ".join(small[:5]) + (f" and {len(small) - 5} more" if small[5:] else "")
     fix = "add images, remove the class, or train without classes by --set data.label_column=none"
-    return [f"too few training images of {listing}: samples would resemble them; {fix}"]
+    return [f"too few training images of {short_list(small)}: samples would resemble them; {fix}"]
 
 
 def declared_data(dataset: DataSet, found: DatasetSummary) -> dict[str, Any]:

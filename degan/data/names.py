@@ -10,8 +10,9 @@ import unicodedata
 from collections.abc import Sequence
 from pathlib import Path
 
+from degan.utils.spelling import short_list
+
 _UNPRINTABLE = ("Cc", "Cs", "Zl", "Zp")
-_MAX_NAMES = 5
 
 
 def normal(name: str) -> bytes:
@@ -32,8 +33,7 @@ def shown(name: str | Path) -> str:
 
 def few(names: Sequence[str]) -> str:
     """Format the first few names, and the number of the others."""
-    more = f" and {len(names) - _MAX_NAMES:,} more" if len(names) > _MAX_NAMES else ""
-    return ", ".join(map(shown, names[:_MAX_NAMES])) + more
+    return short_list([shown(name) for name in names])
 
 
 def error_line(error: Exception) -> str:

@@ -44,6 +44,7 @@ from degan.settings.project_files import (
 from degan.settings.schema.experiment import Experiment
 from degan.settings.syntax_trees import HOME, SUFFIX, parse_source
 from degan.utils.import_names import NAMES
+from degan.utils.spelling import short_list
 
 WORD = re.compile(r"[\w./-]+")
 MAX_LISTED = 12
@@ -78,9 +79,7 @@ class PackedCode(NamedTuple):
         """Lines on what travels, and on what is left out and why."""
         size_kb = sum(map(len, self.files.values())) / 1e3
         lines = [f"these files travel ({size_kb:,.1f} kB): {', '.join(self.files)}"] if self.files else []
-        for why, names in self.left_out.items():
-            more = f" and {len(names) - MAX_LISTED:,} more" if names[MAX_LISTED:] else ""
-            lines.append(f"left out ({why}): {', '.join(names[:MAX_LISTED])}{more}")
+        lines += [f"left out ({why}): {short_list(names, MAX_LISTED)}" for why, names in self.left_out.items()]
         if self.left_out:
             lines.append("to change this, set project.include or project.exclude")
         return [*lines, *self.notes]

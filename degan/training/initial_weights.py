@@ -30,6 +30,7 @@ from degan.training.keep_local import local_tensors
 from degan.training.learner import GradientLearner
 from degan.training.names import AVERAGE, GENERATOR
 from degan.training.protocol import State
+from degan.utils.spelling import short_list
 
 
 def load(learner: GradientLearner, settings: Experiment, worker: int, class_names: Sequence[str] = ()) -> str:
@@ -73,8 +74,7 @@ def load(learner: GradientLearner, settings: Experiment, worker: int, class_name
         module.load_state_dict(compatible, strict=False)
         new_tensors += [f"{network}.{name}" for name in unfit if network != AVERAGE]
 
-    listing = ", ".join(new_tensors[:4]) + (f" and {len(new_tensors) - 4} more" if new_tensors[4:] else "")
-    reinitialised = f"; these do not fit, and are reinitialised: {listing}" if new_tensors else ""
+    reinitialised = f"; these do not fit, and are reinitialised: {short_list(new_tensors, 4)}" if new_tensors else ""
     return f"initial weights: {file}{class_note}{reinitialised}"
 
 

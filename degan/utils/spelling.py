@@ -5,15 +5,13 @@ from __future__ import annotations
 import difflib
 from collections.abc import Iterable, Sequence
 
-_MAX_NAMES = 5
-
 
 def closest_match(word: str, known: Iterable[str], cutoff: float = 0.6) -> str:
     """The closest known word; "" if none is close."""
     return next(iter(difflib.get_close_matches(word, sorted(known), n=1, cutoff=cutoff)), "")
 
 
-def short_list(names: Sequence[str]) -> str:
+def short_list(names: Sequence[str], limit: int = 5) -> str:
     """The first few names, and the number of the others."""
-    more = f" and {len(names) - _MAX_NAMES:,} more" if len(names) > _MAX_NAMES else ""
-    return ", ".join(names[:_MAX_NAMES]) + more
+    more = f" and {len(names) - limit:,} more" if len(names) > limit else ""
+    return ", ".join(names[:limit]) + more
