@@ -252,9 +252,18 @@ class _Search:
                     room_bytes -= self._size_bytes([path])
                 else:
                     self._reasons[path] = why
+        extras = self._without_broken_packages(extras)
         self.found += extras
         self.origins.update(self._mentioned[one] for one in extras if one in self._mentioned)
         return extras
+
+    def _without_broken_packages(self, extras: list[Path]) -> list[Path]:
+        """Leave out a package that is only tracked and lacks a module: it would hide the installed one."""
+        lacking = {one for path in self._withheld().keys() - extras if path.suffix == SUFFIX for one in path.parents}
+        packages = {path.parent for path in extras if path.name == "__init__.py"} & lacking
+        broken = {one for one in packages if one.parent in self.import_folders and one not in self._main.parents}
+        self._reasons |= dict.fromkeys(broken, "packages that would lack a module")
+        return [path for path in extras if broken.isdisjoint(path.parents) or path in self._mentioned]
 
     def _extra_groups(self, checkout: Checkout) -> list[list[Path]]:
         """The candidates, the most needed first. The files of a group fit together or not at all."""

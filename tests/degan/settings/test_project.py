@@ -275,6 +275,8 @@ def test_a_checkout_sends_what_git_tracks_but_no_secrets_or_data():
         ".gitignore": "local.json",
         "lib/local.json": "",
         "weights": "\0",
+        "plugin/__init__.py": "from . import credentials",
+        "plugin/credentials.py": "",
         "kaggle.json": '{"key": "0123456789abcdef0123456789abcdef"}',
         "upload.py": "PASSWORD = 'hunter2'",
         "job.sh": "export HF_TOKEN=abc",
