@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import itertools
 import json
 import os
 import shutil
@@ -35,6 +36,7 @@ CONFIGURATION = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin")
 TYPES = (SUFFIX, *CONFIGURATION)
 # Python would run these in place of the source that a site has read.
 COMPILED = (".pyc", ".pyo", ".so", ".pyd")
+MAX_MIRRORED = 1000
 
 
 class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -208,18 +210,27 @@ def _link(target: Path, link: Path) -> None:
 def _link_rest(source: Path, copy: Path, run: Path, is_mirrored: bool = False) -> None:
     """Give the copy of a folder links to what it lacks, except to the run folder, which would be a loop.
 
-    Within a folder that has travelled, subfolders are mirrored, because `os.walk` would skip a link to one.
+    Within a folder that has travelled, subfolders are mirrored, because `os.walk` would skip a link to one. So is
+    a small folder, which may hold earlier results: `shutil.rmtree` refuses a link.
     """
     for path in source.iterdir() if os.access(source, os.R_OK) and source != run else ():
         link = copy / path.name
         if path.name == "__pycache__" or path == run or link.is_symlink() or link.is_file():
             continue
-        if os.path.isdir(path) and (link.is_dir() or path in run.parents or is_mirrored and not path.is_symlink()):
+        may_mirror = not path.is_symlink() and (is_mirrored or _is_small_folder(path))
+        if os.path.isdir(path) and (link.is_dir() or path in run.parents or may_mirror):
             link.mkdir(exist_ok=True)
             _link_rest(path, link, run, is_mirrored=path not in run.parents)
         # A package that has not travelled must not hide the installed one.
         elif path.name != "__init__.py" and not os.path.isfile(path / "__init__.py"):
             _link(path, link)
+
+
+def _is_small_folder(path: Path) -> bool:
+    """Not a hidden one, or a package."""
+    if path.name.startswith(".") or not os.path.isdir(path) or os.path.isfile(path / "__init__.py"):
+        return False
+    return not any(itertools.islice(path.rglob("*"), MAX_MIRRORED, None))
 
 
 def enter(file: str, run: Path, settings: Experiment) -> tuple[str, Experiment] | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -341,6 +342,8 @@ def test_a_job_reads_the_listed_files_and_finds_the_rest_where_it_started(copy, 
         project_copy.enter(f"{copy}/tools/train.py", Path("runs/job"), settings)
         assert Path("a.json").read_text() == "1" and all(map(os.path.exists, rest)) and any(Path("data").rglob("*.png"))
         assert not Path("runs/job").exists() and not Path("unbuilt").exists()
+        shutil.rmtree("scans")
+        assert (here / "scans/1.png").exists()
 
 
 @pytest.mark.parametrize(
