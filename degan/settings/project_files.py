@@ -49,6 +49,7 @@ SECRET_VALUE = re.compile(
     rb"|\b(hf_|gh[pos]_|sk-|AKIA)[A-Za-z\d]{16}"
 )
 MAX_SEARCHED_BYTES = 2**20
+MIN_ROWS = 30
 GIT_TIMEOUT_S = 60.0
 
 
@@ -98,12 +99,23 @@ def why_not_unasked(path: Path, is_in_package: bool) -> str:
         content = path.read_bytes()
     except OSError:
         return "unreadable"
-    if DATA_CONTENT.search(content) or path.suffix in JSON and not is_in_package and JSON_ROWS.match(content):
+    if DATA_CONTENT.search(content) or not is_in_package and _has_rows(path, content):
         return OTHER_TYPE
+    if path.name.startswith("env.") and path.suffix not in (*SOURCES, *JSON):
+        return SECRET
     # In these, an unquoted value is an expression or a number, as in `token = next(words)` or in a vocabulary.
     needs_quotes = path.suffix in (SUFFIX, *NATIVE, *JSON)
     secrets = (one for one in SECRET_TEXT.finditer(content) if not (needs_quotes and one[1]) or one[0][-2] in b"\"'")
     return SECRET if any(secrets) or SECRET_VALUE.search(content) else ""
+
+
+def _has_rows(path: Path, content: bytes) -> bool:
+    """Whether a file is a table, or has a list of records."""
+    if path.suffix in JSON:
+        return bool(JSON_ROWS.match(content)) or len(re.findall(rb"\}\s*,\s*\{", content)) >= MIN_ROWS
+    lines = [] if path.suffix in SOURCES else content.splitlines()[:MIN_ROWS]
+    counts = ({line.count(separator) for line in lines} for separator in (b",", b";", b"\t"))
+    return len(lines) == MIN_ROWS and any(len(one) == 1 and 0 not in one for one in counts)
 
 
 def why_not(path: Path, is_imported: bool = False, reads: bool = True) -> str:

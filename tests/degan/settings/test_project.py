@@ -363,3 +363,20 @@ def test_a_job_that_would_miss_its_data_in_the_copy_stays_and_says_so(monkeypatc
     write({"a.yaml": "2"})
     assert project_copy.enter("job/project/train.py", Path("job"), settings_of("train.py")) is None
     assert packed.plan[-1].startswith("warning") and project_copy.edited(Path("job/project"), Path()) == ["a.yaml"]
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "stays"),
+    [
+        ("patients.txt", "63,1,4\n" * 40, True),
+        ("words.txt", "word\n" * 40, False),
+        ("boxes.json", '{"images": [' + '{"id": 1}, ' * 40 + "{}]}", True),
+        ("model.json", '{"layers": [{"width": 1}, {"width": 2}]}', False),
+        ("env.production", "K=v", True),
+        ("env.yaml", "k: v", False),
+    ],
+    ids=range(6),
+)
+def test_tables_records_and_environments_stay_whatever_their_suffix(tmp_path, name, text, stays):
+    (tmp_path / name).write_text(text)
+    assert bool(project_files.why_not_unasked(tmp_path / name, is_in_package=False)) == stays
