@@ -15,7 +15,7 @@ from pathlib import Path
 
 from degan.errors import UsageError
 from degan.settings import Experiment, load, newcomers
-from degan.storage.runs import lock, state
+from degan.storage.runs import lock
 from degan.storage.runs.events import ActivityTracker
 from degan.storage.runs.folder import METRICS, SETTINGS, STATS, read_latest
 from degan.utils.command_names import program
@@ -43,8 +43,7 @@ class RemoteRun:
 
     @property
     def active(self) -> list[Place]:
-        """The places at which workers may run."""
-        return [place for place in self.places if place.workers and not place.is_ended]
+        return [place for place in self.places if place.is_active]
 
     @property
     def is_training(self) -> bool:
@@ -52,7 +51,13 @@ class RemoteRun:
 
     @property
     def resume_command(self) -> str:
-        """For the current working directory, and without the hosts that are lost if the run can do without them."""
+        """For the current working directory."""
+        if not (resume := self._resume_without_lost()):
+            return "the command that has started the run, with --resume"
+        return ("" if resume[0] == os.getcwd() else f"cd {shlex.quote(resume[0])} && ") + shlex.join(resume[1:])
+
+    def _resume_without_lost(self) -> Sequence[str]:
+        """`Place.resume`, without the hosts that are lost if the run can do without them."""
         present = [place for place in self.places if place.workers]
         lost = {place.host.target for place in present if place.problem}
         lines = [
@@ -61,8 +66,8 @@ class RemoteRun:
         for directory, *words in filter(None, (place.resume for place in present)):
             if lost and lines and not newcomers.why_fixed(load(self.run / SETTINGS)):
                 words[words.index("--hosts") + 1] = ",".join(lines)
-            return ("" if directory == os.getcwd() else f"cd {shlex.quote(directory)} && ") + shlex.join(words)
-        return "the command that has started the run, with --resume"
+            return directory, *words
+        return ()
 
     def save(self) -> None:
         places.write(self.run, self.places)
@@ -165,8 +170,13 @@ class RemoteRun:
 
     def finished_workers(self) -> set[int]:
         run = read_latest(self.run)
-        at_end = {number for number, one in run.workers.items() if (one.step or 0) >= (run.planned_steps or 1)}
-        return at_end | {number for number in run.workers if state.worker_state(run, number) == "finished"}
+        saved = {number: checkpoints_of(self.run / f"w{number}") for number in run.workers}
+        steps = {number: max([one.step or 0, *saved[number]]) for number, one in run.workers.items()}
+        return {number for number, step in steps.items() if step >= (run.planned_steps or 1)}
+
+    def has_finished_elsewhere(self) -> bool:
+        """Whether the run has finished on hosts that are cleaned up, while the remaining ones were lost."""
+        return bool(self.finished_workers().difference(*(place.workers for place in self.places)))
 
     def end(self, is_done: Callable[[Place], bool]) -> None:
         """Kill what still runs, and delete the secrets. Remove the folders that are done, which must be fetched."""
@@ -187,7 +197,9 @@ class RemoteRun:
         """Once no worker trains: fetch all and clean up. Returns whether all workers within reach have finished."""
         self.fetch()
         reached = {number for place in self.places if not place.problem for number in place.workers}
-        is_finished = bool(reached) and reached <= self.finished_workers()
+        is_finished = bool(reached) and (reached <= self.finished_workers() or self.has_finished_elsewhere())
+        for place in self.places if is_finished else ():
+            place.resume = self._resume_without_lost()
         self.end(lambda place: is_finished)
         return is_finished
 
@@ -265,8 +277,9 @@ def fetched(run: Path, real_images: bool, log: Log) -> Iterator[Path]:
         for place in remote.places:
             place.host.gives_real_images = real_images
         remote.poll()
-        if has_launcher or remote.is_training:
+        if has_launcher or remote.is_training and not remote.has_finished_elsewhere():
             remote.fetch()
         else:
+            remote.stop()
             remote.settle()
         yield remote.run

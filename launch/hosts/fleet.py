@@ -64,7 +64,8 @@ class HostWorker(WorkerProcess):
 
     def state(self, seen: bool) -> str:
         is_unknown = self.lost_because or self.code is None and self.place.problem
-        return "unreachable" if is_unknown else super().state(seen)
+        # A resumed worker has its earlier records before it has begun.
+        return "unreachable" if is_unknown else super().state(seen and self.pid is not None)
 
     def give_up(self) -> None:
         self.lost_because = f"{self.place.host.target} does not answer"

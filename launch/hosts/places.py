@@ -45,6 +45,11 @@ class Place:
     checkpoints: Sequence[str] = ()
 
     @property
+    def is_active(self) -> bool:
+        """Whether workers may run there."""
+        return bool(self.workers) and not self.is_ended
+
+    @property
     def live(self) -> list[int]:
         """The workers that are known to start or train, also after a restart by hand."""
         states = {} if self.problem else self.states

@@ -103,15 +103,14 @@ def _dry_lines(plan: HostsPlan) -> list[str]:
     if plan.resume:
         plan, placement = plan.placed()
         lines += placement.lines()
-        if any(place.workers and not place.is_ended for place in places.read(plan.out)):
+        if any(place.is_active for place in places.read(plan.out)):
             lines.append("no host was asked: they may have newer checkpoints, and workers that still train are kept")
     return [format_plan(plan.tasks), *lines]
 
 
 def _take_over(plan: HostsPlan) -> None:
-    """To add hosts, ask the launcher that watches the run to leave it to this one."""
-    targets = {place.host.target for place in places.read(plan.out) if place.workers}
-    if targets and any(host.target not in targets for host in plan.hosts):
+    """Ask the launcher that watches the run to leave it to this one."""
+    if any(place.is_active for place in places.read(plan.out)):
         deadline = time.monotonic() + TAKEOVER_TIMEOUT_S
         (plan.out / TAKEOVER).touch()
         try:
@@ -190,6 +189,8 @@ def _why_restart(plan: HostsPlan, remote: RemoteRun) -> str:
     reached = [place for place in remote.active if not place.problem and (place.live or place.host.target in counts)]
     if not plan.resume or not reached:
         return "no worker runs"
+    if remote.has_finished_elsewhere():
+        return "the others have finished the run"
     finished = remote.finished_workers()
     for place in reached:
         if place.code != plan.code_digest:

@@ -72,7 +72,7 @@ def _snapshots(target: str, is_watched: bool, numbers: Sequence[int]) -> Iterato
     if numbers or folder.is_file() and _has_queue(target):
         yield from _queue_snapshots(target, is_watched, numbers)
         return
-    if folder.is_dir() and any(place.workers and not place.is_ended for place in places.read(folder)):
+    if folder.is_dir() and any(place.is_active for place in places.read(folder)):
         yield from _host_snapshots(folder, is_watched)
         return
     if folder.is_dir():
@@ -138,7 +138,7 @@ def _host_snapshots(folder: Path, is_watched: bool) -> Iterator[Snapshot]:
             states |= {number: "unreachable" for place in remote.active if place.problem for number in place.workers}
             notes = [place.problem for place in remote.active if place.problem]
             # When the run has ended, the hosts may have no folder any more.
-            is_ended = all(place.is_ended or not place.workers for place in places.read(folder))
+            is_ended = not any(place.is_active for place in places.read(folder))
             if not is_ended and not lock.is_held(folder):
                 notes.append(f"no launcher fetches its checkpoints; to watch or resume it: {remote.resume_command}")
             yield _run_snapshot(read_latest(folder if is_ended else remote.run), states, notes)

@@ -8,9 +8,10 @@ import numpy as np
 import pytest
 
 import degan.settings
+from degan.core.worker.process.signals import ThreadSignals
 from degan.storage.artifacts.checkpoints import read
 from launch.placement import MACHINE, checkpoints_of, place
-from tests.simulator.scenario import Scenario
+from tests.simulator.scenario import Fault, Scenario
 from tests.simulator.simulation import Simulation
 from tests.simulator.test_workers import LEADER, REDUCED, STREAM, WEIGHTS
 
@@ -81,3 +82,10 @@ def test_room_for_newcomers_changes_no_weight_also_across_a_resume(tmp_path, mod
     for folder in (tmp_path, tmp_path / "new"):
         for host, other in zip(train(folder, mode, 2, 14, max_workers=18).hosts, expected, strict=True):
             assert np.array_equal(host.weights, other.weights)
+
+
+def test_a_worker_that_waits_for_lost_peers_obeys_a_stop(tmp_path, monkeypatch):
+    monkeypatch.setattr(ThreadSignals, "is_together", True)
+    faults = [Fault(0.0, "kill", (1,)), Fault(90.0, "hang", (1,))]
+    scenario = Scenario(LEADER, (0.5, 0.5), faults, last_round=9, bus={"begin_with": 2})
+    assert any("stopped while waiting" in line for line in Simulation(scenario).run(tmp_path).timeline)

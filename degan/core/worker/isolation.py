@@ -15,7 +15,7 @@ Peers that sent a goodbye message are not lost: they have finished, or the user 
 alone sends no goodbye, so a peer that still receives its messages also counts it as lost.
 
 While a worker with `stop` is alone it deletes no checkpoint, because a run can resume only from a step that all workers
-have.
+have. A run with room for newcomers resumes from the newest one instead.
 """
 
 from __future__ import annotations
@@ -50,6 +50,7 @@ class Isolation:
         self._mode = settings.bus.on_isolation
         self._unit = settings.unit
         self._stops = settings.bus.on_isolation != "go_on"
+        self._keeps_all = self._stops and settings.bus.max_workers is None
         self._lost: tuple[int, ...] = ()
         # The first step alone, None while a peer is present; and since when nobody has been joining either.
         self._since: int | None = None
@@ -61,7 +62,7 @@ class Isolation:
     @property
     def may_prune(self) -> bool:
         """Whether old checkpoints may be deleted."""
-        return self._since is None or not self._stops
+        return self._since is None or not self._keeps_all
 
     def note(self, step: int, company: MembershipView, now_s: float) -> None:
         """Record a completed step.

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import os
+import time
 from pathlib import Path
 
 import degan.settings
 from degan.core.runtime.checkpoint_lag import kept_checkpoints
+from degan.core.runtime.final_model import StopRequestedError
 from degan.core.runtime.mode import Runner
 from degan.core.worker.faults import FaultInjector, parse
 from degan.core.worker.hooks import Outcome, Site
@@ -26,6 +29,9 @@ from degan.utils import advancing
 from peers.errors import DisagreementError, DuplicateError
 from peers.session import activity
 
+# How long a worker that is to stop with its peers waits for them to start.
+STOP_WAIT_S = 20.0
+
 
 class TrainingJob:
     """A `degan.core.worker.plan.Job`. Raises UsageError: the worker's folder has another run's checkpoints."""
@@ -39,6 +45,7 @@ class TrainingJob:
         self._plan = plan
         self._progress = WorkerProgress(site.console, settings)
         self._mode: Runner | None = None
+        self._stops_at = math.inf
 
         faults = parse(os.environ, settings).for_worker(site.workload.worker)
         self._injector = FaultInjector(faults)
@@ -66,7 +73,7 @@ class TrainingJob:
             checks_nodes=site.is_first,
             home=site.home,
             is_leaving=site.is_stopped,
-            check_cancelled=site.signals.check_cancelled,
+            check_cancelled=self._check_cancelled,
             tell=progress.tell,
             history=site.history,
             is_rejoining=not site.is_first,
@@ -86,6 +93,13 @@ class TrainingJob:
             if mode.bus is not None:
                 mode.bus.leave_notice(str(error))
             raise
+
+    def _check_cancelled(self) -> None:
+        self._site.signals.check_cancelled()
+        if self._site.signals.is_together:
+            self._stops_at = min(self._stops_at, time.monotonic() + STOP_WAIT_S)
+        if time.monotonic() > self._stops_at:
+            raise StopRequestedError("it was asked to stop, and has nothing new to save")
 
     def close(self) -> None:
         self._progress.close()

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from degan.errors import UsageError
-from launch.hosts import copies, fleet
+from launch.hosts import control, copies, fleet, places
 from launch.hosts.control import RemoteRun
 from launch.hosts.copies import RunCopy
 from launch.hosts.places import Place
@@ -99,3 +99,16 @@ def test_the_backups_of_all_hosts_take_a_tenth_of_the_time_also_if_they_fail(tmp
     watched._closing = SimpleNamespace(wait=lambda seconds: idle.append(seconds) or len(idle) > 20)
     watched._back_up(watched.workers[0].place)
     assert 0.09 < 2 * sum(busy) / sum(busy + idle) <= 0.1
+
+
+def test_a_host_that_returns_after_the_end_is_stopped_and_cleaned_up(pair, monkeypatch):
+    copy, place, there = pair
+    save(there, 7)
+    save(copy.run / "w1", 1000)
+    (secrets := there.parents[1] / "secrets").mkdir()
+    places.write(copy.run, [place])
+    stopped = []
+    monkeypatch.setattr(RemoteRun, "is_training", True)
+    monkeypatch.setattr(RemoteRun, "stop", lambda remote: stopped.append(secrets.exists()))
+    with control.fetched(copy.run, False, Output()):
+        assert stopped == [True] and not secrets.exists() and places.read(copy.run) == []

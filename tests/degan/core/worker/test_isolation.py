@@ -165,6 +165,10 @@ def test_the_patience_begins_anew_with_every_loss():
         assert isolation.must_stop == must_stop, step
     assert isolation.alone_steps == 5 and not isolation.may_prune
 
+    with_room = Isolation(config.load("smoke", ["bus.max_workers=9"]), lines.append)
+    with_room.note(1, ALONE, 0.0)
+    assert with_room.may_prune
+
 
 # --- in the records -------------------------------------------------------------------------------
 
