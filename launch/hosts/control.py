@@ -242,7 +242,7 @@ def stop(run: Path, log: Log) -> bool:
         with lock.held(run, log.warn):
             remote.poll()
             if all(place.problem for place in remote.active):
-                raise UsageError(remote.active[0].problem)
+                raise UsageError(f"{remote.active[0].problem}; try again, or resume the run on other hosts")
             remote.stop()
             command = remote.resume_command
             log.show(f"{run} has finished" if remote.settle() else f"{run} is stopped and saved; to resume: {command}")

@@ -147,8 +147,11 @@ class HostFleet(BaseFleet[HostWorker]):
     def _stop(self, number: signal.Signals, grace_s: float, tick: Callable[[], bool]) -> list[HostWorker]:
         self._send([*self.running, *self.adopted], number)
         deadline = time.monotonic() + grace_s
-        while (self.running or self.adopted) and time.monotonic() < deadline and not tick():
-            self._give_up_silent()
+        while (
+            time.monotonic() < deadline
+            and not all(one.is_silent for one in (*self.running, *self.adopted))
+            and not tick()
+        ):
             time.sleep(processes.POLL_S)
         for worker in self.running:
             if worker.is_silent or worker.place.problem:

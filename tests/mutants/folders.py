@@ -74,7 +74,7 @@ MUTANTS = (
     Mutant(
         "half a checkpoint is copied",
         "launch/hosts/collect.py",
-        "if copied.is_dir() and not _is_complete(copied):",
+        "if copied.is_dir() and not is_complete(copied):",
         "if False:",
         COLLECT + "test_a_checkpoint_that_is_not_whole_is_left_out",
     ),

@@ -16,6 +16,7 @@ class Notes:
     """A bus, a decoder and a mailbox in one: all of their calls in order, and the lines of the roster among them."""
 
     servers = ((1, 2),)
+    vacant = ()
 
     def __init__(self):
         self.told, self.lines = [], []
