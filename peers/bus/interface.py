@@ -218,6 +218,12 @@ class Bus(Protocol):
             BusError: as in `publish`.
         """
 
+    def leave_mark(self, name: str, content: bytes, seconds: float) -> None:
+        """Like `leave_report`, for a value that workers read with `read_marks`."""
+
+    def read_marks(self, name: str, of_all_runs: bool = False) -> dict[tuple[str, int], bytes]:
+        """By run and worker, this node's readable marks of a name; "" for the finish marks. Raises as `publish`."""
+
     def finished(self) -> dict[int, bytes]:
         """Return the finish marks of the peers and of all workers on this node; unreachable nodes are skipped."""
 

@@ -40,6 +40,7 @@ class MemoryHub:
         self.chunks: dict[tuple[int, str, str], dict[tuple[int, int], tuple[bytes, bytes]]] = {}
         self.kept: dict[tuple[int, str, str], float] = {}
         self.marks: dict[int, bytes] = {}
+        self.named_marks: dict[str, dict[int, bytes]] = {"": self.marks}
 
     def bus(self, worker: int, peers: tuple[int, ...], incarnation: str = "1") -> MemoryBus:
         return MemoryBus(self, worker, peers, incarnation)
@@ -167,6 +168,12 @@ class MemoryBus:
 
     def leave_report(self, report: bytes, seconds: float, may_replace: bool = True) -> None:
         pass  # Nobody looks into a process from outside.
+
+    def leave_mark(self, name: str, content: bytes, seconds: float) -> None:
+        self._hub.named_marks.setdefault(name, {})[self.worker] = content
+
+    def read_marks(self, name: str, of_all_runs: bool = False) -> dict[tuple[str, int], bytes]:
+        return {("run", worker): mark for worker, mark in self._hub.named_marks.get(name, {}).copy().items() if mark}
 
     def finished(self) -> dict[int, bytes]:
         return {worker: note for worker, note in self._hub.marks.copy().items() if note}

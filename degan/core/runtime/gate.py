@@ -46,7 +46,7 @@ FORWARDED_ATTRIBUTES = frozenset(
     | {"look", "expect", "fetch", "last", "finished", "follow", "holds", "newest", "receive", "read_again", "leases"}
     | {"refused", "with_notice", "strangers", "sightings", "keep", "clear", "delete_state", "release"}
     | {"gather", "stream", "written_bytes", "read_by", "get_state", "withdraw_notice"}
-    | {"claims", "locate", "vacant", "echo"}
+    | {"claims", "locate", "vacant", "echo", "read_marks"}
 )
 # The boards that have the name of their kind. In a run that lacks the kind, all their entries are refused.
 KIND_BOARDS = ("best", "ema", "ema_sketch", "validation", "initial", "lone_model", "lone_state", "masked_sums")
@@ -240,6 +240,10 @@ class Gate:
         if note:
             self._admit("finished", EVERYBODY, note)
         self._bus.mark_finished(note, seconds)
+
+    def leave_mark(self, name: str, content: bytes, seconds: float) -> None:
+        self._admit("finished", EVERYBODY, content)
+        self._bus.leave_mark(name, content, seconds)
 
     def leave_statistics(self, kind: str, answer: bytes, seconds: float) -> None:
         """Publish an answer to `degan stats`. It is stored in place of the finished mark, which all sites can read."""

@@ -7,6 +7,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from degan.core.runtime.connect import open_briefly
 from degan.core.worker.hooks import Site, WorkerHook
 from degan.core.worker.setup import Setup
 from degan.core.worker.workload import Workload
@@ -15,6 +16,7 @@ from degan.features.privacy.private_rounds import recipe_of
 from degan.features.privacy.recipe import PrivateRecipe
 from degan.features.privacy.site import PrivateSite
 from degan.utils import service_terms
+from peers.errors import PeersError
 
 FEATURES = "model (sha256 of the features)"
 
@@ -63,6 +65,14 @@ def _open(site: Site) -> PrivateSite:
         settings, setup.worker, recipe, setup.shard, setup.found, setup.history, site.home, may_resume
     )
     service_terms.check_patients(private.patients, site.run)
+    private.warn = site.console.warn_launcher
+    if settings.security.study is not None:
+        # If the relay is down, the rounds read it before their rendezvous.
+        with (
+            contextlib.suppress(PeersError),
+            contextlib.closing(open_briefly(settings, setup.worker, outgoing=setup.outgoing)) as bus,
+        ):
+            private.read_marks(bus)
     for line in private.lines():
         site.console.log(line)
     return private

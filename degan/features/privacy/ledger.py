@@ -8,6 +8,7 @@ It belongs to the data, so it is stored outside the run folders. An image is ide
                      The proof of each paid answer (`paid_answers`) is a further key, with 0
     NAME.links       pairs of digests that belong to one image or patient; an account of an earlier release has none
     NAME.receipt     the mu^2 that one worker of one run has been charged, by which a resume recognises its ledger
+    STUDY-SEAT.seen  the charges of all sites of a study; see `lost_charges`
     NAME.reserved    the mu^2 that a running worker still needs; void once its process no longer locks the file
 
 A patient is a connected component of all links, so charges follow a patient whose images come and go. A patient's
@@ -181,11 +182,6 @@ class Ledger:
             self._add(amount, receipt, proof)
             if self._reservation_lock is not None:
                 self._set_reserved(rest)
-
-    def charged(self, receipt: str) -> float:
-        """The total mu^2 of the charges with this receipt."""
-        with locked(self.folder):
-            return _read_receipt(self.folder, receipt)
 
     def proofs(self) -> set[str]:
         """The proofs of all charges on any of this dataset's patients."""

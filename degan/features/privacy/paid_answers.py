@@ -52,6 +52,10 @@ class PaidAnswers:
                 self._write("identity", secrets.token_hex(16).encode())
             return (self._folder / "identity").read_text(encoding="ascii")
 
+    def renew_identity(self) -> None:
+        with locked(self._ledger.folder):
+            (self._folder / "identity").unlink(missing_ok=True)
+
     def get(self, stage: int, sharing: str) -> PaidAnswer | None:
         if (stage, sharing) not in self.paid:
             return None

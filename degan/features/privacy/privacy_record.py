@@ -16,6 +16,7 @@ from degan.storage.runs.provenance import Unit
 from degan.utils.atomic import write_atomically
 
 FILE = "epsilon.json"
+Receipt = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{1,64}\Z")]
 
 
 class UnitCounts(msgspec.Struct, frozen=True, kw_only=True):
@@ -63,7 +64,7 @@ class PrivacyRecord(msgspec.Struct, frozen=True):
         has_released_units: whether an earlier release began the run, which therefore keeps that release's units.
     """
 
-    receipt: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]+$")]
+    receipt: Receipt
     charged: Annotated[float, msgspec.Meta(ge=0)] = 0.0
     units: tuple[UnitCounts, ...] = ()
     has_released_units: bool = False

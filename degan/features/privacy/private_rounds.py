@@ -40,6 +40,7 @@ from degan.training import names
 from degan.training.names import CLASSIFIER, GENERATOR
 from degan.training.protocol import Learner
 from degan.utils.command_names import resume_option
+from peers.bus.interface import Bus
 from peers.codecs.base import Codec
 
 MODEL, STAGE, STATE, SUMS = "model", "stage", "state", "sums"
@@ -94,6 +95,8 @@ class PrivateRounds(OnRounds):
 
     def merge(self, shared: Vectors, answers: Received) -> Vectors:
         site, stage, state = self._site, self._stage(shared), self._state(shared)
+        # The leader has seen these answers, so it keeps their charges.
+        site.catch_up()
         members = members_of(shared, self.workers) or list(answers)
         is_complete = len(members) >= (self.begin_with or self.workers) and answers.keys() >= set(members)
         if stage == len(site.recipe.stages) or not is_complete:
@@ -175,6 +178,10 @@ class PrivateProtocol(RoundProtocol):
         """Whether these workers can complete the next stage, which needs all its members."""
         has_members = set(live) >= set(members_of(shared.by_name(), self.settings.workers))
         return has_members and len(live) >= (self.settings.bus.begin_with or self.settings.workers)
+
+    def begin(self, bus: Bus) -> None:
+        if self._site is not None and self.settings.security.study is not None:
+            self._site.connect(bus)
 
     def record(self, shared: SharedVectors) -> None:
         """Record the sites of a recipe that may begin without some, for the reports and the site's service."""

@@ -22,8 +22,8 @@ from degan.data.shard import Shard
 from degan.errors import SettingsError, UsageError
 from degan.features.privacy import privacy_record, units
 from degan.features.privacy.gaussian import mu_of
-from degan.features.privacy.ledger import BUDGET_TOLERANCE, Ledger, released_digests
-from degan.features.privacy.lost_charges import homes_of_seat, lost_charges
+from degan.features.privacy.ledger import BUDGET_TOLERANCE, Ledger, charged, released_digests
+from degan.features.privacy.lost_charges import Witness, lost_charges
 from degan.features.privacy.noisy_sum import NoisySum, noise_std, patient_weights
 from degan.features.privacy.paid_answers import PaidAnswer, PaidAnswers
 from degan.features.privacy.privacy_record import PrivacyRecord
@@ -35,6 +35,8 @@ from degan.storage.runs import contributors
 from degan.storage.runs.provenance import digest_of, experiment_digest, seats_of
 from degan.utils.paths import LEDGER_VARIABLE
 from degan.utils.service_terms import POLICY, own_keys
+from peers.bus.interface import Bus
+from peers.errors import LeaseExpiredError
 
 log = logging.getLogger(__name__)
 
@@ -63,6 +65,7 @@ class PrivateSite:
         counts: the units of its weights.
         noise_sites, tick_s: from the settings.
         deviation: the standard deviation of this site's noise in a release with all of the run's budget.
+        warn: tells the operator of a ledger that lacks charges.
 
     Raises:
         UsageError: the images cannot be read, or their intensity range would be derived from the data.
@@ -93,6 +96,9 @@ class PrivateSite:
         self.tick_s = privacy.tick_s
 
         self.home = home
+        self.warn: Callable[[str], None] = log.warning
+        self._witness = Witness(settings, worker, home)
+        self._relay: Bus | None = None
         self._worker = worker
         self._mu = mu_of(privacy.epsilon, privacy.delta)
         self._step = max((int(path.name) for path in home.glob("checkpoints/*") if path.name.isdecimal()), default=None)
@@ -124,9 +130,9 @@ class PrivateSite:
         run = digest_of([self._record.receipt, terms, recipe.digest, self.noise_sites, division])
         self._answers = PaidAnswers(self.ledger, run)
         self._sharing: str | None = "" if self.noise_sites == 1 else None
-        if (charged := self._known_charges()) > self._record.charged * (1 + BUDGET_TOLERANCE):
+        if (known := self._known_charges()) > self._record.charged * (1 + BUDGET_TOLERANCE):
             counts = self._record.units or (found_units.counts,)
-            self._record = msgspec.structs.replace(self._record, charged=charged, units=counts)
+            self._record = msgspec.structs.replace(self._record, charged=known, units=counts)
 
         if self._record.has_released_units:
             # Later stages divide by the counts of the first, so the weights must stay as they were.
@@ -153,11 +159,6 @@ class PrivateSite:
             f"privacy: epsilon {self.ledger.epsilon(lost):.2f} of the budget {self.ledger.budget:g} has been spent on "
             f"this data; the ledger is {self.ledger.folder}",
         ]
-        if lost:
-            lines.append(
-                "warning: this ledger lacks charges of this site's runs, which are entered again; it may lack others "
-                f"too, so if there is another ledger, stop the run and set {LEDGER_VARIABLE} to that"
-            )
         remaining = self._remaining()
         if self._step and self.ledger.is_available(self._needed()) and not self.ledger.is_available(remaining):
             lines.append(
@@ -178,8 +179,7 @@ class PrivateSite:
     @contextlib.contextmanager
     def reserving_budget(self, check_cancelled: Callable[[], None]) -> Iterator[None]:
         """A context that holds the budget for the rest of the run. Raises UsageError: too little is left."""
-        for receipt, amount in self._lost_charges().items():
-            self.ledger.restore(amount, receipt)
+        self._enter_lost_charges()
         self.ledger.complete_receipt(self._record.receipt, self._record.charged)
         if self._record.has_released_units and not self._record.units and self._has_contributed():
             self._record = msgspec.structs.replace(self._record, units=(self.counts,))
@@ -187,6 +187,51 @@ class PrivateSite:
             if needed := self._needed():
                 self._reserve(needed, check_cancelled)
             yield
+
+    def read_marks(self, relay: Bus) -> None:
+        """Learn from a study's relay what this site has spent in all its runs. Raises as `Witness`."""
+        self._witness.read(relay, of_all_runs=True)
+        self._witness.read_finished(relay, self.ledger.spent())
+
+    def connect(self, relay: Bus) -> None:
+        """From now on, compare the ledger with the marks at a study's relay. Raises as `catch_up`."""
+        self._relay = relay
+        self.read_marks(relay)
+        self.catch_up()
+        self._witness.publish(relay)
+
+    def catch_up(self, stage: int = 0) -> None:
+        """Enter what the study has seen of this site, which has answered all stages before `stage`.
+
+        Raises:
+            UsageError, PeersError: as `Witness`, or too little budget is left.
+        """
+        if self._relay is None:
+            return
+        self._witness.read(self._relay)
+        if not self._record.has_released_units:
+            self._witness.note(self._record.receipt, self._share(self.recipe.stages[:stage]) * self._mu**2)
+        if lost := self._enter_lost_charges():
+            self.write_record()
+            self.check_budget()
+        if self._record.receipt in lost and self.noise_sites > 1:
+            raise LeaseExpiredError("this site has lost its share of the noise")
+
+    def _enter_lost_charges(self) -> dict[str, float]:
+        """Enter and return the `_lost_charges`."""
+        lost = self._lost_charges()
+        if self._record.receipt in lost:
+            # The other sites must not repeat their shares of the noise beside a new one of this site.
+            self._answers.renew_identity()
+        for receipt, amount in lost.items():
+            self.ledger.restore(amount, receipt)
+        if lost:
+            self.warn(
+                f"warning: the ledger lacks charges of this site's runs, which are entered again, and make epsilon "
+                f"{self.ledger.epsilon():.2f}; it may lack those of other studies too, so if there is a newer ledger, "
+                f"stop the run and set {LEDGER_VARIABLE} to that"
+            )
+        return lost
 
     def write_record(self) -> None:
         """Write the worker's record; call it before the first checkpoint of this start. Raises UsageError."""
@@ -205,7 +250,7 @@ class PrivateSite:
 
     def _needed(self) -> float:
         """The mu^2 that the run needs at least; a round whose answer is lost needs more."""
-        if self._step is None:
+        if self._step is None and self._settings.security.study is None:
             return self._remaining()
         needed = min(self._remaining(), self._mu**2 - self._record.charged)
         return needed if needed > BUDGET_TOLERANCE * self._mu**2 else 0.0
@@ -220,12 +265,14 @@ class PrivateSite:
     def _known_charges(self) -> float:
         """The mu^2 that the ledger has of this worker's run. After a crash its receipt may lack the newest answer."""
         of_answers = self._share([self.recipe.stages[stage] for stage, _ in self._answers.paid]) * self._mu**2
-        return min(self.ledger.spent(), max(of_answers, self.ledger.charged(self._record.receipt)))
+        return min(self.ledger.spent(), max(of_answers, charged(self._record.receipt)))
 
     def _lost_charges(self) -> dict[str, float]:
         """By receipt, the mu^2 that the ledger lacks of this run, and of the site's other runs in its study."""
-        lost = lost_charges(homes_of_seat(self._settings, self._worker, self.home))
-        lost[self._record.receipt] = self._unknown_charges()
+        lost, record = lost_charges(self._witness.own), self._record
+        if record.receipt in lost and (seen := self._witness.own[record.receipt]) > record.charged:
+            self._record = msgspec.structs.replace(record, charged=seen, units=record.units or (self.counts,))
+        lost[record.receipt] = self._unknown_charges()
         return {receipt: amount for receipt, amount in lost.items() if amount}
 
     def _unknown_charges(self) -> float:
@@ -296,10 +343,11 @@ class PrivateSite:
         A stage is paid for once. It then gets the same bits whatever the state, so no noise is added to two sums.
 
         Raises:
-            UsageError: the ledger refuses.
+            UsageError, PeersError: the ledger refuses, or as `catch_up`.
         """
         answer = np.zeros(self.recipe.answer_size, np.float32)
         stages = self.recipe.stages
+        self.catch_up(stage)
         if (paid := self.paid_answer(stage)) is not None:
             answer[: paid.values.size] = paid.values
             if not all(_is_close(one, state[name]) for name, one in paid.question.items()):
@@ -312,6 +360,9 @@ class PrivateSite:
             noisy_sum = NoisySum(self._weights, self._mu, self.noise_sites, charge)
             values = noisy_sum.release(terms, self._share(stages[stage + 1 :]))
             answer[: values.size] = values
+        if self._relay is not None:
+            self._witness.note(self._record.receipt, self._record.charged)
+            self._witness.publish(self._relay)
         return answer
 
 

@@ -47,6 +47,8 @@ FREE = (
 )
 CLASSES_PREFIX = "data (classes"
 FINGERPRINT_BYTES = 8
+# The time to live of a site's marks and of its report.
+MARK_TTL_S = 10 * 365 * 86_400
 EMPTY: Mapping[str, Any] = MappingProxyType({})
 # What a differentially private model protects.
 Unit = Literal["patient", "image"]

@@ -17,6 +17,8 @@ retain messages), and no Lua. XADD and XREAD carry the vectors, and use the zero
 from __future__ import annotations
 
 import contextlib
+import functools
+import re
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -159,7 +161,8 @@ class RedisBus:
         self.clear = self._writer.clear
         self.keep = self._writer.keep
         self.mark_finished = self._writer.mark_finished
-        self.leave_report = self._writer.leave_report
+        self.leave_mark = self._writer.leave_mark
+        self.leave_report = functools.partial(self.leave_mark, "report")
         self.put_state = self._writer.put_state
         self.delete_state = self._writer.delete_state
         self._lease = OwnLease(self._node, self._writer, self._keys, incarnation, (*peers, *later), self._authenticator)
@@ -325,6 +328,27 @@ class RedisBus:
         ask_all(read, by_node)
         marks = {worker: self._open_mark(self._keys.finished(worker), values[worker]) for worker in sorted(values)}
         return {worker: mark for worker, mark in marks.items() if mark}
+
+    def read_marks(self, name: str, of_all_runs: bool = False) -> dict[tuple[str, int], bytes]:
+        client: Any = self._node.client
+        pattern = re.compile(Keys("([^:]+)").finished("([0-9]+)", name))
+
+        def read() -> list[tuple[re.Match[str], object]]:
+            keys = {self._keys.finished(worker, name) for worker in self._node_of}
+            if of_all_runs:
+                with contextlib.suppress(redis.exceptions.NoPermissionError):
+                    keys.update(key.decode(errors="replace") for key in client.keys(Keys("*").finished("*", name)))
+            matches = list(filter(None, map(pattern.fullmatch, keys)))
+            pipeline = client.pipeline(transaction=False)
+            for key in matches:
+                pipeline.get(key[0])
+            return list(zip(matches, pipeline.execute(raise_on_error=False), strict=True))
+
+        return {
+            (key[1], int(key[2])): mark
+            for key, value in self._node.with_retries(read, "read the marks")
+            if isinstance(value, bytes) and (mark := self._open_mark(key[0], value))
+        }
 
     def _open_mark(self, key: str, value: bytes | None) -> bytes | None:
         """A value written under another run key is ignored, without counting as a rejection."""

@@ -12,7 +12,7 @@
 | news                       | string | the worker       | observers  | the latest statistics; EXPIRE              |
 | notice                     | string | a refused worker | all        | EXPIRE, some seconds                       |
 | finished                   | string | the worker       | all        | EXPIRE, set by the writer                  |
-| report:finished            | string | the worker       | observers  | EXPIRE, set by the writer                  |
+| <name>:finished            | string | the worker       | all        | a report or another mark; EXPIRE, as above |
 | stop                       | string | an observer      | the worker | EXPIRE, ten minutes                        |
 | doctor:<token>:<type>      | any    | node checks      | themselves | EXPIRE, a minute; deleted after use        |
 
@@ -61,12 +61,12 @@ class Keys:
     def notice(self, worker: int) -> str:
         return f"degan:{self.run}:{worker}:notice"
 
-    def finished(self, worker: int) -> str:
-        return f"degan:{self.run}:{worker}:finished"
+    def finished(self, worker: int | str, name: str = "") -> str:
+        # All marks have one suffix, by which a relay keeps them across a restart.
+        return f"degan:{self.run}:{worker}:" + (f"{name}:finished" if name else "finished")
 
     def report(self, worker: int) -> str:
-        # Same suffix as the finish mark, so that a relay keeps both across a restart.
-        return f"degan:{self.run}:{worker}:report:finished"
+        return self.finished(worker, "report")
 
     def stop(self, worker: int) -> str:
         return f"degan:{self.run}:{worker}:stop"

@@ -118,11 +118,11 @@ class Writer:
 
         self._node.with_retries(write, "write its finish mark")
 
-    def leave_report(self, report: bytes, seconds: float, may_replace: bool = True) -> None:
-        key = self._keys.report(self._worker)
-        value = bytes(self._authenticator.encrypt_field(key, "", report))
+    def leave_mark(self, name: str, content: bytes, seconds: float, may_replace: bool = True) -> None:
+        key = self._keys.finished(self._worker, name)
+        value = bytes(self._authenticator.encrypt_field(key, "", content))
         self._node.with_retries(
-            lambda: self._node.client.set(key, value, ex=int(seconds), nx=not may_replace), "leave its report"
+            lambda: self._node.client.set(key, value, ex=int(seconds), nx=not may_replace), f"leave its {name}"
         )
 
     def publish(self, entries: Iterable[tuple[bytes, Buffer]]) -> None:

@@ -105,6 +105,9 @@ class RoundProtocol(Program, ABC):
         """Whether the algorithm can take its next round with these workers."""
         return True
 
+    def begin(self, bus: Bus) -> None:
+        """Called before the rendezvous. Raises UsageError, PeersError."""
+
     def record(self, shared: SharedVectors) -> None:
         """Write down what the shared vectors say about the run; called while a worker waits for peers."""
 

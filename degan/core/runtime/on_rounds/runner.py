@@ -190,6 +190,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
     # --- beginning ----------------------------------------------------------------------------
 
     def begin(self, checkpoints: list[int], saved: dict[str, Any], load: Load) -> int:
+        self._protocol.begin(self.bus)
         start = self.meeting.meet(checkpoints)
         self.meeting.attach()
         # These initial shared vectors are replaced if a checkpoint or a leader has newer ones.

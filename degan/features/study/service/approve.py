@@ -40,8 +40,7 @@ def approve(target: str, which: str | None, is_declined: bool, log: Log) -> int:
     if state.lost:
         log.show(
             f"This service runs nothing, because {state.lost}. Stop it, and restore the newest folder or ledger. Or "
-            f"else check {folder.policy}, lower its budget by what lost runs and a lost ledger have spent, decline "
-            "what must not run, and approve any experiment."
+            f"else check {folder.policy}, decline what must not run, and approve any experiment."
         )
     if which is None:
         if is_declined:

@@ -21,7 +21,7 @@ import msgspec
 
 from degan.compat import service_folder
 from degan.errors import UsageError
-from degan.features.privacy.lost_charges import lost_charges
+from degan.features.privacy.lost_charges import lost_charges, recorded_charges
 from degan.features.secure_sum.differences import Contribution
 from degan.features.secure_sum.sum_record import SumRecord
 from degan.features.study.relay.relay_queue import DROPPED_OUT, SiteState, States
@@ -98,7 +98,7 @@ class Memory:
     def check_ledger(self, log: Log) -> list[Contribution]:
         """Compare the ledger with the site's own runs, and return the seat's recorded sums. Raises UsageError."""
         state, folder = self.state, self._site.folder
-        lacking = sum(lost_charges(folder.path.glob("[0-9]*/w[0-9]*")).values())
+        lacking = sum(lost_charges(recorded_charges(folder.path.glob("[0-9]*/w[0-9]*"))).values())
         sums = SumRecord().of_seat(state.study, state.site)
         if len(sums) < state.sums or lacking > state.lacking:
             self._lose(f"the ledger {ledger_folder()} lacks charges or sums of this site's experiments")

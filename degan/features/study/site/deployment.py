@@ -19,13 +19,11 @@ from degan.core.runtime.final_model import StopRequestedError
 from degan.features.study.site.contributors_vote import served_contributors
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import provenance
+from degan.storage.runs.provenance import MARK_TTL_S
 from degan.training.protocol import Learner
 from degan.utils import service_terms
 from degan.utils.command_names import INVITED
 from peers.bus.interface import Bus
-
-# The time to live of a site's mark and of its report.
-MARK_TTL_S = 10 * 365 * 86_400
 
 
 class StudyDeployment(Deployment):

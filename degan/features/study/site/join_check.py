@@ -1,4 +1,4 @@
-"""`join --check`: whether a site could take part. The relay gets a login and a PING, and nothing else."""
+"""`join --check`: whether a site could take part. Nothing is written to the relay."""
 
 from __future__ import annotations
 

@@ -26,7 +26,6 @@ from degan.features.secure_sum.masks import BeforeMask, Keyring
 from degan.features.secure_sum.sum_guard import SumGuard
 from degan.features.secure_sum.sum_record import SumRecord
 from degan.features.study.outgoing import of_statistics
-from degan.features.study.site.deployment import MARK_TTL_S
 from degan.features.study.stats import messages as statistics
 from degan.features.study.stats.contribution import accepted_cohort, contribution_of
 from degan.features.study.stats.masked_sum import Answers, MaskedSum
@@ -36,7 +35,7 @@ from degan.settings.loading import FILE
 from degan.settings.peers_wording import degan_wording
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.privacy import MIN_SITES, Fingerprint
-from degan.storage.runs.provenance import seats_of
+from degan.storage.runs.provenance import MARK_TTL_S, seats_of
 from degan.utils import console
 from degan.utils.atomic import write_atomically
 from degan.utils.service_terms import absent_workers, approved, min_patients

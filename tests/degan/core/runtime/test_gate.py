@@ -85,6 +85,7 @@ WRITES = {
     "claim": lambda gate: gate.claim(LEASE, 1.0, is_dead),
     "renew": lambda gate: gate.renew(LEASE, 1.0),
     "mark_finished": lambda gate: gate.mark_finished(b"note", 1.0),
+    "leave_mark": lambda gate: gate.leave_mark("charges", b"note", 1.0),
 }
 
 
