@@ -33,7 +33,7 @@ MUTANTS = (
     Mutant(
         "a replaced seat only gets a new password",
         "degan/features/study/organiser/study_folder.py",
-        ' or any(rule.startswith("#") and rule not in users[user] for rule in rules)',
+        " | _void_logins(client.acl_list(), users).keys()",
         "",
         RELAY + "test_a_site_whose_seat_goes_to_another_is_out_for_good_and_the_others_stay_connected",
     ),

@@ -219,9 +219,9 @@ class RealStudy(Study):
     def _organisers_bus(self):
         self.lives += 1
         settings, secrets = self.settings, self.folder / f"secrets{self.lives}"
-        worker = study_folder.write_reader_secrets(self.file, settings, secrets)
+        study_folder.write_reader_secrets(self.file, secrets)
         security = {"folder": str(secrets), "study": settings.security.study, "inputs": settings.security.inputs}
-        return self.bus(config.changed(settings, security=security), worker)
+        return self.bus(config.changed(settings, security=security), 0)
 
     def close(self) -> None:
         os.killpg(self._relay.pid, signal.SIGKILL)

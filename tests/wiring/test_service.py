@@ -115,6 +115,8 @@ def study(root, tmp_path, monkeypatch):
     monkeypatch.setattr(relay_queue, "make_client", lambda url, access: client())
     monkeypatch.setattr(relay_queue, "PRESENCE_TTL_S", 3600.0)
     monkeypatch.setattr(study_folder, "update_relay_users", lambda *given: None)
+    monkeypatch.setattr(study_folder, "has_rules", lambda *given: True)
+    monkeypatch.setattr(relay_queue.RelayQueue, "rules", lambda relay: "")
     monkeypatch.setattr(organiser, "SAVE_TIMEOUT_S", 0.0)
     with contextlib.ExitStack() as stack:
         yield Study(stack, root)

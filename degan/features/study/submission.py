@@ -32,7 +32,7 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     Attributes:
         study: the study's identity.
         name: the name of its run, which prefixes its keys at the relay.
-        kind: a key of `degan.features.study.kinds.KINDS`.
+        kind: one of `degan.features.study.kinds.KINDS`.
         batch: the number of the first experiment of the same `degan submit`.
         point: its grid point, as `a.b=c`.
         overrides: the other overrides that the organiser gave.
@@ -85,6 +85,7 @@ class QueueIndex(msgspec.Struct, frozen=True):
         resumed: those whose stop it has lifted.
         wanted: by experiment, when the organiser last asked for its results.
         replaced: the digests of the experiments that have lost their number to another.
+        withdrawn: the void invitations, as `SEAT:DIGEST` of their passwords. None is ever removed.
     """
 
     study: str
@@ -94,6 +95,7 @@ class QueueIndex(msgspec.Struct, frozen=True):
     resumed: tuple[int, ...] = ()
     wanted: dict[int, float] = {}
     replaced: tuple[str, ...] = ()
+    withdrawn: frozenset[str] = frozenset()
 
     def is_resumed(self, number: int) -> bool:
         return number in self.resumed and number not in self.stopped

@@ -25,7 +25,7 @@ MAX_SKIPPED = 1000
 
 def catch_up(queue: QueueFolder, relay: RelayQueue, study: str, states: States, log: Log) -> QueueIndex:
     """Update the folder, and return its index. Raises as `QueueFolder`, and redis.RedisError."""
-    before = queue.index() or QueueIndex(study)
+    before = queue.index(study)
     own = {one.number: one for one in queue.submissions()}
     copies = list(_signed_copies(relay, queue.public_key(), study))
     indices = [before, *(index for index, _ in copies)]
@@ -63,6 +63,7 @@ def catch_up(queue: QueueFolder, relay: RelayQueue, study: str, states: States, 
         stopped=tuple(sorted(number for number, one in own.items() if one.digest in stopped)),
         resumed=(*newest.resumed, *sorted(lifted.difference(newest.resumed))),
         replaced=tuple(sorted(replaced)),
+        withdrawn=before.withdrawn.union(*(index.withdrawn for index in indices)),
     )
     if taken or after != before:
         for submission in taken.values():
@@ -72,7 +73,7 @@ def catch_up(queue: QueueFolder, relay: RelayQueue, study: str, states: States, 
         log.warn(f"warning: the study's folder was out of date; it now has experiment {number_ranges(sorted(taken))}")
     if lost := [number for number in range(before.last + 1, last + 1) if number not in own]:
         log.warn(f"warning: the sites know experiment {number_ranges(lost)}, but none has sent its request so far")
-    return queue.index() or after
+    return queue.index(study)
 
 
 def _stops(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
@@ -17,9 +18,9 @@ from degan.features.study import invitation
 from degan.features.study.kinds import TRAIN
 from degan.features.study.organiser import drafts, study_folder
 from degan.features.study.organiser.catch_up import catch_up
-from degan.features.study.organiser.queue_folder import SIGNING_KEY, QueueFolder
-from degan.features.study.organiser.study_folder import ExperimentInputs, folder_errors
-from degan.features.study.relay.relay_queue import BY_ORGANISER, DROPPED_OUT, RelayQueue, SiteState, States
+from degan.features.study.organiser.queue_folder import QueueFolder
+from degan.features.study.organiser.study_folder import PASSWORDS, ExperimentInputs, folder_errors
+from degan.features.study.relay.relay_queue import BY_ORGANISER, DROPPED_OUT, WITHDRAWN, RelayQueue, SiteState, States
 from degan.features.study.reports.comparison import number_ranges
 from degan.features.study.service import run_keys, schedule
 from degan.features.study.study_code import StudyCode
@@ -152,7 +153,7 @@ def submit(
         raise UsageError(
             f"--grid: expected at most {MAX_GRID_POINTS:,} experiments, found {len(points):,}; list fewer values"
         )
-    study = _Study(file)
+    study = Organiser(file)
     varied = [*overrides, *dict.fromkeys(setting for point in points for setting in point.settings)]
     custom = study_folder.attach(file, code, script_words, log, varied) if code else study.code
     planned = drafts.make_drafts(file, study.settings, custom, overrides, points, kind, log)
@@ -197,7 +198,7 @@ def _resume(file: str, number: int) -> None:
 
 def stopped_model(file: str, submitted: Submission) -> tuple[int, int, str] | None:
     """The step, worker and incarnation of the newest model that a site offers of a stopped training."""
-    with _Study(file).connected() as relay:
+    with Organiser(file).connected() as relay:
         return max(run_keys.stopped_models(relay, submitted), default=None)
 
 
@@ -207,12 +208,12 @@ def request_results(file: str, numbers: Collection[int]) -> None:
 
 
 def _change_index(file: str, changes: Callable[[QueueIndex], dict[str, object]]) -> None:
-    study = _Study(file)
+    study = Organiser(file)
     with study.queue.locked(), study.connected() as relay:
         index = study.catch_up(relay, Log())
         with folder_errors(study.folder):
             study.queue.commit(msgspec.structs.replace(index, **changes(index)))
-        study.publish(relay)
+        study.publish(relay, Log())
 
 
 # --- reading --------------------------------------------------------------------------------------------
@@ -229,7 +230,7 @@ def submissions(file: str) -> list[Submission]:
 
 def has_queue(file: str) -> bool:
     """Whether this is a study with submitted experiments, which a restored folder may lack. Raises UsageError."""
-    if not submissions(file) and Path(file).is_file() and (study_folder.folder_of(file, None) / SIGNING_KEY).exists():
+    if not submissions(file) and Path(file).is_file() and (study_folder.folder_of(file, None) / PASSWORDS).exists():
         overview(file)
     return bool(submissions(file))
 
@@ -264,7 +265,7 @@ def settings_of(file: str, number: int) -> Experiment:
     digest = invitation.inputs_digest(inputs.code, inputs.weights, values["data"]["batch_size"])
     overrides = [f"security.study={submitted.study}", f"security.inputs={json.dumps(digest)}"]
     overrides += ["run.baseline=true"] if values["run"].get("share_verdict") else []
-    study = _Study(file)
+    study = Organiser(file)
     if submitted.weights:
         overrides.append(f"init_from={json.dumps(str(study.queue.file(submitted.weights).absolute()))}")
     return drafts.load(submitted, inputs.code, study.relay_url, overrides)
@@ -272,17 +273,17 @@ def settings_of(file: str, number: int) -> Experiment:
 
 def overview(file: str) -> Overview:
     """The state of each experiment. It also restores what the relay or the folder has lost. Raises UsageError."""
-    study = _Study(file)
+    study = Organiser(file)
     online: dict[str, str] = {}
     why = ""
     try:
         with study.connected() as relay:
             with folder_errors(study.folder):
-                is_outdated = relay.index() != study.queue.signed_index() or relay.copies()
-            if is_outdated:
+                is_outdated = relay.index() != study.queue.signed_index() or relay.copy_keys()
+            if is_outdated or not study_folder.has_rules(study.folder, relay.rules()):
                 with study.queue.locked():
-                    if study.catch_up(relay, Log()).last:
-                        study.publish(relay)
+                    study.catch_up(relay, Log())
+                    study.publish(relay, Log())
             online = study.read_sites(relay)
     except UsageError as error:
         why = str(error)
@@ -291,13 +292,12 @@ def overview(file: str) -> Overview:
     states = schedule.about(submitted, study.states)
     with folder_errors(study.folder):
         index = study.queue.index()
-    stopped = index.stopped if index else ()
     for of_seat in states.values():
         # A site resumes once it reads the index. One of an earlier release has no serial, and needs its operator.
         for number, site in of_seat.items():
-            if index and index.is_resumed(number) and site.reason == BY_ORGANISER and site.serial:
+            if index.is_resumed(number) and site.reason == BY_ORGANISER and site.serial:
                 of_seat[number] = SiteState("accepted", has_begun=site.has_begun)
-    experiments = [progress(one, states, online, one.number in stopped, time.time()) for one in submitted]
+    experiments = [progress(one, states, online, one.number in index.stopped, time.time()) for one in submitted]
     plan = schedule.plan(submitted, states, online)
     for place, one in enumerate(experiments):
         if not one.is_over:
@@ -362,16 +362,16 @@ def progress(
 # --- the relay ------------------------------------------------------------------------------------------
 
 
-class _Study:
+class Organiser:
     """A study's file, folder and relay. Raises UsageError: the folder is missing or damaged."""
 
-    def __init__(self, file: str):
-        self._file = file
-        self.folder = study_folder.folder_of(file, None)
+    def __init__(self, file: str, out: str | None = None, code: StudyCode | None = None):
+        self.file = file
+        self.folder = study_folder.folder_of(file, out)
         self.queue = QueueFolder(self.folder)
-        self.code = study_folder.inputs_of(self.folder, file).code
+        self.code = code or study_folder.inputs_of(self.folder, file).code
         self.settings = study_folder.load(file, self.code)
-        study_folder.read_passwords(self.folder, file)
+        self.passwords()
         self.relay_url = drafts.relay_of(self.settings)
         # The sites' last known states.
         self.states: dict[str, dict[int, SiteState]] = {}
@@ -379,17 +379,20 @@ class _Study:
             content = self.queue.states_file.read_bytes()
             self.states = msgspec.json.decode(content, type=dict[str, dict[int, SiteState]])
 
+    def passwords(self) -> dict[str, str]:
+        return study_folder.read_passwords(self.folder, self.file)
+
     @contextlib.contextmanager
     def connected(self) -> Iterator[RelayQueue]:
         """Yield a connection to the relay's queue. Raises UsageError: the relay does not answer."""
         with folder_errors(self.folder):
-            relay = RelayQueue(self.relay_url, *study_folder.organiser_login(self._file))
+            relay = RelayQueue(self.relay_url, *study_folder.organiser_login(self.file, str(self.folder)))
         try:
             try:
                 relay.index()
             except redis.exceptions.NoPermissionError:
                 # The relay's users date from a degan without a queue.
-                self._update_users(Log())
+                self._update_users(relay, Log())
             yield relay
         except redis.RedisError as error:
             with degan_wording(is_leader=True):
@@ -399,7 +402,8 @@ class _Study:
 
     def read_sites(self, relay: RelayQueue) -> dict[str, str]:
         """Update `states`, and return the services that are online. Raises UsageError."""
-        seats = {*seats_of(self.settings), *(seat for one in submissions(self._file) for seat in one.seats)}
+        with folder_errors(self.folder):
+            seats = {*seats_of(self.settings), *(seat for one in self.queue.submissions() for seat in one.seats)}
         online, newest = relay.sites(sorted(seats))
         if self.states | newest != self.states:
             self.states |= newest
@@ -410,22 +414,24 @@ class _Study:
     def catch_up(self, relay: RelayQueue, log: Log) -> QueueIndex:
         """The folder's index, after adding what the relay and the sites know. Hold the lock. Raises UsageError."""
         self.read_sites(relay)
-        identity = study_folder.identity_of(self.folder)
+        acl, invited = relay.rules(), self.passwords()
+        # After a change of the run key, a restored folder can read nothing else.
+        study_folder.note_withdrawals(self.folder, {*re.findall(rf"~{WITHDRAWN}(\S+)", acl)})
         with folder_errors(self.folder):
-            return catch_up(self.queue, relay, identity, self.states, log)
+            index = catch_up(self.queue, relay, study_folder.identity_of(self.folder), self.states, log)
+        if invited != (passwords := self.passwords()) or not study_folder.has_rules(self.folder, acl):
+            known = {*invited, *re.findall(r"user site-(\S+)", acl)}
+            seats = ", ".join(sorted(known - passwords.keys())) or "no seat"
+            log.warn(
+                "warning: the relay's users differed from the study's folder, as after a restore of either, and are "
+                f"replaced; locked out until a new invitation: {seats}"
+            )
+        return index
 
-    def publish(self, relay: RelayQueue, log: Log | None = None) -> None:
+    def publish(self, relay: RelayQueue, log: Log) -> None:
         """Bring the relay's users and queue up to date with the folder. Raises UsageError."""
-        retry_hint = f"the change is saved, and degan status {self._file} sends it"
-        try:
-            self._update_users(log or Log())
-        except UsageError as error:
-            raise UsageError(f"{error}; {retry_hint}") from None
         with folder_errors(self.folder):
-            index = self.queue.index()
-            signed_index = self.queue.signed_index()
-            submitted = self.queue.submissions()
-            assert index is not None and signed_index is not None, "an experiment has been submitted"
+            index, submitted = self.queue.index(), self.queue.submissions()
             current = [one for one in submitted if one.expires > time.time() and one.number not in index.stopped]
             # A restored folder needs the code of all experiments, and may lack the initial weights of some.
             digests = {one.code for one in submitted}
@@ -433,14 +439,16 @@ class _Study:
             files = [path for path in map(self.queue.file, sorted(digests)) if path.is_file()]
             signed = {one.number: self.queue.signed(one.number) for one in submitted}
             try:
-                relay.publish(signed_index, signed, files)
+                self._update_users(relay, log)
+                if signed_index := self.queue.signed_index():
+                    relay.publish(signed_index, signed, files)
             except redis.RedisError as error:
-                raise UsageError(f"the relay did not accept the queue: {relay.explain(error)}; {retry_hint}") from None
+                fix = f"the change is saved, and degan status {self.file} sends it"
+                raise UsageError(f"the relay did not accept the queue: {relay.explain(error)}; {fix}") from None
 
-    def _update_users(self, log: Log) -> None:
-        passwords = study_folder.read_passwords(self.folder, self._file)
-        users = study_folder.save(self.settings, self.folder, passwords, log)
-        study_folder.update_relay_users(self.settings, self.folder, passwords, users)
+    def _update_users(self, relay: RelayQueue, log: Log) -> None:
+        users = study_folder.save(self.settings, self.folder, self.passwords(), log)
+        study_folder.update_relay_users(relay.client, users)
 
 
 def _wait_until_saved(relay: RelayQueue, log: Log) -> None:

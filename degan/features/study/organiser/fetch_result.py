@@ -157,7 +157,6 @@ def _warn(line: str) -> None:
 def _run(argv: list[str]) -> int:
     parser = console.Parser(prog="python -m degan.features.study.organiser.fetch_result")
     parser.add_argument("run", type=Path)
-    parser.add_argument("worker", type=int)
     parser.add_argument("--set", action="append", default=[])
     parser.add_argument("--code")
     parser.add_argument("--stopped", nargs=3, metavar=("STEP", "WORKER", "INCARNATION"))
@@ -165,8 +164,7 @@ def _run(argv: list[str]) -> int:
     user_code.use(args.code)
     settings = degan.settings.load(args.run, args.set, code=args.code)
     try:
-        # The worker is the seat whose credentials are in `security.folder`.
-        with contextlib.closing(connect.open_briefly(settings, args.worker, outgoing=outgoing_of(settings))) as bus:
+        with contextlib.closing(connect.open_briefly(settings, 0, outgoing=outgoing_of(settings))) as bus:
             if args.stopped:
                 step, worker, incarnation = args.stopped
                 fetch_stopped(bus, settings, args.run, int(step), int(worker), incarnation)

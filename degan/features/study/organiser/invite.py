@@ -11,26 +11,9 @@ import degan.settings
 from degan.errors import UsageError
 from degan.features.study import study_code
 from degan.features.study.invitation import MAX_BYTES, Invitation, check_weights_complete, weights_sha256
-from degan.features.study.organiser import commands as organiser
-from degan.features.study.organiser.queue_folder import QueueFolder
-from degan.features.study.organiser.study_folder import (
-    IDENTITY,
-    MARKS_ENTRY,
-    ORGANISER_ENTRY,
-    PASSWORDS,
-    VALIDITY_DAYS,
-    attach,
-    folder_errors,
-    folder_of,
-    inputs_of,
-    load,
-    load_authority,
-    read_passwords,
-    save,
-    store_inputs,
-    update_relay_users,
-    warn_if_one_dataset,
-)
+from degan.features.study.organiser import study_folder
+from degan.features.study.organiser.commands import Organiser
+from degan.features.study.organiser.study_folder import IDENTITY, MARKS_ENTRY, ORGANISER_ENTRY, VALIDITY_DAYS
 from degan.features.study.relay import server as relay
 from degan.settings import Experiment, code_option, yaml_text
 from degan.settings.across_sites import check_model_given
@@ -74,48 +57,35 @@ def invite(
         raise UsageError(f"{code_option.to_args(code)[0]}: --withdraw writes no invitation; leave it out")
     if not is_withdrawn and not 1 <= days <= VALIDITY_DAYS:
         raise UsageError(f"--days {days}: expected 1 to {VALIDITY_DAYS}")
-    folder = folder_of(file, study)
     if not is_withdrawn:
-        relay.wait_for_start(file, folder, log)
-    with QueueFolder(folder).locked() if (folder / PASSWORDS).is_file() else contextlib.nullcontext():
+        relay.wait_for_start(file, study_folder.folder_of(file, study), log)
+    organiser = Organiser(file, study, study_folder.attach(file, code, script_words, log) if code else None)
+    with organiser.queue.locked():
+        # A restored folder may still have a withdrawn password. `_send` reports a relay that does not answer.
+        with contextlib.suppress(UsageError), organiser.connected() as queue:
+            organiser.catch_up(queue, log)
         if is_withdrawn:
-            _withdraw(file, site, folder, log, has_new_key)
+            _withdraw(organiser, site, log, has_new_key)
         else:
-            _write_invitation(file, site, out, folder, days, log, has_new_key, code, script_words)
-    if has_new_key and study is None and organiser.submissions(file):
-        # This encrypts the relay's queue with the new key.
-        organiser.overview(file)
+            _write_invitation(organiser, site, Path(out or f"{site}.invite"), days, log, has_new_key)
     return 0
 
 
-def _write_invitation(
-    file: str,
-    site: str,
-    out: str | None,
-    folder: Path,
-    days: int,
-    log: Log,
-    has_new_key: bool,
-    code: str | None,
-    script_words: Sequence[str],
-) -> None:
-    custom = attach(file, code, script_words, log) if code else inputs_of(folder, file).code
-    experiment = load(file, custom)
+def _write_invitation(organiser: Organiser, site: str, path: Path, days: int, log: Log, has_new_key: bool) -> None:
+    experiment, custom, folder = organiser.settings, organiser.code, organiser.folder
     check_model_given(experiment)
     if experiment.init_from:
         check_weights_complete(experiment.init_from)
     weights = weights_sha256(experiment.init_from) if experiment.init_from else ""
     worker = _seat_number(experiment, site)
-    passwords = read_passwords(folder, file)
-    if has_new_key:
-        passwords = _without_sites(passwords)
+    passwords = _without_sites(organiser.passwords()) if has_new_key else organiser.passwords()
     password = passwords.setdefault(seats_of(experiment)[worker], new_password())
 
-    with folder_errors(folder):
+    with study_folder.folder_errors(folder):
         run_key = secrets.token_hex(32) if has_new_key else (folder / RUN_KEY).read_text()
-        authority = load_authority(folder, days)
+        authority = study_folder.load_authority(folder, days)
         identity = (folder / IDENTITY).read_text().strip() if (folder / IDENTITY).exists() else ""
-        organiser_key = QueueFolder(folder).public_key()
+        organiser_key = organiser.queue.public_key()
     certificate, key = authority.issue(user_of(worker), hosts=[])
     invitation = Invitation(
         study=experiment.name,
@@ -142,19 +112,18 @@ def _write_invitation(
         raise UsageError(
             f"{option}: too large for an invitation; keep data and weights out of the code, or set project.exclude"
         )
-    path = Path(out or f"{site}.invite")
     try:
         write_atomically(path, invitation.text(), mode=PRIVATE, may_replace=False)
     except OSError as error:
         raise UsageError(f"{path}: {error.strerror or error}; choose another --out") from None
 
-    warn_if_one_dataset(experiment, log)
-    store_inputs(folder, experiment.name, custom, weights, log)
-    users = save(experiment, folder, passwords, log, is_withdrawal=has_new_key)
+    study_folder.warn_if_one_dataset(experiment, log)
+    study_folder.store_inputs(folder, experiment.name, custom, weights, log)
+    study_folder.save(experiment, folder, passwords, log, is_withdrawal=has_new_key)
     if has_new_key:
         _save_key(folder, run_key, log)
     try:
-        update_relay_users(experiment, folder, passwords, users)
+        _send(organiser, log)
     except UsageError as error:
         log.log(str(error))
     log.log(f"{path} lets {site} in until {authority.until:%Y-%m-%d}. It is a secret: send it over a secure channel.")
@@ -168,24 +137,23 @@ def _write_invitation(
     log.log(f"or, for all experiments that you submit: degan serve {path.name} --root THEIR-DATA")
 
 
-def _withdraw(file: str, site: str, folder: Path, log: Log, has_new_key: bool) -> None:
+def _withdraw(organiser: Organiser, site: str, log: Log, has_new_key: bool) -> None:
     """Lock a site out: its connections close at once, and it counts as absent once its lease has expired.
 
     Raises:
         UsageError: there is no such site, or the relay does not answer.
     """
-    experiment = load(file, inputs_of(folder, file).code)
-    passwords = read_passwords(folder, file)
+    experiment, folder, passwords = organiser.settings, organiser.folder, organiser.passwords()
     # A site that has been removed from the seats is still known by its password.
     is_known = site in passwords and site not in (ORGANISER_ENTRY, MARKS_ENTRY)
     passwords.pop(site if is_known else seats_of(experiment)[_seat_number(experiment, site)], None)
     if has_new_key:
         passwords = _without_sites(passwords)
 
-    users = save(experiment, folder, passwords, log, is_withdrawal=True)
+    study_folder.save(experiment, folder, passwords, log, is_withdrawal=True)
     if has_new_key:
         _save_key(folder, secrets.token_hex(32), log)
-    update_relay_users(experiment, folder, passwords, users)
+    _send(organiser, log)
     if has_new_key:
         log.log(f"{site} is locked out, and its key decrypts nothing that is sent from now on")
     else:
@@ -197,12 +165,20 @@ def _withdraw(file: str, site: str, folder: Path, log: Log, has_new_key: bool) -
         )
 
 
+def _send(organiser: Organiser, log: Log) -> None:
+    try:
+        with organiser.connected() as queue:
+            organiser.publish(queue, log)
+    except UsageError as error:
+        raise UsageError(f"{error}; the change applies once the relay runs, and you run degan status") from None
+
+
 def _without_sites(passwords: dict[str, str]) -> dict[str, str]:
     return {name: password for name, password in passwords.items() if name in (ORGANISER_ENTRY, MARKS_ENTRY)}
 
 
 def _save_key(folder: Path, run_key: str, log: Log) -> None:
-    with folder_errors(folder):
+    with study_folder.folder_errors(folder):
         write_atomically(folder / RUN_KEY, run_key, mode=PRIVATE)
     log.log("the run key is new, and all earlier invitations are void: invite the sites again, which keep their work")
 

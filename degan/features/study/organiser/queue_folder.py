@@ -70,13 +70,14 @@ class QueueFolder:
         path = self._home / "index"
         return path.read_bytes() if path.exists() else None
 
-    def index(self) -> QueueIndex | None:
+    def index(self, study: str = "") -> QueueIndex:
+        """The stored index, or else an empty one of this study."""
         signed = self.signed_index()
-        return None if signed is None else decode_unverified(signed, QueueIndex)
+        return QueueIndex(study) if signed is None else decode_unverified(signed, QueueIndex)
 
-    def commit(self, index: QueueIndex) -> None:
-        """Store the index with a later serial. That follows the clock, so it also grows after a restore."""
-        serial = max(index.serial + 1, int(1000 * time.time()))
+    def commit(self, index: QueueIndex, is_current: bool = True) -> None:
+        """Store the index with a later serial. That of a current one follows the clock, so it grows after a restore."""
+        serial = max(index.serial + 1, int(1000 * time.time()) if is_current else 0)
         self._home.mkdir(exist_ok=True)
         signed = sign(msgspec.structs.replace(index, serial=serial), self.signing_key())
         write_atomically(self._home / "index", signed)
@@ -85,10 +86,7 @@ class QueueFolder:
         return (self._home / str(number)).read_bytes()
 
     def submissions(self) -> list[Submission]:
-        index = self.index()
-        numbers = (
-            [number for number in range(1, index.last + 1) if (self._home / str(number)).exists()] if index else []
-        )
+        numbers = [number for number in range(1, self.index().last + 1) if (self._home / str(number)).exists()]
         return [decode_unverified(self.signed(number), Submission) for number in numbers]
 
     def add(self, submission: Submission) -> None:

@@ -65,7 +65,7 @@ def _write_joined(file: str, settings: Experiment, folder: Path, log: Log) -> in
     _check_folder(folder, settings)
     (snapshot,) = remote.looks(file)
     inputs = study_folder.inputs_of(study_folder.folder_of(file, None), file)
-    fetch = functools.partial(_fetch_model, file, settings, inputs.code, folder)
+    fetch = functools.partial(_fetch_model, file, inputs.code, folder)
     return update(folder, settings, study_folder.digests(inputs), _require_reachable(snapshot), fetch, log)
 
 
@@ -141,7 +141,7 @@ def _write_submitted(
     snapshot = _require_reachable(experiments.snapshot(file, progress, settings))
     if experiments.is_of_another_request(folder, progress.submission):
         log.log(f"another experiment has had the number {number}; its results are in {earlier.archive_all(folder)}")
-    fetch = functools.partial(_fetch_model, file, settings, inputs.code, folder) if may_fetch else lambda: None
+    fetch = functools.partial(_fetch_model, file, inputs.code, folder) if may_fetch else lambda: None
     code = update(folder, settings, study_folder.digests(inputs), snapshot, fetch, log, is_brief)
     write_atomically(folder / experiments.REQUEST, progress.submission.digest)
     if progress.state == "stopped" and experiments.has_begun(progress):
@@ -156,7 +156,7 @@ def _fetch_stopped(
     run = folder / provenance.STOPPED
     offer = organiser.stopped_model(file, submitted)
     if offer and offer[0] not in [int(model.name) for model in earlier.models_in(run)]:
-        _fetch_model(file, settings, code, folder, ["--stopped", *map(str, offer)])
+        _fetch_model(file, code, folder, ["--stopped", *map(str, offer)])
     if models := earlier.models_in(run):
         log.show(f"model at the stop: {models[-1]}; degan export {run} and similar commands use it")
     elif provenance.has_one_model(settings) and not settings.has_epsilon and settings.bus.keep_result_h:
@@ -270,13 +270,11 @@ def _why_no_model(settings: Experiment) -> str:
     return "in this mode the sites leave none at the relay"
 
 
-def _fetch_model(
-    file: str, settings: Experiment, code: StudyCode | None, folder: Path, more: Sequence[str] = ()
-) -> None:
+def _fetch_model(file: str, code: StudyCode | None, folder: Path, more: Sequence[str] = ()) -> None:
     """Fetch the model in a subprocess, which prints the cause if it fails."""
     with tempfile.TemporaryDirectory(prefix="degan-") as secrets:
-        worker = study_folder.write_reader_secrets(file, settings, Path(secrets))
-        words = [str(folder), str(worker), "--set", f"security.folder={secrets}", *more]
+        study_folder.write_reader_secrets(file, Path(secrets))
+        words = [str(folder), "--set", f"security.folder={secrets}", *more]
         if code is not None:
             words += ["--code", code.unpack(folder, "code")]
         processes.start(

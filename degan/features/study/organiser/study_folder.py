@@ -8,6 +8,7 @@
 | code.json, weights.sha256 | the code and the digest of the initial weights, as in the newest invitation |
 | inputs.json | the same for each `name` under which sites were invited |
 | organiser.key, queue/ | the submitted experiments; see `degan.features.study.organiser.queue_folder` |
+| rules | the digest of the relay's ACL, which names it in a rule |
 | identity | distinguishes this study from another of the same name; older studies have none |
 
 The relay has no run key, so the owner of its machine sees only key names, sizes and times.
@@ -28,7 +29,6 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import redis
 
 import degan.settings
 from degan.errors import UsageError
@@ -38,10 +38,9 @@ from degan.features.study.records.sites import INITIAL_WEIGHTS
 from degan.features.study.relay import finish_marks, relay_queue
 from degan.features.study.study_code import StudyCode
 from degan.settings import Experiment, code_option, project, script
-from degan.settings.peers_wording import degan_wording
 from degan.settings.redis_urls import parse
 from degan.settings.security import CA, CERTIFICATE, KEY, PASSWORD, RUN_KEY, USER, user_of
-from degan.storage.runs.provenance import seats_of
+from degan.storage.runs.provenance import digest_of, seats_of
 from degan.utils import text_files
 from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.logs import Log
@@ -49,12 +48,10 @@ from launch.hosts import nodes
 from launch.hosts.certificates import LOCAL_NAMES, Authority, is_local, matches_host
 from launch.hosts.nodes import CA_KEY, NodeAddress, new_password
 from launch.local import servers
-from peers.bus.redis.client import disconnect, make_client
-from peers.bus.redis.diagnosis import diagnose
 from peers.bus.redis.tls import Access
 from peers.errors import SetupError
 
-PASSWORDS, RELAY, IDENTITY = "passwords.json", "relay", "identity"
+PASSWORDS, RELAY, IDENTITY, RULES = "passwords.json", "relay", "identity", "rules"
 CODE, WEIGHTS, INPUTS = "code.json", "weights.sha256", "inputs.json"
 ORGANISER_USER = "keeper"
 # The keys in passwords.json for the organiser and for `degan.features.study.relay.finish_marks`. No seat can have these
@@ -62,7 +59,8 @@ ORGANISER_USER = "keeper"
 ORGANISER_ENTRY, MARKS_ENTRY = "(keeper)", "(marks)"
 # The validity of the CA and of the relay's certificate; invitations expire earlier.
 VALIDITY_DAYS = 3650
-NO_SITE_INVITED = "no site is invited, and this command reads the relay with a site's login; invite one"
+# See `degan.features.privacy.lost_charges`.
+CHARGES_RULE = "%R~degan:*:charges:finished"
 
 
 def folder_of(file: str, out: str | None) -> Path:
@@ -267,61 +265,26 @@ def folder_errors(folder: Path) -> Iterator[None]:
 
 
 def logins(file: str, experiment: Experiment) -> list[tuple[Access, bytes]]:
-    """The credentials and the run key of each invited site; empty if no study's folder is next to the file.
+    """The `organiser_login`; empty if no study's folder is next to the file."""
+    return [organiser_login(file)] if (folder_of(file, None) / PASSWORDS).is_file() else []
 
-    For a submitted experiment, the organiser's own login is the only one.
 
-    Raises:
-        UsageError: the folder is damaged, or no site is invited.
-    """
-    folder = folder_of(file, None)
-    if not (folder / PASSWORDS).is_file():
-        return []
-    if _is_submitted(folder, experiment):
-        return [organiser_login(file)]
-    passwords = read_passwords(folder, file)
+def organiser_login(file: str, out: str | None = None) -> tuple[Access, bytes]:
+    """The organiser's credentials, and the run key. Raises UsageError."""
+    folder = folder_of(file, out)
+    access = _access(folder, ORGANISER_USER, read_passwords(folder, file)[ORGANISER_ENTRY])
     with folder_errors(folder):
-        run_key = bytes.fromhex((folder / RUN_KEY).read_text())
-    if passwords.keys().isdisjoint(seats_of(experiment)):
-        raise UsageError(NO_SITE_INVITED)
-    seats = enumerate(seats_of(experiment))
-    return [(_access(folder, user_of(worker), passwords[site]), run_key) for worker, site in seats if site in passwords]
+        return access, bytes.fromhex((folder / RUN_KEY).read_text())
 
 
-def organiser_login(file: str) -> tuple[Access, bytes]:
-    """The organiser's own credentials, and the run key. Raises UsageError."""
+def write_reader_secrets(file: str, target: Path) -> None:
+    """Write a `security.folder` with which the organiser reads the relay as a worker. Raises UsageError."""
     folder = folder_of(file, None)
-    passwords = read_passwords(folder, file)
-    with folder_errors(folder):
-        return _access(folder, ORGANISER_USER, passwords[ORGANISER_ENTRY]), bytes.fromhex(
-            (folder / RUN_KEY).read_text()
-        )
-
-
-def _is_submitted(folder: Path, experiment: Experiment) -> bool:
-    with folder_errors(folder):
-        return any(one.name == experiment.name for one in QueueFolder(folder).submissions())
-
-
-def write_reader_secrets(file: str, experiment: Experiment, target: Path) -> int:
-    """Write a `security.folder` with which the organiser reads the relay as a worker; returns that worker's number.
-
-    Raises:
-        UsageError: no site is invited, or the study's folder is damaged.
-    """
-    folder = folder_of(file, None)
-    passwords = read_passwords(folder, file)
+    password = read_passwords(folder, file)[ORGANISER_ENTRY]
     with folder_errors(folder):
         paths = folder / CA, folder / RUN_KEY, folder / RELAY / CERTIFICATE, folder / RELAY / KEY
         files = {path.name: path.read_bytes() for path in paths}
-    if _is_submitted(folder, experiment):
-        nodes.write_secrets(target, {**files, USER: ORGANISER_USER, PASSWORD: passwords[ORGANISER_ENTRY]})
-        return 0
-    for worker, site in enumerate(seats_of(experiment)):
-        if site in passwords:
-            nodes.write_secrets(target, {**files, PASSWORD: passwords[site]})
-            return worker
-    raise UsageError(NO_SITE_INVITED)
+    nodes.write_secrets(target, {**files, USER: ORGANISER_USER, PASSWORD: password})
 
 
 def _access(folder: Path, user: str, password: str) -> Access:
@@ -337,8 +300,7 @@ def save(
     """Bring the folder up to date with the experiment's address and seats; returns the rules of each user.
 
     Args:
-        passwords: the passwords by site. Entries of sites without a seat are removed, so that their invitations stay
-            void.
+        passwords: the passwords by site. Those that it lacks, and those of sites without a seat, are withdrawn.
         is_withdrawal: whether the user has asked to lock sites out.
     """
     addresses = nodes.nodes_of(experiment)
@@ -347,36 +309,36 @@ def save(
         del passwords[site]
         log.log(f"{site} has no seat any more; its invitation is void")
     passwords.setdefault(MARKS_ENTRY, new_password())
-
-    lines = nodes.users(experiment.name, addresses, addresses[0].place, [passwords.get(site, "") for site in sites])
-    users = {user: rules for _, user, *rules in map(str.split, lines.splitlines())}
-    others = sorted(_inputs_by_name(folder).keys() - {experiment.name})
-    for worker, site in enumerate(sites):
-        # The sites keep their access to other experiments on this relay.
-        users[user_of(worker)] += [rule for name in others for rule in nodes.key_rules(name, worker)]
-        if site not in passwords:
-            del users[user_of(worker)]
+    before = read_passwords(folder, "")
+    withdrawn = note_withdrawals(folder, {_invitation_id(*one) for one in before.items() - passwords.items()})
+    witnesses = [f"%R~{relay_queue.WITHDRAWN}{one}" for one in sorted(withdrawn)]
     with folder_errors(folder):
         submissions = QueueFolder(folder).submissions()
-    for site in filter(passwords.__contains__, sites):
-        rules = relay_queue.site_rules(site, submissions)
-        users[relay_queue.user_of(site)] = ["on", "resetpass", _password_rule(passwords[site]), *rules]
-    if others and not is_withdrawal and (locked_out := _locked_out_sites(folder, users)):
+
+    def user_with(entry: str, *rules: str) -> list[str]:
+        return ["on", "resetpass", _password_rule(passwords[entry]), "resetkeys", "resetchannels", "-@all", *rules]
+
+    commands = [f"+{command}" for command in (*nodes.COMMANDS, "select", "keys")]
+    users = {
+        "default": ["off", "resetpass", "resetkeys", "resetchannels", "-@all"],
+        ORGANISER_USER: user_with(ORGANISER_ENTRY, "allkeys", *commands, "+acl", "+client"),
+        finish_marks.USER: user_with(MARKS_ENTRY, *finish_marks.ACL_RULES, *witnesses),
+    }
+    others = sorted(_inputs_by_name(folder).keys() - {experiment.name})
+    for worker, site in enumerate(sites):
+        if site in passwords:
+            joined = [rule for name in (experiment.name, *others) for rule in nodes.key_rules(name, worker)]
+            served = relay_queue.site_rules(site, submissions)
+            users[user_of(worker)] = user_with(site, *commands, *joined, CHARGES_RULE)
+            users[relay_queue.user_of(site)] = user_with(site, *commands, *served, CHARGES_RULE, *witnesses)
+    if others and not is_withdrawal and (locked_out := _locked_out_sites(folder, before, users)):
         log.warn(
             f"warning: {experiment.name} shares its relay with {', '.join(others)}, and has different seats; this "
             f"locks {locked_out} out of the other experiments; to run both, give each its own relay"
         )
-    commands = [f"+{command}" for command in (*nodes.COMMANDS, "select", "keys", "acl", "client")]
-    users[ORGANISER_USER] = [
-        "on",
-        "resetpass",
-        _password_rule(passwords[ORGANISER_ENTRY]),
-        "allkeys",
-        "-@all",
-        *commands,
-    ]
-    users[finish_marks.USER] = ["on", "resetpass", _password_rule(passwords[MARKS_ENTRY]), *finish_marks.ACL_RULES]
 
+    digest = digest_of(users)
+    users[finish_marks.USER].append(f"%R~degan-rules:{digest}")
     text = "".join(f"user {user} {' '.join(rules)}\n" for user, rules in users.items())
     login = finish_marks.Login(
         NodeAddress(servers.HOST, addresses[0].port, addresses[0].database).url, passwords[MARKS_ENTRY]
@@ -384,25 +346,45 @@ def save(
     with folder_errors(folder):
         _update_address(addresses[0], folder, log)
         write_atomically(folder / PASSWORDS, json.dumps(passwords), mode=PRIVATE)
+        write_atomically(folder / RULES, digest)
         write_atomically(folder / RELAY / nodes.USERS, text, mode=PRIVATE)
         write_atomically(folder / RELAY / finish_marks.LOGIN, msgspec.json.encode(login), mode=PRIVATE)
     return users
 
 
-def _locked_out_sites(folder: Path, users: Mapping[str, list[str]]) -> str:
-    """The invited sites that would be locked out if the relay's ACL were replaced by `users`."""
+def _locked_out_sites(folder: Path, passwords: Mapping[str, str], users: Mapping[str, list[str]]) -> str:
+    """The sites with these passwords that would be locked out if the relay's ACL were replaced by `users`."""
     with folder_errors(folder):
-        passwords = msgspec.json.decode((folder / PASSWORDS).read_bytes(), type=dict[str, str])
-        lines = (folder / RELAY / nodes.USERS).read_text().splitlines()
-    sites = {
-        _password_rule(password): site
-        for site, password in passwords.items()
-        if site not in (ORGANISER_ENTRY, MARKS_ENTRY)
-    }
-    password_rules = [(user, rule) for _, user, *rules in map(str.split, lines) for rule in rules if rule in sites]
-    return ", ".join(
-        dict.fromkeys(sites[digest] for user, digest in password_rules if digest not in users.get(user, ()))
-    )
+        void = _void_logins((folder / RELAY / nodes.USERS).read_text().splitlines(), users).values()
+    return ", ".join(site for site, password in passwords.items() if _password_rule(password) in void)
+
+
+def _void_logins(acl: Sequence[str], users: Mapping[str, list[str]]) -> dict[str, str]:
+    """By user, the password in an ACL that `users` lacks."""
+    found = [(user, rule) for _, user, *rules in map(str.split, acl) for rule in rules if rule.startswith("#")]
+    return {user: rule for user, rule in found if rule not in users.get(user, ())}
+
+
+def _invitation_id(site: str, password: str) -> str:
+    return f"{site}:{_password_rule(password)[1:17]}"
+
+
+def note_withdrawals(folder: Path, withdrawn: set[str]) -> frozenset[str]:
+    """Add to the index's `withdrawn`, and return that. Raises UsageError."""
+    queue = QueueFolder(folder)
+    with folder_errors(folder):
+        index = queue.index(identity_of(folder))
+        if not withdrawn <= index.withdrawn:
+            # The folder may be a restored one, whose index must not outrank a later stop.
+            queue.commit(msgspec.structs.replace(index, withdrawn=index.withdrawn | withdrawn), is_current=False)
+    return index.withdrawn | withdrawn
+
+
+def has_rules(folder: Path, acl: str) -> bool:
+    """Whether an ACL is the one that `save` has made last. An earlier release has no `RULES`. Raises UsageError."""
+    with folder_errors(folder):
+        digest = (folder / RULES).read_text() if (folder / RULES).exists() else ""
+    return digest in acl and {*re.findall(r"#\w+", acl)} == {*map(_password_rule, read_passwords(folder, "").values())}
 
 
 def _password_rule(password: str) -> str:
@@ -410,39 +392,25 @@ def _password_rule(password: str) -> str:
     return f"#{hashlib.sha256(password.encode()).hexdigest()}"
 
 
-def update_relay_users(
-    experiment: Experiment, folder: Path, passwords: dict[str, str], users: dict[str, list[str]]
-) -> None:
-    """Replace the running relay's users by these. Raises UsageError: the relay does not answer."""
-    address = NodeAddress(*nodes.nodes_of(experiment)[0].place)
-    access = _access(folder, ORGANISER_USER, passwords[ORGANISER_ENTRY])
-    with folder_errors(folder):
-        client: Any = make_client(address.url, access)
-    try:
-        for _, user, *rules in (line.split() for line in client.acl_list()):
-            # A new password leaves a user's connections open, with the new rights. Deleting the user closes them.
-            if user not in users or any(rule.startswith("#") and rule not in users[user] for rule in rules):
-                client.acl_deluser(user)
-        for user, rules in users.items():
-            client.execute_command("ACL", "SETUSER", user, *rules)
-        # The relay may be on another machine, with its own ACL file.
-        client.acl_save()
-    except redis.RedisError as error:
-        with degan_wording():
-            cause = diagnose(error, address.url, access)
-        raise UsageError(
-            f"the relay does not answer ({cause.seen}); the change applies once it starts with "
-            f"{folder / RELAY / nodes.USERS}, so copy that file if the relay is on another machine"
-        ) from None
-    finally:
-        disconnect(client)
+def update_relay_users(client: Any, users: dict[str, list[str]]) -> None:
+    """Replace the running relay's users by these. Raises redis.RedisError."""
+    # A new password leaves a user's connections open, with the new rights. Deleting the user closes them.
+    for user in {*client.acl_users()} - users.keys() | _void_logins(client.acl_list(), users).keys():
+        client.acl_deluser(user)
+    for user, rules in users.items():
+        client.execute_command("ACL", "SETUSER", user, *rules)
+    # The relay may be on another machine, with its own ACL file.
+    client.acl_save()
 
 
 def read_passwords(folder: Path, file: str) -> dict[str, str]:
+    """The passwords that are not withdrawn. Raises UsageError."""
     try:
         passwords = msgspec.json.decode((folder / PASSWORDS).read_bytes(), type=dict[str, str])
     except (OSError, msgspec.DecodeError):
         passwords = {}
     if ORGANISER_ENTRY not in passwords:
         raise UsageError(f"{folder} is not a study's folder; degan relay {file} creates one")
-    return passwords
+    with folder_errors(folder):
+        withdrawn = QueueFolder(folder).index().withdrawn
+    return {site: password for site, password in passwords.items() if _invitation_id(site, password) not in withdrawn}

@@ -31,7 +31,7 @@ LOGIN, MARKS = "marks-login.json", "marks.json"
 QUEUE = "queue"
 USER = "marks"
 PATTERN = "degan:*:finished"
-ACL_RULES = ("resetkeys", f"~{PATTERN}", f"~{PREFIX}*", "-@all", "+select", "+keys", "+mget", "+set")
+ACL_RULES = (f"~{PATTERN}", f"~{PREFIX}*", "+select", "+keys", "+mget", "+set")
 POLL_S = 0.5
 # A relay that has not answered for this long is reported.
 WARN_AFTER_S = 30.0

@@ -11,6 +11,8 @@
 
 The relay's ACL enforces the writers, so no site can forge another's state. Each site logs in under its name, which
 survives a change of the seats; each experiment adds the rules for the site's worker number in it.
+Each withdrawal adds a rule too, for a key that never exists. By reading that key, a site tests whether the ACL is
+older than the withdrawal.
 """
 
 from __future__ import annotations
@@ -35,6 +37,7 @@ from peers.bus.redis.tls import Access
 PREFIX = "degan-queue:"
 INDEX = f"{PREFIX}index"
 SAVED = f"{PREFIX}saved"
+WITHDRAWN = "degan-withdrawn:"
 PRESENCE_TTL_S = 20.0
 # One chunk of a file must cross a slow link within the client's socket timeout.
 CHUNK_BYTES = 2**19
@@ -44,6 +47,10 @@ MAX_REASON_LENGTH = 300
 FOR_APPROVAL = "for approval of "
 # The reason of a site that `degan stop` has reached.
 BY_ORGANISER = "by the organiser"
+NO_ACCESS = (
+    "the relay lacks an experiment or a withdrawal that this site knows, as after a restore; "
+    "waiting for the organiser to run degan status"
+)
 
 State = Literal[
     "unseen", "waiting", "accepted", "running", "finished", "declined", "failed", "missed", "stopped", "expired"
@@ -109,26 +116,16 @@ def user_of(seat: str) -> str:
 
 
 def site_rules(seat: str, submissions: Sequence[Submission]) -> list[str]:
-    """The ACL rules of `user_of(seat)`. Redis tries them in order, so the newest experiment comes first."""
-    commands = [f"+{command}" for command in (*nodes.COMMANDS, "select", "keys")]
-    rules = ["resetkeys", "resetchannels", "-@all", *commands, f"%R~{PREFIX}*"]
-    rules += [f"%W~{key(seat)}" for key in (_states_key, _online_key, _copy_key)]
+    """The key rules of `user_of(seat)`. Redis tries them in order, so the newest experiment comes first."""
+    rules = [f"%R~{PREFIX}*", *(f"%W~{_site_key(seat, name)}" for name in ("states", "online", "copy"))]
     for submission in reversed(submissions):
         if seat in submission.seats:
             rules += nodes.key_rules(submission.name, submission.seats.index(seat))
     return rules
 
 
-def _states_key(seat: str) -> str:
-    return f"{PREFIX}site:{seat}:states"
-
-
-def _online_key(seat: str) -> str:
-    return f"{PREFIX}site:{seat}:online"
-
-
-def _copy_key(seat: str) -> str:
-    return f"{PREFIX}site:{seat}:copy"
+def _site_key(seat: str, name: str) -> str:
+    return f"{PREFIX}site:{seat}:{name}"
 
 
 def _experiment_key(number: int) -> str:
@@ -181,10 +178,13 @@ class RelayQueue:
         values = map(self._decrypt, keys, self.client.mget(keys) if keys else [])
         return {number: signed for number, signed in zip(numbers, values, strict=True) if signed is not None}
 
+    def copy_keys(self) -> list[bytes]:
+        return sorted(self.client.keys(_site_key("*", "copy")))
+
     def copies(self) -> list[QueueCopy]:
         """The copies that sites have left, without malformed ones."""
         found = []
-        for key in sorted(self.client.keys(_copy_key("*"))):
+        for key in self.copy_keys():
             with contextlib.suppress(msgspec.DecodeError):
                 found.append(msgspec.msgpack.decode(self._get(key.decode()) or b"", type=QueueCopy))
         return found
@@ -201,13 +201,13 @@ class RelayQueue:
     def sites(self, seats: Collection[str]) -> tuple[dict[str, str], dict[str, dict[int, SiteState]]]:
         """By seat, the ID of each service that is online, and the states of each site that has published any."""
         online, states = {}, {}
-        keys = [key for seat in seats for key in (_online_key(seat), _states_key(seat))]
+        keys = [_site_key(seat, name) for seat in seats for name in ("online", "states")]
         values = self.client.mget(keys) if keys else []
         for seat, presence, value in zip(seats, values[::2], values[1::2], strict=True):
-            if service := self._decrypt(_online_key(seat), presence):
+            if service := self._decrypt(_site_key(seat, "online"), presence):
                 online[seat] = service.decode(errors="replace")
             if seat not in self._decoded or self._decoded[seat][0] != value:
-                self._decoded[seat] = value, _decode_states(self._decrypt(_states_key(seat), value) or b"")
+                self._decoded[seat] = value, _decode_states(self._decrypt(_site_key(seat, "states"), value) or b"")
             if site_states := self._decoded[seat][1]:
                 states[seat] = site_states
         return online, states
@@ -219,24 +219,32 @@ class RelayQueue:
 
     # --- a site -------------------------------------------------------------------------------
 
+    def check_rules(self, withdrawn: Collection[str], submission: Submission | None = None) -> None:
+        """Raise NoPermissionError if the ACL is older than one of these withdrawals, or than this experiment."""
+        keys = [f"degan:{submission.name}:rules"] if submission else []
+        self.client.mget([SAVED, *keys, *(WITHDRAWN + one for one in withdrawn)])
+
     def announce(self, seat: str, service: str) -> None:
-        self._set(_online_key(seat), service.encode(), px=int(1000 * PRESENCE_TTL_S))
+        self._set(_site_key(seat, "online"), service.encode(), px=int(1000 * PRESENCE_TTL_S))
 
     def leave(self, seat: str) -> None:
-        self.client.delete(_online_key(seat))
+        self.client.delete(_site_key(seat, "online"))
 
     def put_states(self, seat: str, states: Mapping[int, SiteState]) -> None:
-        self._set(_states_key(seat), zlib.compress(msgspec.json.encode(states)))
+        self._set(_site_key(seat, "states"), zlib.compress(msgspec.json.encode(states)))
 
     def put_copy(self, seat: str, copy: QueueCopy | None) -> None:
         # The organiser of an earlier release has not allowed this key, and a full relay refuses it.
         with contextlib.suppress(redis.ResponseError):
             if copy is None:
-                self.client.delete(_copy_key(seat))
+                self.client.delete(_site_key(seat, "copy"))
             else:
-                self._set(_copy_key(seat), msgspec.msgpack.encode(copy))
+                self._set(_site_key(seat, "copy"), msgspec.msgpack.encode(copy))
 
     # --- the organiser ------------------------------------------------------------------------
+
+    def rules(self) -> str:
+        return "\n".join(self.client.acl_list())
 
     def publish(self, index: bytes, experiments: Mapping[int, bytes], files: Sequence[Path]) -> None:
         """Make the relay's queue equal to these records and files. The index comes last. Raises OSError too."""
@@ -254,6 +262,9 @@ class RelayQueue:
                     key = f"{PREFIX}file:{path.name}:{chunk_index}"
                     if self._get(key) != content:
                         self._set(key, content)
+        # A site that still has more leaves its copy again.
+        for copy_key in self.copy_keys():
+            self.client.delete(copy_key)
         self._set(INDEX, index)
 
 

@@ -27,7 +27,7 @@ from degan.features.study.organiser import drafts
 from degan.features.study.service import consent
 from degan.features.study.service.folder import ApprovalRequest, ServiceFolder
 from degan.features.study.site import allowed, seat
-from degan.features.study.site.policy import Policy, data_sent, policy_violations
+from degan.features.study.site.policy import Policy, data_sent, min_summands, policy_violations
 from degan.features.study.study_code import StudyCode
 from degan.features.study.submission import Submission
 from degan.settings import Experiment
@@ -123,11 +123,11 @@ def admit(site: ServiceSite, policy: Policy, submission: Submission, fetch: Fetc
         OSError: the site's folder cannot be written.
     """
     _check_version(submission)
-    kind = KINDS[submission.kind]
+    is_training = submission.kind == TRAIN
     if submission.number in policy.declined:
         raise DeclinedError("its operator has declined it")
-    if kind.objection is not None and (objection := kind.objection(policy)):
-        raise DeclinedError(f"its policy: {objection}")
+    if not is_training and policy.stats_shared == "none":
+        raise DeclinedError("its policy: stats is none")
 
     code = (
         read_code(_fetch_attachment(site.folder.code(submission.code), submission.code, fetch))
@@ -150,7 +150,6 @@ def admit(site: ServiceSite, policy: Policy, submission: Submission, fetch: Fetc
             "it does not fit the site's own settings; the site's log has the cause", str(error)
         ) from None
 
-    is_training = kind.objection is None
     if is_training and (violations := list(policy_violations(policy, experiment))):
         raise DeclinedError(f"its policy: {'; '.join(violations)}")
     if code is not None and (missing := missing_packages(code)):
@@ -178,9 +177,10 @@ def admit(site: ServiceSite, policy: Policy, submission: Submission, fetch: Fetc
     arguments = seat.worker_arguments(
         worker, file, site.folder.run(submission.number), overrides, code_value, experiment
     )
-    # A masked sum of statistics checks identities too, also in a study without a secure sum.
-    for key, _, value in (one.partition("=") for one in site.overrides):
-        arguments += ["--identities", value] if key.strip() == "privacy.identities" and not is_training else []
+    # Only this service uses the seat, so any existing lease belongs to its own dead worker.
+    arguments += (
+        ["--resume", "latest", "--takeover", "--quiet"] if is_training else _for_stats(site, policy, experiment)
+    )
     environment = {INVITED: "", service_terms.MIN_PATIENTS: str(policy.min_patients)}
     if experiment.privacy.has_secure_sum or not is_training:
         environment[service_terms.IDENTITIES] = "\n".join(policy.identities)
@@ -188,11 +188,20 @@ def admit(site: ServiceSite, policy: Policy, submission: Submission, fetch: Fetc
         environment |= seat.unit_environment(site.own) | {service_terms.POLICY: str(site.folder.policy.absolute())}
     if code or not allowed.pretrained_weights(experiment) <= allowed.pretrained_weights(site.settings):
         environment["HF_HUB_OFFLINE"] = "1"
-    arguments += kind.arguments(policy, experiment, site.folder.path)
+    module = KINDS[submission.kind]
     command = WorkerCommand(
-        kind.module, arguments, environment, experiment.is_script, sites_in_a_round(experiment), experiment.has_epsilon
+        module, arguments, environment, experiment.is_script, sites_in_a_round(experiment), experiment.has_epsilon
     )
     return Admission(command, request if additions else None, exposed)
+
+
+def _for_stats(site: ServiceSite, policy: Policy, experiment: Experiment) -> list[str]:
+    min_sites = max(policy.min_sites, min_summands(policy, experiment))
+    limits = ["--min-count", str(policy.min_count), "--min-sites", str(min_sites)]
+    # A masked sum of statistics checks identities too, also in a study without a secure sum.
+    for key, _, value in (one.partition("=") for one in site.overrides):
+        limits += ["--identities", value] if key.strip() == "privacy.identities" else []
+    return ["--share", policy.stats_shared, *limits, "--site-folder", str(site.folder.path)]
 
 
 def _check_version(submission: Submission) -> None:

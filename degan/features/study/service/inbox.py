@@ -118,7 +118,7 @@ class QueueInbox:
             record = self.records.setdefault(number, ExperimentRecord())
             record.digest = submission.digest
             if (record.state, record.reason) == ("stopped", BY_ORGANISER) and self.index.is_resumed(number):
-                self._reopen(number)
+                self.records[number] = self.records[number].reopened()
             elif record.is_final:
                 if number == running and number in self._due:
                     self.review(relay, number)
@@ -324,7 +324,7 @@ class QueueInbox:
         self._policy_text = text
         try:
             self._policy = policies.read(path)
-            self.state.policy = text.decode(errors="replace")
+            self._memory.note_policy(text.decode(errors="replace"))
             self.warn_once("policy", "")
         except UsageError as error:
             self._policy = None
@@ -340,10 +340,7 @@ class QueueInbox:
                     self.state.lost = ""
                 path.unlink()
                 if number in self.records and self.records[number].state != "running":
-                    self._reopen(number)
-
-    def _reopen(self, number: int) -> None:
-        self.records[number] = self.records[number].reopened()
+                    self.records[number] = self.records[number].reopened()
 
 
 def _describe_request(request: ApprovalRequest) -> str:

@@ -5,6 +5,7 @@ Invariants:
 * An experiment is checked against the policy at each start, and its worker is stopped if the policy no longer allows
   it. If the policy gives the worker other limits, it is stopped, and resumes with these.
 * While the relay is unreachable, the service starts and stops nothing; a running worker waits for the relay itself.
+* No worker runs while the relay's ACL is older than its experiment or than a withdrawal. That wait is no crash.
 * A worker that is stopped saves a checkpoint, from which it resumes when its experiment's turn comes again.
 * A worker whose experiment has lost the sites that it needs is stopped; no guarantee is lowered to keep it running.
 """
@@ -24,7 +25,7 @@ from dataclasses import dataclass
 import redis
 from msgspec.structs import replace
 
-from degan.features.study.relay.relay_queue import PRESENCE_TTL_S, RelayQueue, SiteState
+from degan.features.study.relay.relay_queue import NO_ACCESS, PRESENCE_TTL_S, RelayQueue, SiteState
 from degan.features.study.service import run_keys, schedule
 from degan.features.study.service.admission import ServiceSite, WorkerCommand
 from degan.features.study.service.folder import ExperimentRecord
@@ -57,10 +58,6 @@ FIRST_REMINDER_S = 60.0
 MIN_LOGGED_WAIT_S = 5.0
 # With less free space, a worker's failure is attributed to a full disk.
 MIN_FREE_BYTES = 32 * 2**20
-NO_ACCESS = (
-    "the relay does not know an experiment that this site has, as after a restore of the study's folder; "
-    "waiting for the organiser to run degan status"
-)
 
 
 @dataclass
@@ -191,6 +188,7 @@ class Service:
         running = None if self.run is None else self.run.number
         self.inbox.update(self._relay, self._states, running)
         self._states = schedule.about(self.inbox.queue.values(), self._states)
+        self._check_rules(self.run.submission if self.run else None)
         if self.run is not None:
             self._observe(self.run)
         self._publish()
@@ -206,6 +204,14 @@ class Service:
             self._start(self.inbox.queue[planned])
         self._publish()
         self._trim()
+
+    def _check_rules(self, submission: Submission | None) -> None:
+        try:
+            self._relay.check_rules(self.inbox.index.withdrawn, submission)
+        except redis.exceptions.NoPermissionError:
+            self.stop_worker()
+            self._publish()
+            raise
 
     def _read_sites(self) -> bool:
         """Read the sites' presence and states; returns False while another service holds this seat."""
@@ -283,9 +289,7 @@ class Service:
         ended = [one for one in ended if not self._is_running_elsewhere(one)]
         ended = [one for one in ended if self.run is None or self.run.number != one.number]
         ended.sort(key=lambda one: -records[one.number].ended)
-        requested = {
-            number: requested_at for number, requested_at in self.inbox.index.wanted.items() if _is_recent(requested_at)
-        }
+        requested = self._requests()
         if (key := [len(requested), *(one.number for one in ended)]) != self._trimmed:
             run_keys.trim(self._relay, ended, self._seat, requested)
             self._trimmed = key
@@ -300,11 +304,14 @@ class Service:
             wait = f", now waiting for {', '.join(run.awaited)}" if run.awaited else ""
             self._log.show(f"experiment {printable(run.submission.label)}: running for {duration(elapsed_s)}{wait}")
 
+    def _requests(self) -> dict[int, float]:
+        return {number: at for number, at in self.inbox.index.wanted.items() if time.time() - at < MODEL_REQUEST_TTL_S}
+
     def _next_model_request(self) -> int | None:
         """A finished or stopped experiment whose model the organiser has asked for."""
-        for number, requested_at in self.inbox.index.wanted.items():
+        for number, requested_at in self._requests().items():
             record = self.inbox.records[number] if number in self.inbox.queue else ExperimentRecord()
-            if self.inbox.state.lost or not _is_recent(requested_at) or self._offered.get(number) == requested_at:
+            if self.inbox.state.lost or self._offered.get(number) == requested_at:
                 continue
             is_saved = record.state == "stopped" and any(self._site.folder.run(number).glob("w*/checkpoints/[0-9]*"))
             if is_saved or record.state == "finished" and not record.is_lost:
@@ -318,8 +325,9 @@ class Service:
         # A new experiment may name seats whose states have not been read yet.
         if not self._seats_read.issuperset(submission.seats):
             return
+        self._check_rules(submission)
         if not is_offer and self._is_missed(submission, worker):
-            self._conclude_missed(number)
+            self.inbox.conclude(number, "missed", "it ended without this site, and the relay no longer has its model")
             return
         self.inbox.check_ledger()
         if (admitted := self.inbox.review(self._relay, number)) is None:
@@ -364,9 +372,6 @@ class Service:
         has_finish_mark = run_keys.worker_phase(self._relay, submission, worker)[1]
         is_busy = any(schedule.state_of(self._states, seat, submission.number).is_busy for seat in self._online)
         return not (has_finish_mark or run_keys.has_model(self._relay, submission, worker) or is_busy)
-
-    def _conclude_missed(self, number: int) -> None:
-        self.inbox.conclude(number, "missed", "it ended without this site, and the relay no longer has its model")
 
     def _observe(self, run: RunningWorker) -> None:
         """Update whether the worker is past the rendezvous, and has the sites to go on."""
@@ -460,6 +465,12 @@ class Service:
             inbox.hold(run.number)
             return
 
+        try:
+            self._relay.check_rules((), run.submission)
+        except redis.RedisError:
+            inbox.note(run.number, "accepted", "paused until the relay admits the site")
+            return
+
         output = self._site.folder.output(run.number)
         cause = f"{' '.join(processes.last_lines(output, 1))}; see {output}"
         retry = f"to run it again: degan approve {self._site.folder.path} {run.number}"
@@ -481,7 +492,3 @@ class Service:
             return shutil.disk_usage(self._site.folder.path).free < MIN_FREE_BYTES
         except OSError:
             return False
-
-
-def _is_recent(requested_at: float) -> bool:
-    return time.time() - requested_at < MODEL_REQUEST_TTL_S

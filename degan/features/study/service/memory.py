@@ -63,6 +63,13 @@ class Memory:
                 ledger_folder().mkdir(mode=0o700, parents=True, exist_ok=True)
                 write_atomically(ledger_folder() / self._copy_name, self._saved, mode=PRIVATE)
 
+    def note_policy(self, text: str) -> None:
+        """An edit counts as an answer to the newest experiment, or else to number 0, and so has its witnesses."""
+        state = self.state
+        if state.policy not in ("", text) and not state.lost:
+            state.records.setdefault(max(state.records, default=0), ExperimentRecord()).serial += 1
+        state.policy = text
+
     def check_folder(self) -> None:
         """Compare the folder with its copy, and restore the last policy unless it has been edited. Raises OSError."""
         state, path = self.state, self._site.folder.policy
@@ -83,7 +90,7 @@ class Memory:
     def compare(self, states: States) -> None:
         """Compare the records with what the relay has of this site, and keep the serials of the other sites."""
         seat, records = self.state.site, self.state.records
-        self._adopt(states.get(seat, {}), "the relay has later answers of this site")
+        self._adopt(states.get(seat, {}), "the relay has later answers or policy edits of this site")
         for other in states.keys() - {seat}:
             for number, one in states[other].items():
                 if (record := records.get(number)) is None or one.digest != record.digest:
@@ -93,7 +100,7 @@ class Memory:
                 if (serial := one.seen.get(seat, 0)) > record.serial:
                     # The lost answer may have been a refusal.
                     known = SiteState("missed" if one.state == "finished" else "declined", LOST_RUN, serial=serial)
-                    self._adopt({number: known}, f"{other} has seen later answers of this site")
+                    self._adopt({number: known}, f"{other} has seen later answers or policy edits of this site")
 
     def check_ledger(self, log: Log) -> list[Contribution]:
         """Compare the ledger with the site's own runs, and return the seat's recorded sums. Raises UsageError."""

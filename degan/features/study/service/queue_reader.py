@@ -9,15 +9,25 @@ until the index lists it as `replaced`.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
+import time
 from collections.abc import Callable, Mapping
+from pathlib import Path
 
 import msgspec
+import redis
 
 from degan.features.study.invitation import Invitation
-from degan.features.study.relay.relay_queue import QueueCopy, RelayQueue
+from degan.features.study.organiser.drafts import relay_of
+from degan.features.study.relay.relay_queue import NO_ACCESS, QueueCopy, RelayQueue, user_of
 from degan.features.study.service.folder import ServiceFolder
 from degan.features.study.submission import InvalidRecordError, QueueIndex, Submission, verify_record, verify_submission
+from degan.settings import Experiment
+from degan.settings.credentials import access_of
 from degan.utils.atomic import write_atomically
+from degan.utils.logs import Log
+
+WATCH_S = 0.5
 
 
 class QueueReader:
@@ -29,15 +39,15 @@ class QueueReader:
         self._folder = folder
         self._warn = warn
         self.index = QueueIndex(invited.study_identity)
-        # The relay's index at the last complete reading, and whether the relay then had all that this site has.
-        self._last_read: bytes | None = None
+        # The relay's index and copies at the last complete reading, and whether it then had all that this site has.
+        self._last_read: tuple[bytes, list[bytes]] | None = None
         self._is_cached = False
         self._copy = QueueCopy()
         with contextlib.suppress(OSError, msgspec.DecodeError):
             self._copy = msgspec.msgpack.decode(folder.copy.read_bytes(), type=QueueCopy)
 
     def is_due(self, relay: RelayQueue, is_retry: bool) -> bool:
-        return (relay.index() or b"") != self._last_read or is_retry and not self._is_cached
+        return (relay.index() or b"", relay.copy_keys()) != self._last_read or is_retry and not self._is_cached
 
     def repeat(self) -> None:
         self._last_read = None
@@ -46,8 +56,8 @@ class QueueReader:
         self, relay: RelayQueue, begun: Mapping[int, str], keep_alive: Callable[[], None]
     ) -> tuple[list[Submission], dict[int, str]]:
         """Return the verified experiments, and by number why there is none. `begun` has digests by number."""
-        at_relay = relay.index() or b""
-        copies = [self._copy, *([] if at_relay else relay.copies())]
+        at_relay, copy_keys = relay.index() or b"", relay.copy_keys()
+        copies = [self._copy, *relay.copies()]
         signed_index = self._read_index([one.index for one in copies], at_relay)
         numbers = sorted({*range(1, self.index.last + 1), *self._copy.experiments})
         cached = relay.experiments(numbers)
@@ -74,11 +84,12 @@ class QueueReader:
             self._copy = copy
             # A site with a full disk says so when it admits an experiment.
             with contextlib.suppress(OSError):
+                self._folder.copy.parent.mkdir(parents=True, exist_ok=True)
                 write_atomically(self._folder.copy, msgspec.msgpack.encode(copy))
         is_lacking = copy != QueueCopy(at_relay, {number: cached.get(number, b"") for number in kept})
         relay.put_copy(self._seat, self._with_code(submissions) if is_lacking else None)
         self._is_cached = not (is_lacking or problems) and bool(at_relay)
-        self._last_read = at_relay
+        self._last_read = at_relay, copy_keys
         return submissions, problems
 
     def _read_index(self, copied: list[bytes], at_relay: bytes) -> bytes:
@@ -87,7 +98,7 @@ class QueueReader:
         for signed in filter(None, (*copied, at_relay)):
             try:
                 index = verify_record(signed, QueueIndex, *self._signer)
-                if index.serial < self.index.serial:
+                if index.serial < self.index.serial or not index.withdrawn >= self.index.withdrawn:
                     raise InvalidRecordError("it is a replay of an older one")
                 self.index, newest, problem = index, signed, ""
             except InvalidRecordError as error:
@@ -101,3 +112,34 @@ class QueueReader:
             with contextlib.suppress(OSError):
                 code[digest] = self._folder.code(digest).read_bytes()
         return msgspec.structs.replace(self._copy, code=code)
+
+
+class WithdrawalWatch:
+    """Keeps the index for `degan join`, beside its run folders. `is_undone` while the relay lacks a withdrawal."""
+
+    def __init__(self, invited: Invitation, settings: Experiment, runs: Path, log: Log):
+        access, key = access_of(settings, invited.worker)
+        self._relay = RelayQueue(
+            relay_of(settings), dataclasses.replace(access, user=user_of(invited.site)), key or b""
+        )
+        folder = ServiceFolder(runs / f".{invited.study_identity}-{invited.site}")
+        self._reader = QueueReader(invited, folder, lambda topic, text: None)
+        self._log = log
+        self._next_s = 0.0
+        self.is_undone = False
+        self.close = self._relay.close
+
+    def poll(self) -> bool:
+        """Update and return `is_undone`. The worker reports all other problems of the relay."""
+        if time.monotonic() >= self._next_s:
+            was_undone, self.is_undone = self.is_undone, False
+            try:
+                if self._reader.is_due(self._relay, is_retry=False):
+                    self._reader.read(self._relay, {}, lambda: None)
+                self._relay.check_rules(self._reader.index.withdrawn)
+            except redis.RedisError as error:
+                self.is_undone = isinstance(error, redis.exceptions.NoPermissionError)
+            if self.is_undone and not was_undone:
+                self._log.warn(f"warning: {NO_ACCESS}")
+            self._next_s = time.monotonic() + WATCH_S
+        return self.is_undone

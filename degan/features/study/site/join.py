@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import shlex
 import signal
 import sys
@@ -20,6 +21,7 @@ from degan.features.privacy.run_units import RunUnits
 from degan.features.secure_sum.identities import Identities
 from degan.features.study import invitation, study_code
 from degan.features.study.disclosure import approver_page, disclosure
+from degan.features.study.service.queue_reader import WithdrawalWatch
 from degan.features.study.site import join_check, seat
 from degan.settings import Experiment, code_option, script
 from degan.settings.loading import FILE
@@ -155,13 +157,20 @@ def run(
         if changed:
             log.warn(f"warning: --set changes {', '.join(changed)}, so this site's result will not count for the study")
         _rename_worker_folder(folder, invited, code)
-        exit_code = _run_worker(
-            [*command, "--resume", "latest", *script_args],
-            invited.until,
-            Path(secrets),
-            terms | {INVITED: " ".join(changed)},
-            tend=lambda: seat.restore_secrets(Path(secrets), files),
-        )
+        command += ["--resume", "latest", *script_args]
+        terms[INVITED] = " ".join(changed)
+        with contextlib.closing(WithdrawalWatch(invited, experiment, folder.parent, log)) as watch:
+
+            def must_leave() -> bool:
+                seat.restore_secrets(Path(secrets), files)
+                return watch.poll()
+
+            while True:
+                while must_leave() and time.time() < invited.until:
+                    time.sleep(processes.POLL_S)
+                exit_code = _run_worker(command, invited.until, Path(secrets), terms, must_leave)
+                if not watch.is_undone or time.time() >= invited.until:
+                    break
         complete_page(folder / f"w{invited.worker}")
         if exit_code == 0 and (folder / FILE).exists():
             pages.report(folder, log)
@@ -337,8 +346,8 @@ def _run_worker(
     command: list[str],
     until: float,
     secrets: Path,
-    variables: Mapping[str, str] | None = None,
-    tend: Callable[[], None] = lambda: None,
+    variables: Mapping[str, str],
+    must_leave: Callable[[], bool] = bool,
 ) -> int:
     """Run a worker in the foreground; signals to this process are forwarded to it.
 
@@ -346,9 +355,9 @@ def _run_worker(
         until: when the worker has to leave (seconds since 1970). The relay checks the date for new connections only.
         secrets: the folder with the keys. If this process is killed, the folder goes when the worker has ended too.
         variables: more variables for the worker's environment.
-        tend: called repeatedly while the worker runs.
+        must_leave: called repeatedly while the worker runs.
     """
-    environment = {**processes.environment_for_degan(), INVITED: "", **(variables or {})}
+    environment = {**processes.environment_for_degan(), INVITED: "", **variables}
     signalled_s: list[float] = []
 
     def forward(number: int) -> None:
@@ -365,8 +374,7 @@ def _run_worker(
         bond = processes.Lifetime.IN_OUR_GROUP
         child = processes.start(command, None, None, bond=bond, environment=environment, stdin=None, passed=[held])
         with handle_signals(forwarded, forward):
-            while child.poll() is None and time.time() < until:
-                tend()
+            while child.poll() is None and time.time() < until and not must_leave():
                 time.sleep(processes.POLL_S)
             child.terminate()
             code = child.wait()

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 import msgspec
 
 from degan.errors import UsageError
+from degan.features.study.kinds import STATS
 from degan.features.study.organiser import commands as organiser
 from degan.features.study.organiser import experiments, study_folder
 from degan.features.study.relay.relay_queue import FOR_APPROVAL, SiteState
@@ -24,7 +25,6 @@ from degan.utils.pacing import Pacer
 from degan.utils.paths import run_folder
 from peers.bus.redis.observer import RunObserver
 
-KIND = "stats"
 PAGE, JSON_FILE = "statistics.html", "statistics.json"
 POLL_S = 0.5
 # The states of a site that may still answer without action by its operator.
@@ -59,8 +59,8 @@ def run(
         stored = study_folder.inputs_of(study_folder.folder_of(file, None), file).code
         custom = study_folder.attach(file, code, (), None) if code else stored
         statistics.check(study_folder.load(file, custom))
-        (request,) = organiser.submit(file, log, code=code, kind=KIND)
-    elif (request := organiser.submission(file, experiment)).kind != KIND:
+        (request,) = organiser.submit(file, log, code=code, kind=STATS)
+    elif (request := organiser.submission(file, experiment)).kind != STATS:
         raise UsageError(
             f"--experiment {experiment}: this is a training experiment; leave the option out for new statistics"
         )
@@ -126,7 +126,7 @@ def _describe_state(site: SiteState, is_online: bool) -> str:
 def _read_answers(file: str, settings: Experiment, seats: Sequence[str]) -> dict[str, StatsAnswer]:
     """Read the sites' answers, by seat. Raises UsageError: the relay does not answer."""
     assert isinstance(settings.peers, list), "a study has a relay"
-    access, run_key = study_folder.logins(file, settings)[0]
+    access, run_key = study_folder.organiser_login(file)
     with contextlib.closing(RunObserver(settings.name, settings.peers, access, run_key)) as observer:
         statuses = observer.look()
     if all(status.why for status in statuses):
