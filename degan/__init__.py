@@ -28,6 +28,7 @@ __all__ = [
     "load",
     "out",
     "progress",
+    "read_table",
     "rounds",
     "save_joint",
     "score",
@@ -37,6 +38,7 @@ __all__ = [
 _MODULE_OF_NAME = {
     "ProjectedDiscriminator": "degan.models.projected",
     "Standardise": "degan.models.standardise",
+    "read_table": "degan.data.folder.tables",
     "rounds": "degan.features.script.rounds",
     "progress": "degan.features.script.rounds",
     "data_root": "degan.features.script.environment",

@@ -1,6 +1,5 @@
 """Four workers learn to predict one column of a CSV table from others: `python regression.py`."""
 
-import csv
 from pathlib import Path
 
 import numpy as np
@@ -13,9 +12,8 @@ FEATURES = ["age", "sex", "bmi", "bp", "s3", "s5"]
 
 
 def dataset(root=TABLE):  # `degan predict` gives a table of new cases here, which needs no targets.
-    rows = list(csv.DictReader(root.read_text(encoding="utf-8-sig").splitlines()))
-    inputs = [[row[name] for name in FEATURES] for row in rows]
-    return np.float32(inputs), np.float32([[row.get(TARGET, "nan")] for row in rows])
+    values = degan.read_table(root, [*FEATURES, TARGET], defaults={} if root == TABLE else {TARGET: np.nan})
+    return values[:, :-1], values[:, -1:]
 
 
 def model():  # Standardise has the mean and deviation of all sites; each site's own would hide how they differ.

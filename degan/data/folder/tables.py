@@ -1,16 +1,18 @@
-"""Parses the header and rows of a label list, as saved by various programs."""
+"""Parses the header and rows of a label list or another table, as saved by various programs."""
 
 from __future__ import annotations
 
 import re
 import unicodedata
 import warnings
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any
 
 import msgspec
+import numpy as np
 
 from degan.data.extras import import_extra
 from degan.data.folder.tree import has_file_suffix
@@ -22,6 +24,11 @@ from degan.utils import text_files
 _EMPTY = re.compile(r"#(N/A|NV|REF!|VALUE!|NAME\?|DIV/0!|NUM!|NULL!)|N/A|n/a|NA|NaN|nan|NULL|\?")
 _INTEGER = re.compile(r"(-?[0-9]+)(?:[.,]0{1,2})?")
 _SCIENTIFIC = re.compile(r"-?[0-9](?:[.,][0-9]+)?[eE]\+0[0-4]")
+# By decimal mark, a number with optional groups of thousands.
+_NUMBERS = {
+    mark: re.compile(rf"[-+]?(?=\{mark}?\d)(\d*|[1-9]\d{{0,2}}([{group}' ]\d{{3}})+)(\{mark}\d*)?([eE][-+]?\d+)?")
+    for mark, group in (".,", ",.")
+}
 # The header is searched for in this many rows.
 _HEADER_SEARCH_ROWS = 30
 
@@ -35,12 +42,16 @@ class LabelTable:
         titles: the column headers.
         rows: the cells of each row, as long as `titles`; "" is an empty cell.
         undecoded: the decoding error, if the file is not UTF-8 and was read as Windows-1252.
+        overlong: the first row with more cells than `titles`.
+        has_points: whether its format suggests decimal points: it has no separator but commas.
     """
 
     where: str
     titles: list[str]
     rows: list[list[str]]
     undecoded: UsageError | None = None
+    overlong: Sequence[str] = ()
+    has_points: bool = False
 
     def named(self, names: Sequence[str]) -> list[int]:
         """Return the non-empty columns that have one of these normalised headers, in the order of `names`."""
@@ -63,6 +74,74 @@ def normalise_header(title: str) -> str:
     return re.sub(r"[\W_]", "", title.casefold())
 
 
+def read_table(
+    path: str | Path,
+    columns: Sequence[str],
+    *,
+    defaults: Mapping[str, float | str] = MappingProxyType({}),
+    as_text: bool = False,
+    decimal: str = "",
+) -> np.ndarray:
+    """Read columns of a .csv, .tsv, .jsonl or .xlsx file, as float32 (rows, columns).
+
+    Args:
+        columns: their headers; letter case, spaces and punctuation may differ.
+        defaults: by column, the value of its empty cells. Such a column may be missing.
+        as_text: return strings instead.
+        decimal: "." or ","; by default the mark that the numbers show.
+
+    Raises:
+        UsageError: the file cannot be read, a column is missing or ambiguous, or a cell is not a number.
+    """
+    if isinstance(columns, str) or decimal not in ("", *_NUMBERS):
+        raise UsageError('read_table: expected a list of columns, such as ["age"], and decimal="." or ","')
+    table = read(Path(path).expanduser(), str(path), columns)
+    if table is None or not table.rows:
+        raise DataError(f"{path}: expected a header and rows, found no rows; name another file")
+    if table.overlong:
+        raise DataError(
+            f"{path}: the row {few(table.overlong)} is longer than the header; quote cells with a separator"
+        )
+
+    cells = np.full((len(table.rows), len(columns)), "", object)
+    for place, name in enumerate(columns):
+        exact = [column for column, title in enumerate(table.titles) if title == name]
+        found = exact or table.named([normalise_header(name)])
+        if len(found) > 1 or not found and name not in defaults:
+            raise DataError(f"{path}: expected one column {name}, found {table.listed()}; correct the header")
+        cells[:, place] = [row[found[0]] for row in table.rows] if found else ""
+    if as_text and table.undecoded and not all(map(str.isascii, cells.flat)):
+        raise table.undecoded
+
+    mark = "" if as_text else decimal or _decimal_mark(table, {*cells.flat})
+    for (row, place), cell in np.ndenumerate(cells):
+        cells[row, place] = defaults.get(columns[place]) if not cell else cell if as_text else _number(cell, mark)
+        if cells[row, place] is None:
+            problem = f"{shown(cell)} is not a number; correct it" if cell else "it is empty; fill it, or pass defaults"
+            raise DataError(f"{path}, row {row + 1} below the header, column {columns[place]}: {problem}")
+    if not as_text and len(cells) > 2 and any(map(str.isalpha, "".join(table.rows[-1]))):
+        *others, last = cells.astype(float)
+        if np.allclose(np.sum(others, 0), last, rtol=1e-4, equal_nan=True) and (last > np.max(others, 0)).any():
+            raise DataError(f"{path}: the last row is the total of the others; delete it")
+    return cells.astype(str if as_text else np.float32)
+
+
+def _decimal_mark(table: LabelTable, wanted: set[str]) -> str:
+    """The mark with which more of the wanted cells are numbers, or else more of all cells. Raises DataError."""
+    for cells in (wanted, {cell for row in table.rows for cell in row}):
+        if lead := sum((_number(cell, ",") is None) - (_number(cell, ".") is None) for cell in cells):
+            return "." if lead > 0 else ","
+    unclear = sorted(cell for cell in wanted if _number(cell, ".") != _number(cell, ","))
+    if any("," in cell or not table.has_points for cell in unclear):
+        raise DataError(f'{table.where}: the decimal mark of {few(unclear)} is unclear; pass decimal="." or ","')
+    return "."
+
+
+def _number(cell: str, mark: str) -> float | None:
+    text = unicodedata.normalize("NFKC", cell).replace("\u2212", "-").replace("\u2019", "'")
+    return float(re.sub(rf"[^-+\deE{mark}]", "", text).replace(",", ".")) if _NUMBERS[mark].fullmatch(text) else None
+
+
 def read(path: Path, where: str, wanted: Collection[str], labels: Collection[str] = ()) -> LabelTable | None:
     """Read the table in a .csv, .tsv, .jsonl or .xlsx file; None if it has no rows.
 
@@ -74,7 +153,7 @@ def read(path: Path, where: str, wanted: Collection[str], labels: Collection[str
         UsageError: the file cannot be read, or is damaged.
     """
     known = set(map(normalise_header, wanted))
-    undecoded = None
+    undecoded, text = None, ""
     if path.suffix.lower() in (".xls", ".ods"):
         raise DataError(f"{where}: degan does not read this format; save the list as .xlsx or .csv")
     if path.suffix.lower() == ".xlsx":
@@ -93,7 +172,11 @@ def read(path: Path, where: str, wanted: Collection[str], labels: Collection[str
     header_row = _find_header_row(rows, known)
     titles = ["file", "label"] if header_row is None else rows[header_row]
     body = [row for row in rows[0 if header_row is None else header_row + 1 :] if row != titles]
-    return LabelTable(where, titles, [(row + [""] * len(titles))[: len(titles)] for row in body], undecoded)
+    overlong = next((row for row in body if any(row[len(titles) :])), ())
+    has_points = not re.search("[;\t|]", text)
+    return LabelTable(
+        where, titles, [(row + [""] * len(titles))[: len(titles)] for row in body], undecoded, overlong, has_points
+    )
 
 
 def raw_rows(text: str, path: Path, where: str) -> list[list[Any]]:
@@ -113,7 +196,8 @@ def _csv_rows(text: str, where: str, known: set[str]) -> list[list[str]]:
     # `#` is also the header of a column that numbers the rows, and NumPy writes the header as a comment.
     text = re.sub(r"(?m)^#(?=[\t;,][^\t;,\n])", '"no."', text, count=1)
     first, second, *_ = [re.split("[\t;,]", line) for line in (*text.split("\n", 2)[:2], "")]
-    if text.startswith("#") and normalise_header(first[0]) in known and any(map(has_file_suffix, second)):
+    is_list = normalise_header(first[0]) in known and any(map(has_file_suffix, second))
+    if text.startswith("#") and (is_list or len(first) > 1 and all(map(_NUMBERS["."].fullmatch, second))):
         text = text.lstrip("# ")
 
     lines = [line for line in re.sub('"[^"]*"', "", text[:100_000]).split("\n") if not line.startswith("#")]
