@@ -158,7 +158,7 @@ def submit(
     custom = study_folder.attach(file, code, script_words, log, varied) if code else study.code
     planned = drafts.make_drafts(file, study.settings, custom, overrides, points, kind, log)
 
-    with study.queue.locked(), study.connected() as relay:
+    with study.locked(), study.connected() as relay:
         index = study.catch_up(relay, log)
         # The relay may have kept the results of an experiment, and lost its request.
         while relay.client.keys(f"degan:{drafts.run_name(planned[0].experiment.name, index.last + 1)}:*"):
@@ -209,7 +209,7 @@ def request_results(file: str, numbers: Collection[int]) -> None:
 
 def _change_index(file: str, changes: Callable[[QueueIndex], dict[str, object]]) -> None:
     study = Organiser(file)
-    with study.queue.locked(), study.connected() as relay:
+    with study.locked(), study.connected() as relay:
         index = study.catch_up(relay, Log())
         with folder_errors(study.folder):
             study.queue.commit(msgspec.structs.replace(index, **changes(index)))
@@ -281,7 +281,7 @@ def overview(file: str) -> Overview:
             with folder_errors(study.folder):
                 is_outdated = relay.index() != study.queue.signed_index() or relay.copy_keys()
             if is_outdated or not study_folder.has_rules(study.folder, relay.rules()):
-                with study.queue.locked():
+                with study.locked():
                     study.catch_up(relay, Log())
                     study.publish(relay, Log())
             online = study.read_sites(relay)
@@ -371,13 +371,17 @@ class Organiser:
         self.queue = QueueFolder(self.folder)
         self.code = code or study_folder.inputs_of(self.folder, file).code
         self.settings = study_folder.load(file, self.code)
-        self.passwords()
         self.relay_url = drafts.relay_of(self.settings)
         # The sites' last known states.
         self.states: dict[str, dict[int, SiteState]] = {}
         with contextlib.suppress(OSError, msgspec.DecodeError):
             content = self.queue.states_file.read_bytes()
             self.states = msgspec.json.decode(content, type=dict[str, dict[int, SiteState]])
+
+    def locked(self) -> contextlib.AbstractContextManager[None]:
+        """`QueueFolder.locked`, after a check that the folder is a study's."""
+        self.passwords()
+        return self.queue.locked()
 
     def passwords(self) -> dict[str, str]:
         return study_folder.read_passwords(self.folder, self.file)

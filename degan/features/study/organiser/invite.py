@@ -60,7 +60,9 @@ def invite(
     if not is_withdrawn:
         relay.wait_for_start(file, study_folder.folder_of(file, study), log)
     organiser = Organiser(file, study, study_folder.attach(file, code, script_words, log) if code else None)
-    with organiser.queue.locked():
+    if not is_withdrawn:
+        _seat_number(organiser.settings, site)
+    with organiser.locked():
         # A restored folder may still have a withdrawn password. `_send` reports a relay that does not answer.
         with contextlib.suppress(UsageError), organiser.connected() as queue:
             organiser.catch_up(queue, log)

@@ -346,8 +346,8 @@ def _run_worker(
     command: list[str],
     until: float,
     secrets: Path,
-    variables: Mapping[str, str],
-    must_leave: Callable[[], bool] = bool,
+    variables: Mapping[str, str] | None = None,
+    tend: Callable[[], bool] = lambda: False,
 ) -> int:
     """Run a worker in the foreground; signals to this process are forwarded to it.
 
@@ -355,9 +355,9 @@ def _run_worker(
         until: when the worker has to leave (seconds since 1970). The relay checks the date for new connections only.
         secrets: the folder with the keys. If this process is killed, the folder goes when the worker has ended too.
         variables: more variables for the worker's environment.
-        must_leave: called repeatedly while the worker runs.
+        tend: called repeatedly while the worker runs; returns whether it has to leave.
     """
-    environment = {**processes.environment_for_degan(), INVITED: "", **variables}
+    environment = {**processes.environment_for_degan(), INVITED: "", **(variables or {})}
     signalled_s: list[float] = []
 
     def forward(number: int) -> None:
@@ -374,7 +374,7 @@ def _run_worker(
         bond = processes.Lifetime.IN_OUR_GROUP
         child = processes.start(command, None, None, bond=bond, environment=environment, stdin=None, passed=[held])
         with handle_signals(forwarded, forward):
-            while child.poll() is None and time.time() < until and not must_leave():
+            while child.poll() is None and time.time() < until and not tend():
                 time.sleep(processes.POLL_S)
             child.terminate()
             code = child.wait()

@@ -1,20 +1,25 @@
-"""Seeded sequences of experiments, kills, lost and restored folders and empty relays.
+"""Seeded sequences of experiments, decisions, kills, and lost or restored folders, ledgers, sites and relays.
 
 The relay is a real Redis, and the services and the organiser run in this process. The workers are real too, as forks of
 one server. A seed fixes the events, but not how far the workers have got, so the invariants hold in any interleaving:
 
 * Whatever is shown as finished has run, and its report has the model that the sites have trained.
 * Every stop of progress has a named cause, and the last experiment finishes once the operators have answered.
-* No ledger falls, and none pays twice for one release.
+* Only a restore lowers a ledger, or makes it pay twice for one stage.
+* At the end, each ledger has at least what an independent accountant gives for the answers that its site has sent.
+* No worker starts against an edit of its policy, a withdrawal or a stop; an operator who is told repeats the edit.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
+import hashlib
 import json
 import os
 import random
 import shutil
+import signal
 import time
 from pathlib import Path
 from types import SimpleNamespace
@@ -27,7 +32,8 @@ import redis
 from PIL import Image
 from safetensors.numpy import load_file
 
-from degan.features.privacy.gaussian import mu_of
+from degan.features.privacy.gaussian import epsilon_of, mu_of
+from degan.features.privacy.generator_recipe import GeneratorRecipe
 from degan.features.study import invitation
 from degan.features.study.organiser import commands as organiser
 from degan.features.study.organiser import drafts, fetch_result, queue_status, report
@@ -38,6 +44,7 @@ from degan.features.study.service.starter import WorkerStarter
 from degan.features.study.site import policy
 from degan.settings import yaml_text
 from degan.settings.credentials import access_of
+from degan.settings.schema.models import PrivateGenerator
 from degan.utils import console
 from degan.utils.logs import Log
 from launch.__main__ import main
@@ -74,6 +81,9 @@ PROTECTIONS = {
     "both": NOISY + f"privacy: {{{{epsilon: {EPSILON}, secure_sum: all, colluders: 1}}}}",
 }
 FAULTS = ("kill_worker", "crash", "lose_site", "restore_site", "restore_organiser", "empty_relay", "submit_blind")
+RESTORES = ("restore_ledger", "restore_machine", "restore_relay", "restore_machine_and_relay")
+DECISIONS = ("edit_policy", "withdraw", "stop")
+IN_CI = ["plain-2", "secure_sum-3", "epsilon-7", "both-6"]
 # The services' clock runs this much faster, which shortens their periods of grace.
 SPEED = 4
 TIMEOUT_S = 240.0
@@ -82,22 +92,52 @@ TIMEOUT_S = 240.0
 class Site:
     """A site's machine: its data, ledger and service."""
 
-    def __init__(self, seat, forks):
-        self.seat, self._forks = seat, forks
+    def __init__(self, seat, forks, check_start):
+        self.seat, self._forks, self._check_start = seat, forks, check_start
         self.home = Path(seat).absolute()
         self.folder = ServiceFolder(self.home / "service")
         self.variables = {"DEGAN_LEDGER": str(self.home / "ledger"), "DEGAN_CACHE": os.environ["DEGAN_CACHE"]}
         self.service, self.stack = None, contextlib.ExitStack()
         self.workers = []
         self.most_spent = 0.0
+        self.ledger = self.home / "ledger"
+        # By its digest, the stage of each answer that the site has paid for, and may have sent.
+        self.answers = {}
+        self.min_patients = 0
         pixels = np.random.default_rng(SEATS.index(seat))
         for image in range(24 + 4 * SEATS.index(seat)):
             (folder := self.home / "data" / "xy"[image % 2]).mkdir(parents=True, exist_ok=True)
             Image.fromarray(pixels.integers(0, 256, (16, 16), np.uint8)).save(folder / f"{image}.png")
 
-    @property
-    def is_idle(self):
-        return self.folder.path.exists() and not (self.service and self.service.run)
+    def back_up(self):
+        """Take a snapshot of the machine, also in the middle of a round."""
+        worker = self.service and self.service.run and self.service.run.process
+        if worker:
+            worker.send_signal(signal.SIGSTOP)
+        for folder in filter(Path.exists, (self.folder.path, self.ledger)):
+            back_up(folder)
+        if worker:
+            worker.send_signal(signal.SIGCONT)
+
+    def restore_ledger(self):
+        self.crash()
+        self.note_answers()
+        restore(self.ledger)
+        self.most_spent = 0.0
+
+    def note_answers(self):
+        """Each run's newest answer may not have left, unless a worker has finished since."""
+        ends = self.folder.path.glob(f"*/w*/checkpoints/{steps():06d}")
+        ended_ns = max((path.stat().st_mtime_ns for path in ends), default=0)
+        for run in self.ledger.glob("answers/*"):
+            paid = sorted((path.stat().st_mtime_ns, int(path.name[0]), path) for path in run.glob("[0-9]*.npz"))
+            is_finished = paid and paid[-1][0] < ended_ns and paid[-1][1] == len(stage_shares()) - 1
+            for _, stage, path in paid if is_finished else paid[:-1]:
+                self.answers[hashlib.sha256(path.read_bytes()).digest()] = stage
+
+    def write_policy(self):
+        allowed = policy.read(self.folder.policy)
+        policy.write(self.folder.policy, msgspec.structs.replace(allowed, min_patients=self.min_patients))
 
     def boot(self):
         invited = invitation.read(Path(f"{self.seat}.invite"))
@@ -143,6 +183,8 @@ class Site:
         """The operator approves whatever waits, and tries again what has failed or was forgotten."""
         for number, record in self.service.inbox.records.items() if self.service else ():
             if record.request or record.state == "failed" and record.crashes >= loop.MAX_CRASHES:
+                if self.service.inbox.state.lost:
+                    self.write_policy()
                 assert main(["approve", str(self.folder.path), str(number)]) == 0
 
     # As a `WorkerStarter`.
@@ -151,6 +193,7 @@ class Site:
         wait_for(lambda: worker.poll() is not None or worker.pid, "the fork", TIMEOUT_S)
         settings = yaml_text.parse(Path(job.arguments[job.arguments.index("--config") + 1]).read_text())
         run = Path(job.arguments[job.arguments.index("--out") + 1])
+        self._check_start(self, job, settings["seed"], self.service.inbox.records[int(run.name)].state)
         self.workers.append(SimpleNamespace(process=worker, seed=settings["seed"], name=settings["name"], run=run))
         return worker
 
@@ -164,11 +207,15 @@ class Site:
 class World:
     def __init__(self, relay, forks, seed):
         self.relay, self.draw = relay, random.Random(seed)
-        self.sites = [Site(seat, forks) for seat in SEATS]
+        self.sites = [Site(seat, forks, self.check_start) for seat in SEATS]
         # Each experiment has its own seed setting, by which the test knows it whatever its number.
         self.submitted = 0
         # By that seed, the final weights with which workers have ended.
         self.trained = {}
+        # The seeds of stopped experiments, and the hashes of withdrawn passwords.
+        self.stopped, self.withdrawn = set(), set()
+        # The site whose policy is edited, and whose machine is restored.
+        self.unlucky = self.draw.choice(self.sites)
         self.back_up()
 
     # --- events -------------------------------------------------------------------------------
@@ -178,9 +225,43 @@ class World:
         assert main(["submit", FILE, "--set", f"seed={self.submitted}"]) == 0
 
     def back_up(self):
-        for folder in (self.relay.folder, *(site.folder.path for site in self.sites if site.is_idle)):
-            shutil.rmtree(backup_of(folder), ignore_errors=True)
-            shutil.copytree(folder, backup_of(folder), symlinks=True)
+        back_up(self.relay.folder)
+        self.relay_backup = self.relay.back_up_relay()
+        for site in self.sites:
+            site.back_up()
+
+    def edit_policy(self):
+        self.unlucky.min_patients += 1
+        self.unlucky.write_policy()
+
+    def withdraw(self):
+        """An invitation has leaked. Its site gets a new one, and the organiser makes a backup."""
+        (site := self.draw.choice(self.sites)).crash()
+        password = invitation.read(Path(f"{site.seat}.invite")).files["password"]
+        assert main(["invite", FILE, "--site", site.seat, "--withdraw"]) == 0
+        self.withdrawn.add(hashlib.sha256(password.encode()).hexdigest())
+        self.relay.invite(site.seat)
+        back_up(self.relay.folder)
+        site.boot()
+
+    def stop(self):
+        newest = organiser.overview(FILE).experiments[-1]
+        organiser.stop(FILE, newest.submission.number)
+        self.stopped.add(seed_of(newest))
+
+    def restore_ledger(self):
+        self.unlucky.restore_ledger()
+
+    def restore_machine(self):
+        self.restore_ledger()
+        restore(self.unlucky.folder.path)
+
+    def restore_relay(self):
+        self.relay.restore_relay(*self.relay_backup)
+
+    def restore_machine_and_relay(self):
+        self.restore_machine()
+        self.restore_relay()
 
     def kill_worker(self):
         self.draw.choice(self.sites).kill_worker()
@@ -194,8 +275,7 @@ class World:
         return site.folder.path
 
     def restore_site(self):
-        if backup_of(folder := self.lose_site()).exists():
-            shutil.copytree(backup_of(folder), folder, symlinks=True)
+        restore(self.lose_site())
 
     def restore_organiser(self):
         # The relay runs in that folder, and no event changes its secrets.
@@ -222,6 +302,18 @@ class World:
 
     # --- running ------------------------------------------------------------------------------
 
+    def check_start(self, site, job, seed, state):
+        assert job.environment["DEGAN_MIN_PATIENTS"] == str(site.min_patients)
+        assert seed not in self.stopped or state in ("stopped", "finished")
+        self.check_withdrawals()
+
+    def check_withdrawals(self):
+        assert not any(password in self.relay.organiser.rules() for password in self.withdrawn)
+
+    def poll_without_organiser(self):
+        for site in 3 * self.sites:
+            site.poll()
+
     def poll(self):
         """Turn each service once, and return the status, which must be true."""
         for site in self.sites:
@@ -231,6 +323,7 @@ class World:
                     self.trained.setdefault(worker.seed, []).extend(final_weights(worker.run))
                     worker.run = None
         status = organiser.overview(FILE)
+        self.check_withdrawals()
         for one in status.experiments:
             assert one.state != "finished" or self.trained.get(seed_of(one)), queue_status.as_text(status)
         return status
@@ -292,10 +385,19 @@ class World:
             assert any(is_same(trained, model) for trained in self.trained[seed_of(one)])
         return finished
 
-    def check_ledgers(self):
+    def check_ledgers(self, shares_noise):
+        from opacus.accountants.analysis.gdp import eps_from_mu
+
+        whole = mu_of(EPSILON, DELTA) ** 2
         for site in self.sites:
             begun = {(worker.name, worker.seed) for worker in site.workers}
-            assert site.most_spent <= len(begun) * mu_of(EPSILON, DELTA) ** 2 * (1 + 1e-6), "it has paid twice"
+            has_lost_answers = shares_noise or site is self.unlucky
+            assert has_lost_answers or site.most_spent <= len(begun) * whole * (1 + 1e-6), "it has paid twice"
+            site.note_answers()
+            if sent := whole * sum(stage_shares()[stage] for stage in site.answers.values()):
+                print(f"{site.seat} has sent {sent / whole:.3f} runs, and has paid for {site.most_spent / whole:.3f}")
+                assert epsilon_of(site.most_spent**0.5, DELTA) >= eps_from_mu(mu=sent**0.5, delta=DELTA) - 1e-6
+            assert site.most_spent <= sent + len(site.workers) * whole * max(stage_shares())
         assert max(site.most_spent for site in self.sites) >= mu_of(EPSILON, DELTA) ** 2 * (1 - 1e-6)
 
 
@@ -303,13 +405,33 @@ def backup_of(folder):
     return folder.with_name(f"{folder.name}.backup")
 
 
+def back_up(folder):
+    shutil.rmtree(backup_of(folder), ignore_errors=True)
+    shutil.copytree(folder, backup_of(folder), symlinks=True)
+
+
+def restore(folder):
+    shutil.rmtree(folder, ignore_errors=True)
+    if backup_of(folder).exists():
+        shutil.copytree(backup_of(folder), folder, symlinks=True)
+
+
+@functools.cache
+def stage_shares():
+    recipe = GeneratorRecipe(PrivateGenerator(), SimpleNamespace(channels=1, classes=2))
+    return [sum(one.share for one in stage) for stage in recipe.stages]
+
+
+def steps():
+    return yaml_text.parse(Path(FILE).read_text())["run"]["steps"]
+
+
 def seed_of(progress):
     return yaml_text.parse(progress.submission.settings)["seed"]
 
 
 def final_weights(run):
-    steps = yaml_text.parse(Path(FILE).read_text())["run"]["steps"]
-    return [load_file(path) for path in run.glob(f"w*/checkpoints/{steps:06d}/model.safetensors")]
+    return [load_file(path) for path in run.glob(f"w*/checkpoints/{steps():06d}/model.safetensors")]
 
 
 def is_same(model, other):
@@ -334,7 +456,17 @@ def protected(protection, monkeypatch, tmp_path):
     monkeypatch.setattr(report, "processes", SimpleNamespace(start=fetch_here))
 
 
-@pytest.mark.release(in_ci=["plain-0", "secure_sum-1", "epsilon-2", "both-3"])
+def events_of(case):
+    """For each of two experiments: a decision, the restore that would undo it, and another fault."""
+    draw = random.Random(case)
+    return list(zip(*(draw.sample(kind, 2) for kind in (DECISIONS, RESTORES, FAULTS)), strict=True))
+
+
+def test_the_sample_in_ci_has_each_event():
+    assert {name for case in IN_CI for events in events_of(case) for name in events} == {*DECISIONS, *RESTORES, *FAULTS}
+
+
+@pytest.mark.release(in_ci=IN_CI)
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.parametrize("protection", PROTECTIONS)
 def test_a_study_survives_lost_state(protected, study, forks, protection, seed):
@@ -342,18 +474,24 @@ def test_a_study_survives_lost_state(protected, study, forks, protection, seed):
     for site in world.sites:
         study.stack.callback(site.crash)
 
-    for _ in range(2):
+    events = events_of(f"{protection}-{seed}")
+    for decision, restored, fault in events:
         world.boot()
         world.submit()
-        for fault in world.draw.sample(FAULTS, 2):
-            is_training, is_backed_up, is_mended = (world.draw.random() < share for share in (0.6, 0.3, 0.5))
+        if world.draw.random() < 0.7:
+            world.run_into_training()
+            world.back_up()
+        for event in (restored, fault):
+            is_training, is_mended = (world.draw.random() < share for share in (0.7, 0.5))
             world.run_into_training() if is_training else world.run()
-            if is_backed_up and not is_training:
-                world.back_up()
-            print(f"--- {fault}, {is_training=}, {is_backed_up=}, {is_mended=}")
-            getattr(world, fault)()
+            print(f"--- {decision if event == restored else ''} {event}, {is_training=}, {is_mended=}")
+            if event == restored:
+                getattr(world, decision)()
+                world.poll_without_organiser()
+            getattr(world, event)()
             if is_mended:
                 world.boot()
+            world.poll_without_organiser()
 
     world.boot()
     world.run()
@@ -361,4 +499,4 @@ def test_a_study_survives_lost_state(protected, study, forks, protection, seed):
     finished = world.check_reports()
     assert world.submitted in map(seed_of, finished)
     if "epsilon" in PROTECTIONS[protection]:
-        world.check_ledgers()
+        world.check_ledgers(shares_noise=protection == "both")

@@ -116,6 +116,20 @@ class Study:
         self.server.kill()
         self.server.wait()
 
+    def back_up_relay(self):
+        """What a relay has on its disk: its users, and the values that it saves."""
+        client = self.organiser.client
+        keys = [key for key in client.keys("degan-queue:*") if not key.endswith((b":online", b":copy"))]
+        values = {key: client.get(key) for key in keys + client.keys(finish_marks.PATTERN)}
+        return (self.folder / "relay/users.acl").read_text(), values
+
+    def restore_relay(self, users, values):
+        self.kill_relay()
+        (self.folder / "relay/users.acl").write_text(users)
+        self.start_relay()
+        for key, value in values.items():
+            self.organiser.client.set(key, value)
+
     def keeper(self):
         password = study_folder.read_passwords(self.folder, FILE)[study_folder.MARKS_ENTRY]
         access = study_folder._access(self.folder, finish_marks.USER, password)
