@@ -1,6 +1,8 @@
 """Errors that the user can fix: shown as a short message with exit code 2, never as a traceback."""
 
+import contextlib
 import re
+from collections.abc import Iterator
 
 # Matches the password of a Redis URL, up to the last "@" before the next URL, since a password may contain any
 # character. The placeholder in a hint (`redis://:PASSWORD@host:6379`) is not matched.
@@ -67,3 +69,12 @@ class WeightsError(UsageError):
 
 class RunError(RuntimeError):
     """A run of `degan.train` failed after it had started. The message ends with the failed worker's last log lines."""
+
+
+@contextlib.contextmanager
+def os_errors(what: str, fix: str = "", kind: type[Exception] = UsageError) -> Iterator[None]:
+    """A context that turns an OSError into the line `WHAT: CAUSE; FIX`."""
+    try:
+        yield
+    except OSError as error:
+        raise kind(f"{what}: {error.strerror or error}" + (f"; {fix}" if fix else "")) from None

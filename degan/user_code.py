@@ -50,7 +50,7 @@ from types import MappingProxyType, ModuleType
 from typing import Any, NamedTuple
 
 from degan import HOME
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.settings import helper_names, unused_names
 from degan.settings.algorithms import plain
 from degan.settings.code_option import (
@@ -163,10 +163,8 @@ def use(given: str | None) -> None:
         texts = repr(sorted(files_of(file).values())).encode()
         give({}, str(path.absolute()), hashlib.sha256(texts).hexdigest()[:16])
         return
-    try:
+    with os_errors(f"--code {file}"):
         content = path.read_bytes()
-    except OSError as error:
-        raise UsageError(f"--code {file}: {error.strerror or error}") from None
     spec = importlib.util.spec_from_file_location(MODULE, path)
     if spec is None or spec.loader is None:
         raise UsageError(f"--code {file}: expected a file that ends with .py")

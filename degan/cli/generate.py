@@ -14,7 +14,7 @@ from pathlib import Path
 
 import degan.settings
 from degan import user_code
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.settings.loading import FILE
 from degan.storage.runs import model_names
 from degan.synthetic.options import COUNT, PATH_COUNT, DrawOptions
@@ -94,10 +94,8 @@ def _generate(arguments: argparse.Namespace) -> int:
         data=degan.settings.load(run / FILE, arguments.set, is_start=False).data if arguments.set else None,
         interpolate=options.interpolate,
     )
-    try:
+    with os_errors(f"cannot write {arguments.out}"):
         results = write(sampler, request, _note)
-    except OSError as error:
-        raise UsageError(f"cannot write {arguments.out}: {error.strerror or error}") from None
     paths = f" path{'s' if options.draws > 1 else ''} of {options.interpolate}" if options.interpolate else ""
     print(f"{options.draws}{paths} samples {sampler.origin} in {arguments.out}", *results, sep="\n")
     return 0

@@ -22,6 +22,7 @@ from degan.data.pixels import Scale
 from degan.errors import DataError
 from degan.settings.schema.data import Data, Own, RunData
 from degan.utils.paths import expand
+from degan.utils.structs import read_json_or_none
 
 FILE = "samples.json"
 SUMMARY = "data.json"
@@ -248,10 +249,7 @@ def _has_trained(worker_dir: Path) -> bool:
 
 
 def read_summary(worker_dir: Path) -> DatasetSummary | None:
-    try:
-        return msgspec.json.decode((worker_dir / SUMMARY).read_bytes(), type=DatasetSummary)
-    except (OSError, msgspec.MsgspecError):
-        return None
+    return read_json_or_none(worker_dir / SUMMARY, DatasetSummary)
 
 
 def _read(file: Path) -> History | None:

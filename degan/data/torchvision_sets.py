@@ -19,7 +19,7 @@ from degan.data.base import ImageSource
 from degan.data.data_set import DataSet, Part, root_of
 from degan.data.names import error_line
 from degan.data.pixels import RULE_OF_8_BITS
-from degan.errors import DataError
+from degan.errors import DataError, os_errors
 from degan.settings.schema.data import Data
 from degan.utils.cache import locked
 
@@ -92,10 +92,8 @@ def torchvision_set(data: Data) -> DataSet:
 def _download(name: str, root: Path) -> None:
     """Fetch all files, unless another process has done so while this one waited for the lock. Raises DataError."""
     spec = _SPECS[name]
-    try:
+    with os_errors(f"data.root: cannot create the folder {root}", "choose another", DataError):
         root.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise DataError(f"data.root: cannot create the folder {root} ({error.strerror}); choose another") from None
 
     with locked(root / ".degan-download.lock", _DOWNLOAD_TIMEOUT_S, f"downloading {name}"):
         if not spec.missing(root):

@@ -227,15 +227,15 @@ Pass = OutputsPass | BatchPass
 
 def nested_bytes(value: Any) -> int:
     """Return the size in bytes of the tensors and arrays in a nested value."""
-    return sum(one.nbytes for one in tree_leaves(value) if isinstance(one, np.ndarray) or _is_dense(one))
+    return sum(one.nbytes for one in tree_leaves(value) if isinstance(one, np.ndarray) or is_dense(one))
 
 
-def _is_dense(value: Any) -> bool:
+def is_dense(value: Any) -> bool:
     return isinstance(value, torch.Tensor) and value.layout == torch.strided
 
 
 def _are_equal(first: Any, second: Any) -> bool:
-    if _is_dense(first) and _is_dense(second):
+    if is_dense(first) and is_dense(second):
         return bool(first.dtype == second.dtype and torch.equal(first.cpu(), second.cpu()))
     return type(first) is type(second) and isinstance(first, int | float | str | None) and first == second
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup, escape
 
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.reports import svg
 from degan.reports.blocks import Block
 from degan.utils.atomic import write_atomically
@@ -42,11 +42,9 @@ def write_page(path: Path, html: str) -> None:
     """Write a page atomically. Raises UsageError if it cannot be written."""
     if path.is_dir():
         raise UsageError(f"cannot write {path}: it is a folder; name a file")
-    try:
+    with os_errors(f"cannot write {path}"):
         # The name of a folder need not be UTF-8.
         write_atomically(path, html.encode(errors="backslashreplace"))
-    except OSError as error:
-        raise UsageError(f"cannot write {path}: {error.strerror or error}") from None
 
 
 @functools.cache

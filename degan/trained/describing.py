@@ -13,6 +13,7 @@ import degan.settings
 from degan.data import history, preprocessing
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.formats import EIGHT_BITS
+from degan.data.history import read_summary
 from degan.data.pixels import WIDE_KINDS
 from degan.data.units import units_of
 from degan.errors import DataError
@@ -27,7 +28,6 @@ from degan.storage.artifacts.description import (
     TrainingOrigin,
     formats_of_workers,
     history_of,
-    summary_of,
 )
 from degan.storage.runs import model_names, polled
 from degan.storage.runs.folder import SHARDS
@@ -50,7 +50,7 @@ def from_checkpoint(
 ) -> Description:
     """Describe a model in the worker's folder `home`. A damaged record is ignored."""
     record = history_of(home)
-    summary = summary_of(home)
+    summary = read_summary(home)
     study = settings.security.study
     is_organiser = polled.read(home.parent) is not None
     is_current = is_organiser and study is not None and not study.startswith(LEGACY_STUDY_PREFIX)
@@ -106,7 +106,7 @@ def from_checkpoint(
 
 def _scaled_by_site(settings: Experiment, own: DatasetSummary, others: Sequence[Path]) -> tuple[str, ...]:
     """The kinds of values for which another site, given by its folder, has or may have another range."""
-    summaries = [summary_of(worker_dir) for worker_dir in others] if own.scales else []
+    summaries = [read_summary(worker_dir) for worker_dir in others] if own.scales else []
     # Without declared data, workers compare their ranges when they meet, unless noise protects them.
     may_differ = not all(summaries) and (settings.data.is_declared or settings.mode.traits.has_noise)
     return tuple(
@@ -124,7 +124,7 @@ def _unseen(settings: Experiment, run: Path, workers: Sequence[int], names: Sequ
         if settings.splits_one_dataset:
             counts = shards[worker] if isinstance(shards, list) and worker < len(shards) else None
         else:
-            counts = summary.train if (summary := summary_of(run / f"w{worker}")) else None
+            counts = summary.train if (summary := read_summary(run / f"w{worker}")) else None
         if not isinstance(counts, list | tuple) or len(counts) != len(names):
             return ()
         labels = {label for label in labels if counts[label] == 0}

@@ -25,6 +25,7 @@ def write_atomically(
     *,
     mode: int | None = None,
     may_replace: bool = True,
+    is_durable: bool = False,
 ) -> None:
     """Write a file atomically.
 
@@ -33,6 +34,7 @@ def write_atomically(
         content: text, bytes, or a function that writes the file at a given path.
         mode: the permissions, such as `PRIVATE`, restricted before anything is written; None for the umask's default.
         may_replace: whether `path` may already exist.
+        is_durable: whether a power failure afterwards must lose nothing.
 
     Raises:
         OSError: for example, the disk is full; `path` is unchanged.
@@ -52,7 +54,11 @@ def write_atomically(
             content(temporary)
         if mode is not None:
             temporary.chmod(mode)
+        if is_durable:
+            _fsync(temporary)
         os.replace(temporary, path)
+        if is_durable:
+            _fsync(path.parent)
     except OSError as error:
         if error.filename == str(temporary):
             # The user does not know the temporary name.

@@ -14,6 +14,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from degan.utils.atomic import write_atomically
+from degan.utils.structs import read_json_or_none
 
 FILE = "contents.json"
 DIGITS = 16
@@ -76,10 +77,7 @@ def short_digest(content: bytes) -> str:
 
 def read(home: Path) -> ContentDigests | None:
     """The digests in a worker's folder; None if the file is missing, as in older runs, or damaged."""
-    try:
-        return msgspec.json.decode((home / FILE).read_bytes(), type=ContentDigests)
-    except (OSError, msgspec.DecodeError):
-        return None
+    return read_json_or_none(home / FILE, ContentDigests)
 
 
 def write(home: Path, now: ContentDigests | None, is_resumed: bool) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from degan.errors import CacheError, UsageError
+from degan.errors import CacheError, UsageError, os_errors
 
 LEDGER_VARIABLE = "DEGAN_LEDGER"
 DEFAULT_LEDGER = "~/.local/state/degan/ledger"
@@ -35,12 +35,8 @@ def cache_folder(name: str) -> Path:
     """
     root = os.environ.get("DEGAN_CACHE")
     folder = expand(root or "~/.cache/degan", "DEGAN_CACHE") / name
-    try:
+    with os_errors(f"cannot create the cache folder {folder}", "set DEGAN_CACHE to a writable folder", CacheError):
         folder.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise CacheError(
-            f"cannot create the cache folder {folder} ({error.strerror}); set DEGAN_CACHE to a writable folder"
-        ) from None
     return folder
 
 

@@ -6,10 +6,9 @@ import contextlib
 import os
 from pathlib import Path
 
-import msgspec
-
 from degan.errors import DataError
 from degan.utils.atomic import write_atomically
+from degan.utils.structs import read_json_or_none
 
 # The path of a JSON file that lists the workers not expected to take part. The service keeps it current.
 ABSENT = "DEGAN_ABSENT"
@@ -50,9 +49,7 @@ def own_keys() -> list[str]:
 
 def absent_workers() -> list[int]:
     """The workers whose sites have declined, have failed, await approval or are offline; [] without a service."""
-    with contextlib.suppress(KeyError, OSError, msgspec.DecodeError):
-        return msgspec.json.decode(Path(os.environ[ABSENT]).read_bytes(), type=list[int])
-    return []
+    return read_json_or_none(Path(os.environ.get(ABSENT, "")), list[int]) or []
 
 
 def note_empty_budget() -> bool:

@@ -22,7 +22,7 @@ import numpy as np
 from degan.core.runtime.connect import begin_with, fingerprint
 from degan.core.runtime.context import Context
 from degan.core.runtime.final_model import StopRequestedError
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.storage.runs.provenance import seat_of, training_seats
 from degan.training.total import Summed, Total, digest_of
 from peers.board import Board, Wait, transfers
@@ -170,11 +170,9 @@ class SumOverSites:
     def _keep(self, total: Total) -> None:
         """Save a new total, offer it, and log what it contains."""
         home, log, what = self._context.home, self._context.log, self._summed.what
-        try:
+        with os_errors(f"cannot save {what} in {home}"):
             if home is not None:
                 total.write(home)
-        except OSError as error:
-            raise UsageError(f"cannot save {what} in {home}: {error.strerror or error}") from None
         self._post_total(total)
 
         without = ", ".join(seat for seat in self._seats if seat not in total.terms)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO
 
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.storage.runs.folder import ENVIRONMENT
 from degan.storage.runs.lines import read_object
 from degan.utils.locks import is_locked
@@ -30,13 +30,11 @@ def locked(folder: Path, worker: int, log: Log) -> Iterator[None]:
     Raises:
         UsageError: the folder cannot be written, or another worker holds it.
     """
-    try:
+    with os_errors(f"cannot write to {folder}", "choose another --out"):
         folder.mkdir(parents=True, exist_ok=True)
         probe = folder / ".writable"
         probe.touch()
         probe.unlink()
-    except OSError as error:
-        raise UsageError(f"cannot write to {folder}: {error.strerror}; choose another --out") from None
 
     file = lock(folder, worker)
     try:

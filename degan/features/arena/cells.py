@@ -14,6 +14,7 @@ from degan.features.arena.budget import Work
 from degan.features.arena.conditions import Conditions
 from degan.settings import Experiment
 from degan.utils.atomic import write_atomically
+from degan.utils.structs import read_json_or_none
 
 # The measures: which models are scored on which data (see `scores`). These are the values of `--by`.
 MEAN, WORST, AVERAGED, OWN = "mean", "worst", "averaged", "own"
@@ -94,10 +95,7 @@ class ArenaCell(NamedTuple):
 
     def read(self, folder: Path) -> CellResult | None:
         """Read the result; None if it is missing or damaged."""
-        try:
-            return msgspec.json.decode(self.path(folder).read_bytes(), type=CellResult)
-        except (FileNotFoundError, msgspec.DecodeError):
-            return None
+        return read_json_or_none(self.path(folder), CellResult)
 
     def write(self, folder: Path, result: CellResult) -> None:
         """Store the result, with the settings for reference."""

@@ -39,7 +39,7 @@ from scipy.sparse.csgraph import connected_components
 
 from degan.errors import UsageError
 from degan.features.privacy.gaussian import epsilon_of, mu_of
-from degan.utils.atomic import PRIVATE, temporary_path
+from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.locks import acquire, is_locked
 from degan.utils.paths import LEDGER_VARIABLE, ledger_folder
 from degan.utils.service_terms import note_empty_budget
@@ -338,17 +338,4 @@ def locked(folder: Path) -> Iterator[Path]:
 
 def write_durably(path: Path, content: bytes) -> None:
     """Write atomically, and so that a power failure afterwards loses nothing. Raises OSError."""
-    temporary = temporary_path(path)
-    try:
-        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, PRIVATE), "wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(temporary, path)
-    finally:
-        temporary.unlink(missing_ok=True)
-    folder = os.open(path.parent, os.O_RDONLY)
-    try:
-        os.fsync(folder)
-    finally:
-        os.close(folder)
+    write_atomically(path, content, mode=PRIVATE, is_durable=True)

@@ -11,7 +11,7 @@ from typing import Annotated
 
 import msgspec
 
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.storage.runs.provenance import Unit
 from degan.utils.atomic import write_atomically
 
@@ -83,10 +83,8 @@ class PrivacyRecord(msgspec.Struct, frozen=True):
 
 def write(home: Path, record: PrivacyRecord) -> None:
     """Write the record into a worker's folder. Raises UsageError."""
-    try:
+    with os_errors(f"cannot write {home / FILE}", "make room there"):
         write_atomically(home / FILE, msgspec.json.encode(record))
-    except OSError as error:
-        raise UsageError(f"cannot write {home / FILE}: {error.strerror or error}; make room there") from None
 
 
 def read(home: Path) -> PrivacyRecord | None:

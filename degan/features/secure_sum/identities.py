@@ -12,15 +12,15 @@ other identity is accepted. A site's service also accepts those that its operato
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import json
 import os
 from collections.abc import Mapping
 from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from cryptography.hazmat.primitives.hashes import SHA256, Hash
 
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.provenance import seats_of
 from degan.utils import service_terms
@@ -35,9 +35,7 @@ class UntrustedError(UsageError):
 
 def fingerprint(content: bytes) -> str:
     """128 bits of a SHA-256, in hexadecimal groups that are easy to read aloud."""
-    digest = Hash(SHA256())
-    digest.update(content)
-    return digest.finalize()[:16].hex("-", 2)
+    return hashlib.sha256(content).digest()[:16].hex("-", 2)
 
 
 def summary(settings: Experiment, pinned: Mapping[str, bytes]) -> str:
@@ -128,12 +126,8 @@ class Identities:
             return
         pinned = self.pinned | {seat: identity}
         if self._folder is not None:
-            try:
+            with os_errors(f"cannot write {self._folder / PINNED}", "check its folder"):
                 write_atomically(self._folder / PINNED, json.dumps({name: key.hex() for name, key in pinned.items()}))
-            except OSError as error:
-                raise UsageError(
-                    f"cannot write {self._folder / PINNED}: {error.strerror or error}; check its folder"
-                ) from None
         self.pinned = pinned
 
 

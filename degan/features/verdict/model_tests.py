@@ -12,6 +12,7 @@ from degan.storage.runs.lines import read_object
 from degan.storage.runs.metrics import Better
 from degan.storage.runs.values import Count, Value
 from degan.utils.atomic import write_atomically
+from degan.utils.structs import convert_or_none
 
 FILE = "tests.json"
 
@@ -123,8 +124,5 @@ def write(home: Path, data_digest: str, tests: Sequence[ModelTest]) -> None:
 
 def read(home: Path, data_digest: str | None = None) -> list[ModelTest]:
     """Read the tests in a worker's folder; empty if the file is missing, damaged, or for a different `data_digest`."""
-    try:
-        stored = msgspec.convert(read_object(home / FILE), _Stored)
-    except msgspec.ValidationError:
-        return []
-    return stored.tests if data_digest in (None, stored.data_digest) else []
+    stored = convert_or_none(read_object(home / FILE), _Stored)
+    return stored.tests if stored and data_digest in (None, stored.data_digest) else []

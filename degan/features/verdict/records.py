@@ -11,6 +11,7 @@ import msgspec
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.values import Comparison, Count, Share, Value
 from degan.utils.atomic import write_atomically
+from degan.utils.structs import convert_or_none
 
 # In a worker's folder.
 FILE = "verdict.json"
@@ -137,8 +138,5 @@ def parse_all(stored: dict[int, dict[str, Any]]) -> dict[int, Verdict]:
 
 
 def _parse(stored: dict[str, Any]) -> Verdict | None:
-    try:
-        verdict = msgspec.convert(stored, Verdict)
-    except msgspec.ValidationError:
-        return None
-    return verdict if verdict.overall or verdict.why_not else None
+    verdict = convert_or_none(stored, Verdict)
+    return verdict if verdict and (verdict.overall or verdict.why_not) else None

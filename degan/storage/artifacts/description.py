@@ -20,8 +20,8 @@ from torch import nn
 import degan.settings
 from degan import user_code
 from degan.data import history, preprocessing
-from degan.data.dataset_summary import DatasetSummary
 from degan.data.formats import Formats
+from degan.data.history import read_summary
 from degan.data.preprocessing import Preprocessing
 from degan.data.units import Units
 from degan.errors import DataError, SettingsError, UsageError
@@ -32,8 +32,6 @@ from degan.settings import Experiment
 from degan.settings.schema.data import Own
 from degan.settings.schema.models import AnyOwn
 from degan.storage.runs import named_classes
-from degan.storage.runs.folder import DATA
-from degan.storage.runs.lines import read_object
 from degan.storage.runs.model_names import Name
 from degan.storage.runs.provenance import RunUnit
 from degan.training import class_digest
@@ -151,15 +149,8 @@ def history_of(worker_dir: Path) -> history.History | None:
 
 def formats_of_workers(homes: Sequence[Path]) -> Formats | None:
     """The formats of the files that the workers with these folders have read; None if no folder shows them."""
-    found = [preprocessing.recorded_formats(history_of(home), summary_of(home)) for home in homes]
+    found = [preprocessing.recorded_formats(history_of(home), read_summary(home)) for home in homes]
     return Formats.union(found) if any(found) else None
-
-
-def summary_of(worker_dir: Path) -> DatasetSummary | None:
-    try:
-        return msgspec.convert(read_object(worker_dir / DATA), DatasetSummary)
-    except msgspec.ValidationError:
-        return None
 
 
 def from_metadata(metadata: Mapping[str, str], file: Path) -> Description:

@@ -17,6 +17,7 @@ from degan.storage.runs.lines import read_object
 from degan.storage.runs.metrics import Better
 from degan.storage.runs.values import Count, Value
 from degan.utils.atomic import write_atomically
+from degan.utils.structs import convert_or_none
 
 FILE = "validation.json"
 # The key of the `BestRoundChoice` in a checkpoint's values.
@@ -90,10 +91,7 @@ def weighted_mean(figures: list[ValidationScore]) -> float:
 
 def from_checkpoint(values: Mapping[str, object]) -> BestRoundChoice:
     """Read the choice from a checkpoint's values; an empty choice if there is none."""
-    try:
-        return msgspec.convert(values.get(CHECKPOINT_KEY, {}), BestRoundChoice)
-    except msgspec.ValidationError:
-        return BestRoundChoice()
+    return convert_or_none(values.get(CHECKPOINT_KEY, {}), BestRoundChoice) or BestRoundChoice()
 
 
 def write(home: Path, record: ValidationRecord) -> None:
@@ -103,10 +101,7 @@ def write(home: Path, record: ValidationRecord) -> None:
 
 def read(home: Path) -> ValidationRecord | None:
     """The record in a worker's folder; None if it is missing or damaged."""
-    try:
-        return msgspec.convert(read_object(home / FILE), ValidationRecord, str_keys=True)
-    except msgspec.ValidationError:
-        return None
+    return convert_or_none(read_object(home / FILE), ValidationRecord, str_keys=True)
 
 
 def last_step(run: Path, steps: int) -> int:

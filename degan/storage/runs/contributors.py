@@ -9,17 +9,17 @@ private recipe (`degan.features.privacy.private_rounds`). A worker's folder has 
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
 
-from degan.errors import UsageError
+from degan.errors import os_errors
 from degan.settings import Experiment
 from degan.settings.schema.models import Pretrained
 from degan.storage.runs.provenance import training_seats
 from degan.utils.atomic import write_atomically
+from degan.utils.structs import read_json_or_none
 
 FILE = "contributors.json"
 AWAITED = "awaited.json"
@@ -42,17 +42,13 @@ def is_model_of_sums(settings: Experiment) -> bool:
 
 def write(home: Path, seats: Sequence[str], name: str = FILE) -> None:
     """Write a list of seats into a worker's folder. Raises UsageError."""
-    try:
+    with os_errors(f"cannot write {home / name}", "make room there"):
         write_atomically(home / name, msgspec.json.encode(seats))
-    except OSError as error:
-        raise UsageError(f"cannot write {home / name}: {error.strerror or error}; make room there") from None
 
 
 def read(home: Path, name: str = FILE) -> tuple[str, ...] | None:
     """Read a list of seats from a worker's folder; None if it has none."""
-    with contextlib.suppress(OSError, msgspec.DecodeError):
-        return msgspec.json.decode((home / name).read_bytes(), type=tuple[str, ...])
-    return None
+    return read_json_or_none(home / name, tuple[str, ...])
 
 
 def sentence(settings: Experiment, seats: Sequence[str]) -> str:

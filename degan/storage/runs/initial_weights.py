@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.utils.paths import expand
 
 _MODEL = "model.safetensors"
@@ -28,7 +28,7 @@ def locate(given: str | Path, worker: int | None = None) -> Path:
         UsageError: there are no weights.
     """
     path = expand(str(given), "init_from")
-    try:
+    with os_errors(f"init_from: cannot read {path}"):
         for file in (path, path / _MODEL):
             if file.is_file():
                 return file
@@ -39,6 +39,4 @@ def locate(given: str | Path, worker: int | None = None) -> Path:
             files = [file for file in path.glob(f"{pattern}/{_MODEL}") if re.fullmatch("[0-9]+", file.parent.name)]
             if files:
                 return min(files, key=lambda file: (-int(file.parent.name), len(str(file)), file))
-    except OSError as error:
-        raise UsageError(f"init_from: cannot read {path}: {error.strerror or error}") from None
     raise UsageError(f"init_from: {path} holds no checkpoint; name a run that has saved one")

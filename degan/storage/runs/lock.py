@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO
 
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.utils.locks import acquire, is_locked
 
 # How long a launch retries the lock, because its holder may be about to exit.
@@ -34,10 +34,8 @@ def held(folder: Path, warn: Callable[[str], None]) -> Iterator[None]:
     """
     path = _lock_path(folder)
     missing = [parent for parent in path.parents if not parent.exists()]
-    try:
+    with os_errors(f"cannot write to {folder}", "choose another --out"):
         path.parent.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise UsageError(f"cannot write to {folder}: {error.strerror or error}; choose another --out") from None
     try:
         file = _acquire(path, folder)
     except OSError as error:

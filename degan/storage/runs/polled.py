@@ -13,6 +13,7 @@ import msgspec
 
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.provenance import Provenance
+from degan.utils.structs import convert_or_none
 
 FILE = "sites.json"
 # The states of a site whose metrics do not describe this experiment's result.
@@ -39,7 +40,5 @@ class Polled(NamedTuple):
 def read(folder: Path) -> Polled | None:
     """Read the file; None for any other run folder."""
     plain = read_object(folder / FILE)
-    try:
-        return Polled(msgspec.convert(plain.get("sites"), list[PolledSite]), plain)
-    except msgspec.ValidationError:
-        return None
+    sites = convert_or_none(plain.get("sites"), list[PolledSite])
+    return None if sites is None else Polled(sites, plain)

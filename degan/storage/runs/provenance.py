@@ -195,14 +195,6 @@ def of(
     )
 
 
-def parse(plain: object) -> Provenance | None:
-    """Validate a provenance from another machine; None if it is missing or malformed."""
-    try:
-        return msgspec.convert(plain, Provenance)
-    except msgspec.ValidationError:
-        return None
-
-
 # --- at the relay ---------------------------------------------------------------------------------------
 
 

@@ -25,6 +25,8 @@ import numpy as np
 import torch
 from torch import nn
 
+from degan.metrics.passes import is_dense
+
 MAX_COPIED_BYTES, MAX_OBJECTS, MAX_SEARCHED_ITEMS = 4 * 1024**2, 20_000, 200
 WRAPPERS = staticmethod, classmethod, property
 CODE_TYPES = ModuleType, type, FunctionType, BuiltinFunctionType, *WRAPPERS
@@ -192,13 +194,13 @@ class CustomState:
 
     def _is_large(self, value: Any) -> bool:
         parts = list(itertools.islice(self._parts(value), MAX_OBJECTS))
-        size_bytes = sum(one.nbytes for one in parts if isinstance(one, np.ndarray) or _is_dense(one))
+        size_bytes = sum(one.nbytes for one in parts if isinstance(one, np.ndarray) or is_dense(one))
         return len(parts) == MAX_OBJECTS or size_bytes > MAX_COPIED_BYTES
 
     def _checksum(self, value: Any) -> int:
         checksum = 0
         for obj in self._parts(value):
-            if _is_dense(obj):
+            if is_dense(obj):
                 obj = obj.detach().cpu().reshape(-1).contiguous().view(torch.uint8).numpy()
             if isinstance(obj, np.ndarray) and not obj.dtype.hasobject:
                 checksum = zlib.crc32(np.ascontiguousarray(obj).reshape(-1).view(np.uint8).data, checksum)
@@ -210,10 +212,6 @@ class CustomState:
 def _is_empty_cache(value: Any) -> bool:
     is_cache = isinstance(value, CACHE_TYPE)
     return is_cache and not value.cache_info().currsize
-
-
-def _is_dense(value: Any) -> bool:
-    return isinstance(value, torch.Tensor) and value.layout == torch.strided
 
 
 def _find_namespaces(modules: dict[str, ModuleType]) -> Iterator[Namespace]:

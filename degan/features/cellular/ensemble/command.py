@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from degan import user_code
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.utils import console
 
 
@@ -63,10 +63,8 @@ def _ensemble(arguments: argparse.Namespace) -> int:
 
     pool = GeneratorPool(arguments.run, arguments.set, arguments.inception, arguments.samples, arguments.seed)
     mixture = pool.mix(arguments.size, arguments.generations)
-    try:
+    with os_errors(f"cannot write {arguments.out}"):
         pool.write(arguments.out, mixture)
-    except OSError as error:
-        raise UsageError(f"cannot write {arguments.out}: {error.strerror or error}") from None
     cell, score = pool.best_cell()
     print(f"{len(mixture.weights)} of {len(pool.generators)} generators: distance {mixture.score:.4g}")
     for origin, weight in sorted(mixture.weights.items(), key=lambda item: -item[1]):
@@ -84,10 +82,8 @@ def _import_lipizzaner(arguments: argparse.Namespace) -> int:
             raise UsageError(f"--lipizzaner imports a mixture unchanged; remove --{name}")
     from degan.features.cellular.ensemble import lipizzaner
 
-    try:
+    with os_errors(f"cannot write {arguments.out}"):
         weights = lipizzaner.import_ensemble(arguments.run, arguments.out)
-    except OSError as error:
-        raise UsageError(f"cannot write {arguments.out}: {error.strerror or error}") from None
     for name, weight in sorted(weights.items(), key=lambda item: -item[1]):
         print(f"  {weight:6.1%}  {name}")
     print(f"degan generate {arguments.out} --mixture --out samples.png")

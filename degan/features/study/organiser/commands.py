@@ -30,6 +30,7 @@ from degan.settings.peers_wording import degan_wording
 from degan.storage.runs.provenance import seats_of
 from degan.utils.atomic import write_atomically
 from degan.utils.logs import Log
+from degan.utils.structs import read_json_or_none
 from launch.sweep.grid import GridPoint, cells
 
 MAX_GRID_POINTS = 1000
@@ -373,10 +374,7 @@ class Organiser:
         self.settings = study_folder.load(file, self.code)
         self.relay_url = drafts.relay_of(self.settings)
         # The sites' last known states.
-        self.states: dict[str, dict[int, SiteState]] = {}
-        with contextlib.suppress(OSError, msgspec.DecodeError):
-            content = self.queue.states_file.read_bytes()
-            self.states = msgspec.json.decode(content, type=dict[str, dict[int, SiteState]])
+        self.states = read_json_or_none(self.queue.states_file, dict[str, dict[int, SiteState]]) or {}
 
     def locked(self) -> contextlib.AbstractContextManager[None]:
         """`QueueFolder.locked`, after a check that the folder is a study's."""

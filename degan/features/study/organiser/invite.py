@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import degan.settings
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.features.study import study_code
 from degan.features.study.invitation import MAX_BYTES, Invitation, check_weights_complete, weights_sha256
 from degan.features.study.organiser import study_folder
@@ -114,10 +114,8 @@ def _write_invitation(organiser: Organiser, site: str, path: Path, days: int, lo
         raise UsageError(
             f"{option}: too large for an invitation; keep data and weights out of the code, or set project.exclude"
         )
-    try:
+    with os_errors(f"{path}", "choose another --out"):
         write_atomically(path, invitation.text(), mode=PRIVATE, may_replace=False)
-    except OSError as error:
-        raise UsageError(f"{path}: {error.strerror or error}; choose another --out") from None
 
     study_folder.warn_if_one_dataset(experiment, log)
     study_folder.store_inputs(folder, experiment.name, custom, weights, log)

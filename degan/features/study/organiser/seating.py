@@ -14,6 +14,7 @@ from typing import NamedTuple
 from degan.settings import Experiment
 from degan.storage.runs import provenance
 from degan.storage.runs.provenance import Provenance
+from degan.utils.structs import convert_or_none
 from peers.bus.redis.observer import NodeStatus
 
 
@@ -35,7 +36,7 @@ def by_seat(settings: Experiment, statuses: Sequence[NodeStatus]) -> list[SeatRe
     origins = {"mark": mark_origins, "report": dict[int, Provenance](), "news": dict[int, Provenance]()}
     for slot, status in enumerate(statuses):
         for kind, record in (("report", status.report), ("news", status.news)):
-            if record and (origin := provenance.parse(record.get("provenance")) or mark_origins.get(slot)):
+            if record and (origin := convert_or_none(record.get("provenance"), Provenance) or mark_origins.get(slot)):
                 origins[kind][slot] = origin
 
     current = provenance.of(settings, 0)

@@ -31,7 +31,7 @@ from typing import Any
 import msgspec
 
 import degan.settings
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.features.study.invitation import MAX_BYTES, inputs_digest, legacy_identity
 from degan.features.study.organiser.queue_folder import QueueFolder
 from degan.features.study.records.sites import INITIAL_WEIGHTS
@@ -44,6 +44,7 @@ from degan.storage.runs.provenance import digest_of, seats_of
 from degan.utils import text_files
 from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.logs import Log
+from degan.utils.structs import read_json_or_none
 from launch.hosts import nodes
 from launch.hosts.certificates import LOCAL_NAMES, Authority, is_local, matches_host
 from launch.hosts.nodes import CA_KEY, NodeAddress, new_password
@@ -212,15 +213,13 @@ def create_folder(experiment: Experiment, folder: Path, now: datetime.datetime) 
         PASSWORDS: json.dumps(passwords),
         IDENTITY: f"study-{secrets.token_hex(8)}",
     }
-    try:
+    with os_errors(f"cannot write {folder}", "remove that folder, and repeat"):
         nodes.write_secrets(folder, files)
         # redis.conf comes last, because its presence marks the folder as complete.
         conf = nodes.conf(node, is_local(node.host))
         nodes.write_secrets(
             folder / RELAY, {CA: authority.certificate, CERTIFICATE: certificate, KEY: key, nodes.CONF: conf}
         )
-    except OSError as error:
-        raise UsageError(f"cannot write {folder}: {error.strerror or error}; remove that folder, and repeat") from None
 
 
 def _update_address(node: NodeAddress, folder: Path, log: Log) -> None:
@@ -405,10 +404,7 @@ def update_relay_users(client: Any, users: dict[str, list[str]]) -> None:
 
 def read_passwords(folder: Path, file: str) -> dict[str, str]:
     """The passwords that are not withdrawn. Raises UsageError."""
-    try:
-        passwords = msgspec.json.decode((folder / PASSWORDS).read_bytes(), type=dict[str, str])
-    except (OSError, msgspec.DecodeError):
-        passwords = {}
+    passwords = read_json_or_none(folder / PASSWORDS, dict[str, str]) or {}
     if ORGANISER_ENTRY not in passwords:
         raise UsageError(f"{folder} is not a study's folder; degan relay {file} creates one")
     with folder_errors(folder):

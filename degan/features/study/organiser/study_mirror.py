@@ -15,6 +15,7 @@ from degan.features.study.records.sites import SiteRecord, parse_report
 from degan.settings import Experiment
 from degan.storage.runs import provenance
 from degan.storage.runs.folder import METRICS, STATS
+from degan.utils.structs import convert_or_none
 from launch.status import remote
 from launch.status.mirror import Mirror
 
@@ -37,9 +38,9 @@ def sites_of(look: Mapping[str, Any]) -> list[SiteRecord]:
             one["state"],
             one["step"],
             parse_report(one["report"] or {}),
-            provenance.parse(one["provenance"]),
-            remote.parse_detail(one["history"], History),
-            remote.parse_detail(one["by_class"], ByClass),
+            convert_or_none(one["provenance"], provenance.Provenance),
+            convert_or_none(one["history"], History),
+            convert_or_none(one["by_class"], ByClass),
             tuple(one.get("service", {}).get("contributors", ())),
         )
         for one in look["workers"]

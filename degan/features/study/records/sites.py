@@ -23,6 +23,7 @@ from degan.storage.runs.provenance import Provenance, Vote
 from degan.storage.runs.values import Count
 from degan.utils.atomic import write_atomically
 from degan.utils.content_digests import ContentDigests
+from degan.utils.structs import convert_or_none
 
 # The key of `init_from` in `Study.digests`.
 INITIAL_WEIGHTS = "the initial weights"
@@ -167,27 +168,17 @@ def is_mixed_by_organiser(settings: Experiment) -> bool:
 
 def parse_report(plain: dict[str, Any]) -> SiteReport | None:
     """Validate a report from another machine; None if it is empty or malformed."""
-    try:
-        return msgspec.convert(plain, SiteReport)
-    except msgspec.ValidationError:
-        return None
+    return convert_or_none(plain, SiteReport)
 
 
 def read(folder: Path) -> Study | None:
     """The study in an organiser's folder; None for any other folder."""
-    return _parse(read_object(folder / FILE))
+    return convert_or_none(read_object(folder / FILE), Study)
 
 
 def of_run(run: Run) -> Study | None:
     """Like `read`, for a folder that has been read."""
-    return None if run.polled is None else _parse(run.polled.plain)
-
-
-def _parse(plain: dict[str, Any]) -> Study | None:
-    try:
-        return msgspec.convert(plain, Study)
-    except msgspec.ValidationError:
-        return None
+    return None if run.polled is None else convert_or_none(run.polled.plain, Study)
 
 
 def write(folder: Path, study: Study) -> None:

@@ -23,6 +23,7 @@ from degan.features.study.relay.relay_queue import INDEX, PREFIX, SAVED
 from degan.features.study.submission import sha256
 from degan.settings.security import CA, CERTIFICATE, KEY
 from degan.utils.atomic import PRIVATE, write_atomically
+from degan.utils.structs import read_json_or_none
 from peers.bus.redis.client import make_client
 from peers.bus.redis.tls import Access
 
@@ -51,9 +52,7 @@ class MarkSaver:
         self._client = client
         self._file = file
         self._is_restored = False
-        self._saved: dict[str, bytes] = {}
-        with contextlib.suppress(OSError, msgspec.DecodeError):
-            self._saved = msgspec.json.decode(file.read_bytes(), type=dict[str, bytes])
+        self._saved = read_json_or_none(file, dict[str, bytes]) or {}
 
     def poll_once(self) -> None:
         """Poll once. Raises redis.RedisError, OSError."""

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.features.secure_sum.identities import fingerprint, read_pinned
 from degan.features.study import invitation, study_code
 from degan.features.study.relay.relay_queue import DROPPED_OUT
@@ -120,10 +120,8 @@ def _retry(folder: ServiceFolder, number: int, record: ExperimentRecord, lost: s
     if record.state not in DROPPED_OUT and not (record.is_lost or record.request):
         log.log(f"experiment {number} needs no approval: it is {record.state}")
         return
-    try:
+    with os_errors(f"cannot write {folder.retry(number)}", "make room there"):
         write_atomically(folder.retry(number), lost)
-    except OSError as error:
-        raise UsageError(f"cannot write {folder.retry(number)}: {error.strerror or error}; make room there") from None
     log.log("approved: the service continues" if record.request else f"the service tries experiment {number} again")
 
 

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Sequence
 from typing import NamedTuple
-
-import msgspec
 
 from degan.assemble_outgoing import outgoing_of
 from degan.features.secure_sum import differences
@@ -23,6 +20,7 @@ from degan.settings.schema.models import Pretrained
 from degan.storage.runs.absence import sites_in_a_round
 from degan.storage.runs.provenance import seats_of, training_seats
 from degan.utils import service_terms
+from degan.utils.structs import read_json_or_none
 
 
 class Consent(NamedTuple):
@@ -67,7 +65,9 @@ class Review(NamedTuple):
             additions["classes"] = ALL if read == ALL else tuple(dict.fromkeys((*allowed, *read)))
             reasons.append(reason)
 
-        found = [self._held_difference()]
+        # The difference that the experiment's worker has found in the data.
+        held = read_json_or_none(self.folder.run(self.submission.number) / service_terms.HELD, Difference)
+        found = [] if held is None else [held]
         if self._is_masked:
             partners = self._partners
             if new := [seat for seat in training_seats(self.experiment) if seat not in (*partners, self._seat)]:
@@ -166,10 +166,3 @@ class Review(NamedTuple):
             f"{', '.join(new.cohort)}: their difference gives away this site's part, which the masks do not hide"
         )
         return Difference(new.cohort, (new.seat,), reason)
-
-    def _held_difference(self) -> Difference:
-        """The difference that the experiment's worker has found in the data, if any."""
-        with contextlib.suppress(OSError, msgspec.DecodeError):
-            held = self.folder.run(self.submission.number) / service_terms.HELD
-            return msgspec.json.decode(held.read_bytes(), type=Difference)
-        return Difference()

@@ -22,7 +22,7 @@ from typing import Literal
 
 import msgspec
 
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.features.study.invitation import Invitation
 from degan.features.study.relay.relay_queue import SiteState, State
 from degan.features.study.submission import Submission
@@ -172,7 +172,7 @@ class ServiceFolder:
             UsageError: it holds something else, or cannot be written.
         """
         other = f"{self.path} holds something other than the service of {invited.site} in this study"
-        try:
+        with os_errors(f"cannot write to {self.path}", "choose another --out"):
             if not self._records.exists():
                 if self.path.exists() and {*self.path.iterdir()} - {self.policy, self._queue}:
                     raise UsageError(f"{other}; choose another --out")
@@ -180,8 +180,6 @@ class ServiceFolder:
                 self.save(ServiceState(invited.study_identity, invited.site, new_id, {}))
             for path in (self.keys, self.files):
                 path.mkdir(exist_ok=True)
-        except OSError as error:
-            raise UsageError(f"cannot write to {self.path}: {error.strerror or error}; choose another --out") from None
         stored = self.read()
         if (stored.study, stored.site) != (invited.study_identity, invited.site):
             raise UsageError(f"{other}; choose another --out")

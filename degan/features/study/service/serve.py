@@ -13,7 +13,7 @@ from pathlib import Path
 import degan.settings
 from degan.assemble_outgoing import outgoing_of
 from degan.compat import service_folder
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.features.privacy import protection
 from degan.features.study import invitation
 from degan.features.study.disclosure import disclosure
@@ -151,10 +151,8 @@ def _check_site_overrides(overrides: Sequence[str]) -> None:
 def init_policy(site: ServiceSite, is_check: bool, log: Log) -> None:
     """Write the initial policy if there is none, and log what the policy allows."""
     path = site.folder.policy
-    try:
+    with os_errors(f"cannot use {site.folder.path}", "repair it, or make room"):
         Memory(site).check_folder()
-    except OSError as error:
-        raise UsageError(f"cannot use {site.folder.path}: {error.strerror or error}; repair it, or make room") from None
     if not path.exists():
         settings = site.settings.at_site(site.invited.worker)
         policy.write(path, policy.initial_policy(settings))

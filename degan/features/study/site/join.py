@@ -15,7 +15,7 @@ import msgspec
 
 import degan.settings
 from degan.assemble_outgoing import outgoing_of
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.features.privacy import privacy_record, protection
 from degan.features.privacy.run_units import RunUnits
 from degan.features.secure_sum.identities import Identities
@@ -185,10 +185,8 @@ def run(
 
 def _write_page(path: Path, text: str) -> None:
     """Write the page for the study's approver. Raises UsageError."""
-    try:
+    with os_errors(f"--page: cannot write {path}", "name a file in a folder"):
         write_atomically(path, text)
-    except OSError as error:
-        raise UsageError(f"--page: cannot write {path}: {error.strerror or error}; name a file in a folder") from None
 
 
 def _resolve_code(invited: invitation.Invitation, code_value: str | None, log: Log) -> tuple[str | None, str]:

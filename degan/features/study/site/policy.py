@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 
 from degan.assemble_outgoing import message_kinds, outgoing_of
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.features.secure_sum.differences import approval_of
 from degan.settings import Experiment, parse
 from degan.settings.schema.base import Natural, Positive, Settings, Weight
@@ -230,7 +230,5 @@ def forget(path: Path, number: int) -> None:
 
 def write(path: Path, policy: Policy) -> None:
     """Write a policy file atomically. Raises UsageError."""
-    try:
+    with os_errors(f"cannot write {path}", "make room, or make it writable"):
         write_atomically(path, as_text(policy), mode=PRIVATE)
-    except OSError as error:
-        raise UsageError(f"cannot write {path}: {error.strerror or error}; make room, or make it writable") from None

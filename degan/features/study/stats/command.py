@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.features.study.kinds import STATS
 from degan.features.study.organiser import commands as organiser
 from degan.features.study.organiser import experiments, study_folder
@@ -78,10 +78,8 @@ def run(
         raise UsageError(f"no site has sent statistics ({reasons}); {retry_hint}")
 
     folder = run_folder(out, f"{settings.name}-study")
-    try:
+    with os_errors(f"cannot create {folder}", "choose another --out"):
         folder.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise UsageError(f"cannot create {folder}: {error.strerror or error}; choose another --out") from None
     write_page(folder / JSON_FILE, msgspec.json.format(msgspec.json.encode(summary)).decode())
     write_page(folder / PAGE, statistics_page.page(summary))
     log.show(statistics_page.text(summary))

@@ -1,0 +1,24 @@
+"""Reads typed values that may be missing or malformed, as in an older run folder or from another machine."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+
+T = TypeVar("T")
+
+
+def convert_or_none(plain: object, kind: type[T], str_keys: bool = False) -> T | None:
+    try:
+        return msgspec.convert(plain, kind, str_keys=str_keys)
+    except msgspec.ValidationError:
+        return None
+
+
+def read_json_or_none(path: Path, kind: type[T]) -> T | None:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=kind)
+    except (OSError, msgspec.DecodeError):
+        return None
