@@ -155,9 +155,6 @@ class RelayQueue:
         cause = diagnose(error, self._url, self._access)
         return f"{cause.seen}; {cause.fix}"
 
-    def _encrypt(self, key: str, content: bytes) -> bytes:
-        return Cipher(self.run_key, key).field("", content)
-
     def _decrypt(self, key: str, value: bytes | None) -> bytes | None:
         return None if value is None else Cipher(self.run_key, key).open_field("", value) or b""
 
@@ -165,7 +162,7 @@ class RelayQueue:
         return self._decrypt(key, self.client.get(key))
 
     def _set(self, key: str, content: bytes, **options: Any) -> None:
-        self.client.set(key, self._encrypt(key, content), **options)
+        self.client.set(key, Cipher(self.run_key, key).field("", content), **options)
 
     # --- reading ------------------------------------------------------------------------------
 

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 import degan.settings
 from degan.errors import UsageError
@@ -158,16 +159,18 @@ def admit(site: ServiceSite, policy: Policy, submission: Submission, fetch: Fetc
     new_kinds = {name: what for name, what in data_sent(experiment).items() if is_training and name not in policy.send}
     try:
         review = consent.Review(site.folder, site.settings, policy, submission, experiment, worker)
-        additions, reasons, exposed = review.needed(is_exposed, service_terms.untrusted(site.secrets))
+        request, exposed = review.needed(is_exposed, service_terms.untrusted(site.secrets))
     except UsageError as error:
         raise DeclinedError("the site cannot read its records; its log has the cause", str(error), True) from None
-    of_code = _code_request(policy, submission, submitted, code)
-    request = msgspec.structs.replace(of_code, kinds=new_kinds, additions=additions, reasons=reasons)
+    request = replace(request, kinds=new_kinds)
+    if code is not None and (digest := drafts.code_digest(code, submitted)) not in policy.code:
+        texts = {key: json.dumps(value) for key, value in allowed.text_for_code(submitted).items()}
+        request = replace(request, digest=digest, code=submission.code, arguments=texts)
     is_unapproved = policy.approve_each and submission.number not in policy.approved
     if is_unapproved and experiment.data.folds:
         others = [one for one in submission.point if one.partition("=")[0].strip() != "data.fold"]
-        request = msgspec.structs.replace(request, folds=json.dumps([submission.batch, *others]))
-    if request.digest or new_kinds or is_unapproved or not review.can_do_without(additions):
+        request = replace(request, folds=json.dumps([submission.batch, *others]))
+    if request.digest or new_kinds or is_unapproved or not review.can_do_without(request.additions):
         return Admission(None, request, exposed)
 
     if submission.weights:
@@ -192,7 +195,7 @@ def admit(site: ServiceSite, policy: Policy, submission: Submission, fetch: Fetc
     command = WorkerCommand(
         module, arguments, environment, experiment.is_script, sites_in_a_round(experiment), experiment.has_epsilon
     )
-    return Admission(command, request if additions else None, exposed)
+    return Admission(command, request if request.additions else None, exposed)
 
 
 def _for_stats(site: ServiceSite, policy: Policy, experiment: Experiment) -> list[str]:
@@ -242,9 +245,7 @@ def _overrides(
     site: ServiceSite, policy: Policy, submission: Submission, submitted: Experiment, code: StudyCode | None
 ) -> list[str]:
     """All of the site's overrides. The experiment is treated like an invitation in `degan join`."""
-    invited = msgspec.structs.replace(
-        site.invited, settings=submission.settings, code=code, weights_sha256=submission.weights
-    )
+    invited = replace(site.invited, settings=submission.settings, code=code, weights_sha256=submission.weights)
     overrides = drafts.fixed_overrides(submission, drafts.relay_of(site.settings))
     overrides += seat.study_overrides(invited, site.secrets, site.root)
     overrides += [
@@ -314,16 +315,6 @@ def read_code(path: Path) -> StudyCode:
     if not code.is_valid:
         raise DeclinedError("its code has no files, or an invalid file or function name")
     return code
-
-
-def _code_request(
-    policy: Policy, submission: Submission, experiment: Experiment, code: StudyCode | None
-) -> ApprovalRequest:
-    if code is None:
-        return ApprovalRequest()
-    arguments = {key: json.dumps(value) for key, value in allowed.text_for_code(experiment).items()}
-    digest = drafts.code_digest(code, experiment)
-    return ApprovalRequest() if digest in policy.code else ApprovalRequest(digest, submission.code, arguments)
 
 
 def missing_packages(code: StudyCode) -> list[str]:

@@ -11,7 +11,7 @@ from degan.features.secure_sum.differences import Contribution, Difference
 from degan.features.secure_sum.identities import read_pinned
 from degan.features.secure_sum.sum_record import SumRecord
 from degan.features.study.kinds import TRAIN
-from degan.features.study.service.folder import Additions, ServiceFolder
+from degan.features.study.service.folder import Additions, ApprovalRequest, ServiceFolder
 from degan.features.study.site.policy import ALL, Policy, classes_of
 from degan.features.study.submission import Submission
 from degan.settings import Experiment
@@ -21,19 +21,6 @@ from degan.storage.runs.absence import sites_in_a_round
 from degan.storage.runs.provenance import seats_of, training_seats
 from degan.utils import service_terms
 from degan.utils.structs import read_json_or_none
-
-
-class Consent(NamedTuple):
-    """What the policy lacks for an experiment.
-
-    Attributes:
-        additions, reasons: as in `degan.features.study.service.folder.ApprovalRequest`.
-        exposed: the seats of the experiment that its sum would expose, whether or not this site has approved that.
-    """
-
-    additions: Additions
-    reasons: tuple[str, ...]
-    exposed: tuple[str, ...]
 
 
 class Review(NamedTuple):
@@ -51,8 +38,8 @@ class Review(NamedTuple):
     experiment: Experiment
     worker: int
 
-    def needed(self, is_exposed: bool, untrusted: Sequence[str]) -> Consent:
-        """Raises UsageError: the pinned identities or the record of sums cannot be read.
+    def needed(self, is_exposed: bool, untrusted: Sequence[str]) -> tuple[ApprovalRequest, tuple[str, ...]]:
+        """What the policy lacks, and `Admission.exposed`. Raises UsageError: the site's records cannot be read.
 
         Args:
             is_exposed: whether another site has found that the experiment's sum would expose this one.
@@ -93,7 +80,7 @@ class Review(NamedTuple):
                 reasons += rest.reasons
         # A difference from another study's sums may name that study's seats.
         exposed = [seat for seat in self.submission.seats if any(seat in one.exposed for one in found)]
-        return Consent(additions, tuple(reasons), tuple(exposed))
+        return ApprovalRequest(additions=additions, reasons=tuple(reasons)), tuple(exposed)
 
     def can_do_without(self, additions: Additions) -> bool:
         """Whether the experiment may run while these additions wait: its sums then leave out the new identities."""

@@ -93,19 +93,9 @@ class ExperimentRecord(msgspec.Struct, omit_defaults=True):
     def published(self) -> SiteState:
         """What the organiser and the other sites see."""
         asked = self.request.additions.keys() if self.request else ()
-        return SiteState(
-            state=self.state,
-            reason=self.reason or ("its sums leave out a new identity until that is approved" if asked else ""),
-            has_begun=self.has_begun,
-            needs=self.needs,
-            contributors=self.contributors,
-            exposed=self.exposed,
-            digest=self.digest,
-            is_sum_held=bool({*asked} - {"classes"}),
-            is_lost=self.is_lost,
-            serial=self.serial,
-            seen=self.seen,
-        )
+        reason = self.reason or ("its sums leave out a new identity until that is approved" if asked else "")
+        shared = msgspec.convert(self, SiteState, from_attributes=True)
+        return msgspec.structs.replace(shared, reason=reason, is_sum_held=bool({*asked} - {"classes"}))
 
 
 class ServiceState(msgspec.Struct):

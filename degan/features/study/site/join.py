@@ -107,8 +107,7 @@ def run(
         if isolation_overrides := _isolation_override(experiment, invited, log):
             all_overrides += isolation_overrides
             experiment = degan.settings.load(settings, all_overrides, code=code)
-        as_invited = _load_as_invited(settings, study_overrides, code) if site_overrides else None
-        changed = _changed_keys(experiment, as_invited) if as_invited else []
+        changed = _changed_keys(experiment, settings, study_overrides, code) if site_overrides else []
         _check_site_settings(experiment, invited)
         _check_folder(folder, invited)
         _check_inputs(folder, invited, experiment, log)
@@ -242,17 +241,12 @@ def _weights_override(invited: invitation.Invitation, init_from: str | None, ove
     return [seat.override("init_from", str(Path(init_from).expanduser().absolute()))]
 
 
-def _load_as_invited(settings: Path, overrides: Sequence[str], code: str | None) -> Experiment | None:
-    """Load the experiment without the site's overrides; None if it is incomplete without them."""
-    try:
-        return degan.settings.load(settings, overrides, code=code)
-    except UsageError:
-        return None
-
-
-def _changed_keys(experiment: Experiment, as_invited: Experiment) -> list[str]:
+def _changed_keys(experiment: Experiment, settings: Path, overrides: Sequence[str], code: str | None) -> list[str]:
     """The settings on which all sites must agree, and in which this site differs from its invitation."""
-    invited = degan.settings.between_workers(as_invited)
+    try:
+        invited = degan.settings.between_workers(degan.settings.load(settings, overrides, code=code))
+    except UsageError:  # It is incomplete without the site's own settings.
+        return []
     ours = degan.settings.between_workers(experiment)
     return [key for key in ours | invited if ours.get(key) != invited.get(key)]
 
