@@ -91,6 +91,7 @@ class PrivateRounds(OnRounds):
         if site.tick_s:
             # Pad the time to a multiple of `tick_s`, because it would reveal the number of images.
             time.sleep(-(time.monotonic() - began_s) % site.tick_s)
+        site.publish_charges()
         return {SUMS: sums}
 
     def merge(self, shared: Vectors, answers: Received) -> Vectors:

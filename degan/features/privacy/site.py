@@ -198,7 +198,13 @@ class PrivateSite:
         self._relay = relay
         self.read_marks(relay)
         self.catch_up()
-        self._witness.publish(relay)
+        self.publish_charges()
+
+    def publish_charges(self) -> None:
+        """Call this before an answer leaves. Raises PeersError."""
+        if self._relay is not None:
+            self._witness.note(self._record.receipt, self._record.charged)
+            self._witness.publish(self._relay)
 
     def catch_up(self, stage: int = 0) -> None:
         """Enter what the study has seen of this site, which has answered all stages before `stage`.
@@ -360,9 +366,6 @@ class PrivateSite:
             noisy_sum = NoisySum(self._weights, self._mu, self.noise_sites, charge)
             values = noisy_sum.release(terms, self._share(stages[stage + 1 :]))
             answer[: values.size] = values
-        if self._relay is not None:
-            self._witness.note(self._record.receipt, self._record.charged)
-            self._witness.publish(self._relay)
         return answer
 
 

@@ -3,12 +3,14 @@
 import contextlib
 import json
 import shutil
+from unittest import mock
 
 import msgspec
 import pytest
 
 from degan.features.privacy import privacy_record
 from degan.features.privacy.ledger import BudgetError
+from degan.features.privacy.private_rounds import PrivateRounds
 from degan.storage.runs import provenance
 from peers.errors import LeaseExpiredError
 from tests.degan.features.privacy.private_sites import SHARES, running, site_of, squared
@@ -40,6 +42,7 @@ class Study:
         with self.start(**settings) as site:
             for stage in stages:
                 site.release(stage, {})
+                site.publish_charges()
         return site.ledger.spent()
 
     def lose_machine(self):
@@ -105,3 +108,16 @@ def test_a_site_that_has_lost_shared_noise_gets_a_new_identity(study):
         site.noise_sites, identity = 2, site.noise_identity()
         site.release(1, {})
     assert site.noise_identity() != identity
+
+
+def test_the_charges_leave_after_the_wait_that_hides_the_computing_time(study, monkeypatch):
+    def published():
+        return sum(json.loads(study.hub.named_marks["charges"][0])["0"].values())
+
+    while_waiting = []
+    monkeypatch.setattr("time.sleep", lambda seconds: while_waiting.append(published()))
+    with study.start() as site:
+        site.tick_s = 1
+        rounds = mock.Mock(_site=site, worker=0, workers=2, _state=dict, _stage=lambda asked: 0)
+        PrivateRounds.answer(rounds, {})
+    assert while_waiting == [0] and published() == pytest.approx(SHARES[0] * squared(3))
