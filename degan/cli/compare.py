@@ -20,12 +20,8 @@ from launch import options
 DEFAULT_OUT = Path("compare.html")
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """`degan compare RUN RUN ...`; returns the exit code: 0, or 2 with one line on stderr."""
-    return console.run("degan compare", lambda: _compare(argv))
-
-
-def _compare(argv: Sequence[str] | None) -> int:
+@console.command("degan compare")
+def main(argv: list[str]) -> int:
     parser = console.Parser(prog="degan compare", description="Compare runs.")
     parser.add_argument(
         "runs", metavar="RUN", type=Path, nargs="+", help="a run folder, finished or not; or one study file"

@@ -31,18 +31,15 @@ SCRIPT = """_degan() {
 complete -o filenames -F _degan degan"""
 
 
-def main(argv: list[str]) -> int:
-    """Print the script; returns 0, or 2 after a usage error."""
-    return console.run("degan completion", lambda: _complete(_parser().parse_args(argv).shell))
-
-
 def _parser() -> console.Parser:
     parser = console.Parser(prog="degan completion", description="Print a shell completion script for degan.")
     parser.add_argument("shell", metavar="|".join(SHELLS), help="your shell")
     return parser
 
 
-def _complete(shell: str) -> int:
+@console.command("degan completion")
+def main(argv: list[str]) -> int:
+    shell = _parser().parse_args(argv).shell
     if shell not in SHELLS:
         raise UsageError(f"{shell}: expected one of {', '.join(SHELLS)}")
     experiments = [path.relative_to(EXPERIMENTS).with_suffix("").as_posix() for path in EXPERIMENTS.rglob("*.yaml")]

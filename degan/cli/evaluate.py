@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import sys
 
 from degan import user_code
@@ -12,11 +11,6 @@ from degan.utils import console, device_option
 from degan.utils.advancing import shown_by
 
 PROGRESS_S = 10.0
-
-
-def main(argv: list[str]) -> int:
-    """Evaluate; returns 0, or 2 after a usage error."""
-    return console.run("degan evaluate", lambda: _evaluate(_parser().parse_args(argv)))
 
 
 def _parser() -> console.Parser:
@@ -45,14 +39,14 @@ def _parser() -> console.Parser:
     parser.add_argument(
         "--full-fid", action="store_true", help="with --inception: only FID, of 50,000 samples to the training set"
     )
-    parser.add_argument(
-        "--set", action="append", default=[], metavar="a.b=c", help="override a setting (data.root=...)"
-    )
+    parser.add_overrides()
     parser.add_argument("--json", action="store_true", help="print one JSON line per metric instead of a table")
     return parser
 
 
-def _evaluate(arguments: argparse.Namespace) -> int:
+@console.command("degan evaluate")
+def main(argv: list[str]) -> int:
+    arguments = _parser().parse_args(argv)
     if not 0 <= arguments.seed < 2**63:
         raise UsageError(f"--seed {arguments.seed}: expected 0 to {2**63 - 1}")
     if arguments.full_fid and arguments.inception is None:

@@ -14,11 +14,6 @@ from degan.utils import console
 EXAMPLES_DIR = Path(__file__).parents[1] / "example_files"
 
 
-def main(argv: list[str]) -> int:
-    """Write the examples; returns 0, or 2 after a usage error."""
-    return console.run("degan examples", lambda: _write(_parser().parse_args(argv).folder))
-
-
 def _parser() -> console.Parser:
     parser = console.Parser(prog="degan examples", description="Copy the examples into a new folder.")
     parser.add_argument(
@@ -27,7 +22,9 @@ def _parser() -> console.Parser:
     return parser
 
 
-def _write(folder: Path) -> int:
+@console.command("degan examples")
+def main(argv: list[str]) -> int:
+    folder = _parser().parse_args(argv).folder
     files = [
         file.relative_to(EXAMPLES_DIR)
         for pattern in ("*.py", "plain/*.py")

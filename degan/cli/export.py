@@ -25,11 +25,6 @@ from degan.utils.atomic import write_atomically
 KINDS = (".onnx", ".pt", ".safetensors")
 
 
-def main(argv: list[str]) -> int:
-    """Export; returns 0, or 2 after a usage error."""
-    return console.run("degan export", lambda: _export(_parser().parse_args(argv)))
-
-
 def _parser() -> console.Parser:
     parser = console.Parser(prog="degan export", description="Export a trained network for other programs.")
     parser.add_argument("run", metavar="RUN", type=Path, help="a run folder, or an export to convert")
@@ -46,7 +41,9 @@ def _parser() -> console.Parser:
     return parser
 
 
-def _export(arguments: argparse.Namespace) -> int:
+@console.command("degan export")
+def main(argv: list[str]) -> int:
+    arguments = _parser().parse_args(argv)
     if arguments.out.suffix not in KINDS:
         raise UsageError(f"--out {arguments.out}: expected a file that ends with {', '.join(KINDS)}")
     # Torch takes seconds to load; a mistyped suffix is reported before that.

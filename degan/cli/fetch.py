@@ -3,19 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
 
 from degan.errors import UsageError
 from degan.settings.schema.models import HUB_NAME
 from degan.utils import console
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Returns the exit code: 0, or 2 with one line on stderr."""
-    return console.run("degan fetch", lambda: _fetch(argv))
-
-
-def _fetch(argv: Sequence[str] | None) -> int:
+@console.command("degan fetch")
+def main(argv: list[str]) -> int:
     parser = console.Parser(prog="degan fetch", description="Fetch pretrained weights into $DEGAN_CACHE.")
     parser.add_argument(
         "names",

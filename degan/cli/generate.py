@@ -25,11 +25,6 @@ class _Default(int):
     """The value of an option that was not given."""
 
 
-def main(argv: list[str]) -> int:
-    """Generate samples; returns 0, or 2 after a usage error."""
-    return console.run("degan generate", lambda: _generate(_parser().parse_args(argv)))
-
-
 def _parser() -> console.Parser:
     parser = console.Parser(prog="degan generate", description="Generate samples from a trained generator.")
     parser.add_argument("run", metavar="RUN", help="a run folder, or a file of degan export")
@@ -69,7 +64,9 @@ def _parser() -> console.Parser:
     return parser
 
 
-def _generate(arguments: argparse.Namespace) -> int:
+@console.command("degan generate")
+def main(argv: list[str]) -> int:
+    arguments = _parser().parse_args(argv)
     kind = _output_kind(arguments.out)
     count = None if isinstance(arguments.count, _Default) else arguments.count
     options = DrawOptions(count, arguments.seed, arguments.truncation, arguments.interpolate, arguments.as_8_bits)

@@ -5,18 +5,12 @@ The exit code is 0 if any sample has a prediction. Files without a prediction ar
 
 from __future__ import annotations
 
-import argparse
 import sys
 from pathlib import Path
 
 from degan import user_code
 from degan.storage.runs import model_names
 from degan.utils import console, device_option
-
-
-def main(argv: list[str]) -> int:
-    """Predict; returns 0, or 2 after a usage error."""
-    return console.run("degan predict", lambda: _predict(_parser().parse_args(argv)))
 
 
 def _parser() -> console.Parser:
@@ -47,7 +41,9 @@ def _parser() -> console.Parser:
     return parser
 
 
-def _predict(arguments: argparse.Namespace) -> int:
+@console.command("degan predict")
+def main(argv: list[str]) -> int:
+    arguments = _parser().parse_args(argv)
     # Torch takes seconds to load; a mistyped option is reported before that.
     from degan.data.names import shown
     from degan.prediction.run import Request, predict

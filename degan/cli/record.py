@@ -6,7 +6,6 @@ The workers write it with `run.record: true`, and always when they have joined a
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -23,12 +22,8 @@ from degan.storage.runs.records import as_count
 from degan.utils import console
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """`degan record RUN`; returns the exit code: 0, or 2 with one line on stderr."""
-    return console.run("degan record", lambda: _record(argv))
-
-
-def _record(argv: Sequence[str] | None) -> int:
+@console.command("degan record")
+def main(argv: list[str]) -> int:
     parser = console.Parser(prog="degan record", description="List what the workers of a run have sent, by day.")
     parser.add_argument("run", metavar="RUN", type=Path, help="a run folder")
     parser.add_argument("--json", action="store_true", help="print the records as JSON, with their digests")

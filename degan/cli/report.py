@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
 
 from degan.errors import UsageError
@@ -11,12 +10,8 @@ from degan.utils import console
 from launch import options
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """`degan report RUN`; returns the exit code: 0, or 2 with one line on stderr."""
-    return console.run("degan report", lambda: _report(argv))
-
-
-def _report(argv: Sequence[str] | None) -> int:
+@console.command("degan report")
+def main(argv: list[str]) -> int:
     parser = console.Parser(prog="degan report", description="Write RUN/report.html from a run folder.")
     parser.add_argument("run", metavar="RUN", type=Path, help="a run folder, finished or not, or a study file")
     parser.add_argument(

@@ -1,8 +1,4 @@
-"""The wrapper of every command: a usage error is one line with exit code 2, and the standard streams always work.
-
-def main(argv: list[str]) -> int:
-    return console.run("degan generate", lambda: _generate(_parser().parse_args(argv)))
-"""
+"""The wrapper of every command: a usage error is one line with exit code 2, and the standard streams always work."""
 
 from __future__ import annotations
 
@@ -34,6 +30,10 @@ class Parser(argparse.ArgumentParser):
 
         example = EXAMPLES.get(self.prog.removeprefix("degan "))
         return super().format_help() + (f"\nexample:\n  {self.prog} {example}\n" if example else "")
+
+    def add_overrides(self) -> None:
+        text = "override a setting (data.root=...)"
+        self.add_argument("--set", action="append", default=[], metavar="a.b=c", help=text)
 
     def error(self, message: str) -> NoReturn:
         """Print a one-line error and exit with code 2."""
@@ -69,6 +69,15 @@ def run(name: str, command: Callable[[], int]) -> int:
         return INTERRUPTED
     except OSError as error:
         return _report_error(name, format_os_error(error))
+
+
+def command(name: str) -> Callable[[Callable[[list[str]], int]], Callable[..., int]]:
+    """Decorate a command's `main`: it gets the process's arguments by default, and is called by `run`."""
+
+    def decorate(main: Callable[[list[str]], int]) -> Callable[..., int]:
+        return lambda argv=None: run(name, lambda: main(list(sys.argv[1:] if argv is None else argv)))
+
+    return decorate
 
 
 def format_os_error(error: OSError) -> str:

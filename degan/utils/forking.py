@@ -19,7 +19,7 @@ import threading
 import traceback
 from collections.abc import Callable, Container
 
-from degan.errors import UsageError
+from degan.errors import os_errors
 from degan.utils import console
 from degan.utils.die_with_parent import die_with_parent
 
@@ -39,11 +39,9 @@ def fork(work: Callable[[], int]) -> int:
     parent = os.getpid()
     for stream in (sys.stdout, sys.stderr):
         stream.flush()
-    try:
+    fix = "start fewer workers, or raise the limit of processes (ulimit -u) or of memory"
+    with os_errors("cannot start another process", fix):
         pid = os.fork()
-    except OSError as error:
-        fix = "start fewer workers, or raise the limit of processes (ulimit -u) or of memory"
-        raise UsageError(f"cannot start another process: {error.strerror}; {fix}") from None
     if pid:
         return pid
     code = 1

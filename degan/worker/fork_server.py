@@ -141,12 +141,8 @@ def _redirect_output(log: str) -> None:
 # --- the server of a run --------------------------------------------------------------------------
 
 
+@console.command("degan")
 def main(argv: list[str]) -> int:
-    """Prepare an experiment and fork its workers; returns 0, or 2 after printing a usage error."""
-    return console.run("degan", lambda: _serve_run(argv))
-
-
-def _serve_run(argv: list[str]) -> int:
     parser = console.Parser(prog="python -m degan.worker.fork_server", description=__doc__.splitlines()[0])
     parser.add_argument("descriptor", type=int, metavar="FD")
     parser.add_argument("--config", required=True, metavar="FILE")

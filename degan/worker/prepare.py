@@ -45,12 +45,8 @@ from degan.utils.logs import Log, PipeFormatter, TerminalHandler
 DOWNLOADABLE_DATASETS = ("mnist", "fashion-mnist", "cifar10")
 
 
+@console.command("degan")
 def main(argv: list[str]) -> int:
-    """Prepare an experiment; returns 0, or 2 after printing a usage error."""
-    return console.run("degan", lambda: _prepare(argv))
-
-
-def _prepare(argv: list[str]) -> int:
     parser = console.Parser(prog="python -m degan.worker.prepare", description=__doc__.splitlines()[0])
     parser.add_argument("--config", required=True, metavar="FILE")
     parser.add_argument("--code", metavar="FILE", help=code_option.HELP)

@@ -8,7 +8,7 @@ import math
 import os
 import shlex
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import degan.settings
 from degan.errors import UsageError
@@ -105,11 +105,6 @@ def parser() -> console.Parser:
     return options
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Returns the exit code: 0, 2 with one line on stderr, or 130 after Ctrl-C."""
-    return console.run("degan arena", lambda: _compare(list(sys.argv[1:] if argv is None else argv)))
-
-
 def read_contest(arguments: argparse.Namespace) -> tuple[list[Contestant], Conditions, Work]:
     """Read the contestants, the simulated conditions and the budget from the arguments. Raises UsageError."""
     file = task_file(arguments.task)
@@ -128,7 +123,8 @@ def read_contest(arguments: argparse.Namespace) -> tuple[list[Contestant], Condi
     )
 
 
-def _compare(argv: list[str]) -> int:
+@console.command("degan arena")
+def main(argv: list[str]) -> int:
     arguments = parser().parse_args(argv)
     contestants, conditions, budget = read_contest(arguments)
     is_gan = contestants[0].settings.classifier is None

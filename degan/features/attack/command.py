@@ -5,10 +5,9 @@ The findings go into RUN/attacks.jsonl, from which the run's page and `degan com
 
 from __future__ import annotations
 
-import argparse
 import itertools
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from degan import user_code
@@ -22,11 +21,6 @@ from degan.storage.runs.folder import read_run
 from degan.utils import console
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Run the attacks; returns 0, or 2 after a usage error."""
-    return console.run("degan attack", lambda: _attack(_parser().parse_args(argv)))
-
-
 def _parser() -> console.Parser:
     parser = console.Parser(prog="degan attack", description="Run privacy attacks on a run's recorded messages.")
     parser.add_argument("run", metavar="RUN", type=Path, help="a run folder with recordings (mode.record)")
@@ -35,14 +29,14 @@ def _parser() -> console.Parser:
         "--kind", action="append", metavar="NAME", help=f"one of {', '.join(KINDS)}; default: all but lira"
     )
     parser.add_argument("--seed", type=int, default=0, metavar="N", help="the random seed (default: 0)")
-    parser.add_argument(
-        "--set", action="append", default=[], metavar="a.b=c", help="override a setting (data.root=...)"
-    )
+    parser.add_overrides()
     parser.add_argument("--json", action="store_true", help="print one JSON line per result instead of a table")
     return parser
 
 
-def _attack(arguments: argparse.Namespace) -> int:
+@console.command("degan attack")
+def main(argv: list[str]) -> int:
+    arguments = _parser().parse_args(argv)
     for kind in arguments.kind or ():
         if kind not in KINDS:
             raise UsageError(f"--kind {kind}: no such attack; one of {', '.join(KINDS)}")

@@ -5,7 +5,6 @@ They need no Redis and no peer. An interrupted stage resumes.
 
 from __future__ import annotations
 
-import argparse
 from pathlib import Path
 
 import degan.settings
@@ -14,11 +13,6 @@ from degan.errors import UsageError
 from degan.utils import console
 
 STAGES = ("synthesise", "student", "evaluate")
-
-
-def main(argv: list[str]) -> int:
-    """Run the stages; returns 0, or 2 after a usage error."""
-    return console.run("degan distill", lambda: _distill(_parser().parse_args(argv)))
 
 
 def _parser() -> console.Parser:
@@ -30,13 +24,13 @@ def _parser() -> console.Parser:
     user_code.add_option(parser)
     parser.add_argument("--worker", type=int, metavar="N", help="only the student of this worker (default: all)")
     parser.add_argument("--stage", choices=STAGES, help="only this stage (default: all, in this order)")
-    parser.add_argument(
-        "--set", action="append", default=[], metavar="a.b=c", help="override a setting (data.root=...)"
-    )
+    parser.add_overrides()
     return parser
 
 
-def _distill(arguments: argparse.Namespace) -> int:
+@console.command("degan distill")
+def main(argv: list[str]) -> int:
+    arguments = _parser().parse_args(argv)
     # Torch takes seconds to load; a mistyped option is reported before that.
     from degan.core.runtime.on_end.bundle import FOLDER
     from degan.data.shard import Shard

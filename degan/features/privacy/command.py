@@ -24,11 +24,6 @@ from degan.utils import console
 from degan.utils.atomic import write_atomically
 
 
-def main(argv: list[str]) -> int:
-    """Print the privacy accounting, and save it if given a run folder; returns 0, or 2 after a usage error."""
-    return console.run("degan privacy", lambda: _print_accounting(_parser().parse_args(argv)))
-
-
 def _parser() -> console.Parser:
     parser = console.Parser(
         prog="degan privacy", description="State the privacy guarantee of an experiment with noise."
@@ -57,7 +52,9 @@ def _parser() -> console.Parser:
     return parser
 
 
-def _print_accounting(arguments: argparse.Namespace) -> int:
+@console.command("degan privacy")
+def main(argv: list[str]) -> int:
+    arguments = _parser().parse_args(argv)
     if not 0 < arguments.delta < 1:
         raise UsageError(f"--delta {arguments.delta:g}: expected a number above 0 and below 1")
     for name, minimum in (("every", 1), ("coalition", 0)):

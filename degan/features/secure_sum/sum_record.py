@@ -18,7 +18,7 @@ from typing import TypeVar
 
 import msgspec
 
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.features.secure_sum.differences import (
     Contribution,
     Difference,
@@ -125,12 +125,9 @@ class SumRecord:
         return self.folder / "samples" / f"{digest}.json"
 
     def _entries(self) -> list[_Entry]:
-        try:
+        paths = []
+        with self._errors(), contextlib.suppress(FileNotFoundError, NotADirectoryError):
             paths = [path for path in self.folder.iterdir() if path.suffix == ".json" and path.name[0] != "."]
-        except (FileNotFoundError, NotADirectoryError):
-            return []
-        except OSError as error:
-            raise self._unusable(error) from None
         return sorted((self._read(path, _Entry) for path in paths), key=lambda entry: entry.time)
 
     def _read(self, path: Path, kind: type[T]) -> T:
@@ -141,21 +138,16 @@ class SumRecord:
 
     @contextlib.contextmanager
     def _locked(self) -> Iterator[None]:
-        try:
+        with self._errors(), contextlib.ExitStack() as stack:
             self.folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             (self.folder / "samples").mkdir(parents=True, exist_ok=True)
-            with contextlib.ExitStack() as stack:
-                # Without locks, only two sums of the same instant can miss each other.
-                with contextlib.suppress(NoLocksError):
-                    if (lock := acquire(self.folder / "lock", LOCK_TIMEOUT_S)) is None:
-                        raise UsageError(f"another process has locked {self.folder} for {LOCK_TIMEOUT_S:g} s; end it")
-                    stack.enter_context(lock)
-                yield
-        except OSError as error:
-            raise self._unusable(error) from None
+            # Without locks, only two sums of the same instant can miss each other.
+            with contextlib.suppress(NoLocksError):
+                if (lock := acquire(self.folder / "lock", LOCK_TIMEOUT_S)) is None:
+                    raise UsageError(f"another process has locked {self.folder} for {LOCK_TIMEOUT_S:g} s; end it")
+                stack.enter_context(lock)
+            yield
 
-    def _unusable(self, error: OSError) -> UsageError:
-        return UsageError(
-            f"cannot use {self.folder}, the record of this site's sums: {error.strerror or error}; set "
-            f"{LEDGER_VARIABLE} to a folder that is writable and is kept"
-        )
+    def _errors(self) -> contextlib.AbstractContextManager[None]:
+        fix = f"set {LEDGER_VARIABLE} to a folder that is writable and is kept"
+        return os_errors(f"cannot use {self.folder}, the record of this site's sums", fix)

@@ -7,17 +7,11 @@ imports the mixture of a Lipizzaner client unchanged.
 from __future__ import annotations
 
 import argparse
-from collections.abc import Sequence
 from pathlib import Path
 
 from degan import user_code
 from degan.errors import UsageError, os_errors
 from degan.utils import console
-
-
-def main(argv: Sequence[str] | None = None) -> int:
-    """Write the ensemble; returns 0, or 2 after a usage error."""
-    return console.run("degan ensemble", lambda: _ensemble(_parser().parse_args(argv)))
 
 
 def _parser() -> console.Parser:
@@ -43,13 +37,13 @@ def _parser() -> console.Parser:
     )
     parser.add_argument("--seed", type=int, default=0, metavar="N", help="random seed (default: 0)")
     parser.add_argument("--inception", metavar="FILE", help="Inception-v3 weights, to use its features")
-    parser.add_argument(
-        "--set", action="append", default=[], metavar="a.b=c", help="override a setting (data.root=...)"
-    )
+    parser.add_overrides()
     return parser
 
 
-def _ensemble(arguments: argparse.Namespace) -> int:
+@console.command("degan ensemble")
+def main(argv: list[str]) -> int:
+    arguments = _parser().parse_args(argv)
     for name, minimum in (("size", 1), ("generations", 0), ("seed", 0), ("samples", 2)):
         value = getattr(arguments, name)
         if value is not None and not minimum <= value < 2**63:

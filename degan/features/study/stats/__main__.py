@@ -6,7 +6,7 @@ import argparse
 import contextlib
 import sys
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import get_args
 
@@ -160,12 +160,9 @@ def _parse_fingerprints(text: str) -> tuple[str, ...]:
         raise UsageError(f"privacy.identities: expected a list of fingerprints, found {text}; correct it") from None
 
 
-def main(argv: Sequence[str]) -> int:
-    """Returns the exit code: 0 once this site has answered, even with a refusal."""
-    return console.run("degan", lambda: _run(argv))
-
-
-def _run(argv: Sequence[str]) -> int:
+@console.command("degan")
+def main(argv: list[str]) -> int:
+    """Returns 0 once this site has answered, even with a refusal."""
     parser = console.Parser(prog="python -m degan.features.study.stats", description=__doc__)
     parser.add_argument("worker", type=int)
     parser.add_argument("--config", required=True, metavar="FILE")
