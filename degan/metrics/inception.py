@@ -18,7 +18,7 @@ from safetensors.torch import load_file
 from degan.errors import UsageError, WeightsError
 from degan.training.random_generators import seeded
 from degan.training.transfers import to_device
-from degan.utils.cache import sha256_of_file
+from degan.utils.content_digests import sha256_of_file
 from degan.utils.paths import expand
 
 FEATURES = "2048"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import stat
 from collections.abc import Iterator
@@ -52,12 +51,3 @@ def save_tensors(path: Path, tensors: dict[str, torch.Tensor], metadata: dict[st
     mode = stat.S_IMODE(path.stat().st_mode)
     save_file(tensors, path, metadata)
     path.chmod(mode)
-
-
-def sha256_of_file(path: Path) -> str:
-    """The SHA-256 of a file's bytes, in hexadecimal."""
-    digest = hashlib.sha256()
-    with path.open("rb") as file:
-        while block := file.read(1 << 20):
-            digest.update(block)
-    return digest.hexdigest()

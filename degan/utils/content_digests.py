@@ -95,3 +95,12 @@ def write(home: Path, now: ContentDigests | None, is_resumed: bool) -> bool:
     has_changed = is_new or before is not None and before.has_changed
     write_atomically(home / FILE, msgspec.json.encode(now.as_changed() if has_changed else now))
     return is_new
+
+
+def sha256_of_file(path: Path) -> str:
+    """The SHA-256 of a file's bytes, in hexadecimal."""
+    digest = hashlib.sha256()
+    with path.open("rb") as file:
+        while block := file.read(1 << 20):
+            digest.update(block)
+    return digest.hexdigest()

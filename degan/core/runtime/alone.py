@@ -40,7 +40,7 @@ class AloneRunner(Runner):
 
     @classmethod
     def needs(cls, program: Program, learner: Learner) -> Requirements:
-        return Requirements(vector_bytes=4 * learner.size)
+        return Requirements()
 
     def begin(self, checkpoints: list[int], saved: dict[str, Any], load: Load) -> int:
         step = checkpoints[-1] if checkpoints else 0

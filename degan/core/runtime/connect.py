@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-
-import msgpack
 
 import degan.settings
 from degan.core.runtime.gate import Gate
@@ -19,7 +16,7 @@ from degan.settings.schema.modes.leader import MAX_PASS_S
 from degan.settings.schema.modes.optional import optional_settings
 from degan.storage.runs import outgoing_fields
 from degan.storage.runs.outgoing import Outgoing
-from degan.storage.runs.provenance import digested
+from degan.storage.runs.provenance import fingerprint_of
 from degan.training.protocol import Learner
 from peers.all_reduce.layout import PROTOCOL
 from peers.bus.interface import Bus
@@ -272,4 +269,4 @@ def injected_attack(bus: Bus, log: Callable[[str], None]) -> Attack | None:
 
 def fingerprint(agreed: dict[str, Any]) -> bytes:
     """An 8-byte hash of `agreed_values()`, sent in every message header."""
-    return hashlib.blake2b(msgpack.packb(sorted(digested(agreed).items())), digest_size=8).digest()
+    return fingerprint_of(agreed)

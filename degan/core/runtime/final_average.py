@@ -12,7 +12,6 @@ not deliver, the others choose again without it.
 from __future__ import annotations
 
 import contextlib
-import hashlib
 from collections.abc import Callable, Mapping
 
 import numpy as np
@@ -68,8 +67,12 @@ class FinalAverage:
             return
 
         # A custom algorithm may keep a personal generator.
-        trained = _digest(self._learner.state([names.GENERATOR])[0]) if self._settings.mode.is_own else ""
-        fields = {"digest": _digest(self._vectors), "trained": trained}
+        trained = (
+            final_model.digest_of_vectors(self._learner.state([names.GENERATOR])[0])
+            if self._settings.mode.is_own
+            else ""
+        )
+        fields = {"digest": final_model.digest_of_vectors(self._vectors), "trained": trained}
         self._sketches.post(fields, {SKETCH_BOARD: self._own}, POST_TTL_S)
         posts = self._gather(self._sketches, peers)
         posts = {peer: post for peer, post in posts.items() if post.fields.get("trained") == trained}
@@ -133,10 +136,3 @@ def most_central(sketches: Mapping[int, np.ndarray]) -> int:
         return sum(distances[: len(finite) // 2 + 1])
 
     return min(finite, key=spread, default=min(sketches))
-
-
-def _digest(vectors: Vectors) -> str:
-    digest = hashlib.sha256()
-    for _, vector in sorted(vectors.items()):
-        digest.update(np.ascontiguousarray(vector, "<f4").data)
-    return digest.hexdigest()[:32]

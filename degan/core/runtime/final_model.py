@@ -82,10 +82,13 @@ def _layout(settings: Experiment, learner: Learner, facts: dict[str, Any]) -> Wh
 def _digest(settings: Experiment, vectors: Mapping[str, np.ndarray]) -> str:
     """The SHA-256 of a model's vectors, without the discriminator if each worker has its own."""
     excluded = names.DISCRIMINATOR if settings.mode.traits.keeps_discriminators else None
+    return digest_of_vectors({name: one for name, one in vectors.items() if names.network_of(name) != excluded})
+
+
+def digest_of_vectors(vectors: Mapping[str, np.ndarray]) -> str:
     digest = hashlib.sha256()
-    for name, vector in sorted(vectors.items()):
-        if names.network_of(name) != excluded:
-            digest.update(np.ascontiguousarray(vector, "<f4").data)
+    for _, vector in sorted(vectors.items()):
+        digest.update(np.ascontiguousarray(vector, "<f4").data)
     return digest.hexdigest()[:32]
 
 

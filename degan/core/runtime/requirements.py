@@ -29,13 +29,11 @@ class Requirements:
         outbox_bytes: its streams and boards, when full.
         state_bytes: its state hash, from which a joiner reads.
         step_bytes: bytes that one peer reads from this worker in a step.
-        vector_bytes: the trained vector, as float32.
     """
 
     outbox_bytes: int = 0
     state_bytes: int = 0
     step_bytes: int = 0
-    vector_bytes: int = 0
 
     @property
     def redis_bytes(self) -> int:

@@ -27,6 +27,7 @@ from degan.settings.security import CA, LEGACY_STUDY_PREFIX
 from degan.storage.runs import initial_weights, provenance
 from degan.storage.runs.environment import version_of
 from degan.utils import text_files as text
+from degan.utils.content_digests import sha256_of_file
 
 BEGIN, END = "-----BEGIN DEGAN INVITATION-----", "-----END DEGAN INVITATION-----"
 MAX_BYTES = 4 * 2**20
@@ -111,11 +112,7 @@ def legacy_identity(ca: str) -> str:
 
 def weights_sha256(init_from: str) -> str:
     """The SHA-256 of the weights file that `init_from` refers to. Raises UsageError, OSError."""
-    digest = hashlib.sha256()
-    with open(initial_weights.locate(init_from), "rb") as file:
-        while block := file.read(2**20):
-            digest.update(block)
-    return digest.hexdigest()
+    return sha256_of_file(initial_weights.locate(init_from))
 
 
 def check_weights_complete(init_from: str) -> None:

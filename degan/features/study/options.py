@@ -78,7 +78,7 @@ def _add_site_data_options(parser: ArgumentParser) -> None:
         ("--label-column", "NAME", "data.label_column", "the class column of the label list"),
         ("--group-by", "NAME", "data.group_by", "the patient column, or `folder`, or `none`"),
     ):
-        as_setting = functools.partial(_override, key)
+        as_setting = functools.partial(override, key)
         parser.add_argument(flag, dest="overrides", metavar=metavar, action="append", type=as_setting, help=text)
     parser.add_argument(
         "--batch-size",
@@ -98,9 +98,9 @@ def _add_site_data_options(parser: ArgumentParser) -> None:
     )
 
 
-def _override(key: str, text: str) -> str:
-    """Build the `--set` for a string, quoted so that it is never parsed as another type."""
-    return f"{key}={json.dumps(text, ensure_ascii=False)}"
+def override(key: str, value: object) -> str:
+    """Build the `--set` for a value, quoted so that it is never parsed as another type."""
+    return f"{key}={json.dumps(value, ensure_ascii=False)}"
 
 
 def _add_set(parser: ArgumentParser, text: str) -> None:

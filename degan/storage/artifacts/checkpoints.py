@@ -41,8 +41,8 @@ from degan.training.frozen import digest_of, frozen_parameters
 from degan.training.names import CLASSIFIER
 from degan.utils.advancing import advance
 from degan.utils.atomic import atomic_folder, restore_backups, write_atomically
-from degan.utils.cache import sha256_of_file
 from degan.utils.console import format_os_error
+from degan.utils.content_digests import sha256_of_file
 
 FORMAT = 2
 MODEL, OPTIMISER, MANIFEST = "model.safetensors", "optimiser.safetensors", "manifest.json"

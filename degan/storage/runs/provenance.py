@@ -200,7 +200,7 @@ def of(
 
 def encode_mark(settings: Experiment, incarnation: str, provenance: Provenance) -> bytes:
     """Serialise a mark."""
-    fingerprint = _fingerprint(degan.settings.between_workers(settings))
+    fingerprint = fingerprint_of(degan.settings.between_workers(settings))
     return b"%b%b\n%b" % (fingerprint, incarnation.encode(), msgspec.json.encode(provenance))
 
 
@@ -210,7 +210,7 @@ def read_marks(settings: Experiment, raw_marks: Mapping[int, bytes]) -> dict[int
         return {}
 
     # The marks of stored studies include the batch size.
-    ours = _fingerprint(degan.settings.between_workers(settings)), _fingerprint(degan.settings.agreed(settings))
+    ours = fingerprint_of(degan.settings.between_workers(settings)), fingerprint_of(degan.settings.agreed(settings))
     expected = of(settings, 0)
     marks = {}
     for slot, raw in sorted(raw_marks.items()):
@@ -227,7 +227,8 @@ def read_marks(settings: Experiment, raw_marks: Mapping[int, bytes]) -> dict[int
     return marks
 
 
-def _fingerprint(agreed: Mapping[str, Any]) -> bytes:
+def fingerprint_of(agreed: Mapping[str, Any]) -> bytes:
+    """The hash of the agreed values in a mark, and in every message header."""
     return hashlib.blake2b(msgpack.packb(sorted(digested(agreed).items())), digest_size=FINGERPRINT_BYTES).digest()
 
 

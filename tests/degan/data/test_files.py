@@ -14,7 +14,8 @@ import torch
 from config import UsageError
 from degan.errors import CacheError
 from degan.utils.atomic import write_atomically
-from degan.utils.cache import locked, save_tensors, sha256_of_file
+from degan.utils.cache import locked, save_tensors
+from degan.utils.content_digests import sha256_of_file
 from degan.utils.paths import cache_folder
 
 

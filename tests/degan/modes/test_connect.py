@@ -97,7 +97,7 @@ def test_every_incarnation_has_a_name_of_its_own(opened):
 def test_a_node_is_that_of_all_its_workers_whatever_their_logins():
     peers = ["redis://a:pa@h", "redis://b:pb@h:6379", "redis://h:6379/0?socket=/x", "redis://h/1", "redis://other"]
     settings = settings_of(peers=peers, data={"name": "digits"})
-    needs = Requirements(outbox_bytes=1000, state_bytes=200, step_bytes=30, vector_bytes=400)
+    needs = Requirements(outbox_bytes=1000, state_bytes=200, step_bytes=30)
     for url in peers[:3]:
         visit = wire.node_requirements(settings, url, needs, True, Access(), None)
         assert (visit.workers, visit.needed_bytes, visit.step_bytes) == ((0, 1, 2), 3 * 1200, 90)

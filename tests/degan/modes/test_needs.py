@@ -108,4 +108,4 @@ def test_a_worker_that_trains_alone_needs_nothing():
     settings = config.build({"name": "alone", "data": {"name": "digits"}, "model": {"name": "mlp", "image_size": 8}})
     settings = config.build({**config.parse(config.dump(settings)), "mode": {"name": "local"}})
     needs = assemble.needs(settings, GanPair(settings, SHAPE, 0, torch.device("cpu")))
-    assert needs.redis_bytes == needs.step_bytes == 0 < needs.vector_bytes
+    assert needs.redis_bytes == needs.step_bytes == 0

@@ -32,7 +32,7 @@ def needs_of(mode: dict, workers: int = 3, **more: dict) -> Requirements:
 
 
 def test_the_sum_of_what_a_redis_needs():
-    needs = Requirements(outbox_bytes=3 * 2**20, state_bytes=2**19, step_bytes=7, vector_bytes=9)
+    needs = Requirements(outbox_bytes=3 * 2**20, state_bytes=2**19, step_bytes=7)
     assert needs.redis_bytes == 3 * 2**20 + 2**19
     assert str(needs) == "at most 3.0 MiB of streams and 0.5 MiB of states on this node's Redis"
 
@@ -75,7 +75,7 @@ def test_the_leaders_that_the_settings_allow(mode, leaders, workers, expected):
 
 
 def test_a_lone_worker_needs_its_vector():
-    assert needs_of({"name": "local"}) == Requirements(vector_bytes=4 * ALL)
+    assert needs_of({"name": "local"}) == Requirements()
 
 
 def test_the_exchange_of_parameters():
@@ -83,7 +83,7 @@ def test_the_exchange_of_parameters():
     # Four rounds have one entry each, and there are sixteen small messages; a joiner gets 64 norms,
     # as many ratios, and the weights.
     assert needs.outbox_bytes == (4 + 16) * 4 * ALL
-    assert needs.step_bytes == needs.vector_bytes == 4 * ALL
+    assert needs.step_bytes == 4 * ALL
     assert needs.state_bytes == STATE + 4 * 2 * 64 + 4 * ALL
 
 
@@ -117,12 +117,12 @@ def test_federated_rounds(workers, leaders, streams):
     # The boards have the models of two rounds and of a sync point, this one with the average.
     assert needs.outbox_bytes == streams * (VECTORS + FIELDS) * 4 * ALL + 3 * 4 * ALL + 4 * G
     assert needs.state_bytes == 0
-    assert (needs.step_bytes, needs.vector_bytes) == (4 * ALL, 4 * ALL)
+    assert needs.step_bytes == 4 * ALL
 
 
 def test_federated_rounds_with_moments_in_half_precision():
     needs = needs_of({"name": "federated", "optimiser_state": "average", "codec": "bfloat16", "leaders": 1})
-    assert needs.step_bytes == 2 * 3 * ALL and needs.vector_bytes == 4 * ALL
+    assert needs.step_bytes == 2 * 3 * ALL
     assert needs.outbox_bytes == (VECTORS + FIELDS + 3) * 2 * 3 * ALL + 4 * G
 
 
@@ -139,4 +139,3 @@ def test_multi_discriminator_rounds(workers, with_moments, discriminator):
     # with its moments, and its average.
     assert needs.outbox_bytes == streams + 2 * batch + 3 * 4 * (3 * G + G)
     assert needs.state_bytes == 0
-    assert needs.vector_bytes == 4 * ALL

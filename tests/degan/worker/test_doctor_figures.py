@@ -23,7 +23,7 @@ from peers.doctor.node import NodeRequirements
 from tests.support.leaves import plain
 
 TINY = {"name": "mlp", "latent": 2, "hidden": 3, "image_size": 4}
-NEEDS = Requirements(outbox_bytes=1000, state_bytes=200, step_bytes=30, vector_bytes=4 * 2**20)
+NEEDS = Requirements(outbox_bytes=1000, state_bytes=200, step_bytes=30)
 MIB = 2**20
 HERE, AWAY = "redis://127.0.0.1:7001", "redis://192.0.2.1:7002"
 

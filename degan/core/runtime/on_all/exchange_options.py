@@ -122,5 +122,4 @@ def needs(settings: Experiment, learner: Learner) -> Requirements:
         outbox_bytes=outbox_bytes,
         state_bytes=float_bytes(learner.sizes | Carry(settings, learner).sizes) + float_bytes(shared_vectors),
         step_bytes=sum(payload_sizes(layout.schedule.slice(1).size, layout.codec)),
-        vector_bytes=4 * learner.size,
     )

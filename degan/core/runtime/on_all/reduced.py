@@ -42,7 +42,6 @@ def needs(settings: Experiment, learner: Learner) -> Requirements:
         outbox_bytes=max(overlap_bytes(part_bytes, mode.slack or 0), *(plan.exact().payload_bytes for plan in plans)),
         state_bytes=float_bytes(learner.sizes | Carry(settings, learner).sizes) + vector_bytes * shared_vectors,
         step_bytes=-(-2 * part_bytes // settings.workers),
-        vector_bytes=vector_bytes,
     )
 
 

@@ -86,7 +86,7 @@ class EndRunner(AloneRunner):
         codec = build_codec(program.settings.mode_as(AtTheEnd).codec)
         check_board((size, codec) for size in layout.sizes.values())
         size_bytes = sum(sum(payload_sizes(one, codec)) for one in layout.weights.values()) + float_bytes(layout.rest)
-        return Requirements(state_bytes=size_bytes, vector_bytes=4 * learner.size)
+        return Requirements(state_bytes=size_bytes)
 
     @classmethod
     def layout_of(cls, settings: Experiment, learner: Learner, rehearsal: Rehearsal) -> BundleLayout:

@@ -92,7 +92,6 @@ def needs(settings: Experiment, learner: Learner, graph: Graph, found: Rehearsal
         outbox_bytes=boards * (states_bytes + (KEPT_REFERENCES + 1) * reference_bytes),
         state_bytes=float_bytes(learner.sizes | Carry(settings, learner).sizes),
         step_bytes=found.exchanges * mode.averaging_rounds * layout.state_bytes(),
-        vector_bytes=4 * learner.size,
     )
 
 

@@ -134,7 +134,6 @@ def needs(settings: Experiment, learner: Learner, graph: Graph, found: Rehearsal
         outbox_bytes=(kept_rounds(graph, mode.slack) + 1) * offer_bytes,
         state_bytes=versions_bytes + float_bytes(learner.sizes | Carry(settings, learner).sizes),
         step_bytes=found.exchanges * (parcel_bytes + offer_bytes),
-        vector_bytes=4 * learner.size,
     )
 
 

@@ -120,5 +120,4 @@ class ReducedProgram(Program):
             outbox_bytes=round_bytes,
             state_bytes=float_bytes(found.given) + float_bytes(averages | Carry(self.settings, learner).sizes),
             step_bytes=-(-2 * round_bytes // self.settings.workers),
-            vector_bytes=4 * learner.size,
         )

@@ -169,7 +169,6 @@ class RoundProtocol(Program, ABC):
             outbox_bytes=leader_outbox_bytes(layout, streams) + boards_bytes,
             state_bytes=float_bytes(Carry(settings, learner).sizes),
             step_bytes=round_bytes,
-            vector_bytes=4 * learner.size,
         )
 
 

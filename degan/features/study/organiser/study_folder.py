@@ -330,7 +330,10 @@ def save(
             served = relay_queue.site_rules(site, submissions)
             users[user_of(worker)] = user_with(site, *commands, *joined, CHARGES_RULE)
             users[relay_queue.user_of(site)] = user_with(site, *commands, *served, CHARGES_RULE, *witnesses)
-    if others and not is_withdrawal and (locked_out := _locked_out_sites(folder, before, users)):
+    with folder_errors(folder):
+        acl = (folder / RELAY / nodes.USERS).read_text().splitlines() if others and not is_withdrawal else []
+    void = _void_logins(acl, users).values()
+    if locked_out := ", ".join(site for site, password in before.items() if _password_rule(password) in void):
         log.warn(
             f"warning: {experiment.name} shares its relay with {', '.join(others)}, and has different seats; this "
             f"locks {locked_out} out of the other experiments; to run both, give each its own relay"
@@ -349,13 +352,6 @@ def save(
         write_atomically(folder / RELAY / nodes.USERS, text, mode=PRIVATE)
         write_atomically(folder / RELAY / finish_marks.LOGIN, msgspec.json.encode(login), mode=PRIVATE)
     return users
-
-
-def _locked_out_sites(folder: Path, passwords: Mapping[str, str], users: Mapping[str, list[str]]) -> str:
-    """The sites with these passwords that would be locked out if the relay's ACL were replaced by `users`."""
-    with folder_errors(folder):
-        void = _void_logins((folder / RELAY / nodes.USERS).read_text().splitlines(), users).values()
-    return ", ".join(site for site, password in passwords.items() if _password_rule(password) in void)
 
 
 def _void_logins(acl: Sequence[str], users: Mapping[str, list[str]]) -> dict[str, str]:

@@ -24,6 +24,7 @@ import degan.settings
 from degan.errors import UsageError
 from degan.features.study.invitation import SUBMITTED_VERSION, VERSION, Invitation
 from degan.features.study.kinds import KINDS, TRAIN
+from degan.features.study.options import override
 from degan.features.study.organiser import drafts
 from degan.features.study.service import consent
 from degan.features.study.service.folder import ApprovalRequest, ServiceFolder
@@ -254,19 +255,19 @@ def _overrides(
     is_divided = site.settings.data.group_by in BELOW_PATIENT and not seat.sets_group_by(site.own)
     if submission.kind != TRAIN and is_divided:
         # The policy's `min_count` counts patients, whatever the invitation groups by.
-        overrides.append(seat.override("data.group_by", None))
+        overrides.append(override("data.group_by", None))
     if submitted.has_epsilon and policy.budget is not None:
-        overrides.append(seat.override("privacy.budget", policy.budget))
+        overrides.append(override("privacy.budget", policy.budget))
     overrides += _weights_override(site, submission)
     if submitted.run.evaluate_only and not any(one.startswith("data.earlier_runs") for one in site.overrides):
         # On a graph a site's final weights differ from the organiser's, so they do not identify the model's run.
         earlier = (site.folder.run(number).absolute() for number in range(1, submission.number))
-        overrides.append(seat.override("data.earlier_runs", [str(run) for run in earlier if run.is_dir()]))
+        overrides.append(override("data.earlier_runs", [str(run) for run in earlier if run.is_dir()]))
     return overrides
 
 
 def _weights_override(site: ServiceSite, submission: Submission) -> list[str]:
-    return [seat.override("init_from", str(site.folder.weights(submission)))] if submission.weights else []
+    return [override("init_from", str(site.folder.weights(submission)))] if submission.weights else []
 
 
 def _override_applies(key: str, experiment: Experiment, invited: Experiment) -> bool:

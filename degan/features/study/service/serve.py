@@ -17,6 +17,7 @@ from degan.errors import UsageError, os_errors
 from degan.features.privacy import protection
 from degan.features.study import invitation
 from degan.features.study.disclosure import disclosure
+from degan.features.study.options import override
 from degan.features.study.organiser import drafts
 from degan.features.study.relay import relay_queue
 from degan.features.study.relay.relay_queue import RelayQueue
@@ -127,7 +128,7 @@ def open_site(
             raise UsageError(f"--root {root}: no such folder; name the folder with this site's data")
 
         inherited = [
-            seat.override(key, value)
+            override(key, value)
             for key, value in allowed.site_settings(settings).items()
             if key.startswith("data.") or key in ("device", "privacy.identities")
         ]

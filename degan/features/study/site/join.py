@@ -21,6 +21,7 @@ from degan.features.privacy.run_units import RunUnits
 from degan.features.secure_sum.identities import Identities
 from degan.features.study import invitation, study_code
 from degan.features.study.disclosure import approver_page, disclosure
+from degan.features.study.options import override
 from degan.features.study.service.queue_reader import WithdrawalWatch
 from degan.features.study.site import join_check, seat
 from degan.settings import Experiment, code_option, script
@@ -238,7 +239,7 @@ def _weights_override(invited: invitation.Invitation, init_from: str | None, ove
             f"--init-from {init_from}: its sha256 is {found}, but the study's initial weights have {expected}; ask the "
             "organiser for the file"
         )
-    return [seat.override("init_from", str(Path(init_from).expanduser().absolute()))]
+    return [override("init_from", str(Path(init_from).expanduser().absolute()))]
 
 
 def _changed_keys(experiment: Experiment, settings: Path, overrides: Sequence[str], code: str | None) -> list[str]:

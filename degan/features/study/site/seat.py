@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from degan.errors import UsageError
 from degan.features.study.invitation import Invitation
+from degan.features.study.options import override
 from degan.settings import Experiment, code_option
 from degan.utils.paths import expand
 from degan.utils.service_terms import OWN_KEYS
 from launch.hosts import nodes
-
-
-def override(key: str, value: object) -> str:
-    return f"{key}={json.dumps(value, ensure_ascii=False)}"
 
 
 def study_overrides(invited: Invitation, secrets: Path, root: str | None) -> list[str]:
