@@ -1,4 +1,4 @@
-"""Helpers for cached files that several processes share: a lock with a timeout, tensors, digests."""
+"""Helpers for cached files that several processes share: a lock with a timeout, and tensors."""
 
 from __future__ import annotations
 

@@ -7,6 +7,8 @@ SITES, SEATS, RELAY = (
     "tests/peers/session/test_seats.py::",
     "tests/degan/features/study/test_relay.py::",
 )
+CHARGES = "tests/degan/features/privacy/test_lost_charges.py::"
+OLDER = "tests/degan/features/study/service/test_older_relay.py::"
 
 MUTANTS = (
     Mutant(
@@ -111,5 +113,40 @@ MUTANTS = (
         "            if True:\n                ledger",
         "tests/degan/features/study/service/test_drawn_memory.py::"
         "test_a_restart_keeps_all_answers_and_the_operators_last_policy",
+    ),
+    Mutant(
+        "a restore: a later mark lowers a charge",
+        "degan/features/privacy/lost_charges.py",
+        "max(amount, known.get(receipt, 0.0))",
+        "amount",
+        CHARGES + "test_the_next_experiment_counts_all_earlier_ones_and_no_mark_lowers_them",
+    ),
+    Mutant(
+        "a restore: the stage is no witness",
+        "degan/features/privacy/site.py",
+        "self.catch_up(stage)",
+        "self.catch_up()",
+        CHARGES + "test_a_restored_site_continues_and_ends_with_the_whole_epsilon",
+    ),
+    Mutant(
+        "a restore: a site forgets a withdrawal",
+        "degan/features/study/service/loop.py",
+        "check_rules(self.inbox.index.withdrawn,",
+        "check_rules((),",
+        OLDER + "test_sites_keep_a_withdrawal_and_status_repairs_the_relay",
+    ),
+    Mutant(
+        "a restore: a refused worker has crashed",
+        "degan/features/study/service/loop.py",
+        "self._relay.check_rules((), run.submission)",
+        "pass",
+        OLDER + "test_waiting_for_the_organiser_is_no_crash",
+    ),
+    Mutant(
+        "a restore: a policy edit has no witness",
+        "degan/features/study/service/memory.py",
+        "ExperimentRecord()).serial += 1",
+        "ExperimentRecord())",
+        OLDER + "test_a_whole_site_that_has_lost_an_edit_of_its_policy_asks",
     ),
 )

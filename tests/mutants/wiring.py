@@ -99,8 +99,8 @@ MUTANTS = (
     Mutant(
         "a service accepts an older list of experiments",
         "degan/features/study/service/queue_reader.py",
-        "if index.serial < self.index.serial:",
-        "if index.serial < 0:",
+        "if index.serial < self.index.serial",
+        "if index.serial < 0",
         SERVICE,
     ),
     Mutant(
@@ -434,7 +434,7 @@ MUTANTS = (
     ),
     Mutant(
         "the policy's min_count does not reach the statistics",
-        "degan/features/study/kinds.py",
+        "degan/features/study/service/admission.py",
         "str(policy.min_count)",
         "str(Policy().min_count)",
         SERVICE,
@@ -477,8 +477,8 @@ MUTANTS = (
     Mutant(
         "the policy's budget does not reach the worker",
         "degan/features/study/service/admission.py",
-        'seat.override("privacy.budget", policy.budget)',
-        'seat.override("privacy.budget", None)',
+        'override("privacy.budget", policy.budget)',
+        'override("privacy.budget", None)',
         SERVICE,
     ),
     Mutant(

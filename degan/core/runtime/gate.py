@@ -24,6 +24,7 @@ from typing import Any
 import msgpack
 import msgspec
 
+from degan.errors import os_errors
 from degan.settings import between_workers
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import outgoing_fields, provenance
@@ -106,13 +107,9 @@ class Gate:
             )
         if self._record is None:
             return
-        try:
+        fix = "nothing is sent without its record, so this worker stops; make room or repair the folder, and resume it"
+        with os_errors(f"cannot write {self._record.path}", fix, RecordError):
             self._record.note(kind, receiver, self._allowed[kind], payload, header_bytes)
-        except OSError as error:
-            raise RecordError(
-                f"cannot write {self._record.path}: {error.strerror or error}; nothing is sent without its record, so "
-                "this worker stops; make room or repair the folder, and resume it"
-            ) from None
 
     def _admit_parts(self, parts: Parts, receiver: str, outer_kind: str) -> None:
         """Check and record the parts of a message of the kind `outer_kind` that are of other kinds."""

@@ -89,7 +89,6 @@ class Stages:
         self._ensemble = TeacherEnsemble(self._teachers, self._rules.ensemble)
         classes = len(bundles[0].counts)
         own = own if self._rules.own_data else None
-        self._classes = classes
         self._check_weights(classes, own)
         self._pool = ImagePool(home, self._rules.batch, shape, classes)
         self._student = Student(settings, home, shape, classes, own, device)

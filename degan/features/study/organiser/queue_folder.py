@@ -13,7 +13,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,7 +20,7 @@ from pathlib import Path
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.features.study.submission import QueueIndex, Submission, decode_unverified, sha256, sign
 from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.locks import NoLocksError, acquire
@@ -45,15 +44,11 @@ class QueueFolder:
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
         """Serialise the commands that change the study. Raises UsageError."""
-        try:
-            lock = acquire(self._study / "lock", LOCK_TIMEOUT_S)
-        except NoLocksError:
-            lock = open(os.devnull, encoding="utf-8")  # noqa: SIM115
-        except OSError as error:
-            raise UsageError(f"cannot write to {self._study}: {error.strerror or error}; make it writable") from None
-        if lock is None:
-            raise UsageError(f"another command has locked {self._study} for {LOCK_TIMEOUT_S:g} s; end it, and repeat")
-        with lock:
+        with contextlib.ExitStack() as stack:
+            with os_errors(f"cannot write to {self._study}", "make it writable"), contextlib.suppress(NoLocksError):
+                if (lock := acquire(self._study / "lock", LOCK_TIMEOUT_S)) is None:
+                    raise UsageError(f"another command has locked {self._study} for {LOCK_TIMEOUT_S:g} s; end it")
+                stack.enter_context(lock)
             yield
 
     def signing_key(self) -> Ed25519PrivateKey:
