@@ -56,7 +56,7 @@ class Trace:
         before(os, "open", lambda path, flags, *_, **__: flags & os.O_CREAT and self._opened(path))
         before(os, "replace", lambda source, target: self._wrote(target))
 
-        for name in ("claim", "release", "close", "mark_finished", "leave_notice"):
+        for name in ("claim", "release", "close", "mark_finished", "leave_mark", "leave_notice"):
             before(MemoryBus, name, lambda *_, name=name, **__: self.note(f"bus {name}"))
         before(MemoryBus, "__init__", lambda *_: self.note("bus open"))
         before(MemoryBus, "put_state", lambda bus, fields: self._once(f"state {min(fields).partition(':')[0]}"))

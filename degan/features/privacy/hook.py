@@ -66,8 +66,8 @@ def _open(site: Site) -> PrivateSite:
     )
     service_terms.check_patients(private.patients, site.run)
     private.warn = site.console.warn_launcher
-    if settings.security.study is not None:
-        # If the relay is down, the rounds read it before their rendezvous.
+    if settings.security.study is not None and private.ledger.is_available(private.needed()):
+        # A site that is refused anyway does not connect. If the relay is down, the rounds read it later.
         with (
             contextlib.suppress(PeersError),
             contextlib.closing(open_briefly(settings, setup.worker, outgoing=setup.outgoing)) as bus,

@@ -159,8 +159,13 @@ class PrivateSite:
             f"privacy: epsilon {self.ledger.epsilon(lost):.2f} of the budget {self.ledger.budget:g} has been spent on "
             f"this data; the ledger is {self.ledger.folder}",
         ]
+        if lost:
+            lines.append(
+                "warning: this ledger lacks charges of this site's runs, which are entered again; it may lack others "
+                f"too, so if there is another ledger, stop the run and set {LEDGER_VARIABLE} to that"
+            )
         remaining = self._remaining()
-        if self._step and self.ledger.is_available(self._needed()) and not self.ledger.is_available(remaining):
+        if self._step and self.ledger.is_available(self.needed()) and not self.ledger.is_available(remaining):
             lines.append(
                 "warning: this site has paid for a round whose answer it lacks; if the round is repeated, the run "
                 f"stops shortly before its end, unless privacy.budget is {self.ledger.budget_for(remaining):g}"
@@ -173,7 +178,7 @@ class PrivateSite:
 
     def check_budget(self) -> None:
         """Refuse a run that the budget cannot cover, and reserve nothing. Raises UsageError."""
-        if needed := self._needed():
+        if needed := self.needed():
             self.ledger.check(needed + sum(self._lost_charges().values()))
 
     @contextlib.contextmanager
@@ -184,7 +189,7 @@ class PrivateSite:
         if self._record.has_released_units and not self._record.units and self._has_contributed():
             self._record = msgspec.structs.replace(self._record, units=(self.counts,))
         with contextlib.closing(self.ledger):
-            if needed := self._needed():
+            if needed := self.needed():
                 self._reserve(needed, check_cancelled)
             yield
 
@@ -232,11 +237,7 @@ class PrivateSite:
         for receipt, amount in lost.items():
             self.ledger.restore(amount, receipt)
         if lost:
-            self.warn(
-                f"warning: the ledger lacks charges of this site's runs, which are entered again, and make epsilon "
-                f"{self.ledger.epsilon():.2f}; it may lack those of other studies too, so if there is a newer ledger, "
-                f"stop the run and set {LEDGER_VARIABLE} to that"
-            )
+            self.warn(f"warning: the ledger had lost charges; with them it is at epsilon {self.ledger.epsilon():.2f}")
         return lost
 
     def write_record(self) -> None:
@@ -254,7 +255,7 @@ class PrivateSite:
             time.sleep(RIVAL_POLL_S)
         self.ledger.reserve(amount)
 
-    def _needed(self) -> float:
+    def needed(self) -> float:
         """The mu^2 that the run needs at least; a round whose answer is lost needs more."""
         if self._step is None and self._settings.security.study is None:
             return self._remaining()
