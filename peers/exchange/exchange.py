@@ -464,18 +464,19 @@ class Exchange:
 
     # --- end ----------------------------------------------------------------------------------
 
-    def finish(self, values: Vector) -> Vector | None:
+    def finish(self, values: Vector, may_batch: bool = True) -> Vector | None:
         """Publish the unsent values, collect the peers' remaining ones, and return what is left to apply or load.
 
         Waits up to `finish_timeout_s` for the members to finish. Those that have not are counted as `unfinished`.
 
         Args:
             values: zeros for gradients, or the current parameters; float32 (size,), changed in place.
+            may_batch: whether a large vector may save memory, for which this worker awaits the others' goodbyes.
 
         Returns:
             The values, or None if nothing was left.
         """
-        is_batched = self._flush(values, may_wait=True)
+        is_batched = self._flush(values, may_wait=may_batch)
         last = self._round
         # After batches, a goodbye also says that its sender has read everything.
         unfinished = self.roster.members if is_batched else lambda: self.bound.unfinished(last)
@@ -491,7 +492,11 @@ class Exchange:
 
     def finish_anytime(self, values: np.ndarray) -> None:
         """End a stream whose last round nobody knows. Workers that finish ignore those that continue."""
-        self.finish(values)
+        if self._stream and self._options.slack:
+            # The parts in flight take their outer step, and keep any steps since the last round.
+            self._stream.end_pass(self._round + 1, 0.0)
+            self._collect(*self._wait_for_bound(self._round, lambda: True), values)
+        self.finish(values, may_batch=not self._options.slack)
         values[:] = self.weight_rule.shared
 
     def leave(self, is_resumable: bool = False) -> None:

@@ -214,8 +214,6 @@ def check(seed, open_worker, monkeypatch, victims):
     if (options["parts"], options["slack"], options["codec"]) == (1, 0, "raw"):
         weights = dict.fromkeys(weights, reference.shared)
     work = [reference.weight(worker, last) + 1e-12 for worker in weights]
-    if options["route"] == "direct" and options["slack"]:
-        weights = {worker: record.result for worker, record in fleet.rounds[last].items()}
     np.testing.assert_allclose(fleet.finals[0], np.average(list(weights.values()), axis=0, weights=work), atol=atol)
 
 
