@@ -50,18 +50,47 @@ def shared_prefixes() -> tuple[str, ...]:
     return (*(f"{os.path.realpath(one)}/" for one in caches), "/dev/fd/", "/dev/std", str(compiled))
 
 
+class _Builtin(functools.partial[Any]):
+    """Replaces a built-in function: it never becomes a method, and is pickled by its name."""
+
+    def __get__(self, instance: object, owner: type | None = None) -> _Builtin:
+        return self
+
+    def __reduce__(self) -> str:
+        return str(vars(self)["__name__"])
+
+
+class _NativeClass(type):
+    """Replaces a class that allows no subclass."""
+
+    def __instancecheck__(cls, instance: object) -> bool:
+        return isinstance(instance, vars(cls)["__wrapped__"])
+
+
 def wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
-    """Replace a function for the rest of the process; `wrapper` gets the original as its first argument."""
+    """Replace a function for the rest of the process; `wrapper` gets the original as its first argument.
+
+    The replacement has the original's signature, and pickle finds it by its name.
+    """
     original = getattr(owner, name)
 
+    @functools.wraps(original, updated=())
     def function(*args: Any, **kwargs: Any) -> Any:
         return wrapper(original, *args, **kwargs)
 
-    # As the attribute of a class, a built-in function does not become a method.
-    patched = functools.partial(function) if inspect.isbuiltin(original) else function
-    functools.update_wrapper(patched, original, updated=())
+    patched: Any = function
+    if inspect.isclass(original):
+        members = {"__new__": lambda _, *args, **kwargs: function(*args, **kwargs), "__wrapped__": original}
+        members |= {"__module__": owner.__name__, "__signature__": inspect.signature(original)}
+        patched = _NativeClass(name, (), {**vars(original), **members})
+    elif not inspect.isfunction(original):
+        patched = functools.update_wrapper(_Builtin(function), original)
+        patched.__module__ = owner.__name__
+    elif inspect.ismodule(owner):
+        # As `torch.serialization` for `torch.load`.
+        setattr(sys.modules[original.__module__], original.__name__, patched)
     setattr(owner, name, patched)
-    for abilities in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
+    for abilities in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks, os.supports_effective_ids):
         if original in abilities:
             abilities.add(patched)
     # Python 3.10 copies these functions when it imports pathlib.
@@ -110,8 +139,8 @@ def redirect_files(redirect: Redirect) -> None:
     redirect_argument(torch, "load", 0, "f", Access.READ)
     redirect_argument(torch.jit._script.RecursiveScriptModule, "save", 1, "f", Access.REPLACE)
     redirect_argument(safetensors.torch, "save_file", 1, "filename", Access.REPLACE)
-    redirect_argument(safetensors.torch, "load_file", 0, "filename", Access.READ)
     redirect_argument(safetensors, "safe_open", 0, "filename", Access.READ)
+    vars(safetensors.torch)["safe_open"] = safetensors.safe_open
 
 
 def _access_of(mode: str) -> Access:

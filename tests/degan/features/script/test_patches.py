@@ -2,18 +2,27 @@
 
 import builtins
 import bz2
+import copy
+import fcntl
+import inspect
 import io
 import itertools
 import os
+import pickle
+import shutil
 import sys
 import tarfile
+from pathlib import Path
 
 import pytest
 import safetensors.torch
 import torch
 
-from degan.features.script.files import patches
+from degan.features.script.files import guard, patches
 from degan.features.script.files.patches import Access
+from degan.features.script.files.view import FileView
+from degan.features.script.files.writers import Writers
+from tests.support.forks import Fork
 
 MODES = sorted(
     {
@@ -25,7 +34,8 @@ MODES = sorted(
 PATCHED = (
     *((io, "open"), (builtins, "open"), (torch, "save"), (torch, "load"), (torch.jit, "load")),
     *((torch.jit._script.RecursiveScriptModule, "save"), (safetensors, "safe_open")),
-    *((safetensors.torch, "save_file"), (safetensors.torch, "load_file")),
+    *((safetensors.torch, "save_file"), (safetensors.torch, "safe_open")),
+    *((torch.serialization, "save"), (torch.serialization, "load"), (torch.jit._serialization, "load")),
     *((os, name) for name in (*patches.LOOKING, "open", "lstat", "readlink", "truncate") if hasattr(os, name)),
     *((module, name) for module in (bz2, tarfile) for name, value in vars(module).items() if value is open),
 )
@@ -37,7 +47,7 @@ def accesses(tmp_path, monkeypatch):
     for owner, name in PATCHED:
         monkeypatch.setattr(owner, name, getattr(owner, name))
     monkeypatch.setitem(sys.modules["numpy.lib._datasource"]._file_openers._file_openers, None, open)
-    for name in ("supports_dir_fd", "supports_fd", "supports_follow_symlinks"):
+    for name in ("supports_dir_fd", "supports_fd", "supports_follow_symlinks", "supports_effective_ids"):
         monkeypatch.setattr(os, name, set(getattr(os, name)))
     monkeypatch.chdir(tmp_path)
     found = []
@@ -79,3 +89,40 @@ def test_a_native_writer_replaces_its_file_and_a_native_reader_reads_it(accesses
     safetensors.torch.save_file(tensors, filename="asked")
     assert safetensors.torch.load_file("asked") == tensors
     assert accesses == [Access.REPLACE, Access.READ] * 2 and not (tmp_path / "asked").exists()
+
+
+def _description(function):
+    try:
+        signature = inspect.signature(function)
+    except ValueError:
+        signature = None
+    abilities = {name for name in dir(os) if name.startswith("supports_") and name != "supports_bytes_environ"}
+    binds = inspect.ismethod(type("Holder", (), {"function": function})().function)
+    kind = binds, inspect.isclass(function), inspect.isroutine(function)
+    return (
+        function.__name__,
+        function.__doc__,
+        signature,
+        kind,
+        {function in getattr(os, one) and one for one in abilities},
+    )
+
+
+def _compare_with_the_originals(folder):
+    owners = {os, shutil, fcntl, Path, *(owner for owner, _ in PATCHED)}
+    before = {(owner, name): one for owner in owners for name, one in vars(owner).items() if callable(one)}
+    guard.Guard(FileView(folder / "w0", folder, Writers(folder, 0))).install()
+
+    replaced = {one: vars(owner)[name] for (owner, name), one in before.items() if vars(owner)[name] is not one}
+    assert {torch.load, open, os.stat, Path.mkdir} < set(replaced.values()) and len(replaced) <= 33
+    for original, function in replaced.items():
+        assert pickle.loads(pickle.dumps(function)) is copy.deepcopy(function) is function
+        assert _description(function) == _description(original), original
+        assert all(vars(owner)[name] is function for (owner, name), one in before.items() if one is original), original
+
+    safetensors.torch.save_file({}, folder / "empty")
+    assert isinstance(safetensors.safe_open(folder / "empty", "pt"), safetensors.safe_open)
+
+
+def test_each_replaced_function_pickles_and_has_the_originals_aliases_and_signature(tmp_path):
+    assert Fork(_compare_with_the_originals, tmp_path).join(90) == 0
