@@ -41,7 +41,8 @@ from peers.errors import AbsentError, OutrankedError, PeersError, SetupError
 from peers.exchange.options import Options as ExchangeOptions
 from peers.graphs.graph import build
 from peers.neighbours.averaging import GraphAverage, OpenGraph
-from peers.neighbours.options import Options
+from peers.neighbours.options import STALE_GOSSIP, Options
+from peers.rules.outer import OuterStep
 from peers.session import activity, digests
 from peers.session.directory import DirectoryKeeper
 from peers.session.enrolment import Contact, find_node
@@ -54,7 +55,7 @@ from peers.session.pass_clock import PassClock
 from peers.session.rendezvous import Rendezvous, Start
 from peers.session.roster import Roster
 from peers.session.sides import History
-from peers.streaming import StreamedAverage, Streaming
+from peers.streaming import LateAverage, StreamedAverage, Streaming
 from peers.types import MAX_SEATS, Slice
 from peers.vectors import divergence
 from peers.vectors.reduce import weighted_mean
@@ -119,7 +120,8 @@ class Averaging:
             `byzantine` largest and smallest values.
         codec: the wire encoding: raw, float16, bfloat16, int8 or int8_zstd. A lossy codec encodes differences, and what
             it drops is sent later. With raw, a module's 16-bit tensors take 16 bits.
-        slack: how many rounds a neighbour may lag behind; 0 makes the rounds synchronous.
+        slack: how many rounds a neighbour may lag behind; 0 makes the rounds synchronous. On the complete graph a mean
+            is applied so many rounds late, and no step is lost. On other graphs, and with None, late values cost steps.
         parts, outer_lr, outer_momentum, seconds: any of these makes the rounds a stream (Streaming DiLoCo). Each sends
             one of `parts` parts, whose mean moves shared weights `slack` rounds later by an outer step; by default 1
             part, and a plain mean. `seconds` is the length of a pass of `steps`. On the direct route a stream takes
@@ -259,6 +261,11 @@ class Averaging:
             agreed |= {"route": route, "reduce": reduce, "byzantine": byzantine, "route protocol": PROTOCOL}
         if stream is not None:
             agreed |= {"stream": str(stream), "reduce": reduce, "byzantine": byzantine}
+        elif route == "direct" and graph == "complete" and slack:
+            stream = Streaming(1, OuterStep(), None)
+            agreed["late means"] = "corrected"
+        elif route == "direct" and slack != 0:
+            log(f"warning: with this `slack`, {STALE_GOSSIP}; use slack=0, or a number on the complete graph")
         if self._directory is not None:
             agreed["max_workers"] = self._directory.seats
         if carried := self._carry.describe():
@@ -407,7 +414,10 @@ class Averaging:
         exchange.weight_rule.load(exchange.weight_rule.vectors() | self._shared)
         statistics = [segment.span for segment in self._segments(codec) if segment.is_statistic]
         clock = PassClock(stream.seconds) if stream.seconds and options.slack else None
-        self._stream = StreamedAverage(exchange, self.worker, statistics, clock)
+        if self._streaming is None:
+            self._stream = LateAverage(exchange, self.worker, statistics, codec.is_exact)
+        else:
+            self._stream = StreamedAverage(exchange, self.worker, statistics, clock)
         return self._stream
 
     def _keeper(self) -> DirectoryKeeper | None:
@@ -557,7 +567,7 @@ class Averaging:
         if self.round not in self._saved_rounds:
             self._saved_rounds = [*self._saved_rounds, self.round][-SAVED:]
         state: dict[str, Any] = {"rounds": list(self._saved_rounds), "history": self._history.state()}
-        if self._stream is not None:
+        if self._streaming is not None:
             copy = np.copy if self._tensors is None else self._tensors.tensor_of
             state["shared"] = {name: copy(vector) for name, vector in self._shared.items()}
         if self._directory is not None:
@@ -595,7 +605,7 @@ class Averaging:
         self._activity.note_progress()
         self._lease.leaving()
         self._route.finish(self.round, lambda change: self._set_values(change(self._read_values())))
-        if self._stream is not None and (side := self._history.at_end(self._route.roster.side())) is not None:
+        if self._streaming is not None and (side := self._history.at_end(self._route.roster.side())) is not None:
             ours = digests.Mark(
                 self._bus.incarnation, side.history, self.round, side.work, digests.digest_of([self.values])
             )

@@ -126,3 +126,25 @@ class StreamedAverage:
 
     def close(self) -> None:
         self.exchange.close()
+
+
+class LateAverage(StreamedAverage):
+    """The direct route with a slack: a stream of one part without an outer step, whose rounds include the buffers.
+
+    A buffer may be a variance. So a round turns its value negative only if the exact mean is negative.
+    """
+
+    def __init__(self, exchange: Exchange | ReducedExchange, worker: int, buffers: Sequence[Slice], is_exact: bool):
+        assert isinstance(exchange, Exchange), "the route is direct"
+        super().__init__(exchange, worker, (), None)
+        self._buffers, self._is_exact = buffers, is_exact
+        exchange.begin_apart()
+
+    def average(self, round: int, values: np.ndarray, give: Give = dict) -> tuple[np.ndarray, tuple[int, ...]]:
+        before = [values[span.start : span.stop].copy() for span in self._buffers]
+        result = super().average(round, values, give)
+        for span, own in zip(self._buffers, before, strict=True):
+            buffer = values[span.start : span.stop]
+            has_sign = (own < 0) | (self.exchange.weight_rule.shared_in(span) < 0) & self._is_exact
+            np.copyto(buffer, own, where=(buffer < 0) & ~has_sign)
+        return result

@@ -236,6 +236,11 @@ class Exchange:
             self.bound.wait(self._round)
             self._collect(self._rule.through(self._round, False), 0, values)
 
+    def begin_apart(self) -> None:
+        """Before the `start` of a stream: the workers' initial weights may differ."""
+        if self._stream:
+            self._stream.align()
+
     @property
     def weight_rule(self) -> WeightRule:
         """That of a stream."""

@@ -59,6 +59,10 @@ class StreamedParameters(ParameterRule):
     def void_rounds(self) -> int:
         return self._stream.void_rounds
 
+    def align(self) -> None:
+        """Make each part's next round a plain mean of the weights."""
+        self._stream.note_diverged(range(self._schedule.parts))
+
     def _measure(self, leaving: OutgoingPart) -> None:
         """`offer` has measured the update."""
 

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 
 from peers import options
 
+STALE_GOSSIP = "a neighbour's late weights pull a worker back, which can cost over half of the training's progress"
+
 
 @dataclass(frozen=True)
 class Options(options.Options):
