@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import difflib
+import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -11,7 +12,7 @@ from typing import Any
 
 from degan.errors import UsageError
 from degan.settings import code_option
-from degan.settings.loading import FILE, GAN_SETTINGS, MAX_FILE_BYTES, find_experiment, load
+from degan.settings.loading import FILE, GAN_SETTINGS, MAX_FILE_BYTES, find_experiment, load, read_blocks
 from degan.settings.schema.data import Data
 from degan.settings.schema.experiment import Experiment
 from degan.settings.validation import field_types, structs_of
@@ -59,6 +60,16 @@ def file_for(given: str | None, environment: Mapping[str, str], code: str | None
     if _is_default_of_script(given, environment, code) and (not Path(FILE).exists() or _why_not_for_scripts()):
         return None
     return chosen_file(given, environment)
+
+
+def load_without_code(file: str) -> Experiment:
+    """An experiment for a command that only watches it. A script's file has no data. Raises UsageError."""
+    blocks = read_blocks(find_experiment(file))
+    if "classifier" in blocks or _has_networks_or_data(blocks):
+        return load(file)
+    if "name" not in blocks:
+        raise UsageError(f"{file}: name: missing, so the script has named the run; give the run folder instead")
+    return load(file, is_start=False, code=code_option.as_script(os.devnull))
 
 
 def script_notice(given: str | None, environment: Mapping[str, str], code: str | None) -> str:

@@ -29,7 +29,7 @@ from degan.settings import (
     yaml_text,
 )
 from degan.settings.schema.base import Added, Private
-from degan.settings.schema.bus import STREAM_LEASE_S
+from degan.settings.schema.bus import STREAM_LEASE_S, Bus
 from degan.settings.schema.data import SITE_DATASETS, Data, Own
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Optimiser
@@ -210,13 +210,17 @@ def unfitted(data: dict[str, Any]) -> dict[str, Any]:
 
 
 def resuming(data: dict[str, Any], resumed: Callable[[str], Path] | None) -> dict[str, Any]:
-    """An experiment file's blocks, with the values that `recipe` fitted to the run to resume; see `load`."""
-    if not (resumed and data.get("recipe")) or data.get("fitted") is not None:
+    """An experiment file's blocks, with the fitted values and a stream's lease of the run to resume; see `load`."""
+    needs_fit = data.get("recipe") and data.get("fitted") is None
+    is_stream = _mode_name(data) == StreamingDiLoCo.__struct_config__.tag
+    if not (resumed and (needs_fit or is_stream) and (file := resumed(str(data.get("name"))) / FILE).is_file()):
         return data
     from degan.settings import recipes
 
-    file = resumed(str(data.get("name"))) / FILE
-    return recipes.as_stored(data, load(file, is_start=False)) if file.is_file() else data
+    stored = load(file, is_start=False)
+    if is_stream and isinstance(bus := data.get("bus", {}), dict):
+        data = data | {"bus": {"lease_s": stored.bus.lease_s} | bus}
+    return recipes.as_stored(data, stored) if needs_fit else data
 
 
 def _parse_override(item: str) -> Iterator[tuple[list[str], Any]]:
@@ -266,7 +270,10 @@ def build(data: dict[str, Any], is_start: bool = True, own: algorithms.CustomSet
     if is_start:
         across_sites.check(experiment)
         newcomers.check(experiment)
-        experiment = _with_stream_lease(newcomers.with_defaults(experiment), data)
+        experiment = newcomers.with_defaults(experiment)
+        if "lease_s" not in data.get("bus", {}):
+            bus = msgspec.structs.replace(experiment.bus, lease_s=default_lease_s(experiment))
+            experiment = msgspec.structs.replace(experiment, bus=bus)
         experiment = secure_sum.with_defaults(experiment, data)
         secure_sum.check(experiment)
         script.check_algorithm(experiment)
@@ -277,12 +284,10 @@ def build(data: dict[str, Any], is_start: bool = True, own: algorithms.CustomSet
     return experiment
 
 
-def _with_stream_lease(experiment: Experiment, given: dict[str, Any]) -> Experiment:
+def default_lease_s(experiment: Experiment) -> float:
     mode = experiment.mode
     may_have_clock = isinstance(mode, StreamingDiLoCo) and (mode.local_time_s or experiment.is_script)
-    if not may_have_clock or experiment.seats or "lease_s" in given.get("bus", {}):
-        return experiment
-    return msgspec.structs.replace(experiment, bus=msgspec.structs.replace(experiment.bus, lease_s=STREAM_LEASE_S))
+    return STREAM_LEASE_S if may_have_clock and not experiment.seats else Bus().lease_s
 
 
 def dump(experiment: Experiment) -> str:

@@ -17,7 +17,6 @@ import degan.settings
 from degan.errors import UsageError
 from degan.features.script import launching
 from degan.settings import Experiment, code_option, newcomers, script
-from degan.settings.schema.bus import STREAM_LEASE_S, Bus
 from degan.storage.runs import lock
 from degan.storage.runs.folder import CODE, METRICS, SETTINGS, STATS, worker_folders
 from degan.storage.runs.provenance import FREE
@@ -336,10 +335,6 @@ def check_same_settings(
         UsageError: names the first key that differs, with both values.
     """
     old, new = degan.settings.agreed(before), degan.settings.agreed(script.with_clock_of(now, before))
-    is_stream = before.mode.traits.streams and now.mode.traits.streams
-    if is_stream and {before.bus.lease_s, now.bus.lease_s} == {Bus().lease_s, STREAM_LEASE_S}:
-        # Both are defaults: a stream of degan 0.4.0 has the longer one.
-        old["bus.lease_s"] = now.bus.lease_s
     for key in {**old, **new}:
         was, value = old.get(key, MISSING), new.get(key, MISSING)
         if was == value or key in free or (key == "run.steps" and value > was) or (key == "name" and now.has_epsilon):

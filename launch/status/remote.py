@@ -33,6 +33,7 @@ from degan.features.study.organiser import seating, study_folder
 from degan.features.study.records import sites
 from degan.features.study.records.site_details import ByClass, History
 from degan.features.study.records.sites import SiteRecord, SiteReport, parse_report
+from degan.settings import default_file
 from degan.settings.credentials import access_of, first_with_secrets
 from degan.settings.peers_wording import degan_wording
 from degan.storage.runs import polled, provenance
@@ -48,7 +49,7 @@ DISCONNECTED = frozenset({"finished", "gone", "missing", "failed", polled.OTHER_
 
 def settings_of(file: str) -> degan.settings.Experiment:
     """Load the experiment in a file; for a study, with its code and its identity. Raises UsageError."""
-    return study_folder.organiser_settings(file) or degan.settings.load(file)
+    return study_folder.organiser_settings(file) or default_file.load_without_code(file)
 
 
 def looks(

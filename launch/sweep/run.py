@@ -154,7 +154,7 @@ def make(
     # If the grid sets the mode, the base settings are never trained, so they skip the checks for starting a run.
     has_modes = any(setting.startswith("mode.name=") for setting in points[0].settings)
     try:
-        base = degan.settings.load(file, overrides, is_start=not has_modes, code=code)
+        base = degan.settings.load(file, overrides, not has_modes, code, folder_of if resume else None)
     except UsageError:
         # Such as a `--set` of a key that only the grid's models have. A resumed grid may have a new first value.
         stored = _stored_settings(folder_of(runs[0].name))

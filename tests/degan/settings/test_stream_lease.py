@@ -9,15 +9,18 @@ from launch.local.plan import check_same_settings
 CLOCK = "mode.local_time_s=3"
 
 
-def stream(*overrides):
-    return degan.settings.load("smoke", ["mode.name=streaming_diloco", *overrides])
+def stream(*overrides, resumed=None):
+    return degan.settings.load("smoke", ["mode.name=streaming_diloco", *overrides], resumed=resumed)
 
 
 def test_only_a_stream_by_the_clock_has_the_shorter_default():
     assert [one.bus.lease_s for one in (stream(), stream(CLOCK), stream(CLOCK, "bus.lease_s=30"))] == [30, 10, 30]
 
 
-def test_a_stored_run_with_the_earlier_default_resumes(tmp_path):
-    check_same_settings(stream(CLOCK, "bus.lease_s=30"), stream(CLOCK), tmp_path)
+def test_a_stored_run_resumes_with_its_lease(tmp_path):
+    stored = stream(CLOCK, "bus.lease_s=30")
+    (tmp_path / "experiment.yaml").write_text(degan.settings.dump(stored))
+    assert stream(CLOCK, resumed=lambda name: tmp_path) == stored
+    assert stream(CLOCK, resumed=lambda name: tmp_path / "new").bus.lease_s == 10
     with pytest.raises(UsageError, match="bus.lease_s"):
-        check_same_settings(stream(CLOCK, "bus.lease_s=60"), stream(CLOCK), tmp_path)
+        check_same_settings(stored, stream(CLOCK, "bus.lease_s=10", resumed=lambda name: tmp_path), tmp_path)

@@ -69,9 +69,9 @@ def outer_step(mode: PartialExchange) -> OuterStep | None:
     return OuterStep() if mode.traits.streams else None
 
 
-def margin_warning(options: Options) -> str:
-    """A warning if a stream by the clock pauses when a worker dies; else ""."""
-    if options.margin_s is None or options.margin_s > options.lease_s:
+def margin_warning(options: Options, default_lease_s: float) -> str:
+    """A warning if a stream by the clock pauses at a death, and its lease is longer than the default; else ""."""
+    if options.margin_s is None or options.margin_s > options.lease_s or options.lease_s <= default_lease_s:
         return ""
     return (
         f"warning: mode.slack x mode.local_time_s is {options.margin_s:g} s, no more than bus.lease_s "

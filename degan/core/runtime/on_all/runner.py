@@ -38,6 +38,7 @@ from degan.core.runtime.requirements import Requirements
 from degan.core.runtime.training import Training
 from degan.data.base import Batch
 from degan.errors import UsageError
+from degan.settings.loading import default_lease_s
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.training.device_vector import DeviceVector
@@ -105,7 +106,8 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
             from peers.session.pass_clock import PassClock
 
             self._clock = PassClock(self._mode.local_time_s)
-        if self._clock and settings.max_workers > 1 and (warning := exchange_options.margin_warning(self._options)):
+        warning = exchange_options.margin_warning(self._options, default_lease_s(settings))
+        if self._clock and settings.max_workers > 1 and warning:
             log(warning)
         self.driver = program.driver(bus.worker, self._training, self)
         self._full_exchange_bytes = 0

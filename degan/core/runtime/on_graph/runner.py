@@ -18,6 +18,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
+from degan import user_code
 from degan.algorithms import GraphExchange, Received, Vectors
 from degan.core.runtime.connect import agreed_values, fingerprint, limits
 from degan.core.runtime.context import Context
@@ -44,7 +45,7 @@ from peers.codecs.base import AGREED
 from peers.graphs.graph import Graph
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.neighbours import Neighbours
-from peers.neighbours.options import Options
+from peers.neighbours.options import STALE_GOSSIP, Options
 from peers.neighbours.sharing import MODEL
 from peers.session.references import References
 
@@ -151,6 +152,8 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         self._options = Options(**options, slack=graph_mode(settings).slack, rounds_per_step=self.rounds_per_step)
         self.meeting = Meeting(context, bus, agreed, self._options, near=graph.rendezvous_peers(bus.worker))
         context.log(f"{self.describe()}; {_needs(settings, learner, graph, self.rehearsal)}")
+        if self._options.slack != 0 and self.ends_alike:
+            user_code.warn(f"warning: with this mode.slack, {STALE_GOSSIP}; mode.slack: 0 loses none")
 
     @classmethod
     def open(cls, program: Program, context: Context) -> GraphRunner:
