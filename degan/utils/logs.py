@@ -245,14 +245,14 @@ class Log:
         """Show and log the error that ends the command."""
         self.write("error", text)
 
-    def record(self, event: EventName, worker: int | None = None, why: str = "") -> None:
+    def record(self, event: EventName, worker: int | None = None, why: str = "", is_urgent: bool = False) -> None:
         """Append a machine-readable event to `EVENTS`; does nothing before `log_to`.
 
         Args:
             worker: the worker that a launcher's event concerns.
             why: the reason, for the user; only its first line is kept.
         """
-        line: dict[str, Any] = {}
+        line: dict[str, Any] = {"urgent": True} if is_urgent else {}
         if worker is not None:
             line["worker"] = worker
         if why:

@@ -194,12 +194,9 @@ def _log_new_lines(output: IO[bytes], offset: int, log: Log) -> int:
 
 def _log_warnings(folder: Path, workers: list[int], log: Log, max_warnings: int = 20) -> None:
     """Show each recorded warning once, with the workers that issued it."""
-    workers_by_warning: dict[str, list[str]] = {}
-    for worker in workers:
-        for text in events.warnings_of(folder / f"w{worker}"):
-            workers_by_warning.setdefault(text.removeprefix("warning: "), []).append(f"w{worker}")
-    for text, names in list(workers_by_warning.items())[:max_warnings]:
-        log.warn(f"warning of {', '.join(names)}: {text}")
+    workers_by_warning = events.run_warnings(folder, workers)
+    for text, numbers in list(workers_by_warning.items())[:max_warnings]:
+        log.warn(f"warning of {', '.join(f'w{number}' for number in numbers)}: {text}")
     if len(workers_by_warning) > max_warnings:
         log.warn(f"{len(workers_by_warning) - max_warnings} more warnings are in {folder}/w*/{LOG}")
 

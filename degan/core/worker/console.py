@@ -126,7 +126,7 @@ class Console(Log):
         self._seats: list[str] = []
         # Whether warnings are also recorded as events; set for a script, whose checks cannot run in the launcher.
         self.records_warnings = False
-        self._warnings: list[str] = []
+        self._warnings: list[tuple[str, bool]] = []
 
     @property
     def is_launched(self) -> bool:
@@ -162,12 +162,12 @@ class Console(Log):
         self.record("started")
         # Readers ignore the events before a start.
         for warning in self._warnings:
-            self.record("warning", why=warning)
+            self.record("warning", None, *warning)
 
     def write(self, kind: Kind, text: str, **fields: object) -> None:
         """Show and log a message, with worker numbers replaced by seat names."""
         if kind == "warning" and self.records_warnings:
-            self.record_warning(text)
+            self.record_warning(text, bool(fields.get("is_urgent")))
         super().write(kind, with_seat_names(text, self._seats), **fields)
 
     def warn_launcher(self, text: str) -> None:
@@ -176,10 +176,10 @@ class Console(Log):
             self.record_warning(text)
         self.warn(text)
 
-    def record_warning(self, text: str) -> None:
-        """Record a warning for a launcher or a service to show."""
-        self._warnings.append(with_seat_names(text, self._seats))
-        self.record("warning", why=self._warnings[-1])
+    def record_warning(self, text: str, is_urgent: bool = False) -> None:
+        """Record a warning for a launcher or a service to show; an urgent one comes first."""
+        self._warnings.append((with_seat_names(text, self._seats), is_urgent))
+        self.record("warning", None, *self._warnings[-1])
 
     def error(self, text: str) -> None:
         """Show, log and record the error that ends the worker."""

@@ -21,6 +21,7 @@ from degan import user_code
 from degan.core.worker.incarnation import Incarnation
 from degan.errors import DamagedError, UsageError
 from degan.features.script import refusals
+from degan.features.script.files import summary
 from degan.features.script.files.layout import Note, add_note
 from degan.features.script.kept_state import Kept
 from degan.features.script.learner import ScriptLearner
@@ -126,6 +127,8 @@ class ScriptSite:
         self.outgoing = first.plan.outgoing
         self.hooks = first.plan.hooks
         self._turns = Turns()
+        self._has_trained = False
+        self._read_warnings = {""}
         self.write_metrics: Callable[[int, list[Metric]], None] = lambda step, metrics: None
         # The worker's latest message, for which it awaits a reply; None before `start`.
         self._newest: ToScript | None = None
@@ -237,6 +240,13 @@ class ScriptSite:
             raise error
         return result
 
+    def warn_of_reads(self) -> None:
+        """Warn of the other workers' files that the script has read so far."""
+        for is_late in (False, True):
+            if (line := summary.of_reads(self.home, is_late)) not in self._read_warnings:
+                self._read_warnings.add(line)
+                self.console.write("warning", line, is_urgent=not is_late)
+
     # --- from the worker's thread -------------------------------------------------------------
 
     def _work(self) -> None:
@@ -259,6 +269,10 @@ class ScriptSite:
         answer = self._turns.to_script(Train(self.next_step, seconds))
         if not isinstance(answer, Trained):
             raise LeftError("the script has left its loop")
+        if not self._has_trained:
+            self._has_trained = True
+            add_note(self.home, Note("trained", time_s=time.time()))
+            self.warn_of_reads()
         self.work += answer.work
         return answer.figures, answer.work
 

@@ -16,9 +16,8 @@ MAX_WARNINGS = 5
 
 
 def line(run: Run) -> list[Block]:
-    """The status line, advice for each symptom, the workers' warnings, and each site's attendance."""
-    sentences = [symptom.sentence for symptom in symptoms.detect(run, run.experiment)]
-    sentences += _warnings(run)
+    """The status line, the workers' warnings, advice for each symptom, and each site's attendance."""
+    sentences = _warnings(run) + [symptom.sentence for symptom in symptoms.detect(run, run.experiment)]
     status = status_of(run, state.run_state(run))
     if number := len(list(faults.fault_sentences(run))):
         status = replace(status, faults=many(number, "fault"))
@@ -38,11 +37,8 @@ def _likeness(run: Run) -> list[Block]:
 
 def _warnings(run: Run) -> list[str]:
     """Each recorded warning once, with the workers that issued it."""
-    workers: dict[str, list[str]] = {}
-    for worker in run.workers:
-        for text in events.warnings_of(run.folder / f"w{worker}"):
-            workers.setdefault(text.removeprefix("warning: "), []).append(run.name_of(worker))
-    lines = [f"Warning of {short_list(names)}: {text}" for text, names in workers.items()]
+    warnings = events.run_warnings(run.folder, run.workers).items()
+    lines = [f"Warning of {short_list([*map(run.name_of, workers)])}: {text}" for text, workers in warnings]
     more = len(lines) - MAX_WARNINGS
     return lines[:MAX_WARNINGS] + ([f"The workers' logs have {many(more, 'more warning')}."] if more > 0 else [])
 

@@ -6,7 +6,7 @@
 | a worker's | finished, stopped | | it exited cleanly: at the last step, or earlier |
 | a worker's | failed | why | it has ended with an error |
 | a worker's | activity | activity, done, part | an `evaluation`, its `baseline` or a `hang`, until the next event |
-| a worker's | warning | why | a script's worker has warned |
+| a worker's | warning | why, urgent | a script's worker has warned |
 | a worker's | weights | see `final_weights` | the digest with which it has finished |
 | the launcher's | lost | worker | it was killed, or ended alone; the others are not stopped |
 | the launcher's | failed | worker, why | it is the cause of the run's exit code |
@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -32,6 +33,7 @@ class LifecycleEvent(NamedTuple):
     name: str
     worker: int | None = None
     why: str = ""
+    is_urgent: bool = False
 
 
 def launcher_events(run: Path) -> list[LifecycleEvent]:
@@ -50,6 +52,16 @@ def warnings_of(folder: Path) -> list[str]:
     """The distinct warnings that the worker of a folder has recorded since its last start."""
     events = _since_start(_read(folder, ignored=()) or [])
     return list(dict.fromkeys(event.why for event in events if event.name == "warning"))
+
+
+def run_warnings(run: Path, workers: Iterable[int]) -> dict[str, list[int]]:
+    """Each warning with the workers that have recorded it; the urgent ones first."""
+    events = [(one, worker) for worker in workers for one in _since_start(_read(run / f"w{worker}", ignored=()) or [])]
+    warnings: dict[str, list[int]] = {}
+    for event, worker in sorted(dict.fromkeys(events), key=lambda pair: not pair[0].is_urgent):
+        if event.name == "warning":
+            warnings.setdefault(event.why.removeprefix("warning: "), []).append(worker)
+    return warnings
 
 
 def hangs_of(folder: Path) -> int:
@@ -93,7 +105,8 @@ def _read(folder: Path, ignored: tuple[str, ...] = ("activity", "warning", "weig
         return None
     lines = [line for line in lines if line.get("event") not in ignored]
     return [
-        LifecycleEvent(str(line.get("event")), as_count(line.get("worker")), str(line.get("why", ""))) for line in lines
+        LifecycleEvent(str(line.get("event")), as_count(line.get("worker")), str(line.get("why", "")), "urgent" in line)
+        for line in lines
     ]
 
 

@@ -312,7 +312,8 @@ def test_a_script_on_hosts_keeps_its_output_and_its_files(sshds, tmp_path):
         log = (tmp_path / "run" / f"w{worker}" / "log.txt").read_text()
         assert log.count(f"epoch 1 of {worker}\n") == log.count("the weight is 4.000\n") == 1, log
     # Only the two workers of host0 share a folder.
-    assert len(re.findall("warning of w[02]: .* has written result.txt after another worker", one.text)) == 1, one.text
+    logs = [(tmp_path / "run" / f"w{worker}" / "log.txt").read_text() for worker in range(3)]
+    assert sum("versions are in" in log for log in logs) == 1 and "warning of" not in one.text, one.text
     place = re.search("has written stay on host1, in (.*)", one.text)[1]
     assert Path(place, "result.txt").read_text() == "1"
     shutil.rmtree(sshds.home / ".degan")

@@ -99,6 +99,8 @@ class Guard:
         return True
 
     def _redirect(self, file: Any, access: Access, options: Mapping[str, Any]) -> Any:
+        if isinstance(file, bytes):
+            return os.fsencode(self._redirect(os.fsdecode(file), access, options))
         if not self._is_script((file,), options):
             return file
         # `paused` would cost as much as the rest, for each sample.

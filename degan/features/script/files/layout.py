@@ -14,7 +14,6 @@ import contextlib
 import functools
 import json
 import os
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal
 
@@ -28,7 +27,7 @@ ADVICE = "write a worker's own files to {out} or degan.out()"
 exists = functools.partial(os.access, mode=os.F_OK, follow_symlinks=False)
 lstat = os.lstat
 
-Kind = Literal["began", "spared", "read", "foreign", "mixed", "made", "left", "joint"]
+Kind = Literal["began", "trained", "read", "foreign", "mixed", "updated", "made", "left", "joint"]
 
 
 class OwnVersions:
@@ -42,13 +41,6 @@ class OwnVersions:
         is_inside = f"{place}/".startswith(self._start)
         return self._files + place[len(self._start) :] if is_inside else self._elsewhere + place
 
-    def __iter__(self) -> Iterator[tuple[str, str]]:
-        """The place and the path of each."""
-        for root, base in ((self._files, self._start), (self._elsewhere, "/")):
-            for folder, _, names in os.walk(root):
-                for path in (os.path.join(folder, name) for name in names):
-                    yield base + os.path.relpath(path, root), path
-
 
 class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a worker's script has done with a place.
@@ -56,12 +48,15 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     | kind | the script has |
     | --- | --- |
     | `began` | begun its loop at `time_s`, when all workers of the run folder had reached theirs |
-    | `spared` | tried to remove or rename another worker's file |
+    | `trained` | ended its first pass at `time_s` |
     | `read`, `foreign` | read a file that `writer` wrote; `foreign` if with another `data.root` |
     | `mixed` | read a file to which several workers have added |
+    | `updated` | read the file only to write it again |
     | `made` | made the folder in a run without peers |
     | `left` | removed or renamed the folder, which another worker was using |
     | `joint` | saved the joint model of `round` to `path`, which then had this `stamp` |
+
+    `is_late` marks a read after the loop.
     """
 
     kind: Kind
@@ -71,6 +66,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     round: int = 0
     path: str = ""
     stamp: tuple[int, int] | None = None
+    is_late: bool = False
 
 
 def stamp_of(path: str) -> tuple[int, int] | None:

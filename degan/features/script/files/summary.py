@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import filecmp
+import fnmatch
 import functools
 import itertools
 import os
@@ -12,12 +12,12 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from degan.features.script.files.layout import ADVICE, Kind, Note, OwnVersions, notes, stamp_of
+from degan.features.script.files.layout import ADVICE, Kind, Note, notes, stamp_of
 from degan.features.script.files.writers import Writers
 from degan.settings import Experiment
 from degan.settings.script import has_own_files
 from degan.storage.runs import final_weights
-from degan.storage.runs.folder import SETTINGS, WITHOUT_PEERS
+from degan.storage.runs.folder import ELSEWHERE, FILES, SETTINGS, SHARDS, WITHOUT_PEERS
 
 MAX_NAMES = 4
 OWN_MODEL = "a model that the script saves inside its loop is that site's own, unless degan.save_joint saves it"
@@ -64,6 +64,8 @@ def of_models(run: Path, settings: Experiment, worker: int | None = None) -> lis
         lines.append(f"degan.save_joint has written {name_of(number, home.name)} to {_listed(paths)}")
     elif settings.max_workers > 1 and not settings.mode.traits.trains_alone:
         lines.append(OWN_MODEL)
+    if versions := [home / name for home in homes for name in (FILES, ELSEWHERE) if any((home / name).glob("*"))]:
+        lines.append(f"where workers wrote the same file, the later ones' versions are in {_listed(versions)}")
     return lines
 
 
@@ -87,27 +89,23 @@ def _name_of_model(settings: Experiment, is_alone: bool, number: int, worker: st
 
 
 def of_files(run: Path, settings: Experiment, start: Path, since_s: float, worker: int | None = None) -> list[str]:
-    """The warnings on the files of one worker or of all, whose scripts have started in `start` at `since_s`."""
+    """The warnings on files of unknown writers, for scripts that have started in `start` at `since_s`."""
     if not settings.is_script:
         return []
     run = run.resolve()
-    homes = _homes(run, settings, worker)
-    rounds = {note.path: note.round for home in _homes(run, settings, None) for note in _joint_files(home)}
-    lines = [
-        f"warning: {home.name} {text}; {ADVICE}"
-        for home in homes
-        for text in (*_of_versions(OwnVersions(home, start), rounds), *_of_notes(home))
-    ]
-    if len(lines) > 2 * MAX_NAMES:
-        lines[2 * MAX_NAMES :] = [f"warning: and {len(lines) - 2 * MAX_NAMES:,} more such warnings"]
-
-    reruns = [home / BEFORE for home in homes if (home / WITHOUT_PEERS).exists()]
-    unseen = list(_unseen(run, start, since_s)) if has_own_files(settings) or reruns else []
+    trained_s = [found[-1].time_s for home in _homes(run, settings, None) if (found := notes(home, "trained"))]
+    is_shared = has_own_files(settings) and len(trained_s) > 1
+    reruns = [home / BEFORE for home in _homes(run, settings, worker) if (home / WITHOUT_PEERS).exists()]
+    unseen = dict(_unseen(run, start, since_s)) if is_shared or reruns else {}
     copies = {place: [folder / os.path.relpath(place, start) for folder in reruns] for place in unseen}
     later = [place for place in unseen if any(stamp_of(str(copy)) != stamp_of(place) for copy in copies[place])]
-    if shared := [place for place in unseen if place not in later and has_own_files(settings)]:
+
+    lines = []
+    # A log or a result changes after the first pass.
+    if is_shared and (caches := [place for place, time_s in unseen.items() if time_s < max(trained_s)]):
         lines.append(
-            f"warning: {_listed(shared)} changed, and degan did not see who wrote them; all workers share them"
+            f"warning: degan did not see who wrote {_listed(caches)}; if that is a cache, a site may have trained on "
+            f"another's data; {ADVICE}"
         )
     if later:
         kept = [folder for folder in reruns if folder.exists()]
@@ -118,44 +116,28 @@ def of_files(run: Path, settings: Experiment, start: Path, since_s: float, worke
     return lines
 
 
-def _of_versions(own: OwnVersions, rounds: dict[str, int]) -> Iterator[str]:
-    """`rounds` has the round of each file with the joint model."""
-    versions = []
-    for place, path in own:
-        with contextlib.suppress(OSError):
-            is_same_round = path in rounds and rounds[path] == rounds.get(place)
-            if not is_same_round and not (os.path.isfile(place) and filecmp.cmp(place, path, shallow=False)):
-                versions.append((os.lstat(path).st_mtime_ns, place, path))
-    if versions:
-        _, places, paths = zip(*sorted(versions, reverse=True), strict=True)
-        what = f"the joint model of round {rounds[paths[0]]}" if paths[0] in rounds else "its own version"
-        others = ", and the rest is in that folder too" if len(paths) > 1 else ""
-        yield (
-            f"has written {_listed(places)} after another worker; {what} is {_shown(paths[0])}{others}. "
-            "Other programs find the other worker's"
-        )
+def _reads(home: Path, *kinds: Kind) -> list[Note]:
+    updated = {note.place for note in notes(home, "updated")}
+    return [note for note in notes(home, *kinds) if note.place not in updated]
 
 
-def _of_notes(home: Path) -> Iterator[str]:
-    texts: dict[Kind, str] = {
-        "foreign": "has read {files}, written by {writer}, so it may have used another site's data",
-        "mixed": "has read {files}, to which several workers have added",
-        "read": "has read {files}, written by {writer}, which is wrong if the workers' data differ",
-        "spared": "has not removed {files}, written by another worker",
-    }
-    for kind, text in texts.items():
-        if found := notes(home, kind):
-            writers = " and ".join(dict.fromkeys(note.writer for note in found))
-            yield text.format(files=_listed(dict.fromkeys(note.place for note in found)), writer=writers)
+def of_reads(home: Path, is_late: bool) -> str:
+    """The warning on the other workers' files that one has read until the end of its loop, or after it; else ""."""
+    if not (found := [note for note in _reads(home, "foreign", "read", "mixed") if note.is_late == is_late]):
+        return ""
+    harm = "may have tested or saved another site's results" if is_late else "may have trained on another site's data"
+    files = _listed(dict.fromkeys(note.place for note in found))
+    writers = " and ".join(dict.fromkeys(note.writer or "several workers" for note in found))
+    return f"warning: {home.name} {harm}: it has read {files}, written by {writers}; {ADVICE}"
 
 
 def foreign_files(home: Path) -> list[str]:
     """The files that a worker has read, and that were written with other data."""
-    return list(dict.fromkeys(_shown(note.place) for note in notes(home, "foreign")))
+    return list(dict.fromkeys(_shown(note.place) for note in _reads(home, "foreign")))
 
 
-def _unseen(run: Path, start: Path, since_s: float) -> Iterator[str]:
-    """The files in and below `start` that have changed, and have no known writer; not hidden ones, or those of runs."""
+def _unseen(run: Path, start: Path, since_s: float) -> Iterator[tuple[str, float]]:
+    """The changed files below `start` without a known writer, with their times; not hidden ones, or those of runs."""
     writers, waiting, searched = Writers(run), deque([str(start)]), 0
     outputs = [os.fstat(descriptor) for descriptor in (1, 2)]
     while waiting and searched < MAX_SEARCHED:
@@ -163,19 +145,20 @@ def _unseen(run: Path, start: Path, since_s: float) -> Iterator[str]:
             entries = [one for one in itertools.islice(scan, MAX_ENTRIES) if not one.name.startswith((".", "__"))]
             searched += len(entries)
             names = {entry.name for entry in entries}
-            if {SETTINGS, "w0"} <= names or "pyvenv.cfg" in names or folder in (str(run), str(writers.folder)):
+            is_run = names & {SETTINGS, SHARDS} and fnmatch.filter(names, "w[0-9]*")
+            if is_run or "pyvenv.cfg" in names or folder in (str(run), str(writers.folder)):
                 continue
             waiting += [entry.path for entry in entries if entry.is_dir(follow_symlinks=False)]
             for entry in (entry for entry in entries if entry.is_file(follow_symlinks=False)):
                 status = entry.stat()
                 is_output = any(os.path.samestat(status, output) for output in outputs)
                 if status.st_size and status.st_mtime >= since_s and not is_output and not writers.of(entry.path):
-                    yield entry.path
+                    yield entry.path, status.st_mtime
 
 
 def keep_unseen(home: Path, start: Path, since_s: float) -> None:
     """Copy the results that a run without peers could overwrite unseen."""
-    for place in _unseen(home.parent.resolve(), start, since_s):
+    for place, _ in _unseen(home.parent.resolve(), start, since_s):
         copy = home / BEFORE / os.path.relpath(place, start)
         with contextlib.suppress(OSError):
             copy.parent.mkdir(parents=True, exist_ok=True)

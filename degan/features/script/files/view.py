@@ -14,19 +14,18 @@ import os
 import re
 import shutil
 import stat
-import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from degan.features.script.files.layout import ADVICE, Kind, Note, OwnVersions, add_note, exists, lstat, stamp_of
+from degan.features.script.files.layout import Kind, Note, OwnVersions, add_note, exists, lstat, stamp_of
 from degan.features.script.files.patches import Access, shared_prefixes
 from degan.features.script.files.writers import Writers
 from degan.storage.runs.folder import METRICS
 
-# A process logs this many files at once, and notes this many of each kind for the last lines.
-MAX_LOGGED, MAX_NOTED = 3, 1000
+# A process notes this many files of each kind.
+MAX_NOTED = 1000
 # A script locks a file soon after it has opened it.
 RECENT_FILES = 8
 MAX_LINKS = 40
@@ -63,6 +62,7 @@ class FileView:
         own: its own versions.
         results_since_s: for a run without peers, the time from which on files are the joint run's results.
         on_use: called with the place, the path and the access of each file that the script reads or writes.
+        has_trained, is_late: whether the script has changed its model, and whether it has left its loop.
     """
 
     results_since_s = math.inf
@@ -71,6 +71,8 @@ class FileView:
         self.home, self.writers = home, writers
         self.own = OwnVersions(home, start)
         self.on_use: Callable[[str, str, Access], object] | None = None
+        self.has_trained: Callable[[], bool] = lambda: False
+        self.is_late: Callable[[], bool] = lambda: False
         prefixes = map(re.escape, (*shared_prefixes(), f"{writers.folder}/"))
         self._exempt = re.compile("|".join([*prefixes, rf"{re.escape(str(home.parent))}/(w\d+(/|$)|{METRICS})"]))
         # The folders whose paths have no links.
@@ -82,7 +84,8 @@ class FileView:
         self._left: set[str] = set()
         self._recent: collections.deque[str] = collections.deque(maxlen=RECENT_FILES)
         self._noted: dict[Kind, set[str]] = collections.defaultdict(set)
-        self._logged: set[str] = set()
+        # The other worker's file that this process has just read for the first time, after some training.
+        self._just_read = ""
 
     # --- finding ------------------------------------------------------------------------------
 
@@ -158,6 +161,10 @@ class FileView:
         if access is Access.LOOK:
             return path
         if not self.is_exempt(place):
+            just_read, self._just_read = self._just_read, ""
+            if access is Access.REPLACE and place == just_read:
+                # As with a model card. Before the first step it could be a cache that the script saves again.
+                self._note("updated", place)
             if path == place and access in (Access.READ, Access.UPDATE):
                 self._note_read(place)
             if access is not Access.READ:
@@ -177,12 +184,11 @@ class FileView:
         run, worker, root = claim.writer
         writer = f"w{worker}" if run == self.writers.own.run else f"w{worker} of another run"
         if claim.is_mixed:
-            self._note("mixed", place, f"{place} has the lines of several workers")
+            self._note("mixed", place)
         elif root != self.writers.root:
-            writer = f"{writer} with {f'the data in {root}' if root else 'no data.root'}"
-            self._note("foreign", place, f"{place} was written by {writer}", writer)
+            self._note("foreign", place, f"{writer} with {f'the data in {root}' if root else 'no data.root'}")
         elif worker != self.writers.worker:
-            self._note("read", place, "", writer)
+            self._note("read", place, writer)
 
     def _for_writing(self, place: str, path: str, access: Access) -> str:
         own, parent = self.own.path(place), os.path.dirname(place)
@@ -206,8 +212,6 @@ class FileView:
             self._use_folder(parent)
             if access is Access.REPLACE and not self._may_destroy(place):
                 self._recent.append(place)
-                if (stamp_of(place) or (0, 0))[0]:
-                    self._log(f"{place} is another worker's, so this one writes {self.own.path(place)}")
                 return False
             claim = self.writers.of(place) if access in (Access.APPEND, Access.UPDATE) else None
             is_others = claim is not None and (claim.is_mixed or claim.writer.site != self.writers.own.site)
@@ -246,10 +250,7 @@ class FileView:
 
     def _may_remove(self, place: str, takes_signal: bool) -> bool:
         path = self.path(place)
-        if path == self.own.path(place) or self.is_exempt(place) or self._may_destroy(place, takes_signal):
-            return True
-        self._note("spared", place, f"{place} is another worker's, and is kept")
-        return False
+        return path == self.own.path(place) or self.is_exempt(place) or self._may_destroy(place, takes_signal)
 
     def remove(self, place: str, takes_signal: bool = False) -> None:
         """Remove this worker's version of a file, or else the shared one if it may."""
@@ -310,15 +311,8 @@ class FileView:
             self._left.add(place)
             self._note("left", place)
 
-    # --- telling the user ---------------------------------------------------------------------
-
-    def _note(self, kind: Kind, place: str, text: str = "", writer: str = "") -> None:
+    def _note(self, kind: Kind, place: str, writer: str = "") -> None:
         if place not in self._noted[kind] and len(self._noted[kind]) < MAX_NOTED:
             self._noted[kind].add(place)
-            add_note(self.home, Note(kind, place, writer))
-            self._log(text)
-
-    def _log(self, text: str) -> None:
-        if text and text not in self._logged and len(self._logged) < MAX_LOGGED:
-            self._logged.add(text)
-            print(f"warning: {text}; {ADVICE}", file=sys.stderr, flush=True)
+            self._just_read = place if writer and self.has_trained() else ""
+            add_note(self.home, Note(kind, place, writer, is_late=self.is_late()))

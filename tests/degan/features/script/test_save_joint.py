@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import io
-import math
 import pickle
 from pathlib import Path
 
@@ -168,20 +167,5 @@ def test_the_last_lines_say_what_the_newest_model_is(tmp_path, mode, step, name)
     saved.write_text("the site's own")
     assert summary.of_models(tmp_path, settings) == [first, summary.OWN_MODEL]
 
-
-@pytest.mark.parametrize(
-    ("numbers", "said"), [((4, 4), None), ((4, 3), "the joint model of round 3"), ((4, None), "its own version")]
-)
-def test_files_with_the_joint_model_are_not_called_a_sites_own(tmp_path, numbers, said):
-    (tmp_path / "train.py").touch()
-    settings = degan.settings.load(None, [], code=code_option.as_script(f"{tmp_path}/train.py"))
-    run, place = tmp_path.resolve() / "run", tmp_path.resolve() / "best.pt"
-    for worker, path in enumerate((place, run / "w1/files/best.pt")):
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(str(path))
-        if numbers[worker]:
-            note = Note("joint", str(place), round=numbers[worker], path=str(path), stamp=stamp_of(str(path)))
-            add_note(run / f"w{worker}", note)
-
-    text = "\n".join(summary.of_files(run, settings, place.parent, math.inf))
-    assert said in text if said else not text
+    (tmp_path / "w1/files/out").mkdir(parents=True)
+    assert summary.of_models(tmp_path, settings)[-1].endswith("w1/files")

@@ -6,6 +6,7 @@ Most workers run one after the other. No server is needed.
 from __future__ import annotations
 
 import base64
+import contextlib
 import fcntl
 import json
 import os
@@ -19,11 +20,14 @@ import pytest
 import degan.settings
 from degan.features.script import environment
 from degan.features.script.files import guard, rerun, summary, view
+from degan.features.script.files.layout import Note, add_note
 from degan.features.script.files.writers import Writers
 from degan.features.verdict import verdict_text
 from degan.features.verdict.records import Verdict
 from degan.settings import code_option
+from degan.storage.runs import events
 from launch.hosts import export
+from tests.degan.features.script.scripts import Sites
 from tests.support.forks import Fork
 
 IMPORTS = (
@@ -70,7 +74,12 @@ class Project:
             self.work(worker, source, out)
 
     def warnings(self) -> list[str]:
-        return summary.of_files(self.run, self.settings, self.folder, self.began_s)
+        reads = [summary.of_reads(self.run / f"w{worker}", is_late) for is_late in (False, True) for worker in (0, 1)]
+        return [*filter(None, reads), *summary.of_files(self.run, self.settings, self.folder, self.began_s)]
+
+    def end_first_pass(self, *workers: int) -> None:
+        for worker in workers:
+            add_note(self.run / f"w{worker}", Note("trained", time_s=now(self.folder)))
 
     def contents(self) -> dict[str, bytes | None]:
         """All but the run folders and the cache."""
@@ -172,9 +181,10 @@ def test_each_worker_reloads_its_own_checkpoints_and_none_is_lost(project, out):
     expected = {"best.txt": "0", "last": "0 1", "step1/net/weights": "0 1", "result1.txt": "mine", "log.txt": "0\n1\n"}
     assert {name: (folder / name).read_text() for name in expected} == expected
     assert not any(os.path.lexists(folder / name) for name in ("epoch0", "tmp-step", "step0"))
-    versions, *_ = project.warnings()
-    assert versions.startswith("warning: w1 has written") and "runs/a/w1/" in versions and "{out}" in versions
-    assert not any("w0 has" in line or "config.txt" in line or "did not see" in line for line in project.warnings())
+    project.end_first_pass(0, 1)
+    # Only where w1 has taken w0's checkpoint for its own earlier one.
+    (line,) = project.warnings()
+    assert line.startswith("warning: w1") and "last, written by w0" in line and "best.txt" not in line
     write(project.run / "w0/out/result", "")
     assert set(export.choose(project.run, real_images=True)[0]) == {Path(), Path("w0"), Path("w1")}
 
@@ -225,6 +235,7 @@ def test_a_run_without_peers_finds_the_inputs_and_no_results(project):
 def test_a_native_writers_file_is_named_and_kept_from_a_run_without_peers(project):
     project.work(0, "subprocess.run('echo joint > results.h5', shell=True); Path('seen').write_text('0')")
     summary.keep_unseen(project.run / "w0", project.folder, project.began_s)
+    project.end_first_pass(0, 1)
     (line,) = project.warnings()
     assert "results.h5" in line and "seen" not in line and "lone" not in line
 
@@ -232,6 +243,40 @@ def test_a_native_writers_file_is_named_and_kept_from_a_run_without_peers(projec
     (line,) = project.warnings()
     assert "results.h5" in line and "lone" in line and "runs/a/w0/without-peers/before" in line
     assert (project.run / "w0/without-peers/before/results.h5").read_text() == "joint\n"
+
+
+def test_logs_results_and_the_files_of_other_runs_are_not_warned_of(project):
+    project.train("open(b'events%d' % W, 'ab').write(b'0'); Path('model').write_text(str(W))")
+    write(project.folder / "other/shards.json", "{}")
+    write(project.folder / "other/w1/log.txt", "0")
+    project.end_first_pass(0, 1)
+    write(project.folder / "native.log", "0")
+    assert project.warnings() == []
+
+
+def test_a_host_with_one_worker_shares_no_file(project):
+    write(project.folder / "cache.h5", "0")
+    project.end_first_pass(1)
+    assert project.warnings() == []
+
+
+def test_a_site_that_has_trained_on_anothers_file_is_named_first(tmp_path, redis_url):
+    before = """
+os.chdir(HERE)
+from pathlib import Path
+for name in ("cache", "card", "best") if W == 0 else ():
+    Path(name).write_text("0")
+def update(name):
+    Path(name).write_text(Path(name).read_text())
+model.register_forward_pre_hook(lambda *_: update("cache") if W else None)
+"""
+    lines = {"before": before, "inside": "if W: update('card')", "after": "Path('best').read_text()"}
+    # Both workers warn of run.steps at their start.
+    with contextlib.closing(Sites(tmp_path, redis_url, 2, "run.steps=2", **lines)) as sites:
+        assert sites.train() == [0, 0]
+    (trained, site), (other, _), (tested, _) = events.run_warnings(sites.run, (0, 1)).items()
+    assert site == [1] and "read cache, written by w0" in trained and "run.steps" in other and "read best" in tested
+    assert "card" not in trained + tested
 
 
 def test_a_link_leads_each_worker_to_its_own_newest_checkpoint(project):
@@ -280,7 +325,7 @@ def test_workers_cooperate_through_files(project):
     assert (project.folder / "table").read_text() == "01" and (project.folder / "table").stat().st_mode & 0o77 == 0
     assert not (project.folder / "go").exists() and not list(project.run.glob("w*/files"))
     (line,) = project.warnings()
-    assert "w1 has read data/split, table, written by w0" in line and not summary.foreign_files(project.run / "w1")
+    assert "has read data/split, table, written by w0" in line and not summary.foreign_files(project.run / "w1")
 
 
 @pytest.mark.parametrize("opening", ["open('lock', 'w')", "os.open('lock', os.O_RDWR | os.O_CREAT | os.O_TRUNC)"])
@@ -301,7 +346,7 @@ def test_a_worker_that_clears_old_checkpoints_spares_those_of_another(project):
     project.work(0, "os.mkdir('step8'); Path('step8/weights').write_text('0'); Path('epoch2').write_text('0')")
     project.work(1, "shutil.rmtree('step8'); os.remove('epoch2')")
     assert [(project.folder / name).read_text() for name in ("step8/weights", "epoch2")] == ["0", "0"]
-    assert "w1 has not removed step8/weights, epoch2" in project.warnings()[0]
+    assert project.warnings() == []
 
 
 def test_a_rename_to_the_same_name_keeps_the_other_workers_file(project):
@@ -335,8 +380,8 @@ def test_a_file_with_the_lines_of_several_workers_is_named_and_is_nobodys_to_rem
     project.train("print(W, file=open('rows', 'a'))")
     project.work(1, "os.remove('rows')")
     project.work(0, "assert Path('rows').read_text().split() == ['0', '1']")
-    mixed, spared = project.warnings()
-    assert "w0 has read rows" in mixed and "w1 has not removed rows" in spared
+    (mixed,) = project.warnings()
+    assert mixed.startswith("warning: w0") and "rows, written by several" in mixed
 
 
 def test_a_site_is_told_that_it_reads_another_sites_file(project):
@@ -354,7 +399,7 @@ def test_a_site_is_told_that_it_reads_another_sites_file(project):
     assert told("first", "/a", "/b") == [[], ["cache.pt"]]
     shutil.rmtree(project.run)
     assert told("second", "/b", "/a") == [["cache.pt"], []]
-    assert "w0 has read cache.pt, written by w0 of another run with the data in /a" in project.warnings()[0]
+    assert "has read cache.pt, written by w0 of another run with the data in /a" in project.warnings()[0]
 
     # The user has made it again.
     os.utime(project.folder / "cache.pt", (time.time() + 9,) * 2)
