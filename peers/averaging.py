@@ -211,6 +211,7 @@ class Averaging:
         workers = len(urls) if join is None else MAX_SEATS
         arguments.check_route(route, graph, weight, reduce, byzantine, slack, workers, is_stream=stream is not None)
         self._weight = float(weight)
+        self._watch = None if self._tensors is None else self._tensors.watch(log)
         self.round = 0
         self.peers: tuple[int, ...] = ()
         self.has_joined = False
@@ -520,7 +521,11 @@ class Averaging:
             self._stream.exchange.work = self._weight * self._work
         self.has_joined = False
         self._activity.has_pace = True
+        if self._watch is not None:
+            self._watch.end_pass()
         self._healing(self._run_round)
+        if self._watch is not None:
+            self._watch.begin_pass()
         return self.values
 
     def steps(self, rounds: int) -> Iterator[int]:

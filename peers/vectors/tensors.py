@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import hashlib
 import itertools
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import numpy as np
 
 from peers.errors import SetupError
 from peers.types import Slice
+from peers.vectors.discards import DiscardWatch
 
 
 class Tensors:
@@ -71,6 +72,13 @@ class Tensors:
             start = spans[-1][0].stop if spans else 0
             spans.append((Slice(start, start + sum(self._parts[name].numel() for name in names)), is_buffer))
         return spans
+
+    def watch(self, warn: Callable[[str], None]) -> DiscardWatch:
+        """Return a watch for copies of these tensors."""
+        weights = self._module.parameters() if _is_module(self._module) else self._tensors().values()
+        trained = [one for one in weights if one.requires_grad or not _is_module(self._module)]
+        remedy = "average that copy too: module=[*net.state_dict().values(), *copies]"
+        return DiscardWatch(trained, lambda: [*self._tensors().values(), *self._parts.values()], remedy, warn)
 
     def read(self) -> np.ndarray:
         """Copy the current values into `values`, and return that array.

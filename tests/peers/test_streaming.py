@@ -2,6 +2,7 @@
 
 import io
 import itertools
+import json
 import math
 import random
 import threading
@@ -337,6 +338,31 @@ def test_a_module_resumes_with_its_momentum_and_averages_its_buffers_at_the_end(
     assert torch.equal(resumed[0].weight, resumed[1].weight)
     torch.testing.assert_close(resumed[0].weight, whole[0].weight)
     torch.testing.assert_close(resumed[1].running_var, torch.full((3,), 1.5e-3))
+
+
+@pytest.mark.parametrize("codec", ["raw", "int8"])
+def test_a_slack_alone_averages_unequal_values_and_buffers_and_keeps_variances_positive(open_worker, codec):
+    def work(worker):
+        net = nn.BatchNorm1d(1)
+        net.weight.data += 2 * worker
+        net.running_mean += 4 * worker
+        net.running_var.fill_(100**worker)
+        with open_worker(worker, 2, None, module=net, slack=2, codec=codec) as mean:
+            while mean.round < 3:
+                mean.average()
+                assert net.running_var > 0
+                net.running_var.fill_(1)
+            assert (net.weight.item(), net.running_mean.item(), mean.void_rounds) == (2, 2, 0)
+            json.dumps(mean.state())
+
+    in_threads([lambda: work(0), lambda: work(1)])
+
+
+@pytest.mark.parametrize("arguments", [{"slack": None}, {"slack": 1, "graph": "ring"}])
+def test_gossip_with_late_values_warns_of_their_cost(open_worker, arguments):
+    lines = []
+    with open_worker(0, 1, log=lines.append, **arguments):
+        assert any(line.startswith("warning") and "`slack`" in line for line in lines)
 
 
 def test_steps_average_by_the_clock_and_weigh_each_worker_by_its_steps(open_worker):

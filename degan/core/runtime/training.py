@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from degan import user_code
 from degan.algorithms import Correct, Layer
 from degan.core.runtime.in_place_writes import NetworkVector, WriteTracker
 from degan.core.runtime.variances import Variances
@@ -35,6 +36,7 @@ from degan.training.guard import MAX_MAGNITUDE, NonFiniteGuard
 from degan.training.protocol import ALTERNATING_BY_TRIAL, DISCRIMINATOR_ONLY, Counters, Learner, Section, stepped
 from degan.training.transfers import any_nonzero, vector_to_device
 from peers.rules.remote import Remote
+from peers.vectors.discards import DiscardWatch
 from peers.vectors.reduce import is_finite
 
 
@@ -118,6 +120,10 @@ class Training:
         self.counters: Counters = {}
         self.work = 0
         self._batch_work = settings.data.batch_size if settings.has_own_batch_size else 1
+        custom = [name.partition(".")[0] for name in learner.sizes if name.endswith(names.CUSTOM_STATE)]
+        weights = [one for name in custom for one in learner.modules[name].parameters() if one.requires_grad]
+        remedy = "choose another optimiser, or mode.name: federated with mode.optimiser_state: average"
+        self._watch = DiscardWatch(weights, lambda: weights, remedy, user_code.warn)
 
     def begin(self, next_batch: Callable[[], Batch] | None) -> None:
         """Begin a step of the algorithm; without a function for the next batch it has no data."""
@@ -306,6 +312,7 @@ class Training:
         sections = learner.sections(self._updates)
         sums: dict[str, float] = {}
         steps = skipped = 0
+        self._watch.begin_pass()
         for batch in self._batches(self.steps) if self.time_s is None else self._data_for(self.time_s):
             steps += 1
             batch = self._train_discriminator_ahead(batch)
@@ -326,6 +333,7 @@ class Training:
                     skipped += 1
                 for name, value in losses.items():
                     sums[name] = sums.get(name, 0.0) + value / self.steps
+        self._watch.end_pass()
         if self.time_s is not None or skipped:
             sums = {name: total * self.steps / (steps - skipped) for name, total in sums.items()}
         self.losses.update(sums | self._notes)

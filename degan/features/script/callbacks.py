@@ -31,6 +31,7 @@ def lightning_callback(
     trained: Any = None,
     labels: Any = None,
     carry: Any = None,
+    weight_copies: Any = None,
 ) -> Any:
     """A callback that makes each epoch of a Lightning `Trainer` a round.
 
@@ -39,7 +40,7 @@ def lightning_callback(
         steps: the optimiser steps of a round, instead of an epoch; with manual optimisation, its batches.
         seconds, rounds, work: passes by the clock, as for `degan.rounds`. The Trainer's own limit must not come first.
         keep: more objects with a `state_dict`; optimisers, schedulers, callbacks and the scaler are kept anyway.
-        ema, trained, labels: as for `degan.rounds`. Lightning's own averaging callbacks need no `ema`.
+        ema, trained, labels, weight_copies: as for `degan.rounds`. Lightning's own averaging callbacks need no `ema`.
         carry: as for `degan.rounds`; True stands for the Trainer's optimisers.
     """
     loaded = [sys.modules[name] for name in ("lightning.pytorch", "pytorch_lightning") if name in sys.modules]
@@ -48,7 +49,7 @@ def lightning_callback(
     if int((version := max(one.__version__ for one in loaded)).partition(".")[0]) < OLDEST_LIGHTNING:
         raise UsageError(f"degan.lightning_callback: needs Lightning {OLDEST_LIGHTNING}.0 or newer, found {version}")
     bases = (LightningHooks, *(one.Callback for one in loaded))
-    declared = Declared(ema, trained, labels, carry, seconds, work, rounds)
+    declared = Declared(ema, trained, labels, carry, seconds, work, rounds, weight_copies)
     return type("DeganCallback", bases, {})(Passes("degan.lightning_callback", samples, steps, keep, declared))
 
 
@@ -64,6 +65,7 @@ def huggingface_callback(
     trained: Any = None,
     labels: Any = None,
     carry: Any = None,
+    weight_copies: Any = None,
 ) -> Any:
     """A callback that makes each epoch of a Hugging Face `Trainer` a round.
 
@@ -72,5 +74,5 @@ def huggingface_callback(
     if "transformers" not in sys.modules:
         raise UsageError("degan.huggingface_callback: transformers is not imported; import it first")
     bases = (HuggingFaceHooks, sys.modules["transformers"].TrainerCallback)
-    declared = Declared(ema, trained, labels, carry, seconds, work, rounds)
+    declared = Declared(ema, trained, labels, carry, seconds, work, rounds, weight_copies)
     return type("DeganCallback", bases, {})(Passes("degan.huggingface_callback", samples, steps, keep, declared))

@@ -26,6 +26,7 @@ class Declared(NamedTuple):
     seconds: float | None = None
     work: int = 1
     rounds: int | None = None
+    weight_copies: Any = None
 
 
 class Passes:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 import secrets
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -23,6 +23,7 @@ from degan.features.script.accountants import Accountants, is_accountant
 from degan.features.script.averages import by_name, declare
 from degan.features.script.carried_state import CarriedState, carried_objects
 from degan.features.script.clock import Clock
+from degan.features.script.files import guard
 from degan.features.script.iterations import Iterations, check_count
 from degan.features.script.kept_state import Kept, KeptState, as_list, with_variables
 from degan.features.script.labels import describe_difference, label_facts
@@ -31,14 +32,16 @@ from degan.features.script.place import RoundsCall
 from degan.features.script.samplers import reseed_samplers
 from degan.features.script.schedules import Schedules
 from degan.features.script.site import LoopState, ScriptSite, StopScript
-from degan.features.script.tensors import Networks, ScriptTensors, Tensors, bit_checksums
+from degan.features.script.tensors import WEIGHT_COPIES, Networks, ScriptTensors, Tensors, bit_checksums
 from degan.features.script.turns import Finished, Train, Trained
+from peers.vectors.discards import DiscardWatch
 
 TRAIN, FINISH, STOP, GATHER = "train", "finish", "stop", "gather"
 # How many initial passes may leave the model unchanged, as with a learning rate that starts at 0.
 MAX_IDLE_PASSES = 2
 # A pass by the clock may be one short step. So more may be idle, and only so often are the frozen parameters checked.
 CLOCKED_PASSES_PER_CHECK = 32
+REMEDY = "give degan.rounds weight_copies=masters, or weight_copies=lambda p: optimiser.state[p][KEY] (an EMA: ema=)"
 
 
 class Arguments(NamedTuple):
@@ -52,6 +55,13 @@ class Arguments(NamedTuple):
     trained: Any
     labels: dict[str, str]
     carry: list[Any]
+    weight_copies: list[Any]
+
+    def networks(self, copies: Sequence[str] | None = None) -> Networks:
+        """See `declare`."""
+        networks = declare(self.model, self.ema, self.trained, copies)
+        networks.add_weight_copies(self.weight_copies)
+        return networks
 
 
 class WorkerRounds(Rounds):
@@ -95,8 +105,14 @@ class WorkerRounds(Rounds):
         self._accountants = Accountants(self._kept.objects, self.site.home if self.site else None)
         self._carried = self._carried_state(arguments.carry)
         self._checksums: list[int] = []
+        self._watches = [self._watch(name) for name in networks if self.site and name != WEIGHT_COPIES]
         # How many passes have changed nothing since the start; None once one has.
         self._idle_passes: int | None = 0
+        if (files := guard.current()) is not None:
+            pid = os.getpid()
+            # A forked data loader must not touch a GPU.
+            files.view.has_trained = lambda: os.getpid() == pid and self._has_trained()
+            files.view.is_late = lambda: self.evidence.is_closed
 
         # This rank's state while it waits for the worker. Only a checkpoint reads its tensors.
         self._waiting_state = self._kept.saved()
@@ -112,17 +128,21 @@ class WorkerRounds(Rounds):
                     "leave it out of degan.rounds"
                 )
 
+    def _watch(self, network: str) -> DiscardWatch:
+        tensors, names = self._tensors.now(), (one.names[0] for one in self._tensors.layout.trained)
+        weights = [tensors[name] for name in names if name.startswith(f"{network}.")]
+        return DiscardWatch(weights, lambda: self._tensors.now().values(), REMEDY, self._warn)
+
     def _as_resumed(self, arguments: Arguments) -> tuple[Networks, Iterations]:
         """The networks and iterations, as they were at the run's start. Raises UsageError: they cannot be."""
         saved = self._ranks.tell(self.site.resumed_loop() if self.site else None)
         if saved is None:
-            return declare(arguments.model, arguments.ema, arguments.trained), arguments.iterations
+            return arguments.networks(), arguments.iterations
 
         state = LoopState(*saved)
         if state.labels and (difference := describe_difference(arguments.labels, state.labels, "in the checkpoint")):
             raise UsageError(difference)
-        networks = declare(arguments.model, arguments.ema, arguments.trained, state.copies)
-        return networks, arguments.iterations.resumed(state.first, state.steps)
+        return arguments.networks(state.copies), arguments.iterations.resumed(state.first, state.steps)
 
     def _carried_state(self, carry: list[Any]) -> CarriedState | None:
         """Raises UsageError: this run must not carry state, or not this one."""
@@ -147,6 +167,9 @@ class WorkerRounds(Rounds):
                 self._before_pass = None
                 self.schedules.end()
                 self._check_schedules()
+            for watch in self._watches:
+                watch.end_pass()
+            self.networks.weight_copies.forget_stand_ins()
             self._waiting_state = self._kept.saved()
             if self._carried is not None:
                 self._carried.note()
@@ -161,6 +184,9 @@ class WorkerRounds(Rounds):
                 self._has_left = True
                 raise StopScript(0)
 
+            if self.site is not None and WEIGHT_COPIES in self.networks:
+                # A state that is loaded below may overwrite the copies in place.
+                self.site.learner.detach()
             if restored:
                 self._kept.load(self._ranks.select_own(restored))
                 state = LoopState(*self._ranks.tell(self.site.loop_state if self.site else None))
@@ -187,6 +213,8 @@ class WorkerRounds(Rounds):
         except UsageError as error:
             self._has_left = True
             exit_with_error(self._call.refusal(error))
+        for watch in self._watches:
+            watch.begin_pass()
         self.index = index
         self._is_ready = kind == TRAIN
         self.is_finished = kind == FINISH
@@ -263,6 +291,9 @@ class WorkerRounds(Rounds):
         restored, site.restored = site.restored, None
         return (TRAIN, message.step - 1, restored) if isinstance(message, Train) else (FINISH, message.step, restored)
 
+    def _has_trained(self) -> bool:
+        return self._idle_passes is None or bool(self._checksums) and self.has_changed()
+
     def has_changed(self) -> bool:
         return not self._checksums or self._compute_checksums() != self._checksums
 
@@ -332,6 +363,7 @@ def rounds(
     trained: Any = None,
     labels: Any = None,
     carry: Any = None,
+    weight_copies: Any = None,
 ) -> Rounds:
     """The loop over the epochs of your script: `for epoch in degan.rounds(model, samples=len(data), rounds=10):`.
 
@@ -356,6 +388,8 @@ def rounds(
             tokens, a dict of name to index, or a dict of several such.
         carry: what a worker that joins takes from a peer, named as in `keep`, and kept too. True stands for the
             optimisers in `keep`.
+        weight_copies: tensors from which the optimiser writes the weights, such as master weights, or functions from a
+            parameter to such a tensor, as `lambda p: optimiser.state[p]["z"]`. They are averaged with the weights.
 
     Raises:
         UsageError: an argument cannot be used. In a worker the script ends instead, and the worker shows its source
@@ -371,7 +405,8 @@ def rounds(
         iterations = Iterations.of(rounds, over, steps, seconds)
         if check_count("work", work, least=1) > 1 and seconds is None:
             raise UsageError("work: only passes by the clock count it; add seconds=, or leave it out")
-        arguments = Arguments(model, samples, iterations, keep, ema, trained, label_facts(labels), carry)
+        copies = as_list(weight_copies)
+        arguments = Arguments(model, samples, iterations, keep, ema, trained, label_facts(labels), carry, copies)
         if not is_in_worker:
             _Process.loop = _standalone_loop(arguments)
         elif _Process.loop is not None:
@@ -387,7 +422,7 @@ def rounds(
 
 
 def _standalone_loop(arguments: Arguments) -> Rounds:
-    networks = declare(arguments.model, arguments.ema, arguments.trained)
+    networks = arguments.networks()
     loop: Rounds
     if environment.WITHOUT_PEERS in os.environ:
         from degan.features.script.without_peers import RoundsWithoutPeers

@@ -16,7 +16,7 @@ from torch import nn
 from degan.errors import DamagedError, UsageError
 from degan.features.script.averages import EMA, as_network, by_name
 from degan.features.script.learner import copy_into
-from degan.features.script.tensors import Shadow, Tensors, local_names, networks_of, tensors_of
+from degan.features.script.tensors import Shadow, Tensors, is_copy, local_names, networks_of, tensors_of
 from degan.features.verdict import own_models
 from degan.settings.loading import FILE
 from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, FROZEN_FILE, Checkpoint, Checkpoints
@@ -114,16 +114,17 @@ class ScriptModel(NamedTuple):
 
         digest = checkpoint.values.get(FROZEN_DIGEST_KEY) or ""
         frozen = _load_frozen(worker_dir / FROZEN_FILE.format(digest), digest)
+        tensors = {name: one for name, one in checkpoint.model.items() if not is_copy(name)} | frozen
         origin = ScriptOrigin(
             worker=number,
             step=checkpoint.step,
             model=model,
-            is_single=all(name.startswith(f"{CLASSIFIER}.") for name in (*checkpoint.model, *frozen)),
+            is_single=all(name.startswith(f"{CLASSIFIER}.") for name in tensors),
             frozen="" if frozen else digest,
             is_shared_only=provenance.WEIGHTS_KEY in checkpoint.values,
             keep_local=settings.keep_local,
         )
-        return cls(checkpoint.model | frozen, origin)
+        return cls(tensors, origin)
 
     @classmethod
     def _from_file(cls, path: Path) -> ScriptModel:

@@ -3,6 +3,7 @@
 | tensor | |
 | --- | --- |
 | a parameter that needs a gradient at the start, or that `trained` names | shared |
+| a tensor of `weight_copies` | shared like a parameter; local if its parameter is |
 | a tensor of an EMA | shared like a buffer, so only averaged; frozen or local if its source is |
 | a saved buffer of floats, such as a running mean | shared |
 | BatchNorm's count of batches | shared as a counter |
@@ -19,7 +20,7 @@ import hashlib
 import math
 import sys
 import zlib
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -41,6 +42,7 @@ WRAPPERS = {
     ("torch._dynamo.eval_frame", "OptimizedModule"): "_orig_mod",
     ("opacus.grad_sample.gsm_base", "AbstractGradSampleModule"): "_module",
 }
+WEIGHT_COPIES = "weight_copies"
 BATCH_COUNT = "num_batches_tracked"
 # All counters are sent in one message header.
 MAX_COUNTERS = 200
@@ -144,6 +146,51 @@ class Shadow(nn.Module):
             yield prefix + name, path, tensor if (index := self._indices.get(name)) is None else shadows[index]
 
 
+class WeightCopies(nn.Module):
+    """The tensors of `weight_copies`, as one more network. Averaged like the weights, they cannot undo a mean.
+
+    Args:
+        given: tensors, and functions from a parameter to its copy. A stand-in replaces a copy that does not exist yet.
+        parameters: the trained ones, by name.
+    """
+
+    def __init__(self, given: Sequence[Any], parameters: Tensors):
+        super().__init__()
+        self._given, self._trained = given, parameters
+        self._stand_ins: Tensors = {}
+
+    def forget_stand_ins(self) -> None:
+        """Let them begin again as copies of their parameters."""
+        self._stand_ins.clear()
+
+    def _copy_of(self, name: str, find: Callable[[torch.Tensor], Any], parameter: torch.Tensor) -> torch.Tensor:
+        try:
+            copy = find(parameter)
+        except KeyError:
+            copy = None
+        except (TypeError, AttributeError) as error:
+            raise UsageError(f"weight_copies: the function must take a parameter, but it fails: {error}") from None
+        if copy is None or copy is parameter:
+            if name not in self._stand_ins:
+                self._stand_ins[name] = parameter.detach().to(
+                    torch.promote_types(parameter.dtype, torch.float), copy=True
+                )
+            return self._stand_ins[name]
+        if not isinstance(copy, torch.Tensor) or copy.shape != parameter.shape:
+            raise UsageError(f"{name}: the function must return None or a tensor of shape {tuple(parameter.shape)}")
+        return copy
+
+    def walk(self, prefix: str) -> Iterator[tuple[str, str, torch.Tensor]]:
+        """As `_walk`; the path is the name of the parameter, if that is known."""
+        for index, one in enumerate(self._given):
+            if isinstance(one, torch.Tensor):
+                yield f"{prefix}.{index}", "", one
+                continue
+            for source, parameter in self._trained.items():
+                name = f"{index}.{source}"
+                yield f"{prefix}.{name}", source, self._copy_of(f"{WEIGHT_COPIES}.{name}", one, parameter)
+
+
 class Networks(dict[str, nn.Module]):
     """A script's networks by name, with the role that each tensor has when the loop begins.
 
@@ -181,12 +228,30 @@ class Networks(dict[str, nn.Module]):
             if names and frozen.issuperset(names) and self.are_equal(tensors[name], tensors[names[0]])
         }
         self.frozen = frozen | self.mirrors.keys()
+        self.weight_copies = WeightCopies((), {})
+
+    def add_weight_copies(self, given: Sequence[Any]) -> None:
+        """Raises UsageError: the argument cannot be used."""
+        for one in given:
+            if not (one.is_floating_point() if torch.is_tensor(one) else callable(one)) or isinstance(one, nn.Module):
+                raise UsageError(
+                    f"weight_copies: expected tensors of floats, or a function such as lambda p: "
+                    f'optimiser.state[p]["z"], found a {type(one).__name__}'
+                )
+        if given:
+            # A tied parameter has one copy.
+            trained = {one: name for name, one in tensors_of(self).items() if name in self.trained}
+            self[WEIGHT_COPIES] = self.weight_copies = WeightCopies(given, {name: one for one, name in trained.items()})
 
     @staticmethod
     def are_equal(one: torch.Tensor, other: torch.Tensor) -> bool:
         """Whether two tensors have values, and the same ones in the same type."""
         has_values = not any(is_lazy(tensor) or tensor.is_meta for tensor in (one, other))
         return has_values and one.dtype == other.dtype and torch.equal(one, other.to(one.device))
+
+
+def is_copy(name: str) -> bool:
+    return name.startswith(f"{WEIGHT_COPIES}.")
 
 
 def networks_of(model: object) -> Networks:
@@ -222,7 +287,7 @@ def _walk(module: nn.Module, name: str, path: str = "") -> Iterator[tuple[str, s
     if (inner := _inner_name(module)) is not None:
         yield from _walk(getattr(module, inner), name, f"{path}{inner}.")
         return
-    if isinstance(module, Shadow):
+    if isinstance(module, Shadow | WeightCopies):
         yield from module.walk(name)
         return
     unsaved = getattr(module, "_non_persistent_buffers_set", ())
@@ -256,12 +321,19 @@ def _local_names_with_averages(networks: Networks, patterns: Sequence[str]) -> s
     local = local_names(networks, [one for one in patterns if one != LAST_LAYER])
     if LAST_LAYER in patterns:
         tensors = tensors_of(networks)
-        if any(tensors[name].requires_grad != (name in networks.trained) for name in tensors):
+        if any(tensors[name].requires_grad != (name in networks.trained) for name in tensors if not is_copy(name)):
             layer = [name for name in tensors if name in networks.trained][-1].rpartition(".")[0]
             local |= {name for name in networks.trained if name.rpartition(".")[0] == layer}
         else:
             local |= local_names(networks, [LAST_LAYER])
 
+    for name, source, _ in networks.weight_copies.walk(WEIGHT_COPIES) if local else ():
+        if not source:
+            raise UsageError(
+                "weight_copies: keep_local needs each copy's parameter; give dict(zip(params, copies)).get"
+            )
+        if source in local:
+            local.add(name)
     unpaired = [name for name, sources in networks.sources.items() if not sources]
     if local and unpaired and local.isdisjoint(unpaired):
         raise UsageError(
@@ -310,7 +382,7 @@ class ScriptTensors:
         local = self.local = _local_names_with_averages(networks, keep_local)
 
         shared = {name: one for name, one in tensors.items() if name not in local}
-        weights = {name: one for name, one in shared.items() if name in networks.trained}
+        weights = {name: one for name, one in shared.items() if name in networks.trained or is_copy(name)}
         buffers = {name: one for name, one in shared.items() if name not in weights and name not in networks.frozen}
         statistics = {
             name: one

@@ -3,8 +3,11 @@
 import pytest
 
 import degan.settings
+from degan.core.runtime.on_all.exchange_options import margin_warning
 from degan.errors import UsageError
+from degan.settings.loading import default_lease_s
 from launch.local.plan import check_same_settings
+from peers.exchange.options import Options
 
 CLOCK = "mode.local_time_s=3"
 
@@ -24,3 +27,9 @@ def test_a_stored_run_resumes_with_its_lease(tmp_path):
     assert stream(CLOCK, resumed=lambda name: tmp_path / "new").bus.lease_s == 10
     with pytest.raises(UsageError, match="bus.lease_s"):
         check_same_settings(stored, stream(CLOCK, "bus.lease_s=10", resumed=lambda name: tmp_path), tmp_path)
+
+
+def test_the_defaults_are_not_warned_of():
+    settings = stream(CLOCK)
+    options = Options(margin_s=3 * settings.mode.slack, lease_s=settings.bus.lease_s)
+    assert not margin_warning(options, default_lease_s(settings))
