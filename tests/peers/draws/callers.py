@@ -99,6 +99,8 @@ class AveragingCaller:
             module=self._module,
             carry=[self._carried_round] if draw.carries else None,
             route=draw.route,
+            # It connects up to four workers completely. With a slack "complete" is a stream; see test_streaming.py.
+            graph="exponential" if draw.slack and draw.route == "direct" else "complete",
             weight=draw.weights[worker] if draw.weights else 1.0,
             share=draw.shares[worker],
             reduce=draw.reduce,

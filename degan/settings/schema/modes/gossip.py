@@ -224,7 +224,7 @@ class Gossip(ModeSettings, frozen=True, tag="gossip"):
     """`chebyshev` brings the workers closer together in the same number of rounds. It helps with two or more
     `averaging_rounds`, and needs a static graph, `slack: 0` and the full `share`."""
     slack: Natural | None = 0
-    """How many rounds old a neighbour's weights may be. 0 takes those of the same round. `null` waits for nobody."""
+    """How many rounds old a neighbour's weights may be; old ones slow the learning. `null` waits for nobody."""
     share: Sharing = Full()
     """Which weights are sent."""
     codec: Codec = "raw"
