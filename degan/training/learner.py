@@ -547,10 +547,6 @@ class GradientLearner(SteppedLearner):
         networks = set(map(network_of, self.sizes))
         return {name: n for name, n in self._counters().items() if self._network_of_counter(name) in networks}
 
-    def model_tensors(self, but: Iterable[str] = ()) -> State:
-        tensors = self.live_tensors(but)
-        return {name: one.cpu().clone(memory_format=torch.contiguous_format) for name, one in tensors.items()}
-
     def live_tensors(self, but: Iterable[str] = ()) -> State:
         excluded = set(but)
         return {

@@ -222,11 +222,12 @@ class Learner:
 
     def model_tensors(self, but: Iterable[str] = ()) -> State:
         """The tensors of the networks as NETWORK.TENSOR, copied to the CPU; excluding the names in `but`."""
-        raise NotImplementedError
+        tensors = self.live_tensors(but)
+        return {name: one.cpu().clone(memory_format=torch.contiguous_format) for name, one in tensors.items()}
 
     def live_tensors(self, but: Iterable[str] = ()) -> State:
         """Like `model_tensors`, but may return the tensors themselves, on any device; valid until the next change."""
-        return self.model_tensors(but)
+        raise NotImplementedError
 
     @property
     def custom_optimiser(self) -> CustomOptimiser | None:

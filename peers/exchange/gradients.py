@@ -7,7 +7,6 @@ gradients, so that less is delivered than was produced.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any
@@ -15,13 +14,12 @@ from typing import Any
 import numpy as np
 
 from peers.exchange.layout import ExchangeLayout
-from peers.exchange.rule import OutgoingPart, Owner, PublishedRounds, State
+from peers.exchange.rule import ExchangeRule, OutgoingPart, Owner, PublishedRounds, State
 from peers.rules import remote
 from peers.rules.gradients import GradientRule
 from peers.rules.remote import Remote, Vector
 from peers.types import Buffer, PeerMessage, Slice
 from peers.vectors.buffers import BufferPool
-from peers.vectors.partition import Schedule
 from peers.vectors.pool import POOL
 from peers.vectors.reduce import Reduce, add_to, norm, ordered_sum
 from peers.vectors.update_filter import UpdateFilter
@@ -31,16 +29,11 @@ from peers.wire.header import MAX_ROUND
 BLOCK_VALUES = 64 * 1024
 
 
-class GradientMessages:
-    """See `peers.exchange.rule.ExchangeRule`.
+class GradientMessages(ExchangeRule):
+    """See `peers.exchange.rule.ExchangeRule`. An unbounded `lag` needs `own: immediate`.
 
     Args:
-        worker: this worker's number. Sums are in worker order, so that all workers get the same result.
-        layout: the message layout that all workers share.
-        lag: the staleness bound in rounds; None for unbounded, which needs `own: immediate`.
-        buffers: the buffer pool for outgoing parts.
         reduce: a robust aggregation instead of mean or sum; needs `own: delayed`.
-        screen: the update filter.
     """
 
     def __init__(
@@ -54,28 +47,17 @@ class GradientMessages:
         screen: UpdateFilter | None = None,
     ):
         self._rule, self.pending = rule, rule.pending
-        self.screen = screen or UpdateFilter(worker, is_alike=rule.is_delayed)
-        self.counts: Counter[str] = self.screen.counts
+        super().__init__(worker, layout, lag, buffers, screen or UpdateFilter(worker, is_alike=rule.is_delayed))
         self._reduce = reduce
         self._measures_own = self.screen.is_gating and not rule.is_delayed
-        self._worker = worker
-        self._layout = layout
-        self._lag = lag
         # This worker's own parts. With `own: immediate` only their norms are needed.
         self._outgoing = PublishedRounds()
         size = layout.schedule.whole.size
         rule.feedback.reserve(layout.codec.is_exact)
         self._scratch = np.empty(min(rule.feedback.residual.size, layout.codec.chunk_values), np.float32)
         self._has_applied = False
-        self._buffers = buffers
         # Accumulates sums for a `Remote`. Only the memory pages of the due parts are touched.
         self._sums = np.zeros(size, np.float32)
-        self._schedule = layout.schedule
-        self._newest = self._applied = 0
-
-    def begin(self, round: int) -> None:
-        self._newest = self._applied = round
-        self._outgoing.begin(round)
 
     def offer(self, round: int, part: Slice, values: np.ndarray | Remote) -> OutgoingPart:
         self._newest = round
@@ -131,7 +113,7 @@ class GradientMessages:
 
     def is_ready(self, through: int) -> bool:
         if self._rule.is_delayed:
-            return self._outgoing.newest >= min(through, self._newest)
+            return super().is_ready(through)
         return not self._measures_own or self._lag is None or self._outgoing.newest >= self._newest - self._lag
 
     def collect(self, through: int, values: Vector, items: list[PeerMessage], sharers: int) -> Vector:
@@ -210,10 +192,6 @@ class GradientMessages:
             accepted[key] = self.screen.usable(key[1], group)
         return [item for item in items if item.sender in accepted[item.round, item.slice]]
 
-    def reschedule(self, schedule: Schedule) -> None:
-        self.screen.reschedule(schedule)
-        self._schedule = schedule
-
     def begin_flush(self) -> int:
         # Flush every part except the last one sent; right after a schedule change, flush all of them.
         parts = self._schedule.parts
@@ -234,21 +212,8 @@ class GradientMessages:
         self._rule.load_state(arrays | {"residual": arrays["kept"]})
         self.screen.load_state(self._schedule, arrays, values.get("offences", []))
 
-    def in_flight(self) -> tuple[State, dict[str, Any]]:
-        arrays, values = self._outgoing.state()
-        return arrays, values | {"applied": self._applied}
-
-    def load_in_flight(self, arrays: State, values: dict[str, Any]) -> None:
-        self._outgoing.load_state(arrays, values)
-        self._applied = values["applied"]
-
-    def shared_sizes(self) -> dict[str, int]:
-        return self.screen.sizes(self._schedule, self._layout.parts)
-
     def applied(self, round: int) -> int:
-        if self._rule.is_delayed and self._lag is not None:
-            return max(self._applied, round - self._lag)
-        return round
+        return super().applied(round) if self._rule.is_delayed else round
 
     def shared(self) -> tuple[State, dict[str, Any]]:
         arrays, offences = self.screen.state(self._schedule, self._layout.parts)

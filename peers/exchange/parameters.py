@@ -23,7 +23,6 @@ preserves the mean. A lossy codec then encodes the difference from the initial w
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
@@ -36,7 +35,7 @@ from peers.codecs.checksum import checksum
 from peers.codecs.half import Half
 from peers.codecs.registry import CODECS
 from peers.exchange.layout import ExchangeLayout
-from peers.exchange.rule import OutgoingPart, Owner, PublishedRounds, State
+from peers.exchange.rule import ExchangeRule, OutgoingPart, Owner, PublishedRounds, State
 from peers.rules import remote
 from peers.rules.remote import Gathered, Remote, Vector
 from peers.rules.weights import Sent, WeightRule
@@ -44,7 +43,6 @@ from peers.session.roster import Roster
 from peers.types import Buffer, PeerMessage, Slice
 from peers.vectors.buffers import BufferPool
 from peers.vectors.divergence import Measure
-from peers.vectors.partition import Schedule
 from peers.vectors.reduce import Reduce, add_to, distance, is_finite, mean, norm, subtract
 from peers.vectors.update_filter import UpdateFilter
 from peers.wire.encode import decode_own_entries, encode_vector
@@ -55,23 +53,17 @@ MAX_SAFE_NORM = 1e37
 MAX_DECODED_VALUES = 2**21
 
 
-class ParameterRule:
+class ParameterRule(ExchangeRule):
     """See `peers.exchange.rule.ExchangeRule`.
 
     Args:
-        worker: this worker's number.
-        layout: the message layout that all workers share.
         initial: the initial weights of every worker, float32 (size,); copied.
-        lag: the staleness bound in rounds; None for unbounded.
         backlog: without a bound, how many of this worker's published rounds are remembered.
-        buffers: the buffer pool for outgoing parts.
         reduce: aggregates several vectors; used only with a bound.
         measures_norms: whether `reduce` needs differences from the last agreed weights, instead of the weights.
-        screen: the update filter.
         weights: replaces the rule that these arguments call for; also an attribute.
     """
 
-    pending: np.ndarray | None = None
     # Measures and judges the terms; None for no check of divergence.
     roster: Roster | None = None
 
@@ -88,17 +80,11 @@ class ParameterRule:
         screen: UpdateFilter | None = None,
         weights: WeightRule | None = None,
     ):
-        self._buffers = buffers or BufferPool()
-        self.screen = screen or UpdateFilter(worker)
-        self.counts: Counter[str] = self.screen.counts
+        super().__init__(worker, layout, lag, buffers or BufferPool(), screen or UpdateFilter(worker))
         self._reduce = reduce
         self._measures_norms = measures_norms
         # An exact codec sends the array itself, and without a bound the rule modifies it while it is being sent.
         self._owner = Owner.RULE if layout.codec.is_exact and lag is not None else Owner.POOL
-        self._worker = worker
-        self._layout = layout
-        self._lag = lag
-        self._schedule = layout.schedule
         # The last agreed weights. An exact codec does not encode against them, but norms are measured from them.
         needs_agreed = lag is not None and (not layout.codec.is_exact or self.screen.is_gating or measures_norms)
         self.weights = weights or WeightRule(initial if needs_agreed else None)
@@ -107,7 +93,6 @@ class ParameterRule:
         has_origin = lag is None and not layout.codec.is_exact
         self._origin = initial.astype(np.float32, copy=True) if has_origin else None
         self._outgoing = PublishedRounds(backlog if lag is None else None)
-        self._newest = self._applied = 0
         # For each in-flight round: the corrections made to its slice since publishing, to the weights and the
         # reference.
         self._shifts: dict[int, tuple[np.ndarray, np.ndarray]] = {}
@@ -120,10 +105,6 @@ class ParameterRule:
         # The helper whose state this worker adopted, and the round of that state. Up to that round, the helper's parts
         # count as this worker's own.
         self._joined_from: tuple[int, int] | None = None
-
-    def begin(self, round: int) -> None:
-        self._newest = self._applied = round
-        self._outgoing.begin(round)
 
     def offer(self, round: int, part: Slice, values: np.ndarray | Remote) -> OutgoingPart:
         self._newest = round
@@ -241,9 +222,6 @@ class ParameterRule:
             # The sender thread may lag; a round that is not encoded yet is applied later.
             return self._outgoing.newest
         return round if is_synchronous else round - self._lag
-
-    def is_ready(self, through: int) -> bool:
-        return self._outgoing.newest >= min(through, self._newest)
 
     def collect(self, through: int, values: Vector, items: list[PeerMessage], sharers: int) -> Vector:
         for item in items:
@@ -373,17 +351,10 @@ class ParameterRule:
                 if other is not None and other.slice == item.slice:
                     add_to(other.values, change)
 
-    def reschedule(self, schedule: Schedule) -> None:
-        self.screen.reschedule(schedule)
-        self._schedule = schedule
-
     def begin_flush(self) -> int:
         """Publish every part once more, raw, so that all workers end with the same weights."""
         self._is_flushing = True
         return self._schedule.parts
-
-    def has_flush_result(self) -> bool:
-        return True
 
     # --- state --------------------------------------------------------------------------------
 
@@ -406,10 +377,9 @@ class ParameterRule:
         self._diverged = {Slice(*part) for part in values.get("broken", ())}
 
     def in_flight(self) -> tuple[State, dict[str, Any]]:
-        arrays, values = self._outgoing.state()
+        arrays, values = super().in_flight()
         arrays |= {f"shift.{round}": np.stack(shift) for round, shift in self._shifts.items()}
         return arrays, values | {
-            "applied": self._applied,
             "away": [[round, *part] for round, part in self._in_flight_slices.items()],
             "shifted": list(self._shifts),
             "made_whole": [[round, *part] for part, round in self._realigned_in_round.items()],
@@ -417,8 +387,7 @@ class ParameterRule:
         }
 
     def load_in_flight(self, arrays: State, values: dict[str, Any]) -> None:
-        self._outgoing.load_state(arrays, values)
-        self._applied = values["applied"]
+        super().load_in_flight(arrays, values)
         self._joined_from = tuple(values["origin"] or ()) or None
         self._in_flight_slices = {round: Slice(start, stop) for round, start, stop in values["away"]}
         self._realigned_in_round = {Slice(start, stop): round for round, start, stop in values["made_whole"]}
@@ -427,12 +396,9 @@ class ParameterRule:
             self._shifts[round] = weight_shift, reference_shift
 
     def shared_sizes(self) -> dict[str, int]:
-        sizes = self.screen.sizes(self._schedule, self._layout.parts)
+        sizes = super().shared_sizes()
         kept = self.weights.vectors() | {"origin": self._origin}
         return sizes | {name: vector.size for name, vector in kept.items() if vector is not None}
-
-    def applied(self, round: int) -> int:
-        return round if self._lag is None else max(self._applied, round - self._lag)
 
     def shared(self) -> tuple[State, dict[str, Any]]:
         arrays, values = self.state()

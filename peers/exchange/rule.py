@@ -1,4 +1,4 @@
-"""The interface of an exchange rule, which decides what a round sends and how received values are applied.
+"""The base of an exchange rule, which decides what a round sends and how received values are applied.
 
 The two rules are `gradients` and `parameters`. A rule works with vectors, slices and codecs; it uses no bus and starts
 no thread. The sender thread calls `encode`, and the main thread calls all other methods.
@@ -10,16 +10,19 @@ from __future__ import annotations
 
 import enum
 import threading
+from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 
 from peers.exchange import in_flight
+from peers.exchange.layout import ExchangeLayout
 from peers.rules.remote import Remote, Vector
 from peers.types import Buffer, PeerMessage, Slice
+from peers.vectors.buffers import BufferPool
 from peers.vectors.partition import Schedule
 from peers.vectors.update_filter import UpdateFilter
 
@@ -128,8 +131,14 @@ def _decoded(message: PeerMessage, decode: Callable[[], np.ndarray] | None) -> P
     return message if decode is None else replace(message, values=decode())
 
 
-class ExchangeRule(Protocol):
+class ExchangeRule(ABC):
     """One exchange rule.
+
+    Args:
+        worker: this worker's number. Sums are in worker order, so that all workers get the same result.
+        layout: the message layout that all workers share.
+        lag: the staleness bound in rounds; None for unbounded.
+        buffers: the buffer pool for outgoing parts.
 
     Attributes:
         counts: the contributions that could not be applied normally, by reason.
@@ -137,16 +146,29 @@ class ExchangeRule(Protocol):
         pending: for `own: lookahead`; else None.
     """
 
-    screen: UpdateFilter
-    counts: Counter[str]
-    pending: np.ndarray | None
+    pending: np.ndarray | None = None
+    _outgoing: PublishedRounds
+
+    def __init__(self, worker: int, layout: ExchangeLayout, lag: int | None, buffers: BufferPool, screen: UpdateFilter):
+        self._worker = worker
+        self._layout = layout
+        self._lag = lag
+        self._buffers = buffers
+        self._schedule = layout.schedule
+        self._newest = self._applied = 0
+        self.screen = screen
+        self.counts: Counter[str] = screen.counts
 
     def begin(self, round: int) -> None:
         """Start or resume training after this round."""
+        self._newest = self._applied = round
+        self._outgoing.begin(round)
 
+    @abstractmethod
     def offer(self, round: int, part: Slice, values: np.ndarray | Remote) -> OutgoingPart:
         """Copy out the values that a round sends; `values` is float32 (size,)."""
 
+    @abstractmethod
     def encode(self, leaving: OutgoingPart, extras: dict[str, float]) -> Iterable[tuple[bytes, Buffer]]:
         """Encode an outgoing part. Called on the sender thread, in round order.
 
@@ -154,15 +176,19 @@ class ExchangeRule(Protocol):
             extras: the exchange's own scalars for the message header.
         """
 
+    @abstractmethod
     def shrink(self, received: PeerMessage) -> None:
         """May replace a peer's values by a smaller form that `collect` accepts. Called on a reader thread."""
 
+    @abstractmethod
     def through(self, round: int, is_synchronous: bool) -> int:
         """Return the last round to apply during `round`."""
 
     def is_ready(self, through: int) -> bool:
         """Whether this worker's own rounds are encoded far enough to apply up to `through`."""
+        return self._outgoing.newest >= min(through, self._newest)
 
+    @abstractmethod
     def collect(self, through: int, values: Vector, items: list[PeerMessage], sharers: int) -> Vector:
         """Apply the received contributions.
 
@@ -178,33 +204,47 @@ class ExchangeRule(Protocol):
 
     def reschedule(self, schedule: Schedule) -> None:
         """Switch to a new schedule of parts."""
+        self.screen.reschedule(schedule)
+        self._schedule = schedule
 
+    @abstractmethod
     def begin_flush(self) -> int:
         """Start the flush after the last step, and return how many more rounds it must publish."""
 
     def has_flush_result(self) -> bool:
         """Whether the caller must use the values that `collect` returned for the flush."""
+        return True
 
+    @abstractmethod
     def state(self) -> tuple[State, dict[str, Any]]:
         """Return the vectors, which may be the rule's own, and the metadata for a checkpoint."""
 
+    @abstractmethod
     def load_state(self, arrays: State, values: dict[str, Any]) -> None: ...
 
     def in_flight(self) -> tuple[State, dict[str, Any]]:
         """Return the state of this worker's unapplied rounds, for a checkpoint under a staleness bound."""
+        arrays, values = self._outgoing.state()
+        return arrays, values | {"applied": self._applied}
 
     def load_in_flight(self, arrays: State, values: dict[str, Any]) -> None:
         """The inverse of `in_flight`. Call it after `begin`."""
+        self._outgoing.load_state(arrays, values)
+        self._applied = values["applied"]
 
     def shared_sizes(self) -> dict[str, int]:
         """Return the sizes of the vectors that a joining worker adopts, by name."""
+        return self.screen.sizes(self._schedule, self._layout.parts)
 
+    @abstractmethod
     def shared(self) -> tuple[State, dict[str, Any]]:
         """Return the state for a joining worker: copies of the vectors of `shared_sizes`, and metadata."""
 
     def applied(self, round: int) -> int:
         """Return the last applied round, once `round` has been collected."""
+        return round if self._lag is None else max(self._applied, round - self._lag)
 
+    @abstractmethod
     def load_shared(self, arrays: State, values: dict[str, Any], helper: int, round: int, applied: int) -> None:
         """Adopt the state that the helper had after `round`, with contributions applied up to round `applied`.
 

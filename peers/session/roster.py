@@ -182,9 +182,7 @@ class Roster:
     def note(self, number: int, round: int) -> None:
         """Record that a peer's round has arrived, which is a contribution."""
         with self.lock:
-            peer = self.peers[number]
-            if round > peer.clock:
-                peer.clock, peer.clock_at_s = round, self._now()
+            self.note_clock(number, round, is_following=False)
             self.note_contribution(number, round)
             self.touch()
 

@@ -148,10 +148,6 @@ class SharedWeights(Learner):
                 self.load_statistics(values)
         self._counts |= {name: int(count) for name, count in counters.items()}
 
-    def model_tensors(self, but: Iterable[str] = ()) -> State:
-        tensors = self.live_tensors(but)
-        return {name: one.cpu().clone(memory_format=torch.contiguous_format) for name, one in tensors.items()}
-
     def live_tensors(self, but: Iterable[str] = ()) -> State:
         """The shared tensors by name, in their own types."""
         state: State = {}

@@ -53,7 +53,7 @@ class Ranks:
         if self.count == 1:
             return tree
         is_source = self.rank == source
-        data = _serialise(state_tree.flatten(tree)) if is_source else b""
+        data = safetensors.torch.save(state_tree.flatten(tree)) if is_source else b""
         size = torch.tensor(len(data), device="cpu")
         dist.broadcast(size, source, self._group)
 
@@ -100,7 +100,3 @@ def _digest(tensors: Tensors) -> str:
         for block in tensor_bytes(tensor):
             digest.update(block)
     return digest.hexdigest()
-
-
-def _serialise(tensors: Tensors) -> bytes:
-    return safetensors.torch.save(tensors)
