@@ -25,7 +25,7 @@ UNDONE, KEPT = 0.3, 0.9
 FOLLOWED = 0.98
 # A search of the heap is slow, so it follows only these counts of suspicious passes.
 SEARCHES = (1, 4, 16, 64)
-WARNING = "warning: the training discards each mean, so this worker learns as if alone: it keeps a copy of the weights"
+WARNING = "warning: the training discards each mean, fully or in part, because it keeps a copy of the weights"
 
 
 class DiscardWatch:

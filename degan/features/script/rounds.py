@@ -292,7 +292,8 @@ class WorkerRounds(Rounds):
         return (TRAIN, message.step - 1, restored) if isinstance(message, Train) else (FINISH, message.step, restored)
 
     def _has_trained(self) -> bool:
-        return self._idle_passes is None or bool(self._checksums) and self.has_changed()
+        """Whether this process has taken a step. At a rate of 0 only the loop shows that."""
+        return self._idle_passes != 0 or self.fraction > 0 or bool(self._checksums) and self.has_changed()
 
     def has_changed(self) -> bool:
         return not self._checksums or self._compute_checksums() != self._checksums

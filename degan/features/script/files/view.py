@@ -62,7 +62,7 @@ class FileView:
         own: its own versions.
         results_since_s: for a run without peers, the time from which on files are the joint run's results.
         on_use: called with the place, the path and the access of each file that the script reads or writes.
-        has_trained, is_late: whether the script has changed its model, and whether it has left its loop.
+        has_trained, is_late: whether the script has taken a step, and whether it has left its loop.
     """
 
     results_since_s = math.inf
