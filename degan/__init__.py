@@ -11,6 +11,7 @@ import sys
 from typing import Any
 
 from degan.compat.moved_modules import MovedModules
+from degan.utils.command_modules import CommandModules
 from degan.utils.import_names import HOME as HOME
 from degan.utils.import_names import avoid_name_clashes, honour_safe_path
 
@@ -76,6 +77,7 @@ def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
 
 
+sys.meta_path.insert(0, CommandModules())
 sys.meta_path.append(MovedModules())
 honour_safe_path()
 avoid_name_clashes()

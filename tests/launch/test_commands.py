@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from degan.__main__ import main as degan
+from degan.utils.command_modules import TARGETS
 from launch import commands
 from launch.__main__ import main as launch
 from launch.commands import COMMANDS
@@ -41,13 +42,7 @@ def test_the_list_has_every_command_and_fits_a_terminal(main, capsys):
 def test_every_module_that_python_runs_is_in_the_table():
     files = [*(ROOT / "degan").glob("[a-z]*.py"), *(ROOT / "degan").glob("*/__main__.py")]
     programs = [file for file in files if "\nif __name__ ==" in file.read_text(encoding="utf-8")]
-    # An entry point is a command itself, or imports the `main` of one.
-    modules = {
-        found[1]
-        if (found := re.search(r"^from (\S+) import main$", file.read_text(encoding="utf-8"), re.MULTILINE))
-        else ".".join(file.relative_to(ROOT).with_suffix("").parts)
-        for file in programs
-    }
+    modules = {".".join(file.relative_to(ROOT).with_suffix("").parts) for file in programs} | set(TARGETS.values())
     assert len(modules) > 10 and modules <= {command.target for command in COMMANDS.values()}
 
 
