@@ -15,6 +15,7 @@ from degan.reports.text import format_step, many, or_dash, short, time_unit
 from degan.storage.runs.facts import first_and_last
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import SeriesPoint
+from degan.utils.grouping import grouped
 
 # The points of each curve, by the curve's index.
 Series: TypeAlias = Mapping[int, Sequence[SeriesPoint]]
@@ -132,11 +133,7 @@ class Spread(NamedTuple):
 
 def curves_coincide(series: Series) -> bool:
     """Whether several workers' curves coincide, as those of replicas do."""
-    by_step: dict[int, list[float]] = {}
-    for samples in series.values():
-        for step, _, value in samples:
-            if value is not None:
-                by_step.setdefault(step, []).append(value)
+    by_step = grouped((step, value) for samples in series.values() for step, _, value in samples if value is not None)
     shared = [values for values in by_step.values() if len(values) == len(series)]
     if len(series) < 2 or len(shared) < max(2, len(by_step) / 2):
         return False
@@ -148,10 +145,7 @@ def curves_coincide(series: Series) -> bool:
 
 def band(series: Series) -> tuple[list[SeriesPoint], list[Spread]]:
     """Summarise many curves by the median, the minimum and the maximum at each step."""
-    by_step: dict[int, list[SeriesPoint]] = {}
-    for curve in series.values():
-        for sample in curve:
-            by_step.setdefault(sample.step, []).append(sample)
+    by_step = grouped((sample.step, sample) for curve in series.values() for sample in curve)
     medians = []
     spread = []
     for step, samples in sorted(by_step.items()):

@@ -35,6 +35,7 @@ from degan.metrics.task_evaluator import TaskEvaluator
 from degan.storage.runs.metrics import is_lower_better
 from degan.training.learner import GradientLearner
 from degan.training.names import AVERAGE
+from degan.utils.grouping import grouped
 from degan.utils.seeds import spawn_seed
 
 Scores = dict[str, float]
@@ -175,8 +176,5 @@ def _trained_tensors(learner: GradientLearner) -> list[torch.Tensor]:
 
 def _combine_scores(workers: list[Scores], combine: Callable[[str, list[float]], float]) -> Values:
     """Combine the workers' scores into one value per metric; None if any worker's value is not finite."""
-    combined: Values = {}
-    for name in dict.fromkeys(name for scores in workers for name in scores):
-        values = [scores[name] for scores in workers if name in scores]
-        combined[name] = combine(name, values) if all(map(math.isfinite, values)) else None
-    return combined
+    by_name = grouped(item for scores in workers for item in scores.items())
+    return {name: combine(name, each) if all(map(math.isfinite, each)) else None for name, each in by_name.items()}

@@ -12,6 +12,7 @@ from degan.storage.runs import facts
 from degan.storage.runs import findings as attacks
 from degan.storage.runs.findings import AttackFinding
 from degan.storage.runs.folder import Run
+from degan.utils.grouping import grouped
 
 
 def section(run: Run) -> list[Block]:
@@ -23,9 +24,7 @@ def section(run: Run) -> list[Block]:
     for finding in overall:
         if finding.measure != "roc":
             rows.setdefault((finding.attack, finding.case), {})[finding.measure] = finding
-    by_measures: dict[tuple[str, ...], list[dict[str, AttackFinding]]] = {}
-    for row in rows.values():
-        by_measures.setdefault(tuple(row), []).append(row)
+    by_measures = grouped((tuple(row), row) for row in rows.values())
     return [
         Heading("Attacks"),
         "Attackers tried to tell the data of the workers from held-out data, by the vectors that neighbours received. "

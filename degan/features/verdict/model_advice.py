@@ -10,6 +10,7 @@ from degan.features.verdict.records import ALONE, Personal, Verdict
 from degan.features.verdict.verdict_text import Verdicts
 from degan.reports.text import DASH, many
 from degan.storage.runs.values import Comparison
+from degan.utils.grouping import grouped
 from degan.utils.spelling import short_list
 
 HEAD = "tested on", "model", "alone", "this model"
@@ -78,10 +79,7 @@ def advice_text(verdicts: Verdicts) -> str:
 def notes(verdicts: Verdicts) -> list[str]:
     """How the models were chosen, and why a choice is undecided."""
     choices = {name: verdict.personal for name, verdict in verdicts.items() if verdict.personal}
-    reasons: dict[str, list[str]] = {}
-    for name, personal in choices.items():
-        if personal.why_not:
-            reasons.setdefault(personal.why_not, []).append(name)
+    reasons = grouped((personal.why_not, name) for name, personal in choices.items() if personal.why_not)
     lines = [f"The choice for {short_list(names)} is undecided, because {why}." for why, names in reasons.items()]
     if folded := [name for name, personal in choices.items() if personal.cross_validated]:
         lines.insert(0, f"The choice for {short_list(folded)} includes a cross-validation on training patients.")

@@ -21,6 +21,7 @@ from degan.storage.runs import facts
 from degan.storage.runs.facts import EvaluationPoint
 from degan.storage.runs.folder import Run, check_single_run, read_run
 from degan.storage.runs.folds import CrossValidation
+from degan.utils.grouping import grouped
 
 REPEAT_KEYS = ("name", "seed")
 
@@ -162,10 +163,7 @@ def labels(folders: Sequence[Path]) -> list[str]:
 
 def by_data(entries: Sequence[ComparedRun]) -> dict[str, list[ComparedRun]]:
     """The runs by dataset, in order of first appearance."""
-    sets: dict[str, list[ComparedRun]] = {}
-    for entry in entries:
-        sets.setdefault(entry.data, []).append(entry)
-    return sets
+    return grouped((entry.data, entry) for entry in entries)
 
 
 def data_comparison(entries: Sequence[ComparedRun]) -> DataComparison:
@@ -194,9 +192,7 @@ def cross_validations(entries: Sequence[ComparedRun]) -> list[tuple[list[str], C
     """The run labels and the combined result of each cross-validation (a grid over `data.fold`)."""
     results = []
     # Paths are private settings, so the folds of different datasets can have equal settings otherwise.
-    by_root: dict[str, list[ComparedRun]] = {}
-    for entry in entries:
-        by_root.setdefault(str(entry.run.experiment and entry.run.experiment.data.root), []).append(entry)
+    by_root = grouped((str(entry.run.experiment and entry.run.experiment.data.root), entry) for entry in entries)
     for same_root in by_root.values():
         for group in cross_validation.group_folds([entry.run for entry in same_root]):
             members = [same_root[index] for index in group]
@@ -226,9 +222,7 @@ def _describe_groups(entries: Sequence[ComparedRun], max_terms: int = 6) -> list
     """
     terms = [[entry.run.mode] if entry.run.mode else [] for entry in entries]
     for is_mode_pass in (True, False):
-        ambiguous: dict[str, list[int]] = {}
-        for index, entry in enumerate(entries):
-            ambiguous.setdefault(entry.run.mode if is_mode_pass else " ".join(terms[index]), []).append(index)
+        ambiguous = grouped((one.run.mode if is_mode_pass else " ".join(terms[n]), n) for n, one in enumerate(entries))
         for group in ambiguous.values():
             # A group of one run has no differences.
             for key in differences([entries[index] for index in group]):

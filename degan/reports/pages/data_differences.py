@@ -19,6 +19,7 @@ from degan.storage.runs.folder import Run
 from degan.storage.runs.metrics import POOLED_CASES_KEY
 from degan.storage.runs.polled import OTHER_SETTINGS
 from degan.utils.content_digests import ContentDigests, PartName
+from degan.utils.grouping import grouped
 
 # The datasets whose name does not identify their content.
 USER_DATASETS = ("folder", "own", "femnist", "movielens")
@@ -262,21 +263,20 @@ class DataComparison:
     def sentences(self) -> list[str]:
         """All findings; empty if the runs are known to have the same sites and data."""
         sets = [f"{_site_names(sites)} in {self._runs(runs)}" for sites, runs in self.site_sets.items()]
-        differing = _by_value({(one.site, one.runs): one[1:] for one in self.differences})
+        differing = grouped((one[1:], one.site) for one in self.differences)
+        changed = grouped((runs, site) for site, runs in self.changed.items())
+        unknown = grouped((runs, site) for site, runs in self.unknown.items())
         return [
             *([f"The sites differ: {'; '.join(sets)}."] if sets else []),
             *(
-                f"The data{self._at([site for site, _ in keys])} differs between {self._runs(earlier)} and "
+                f"The data{self._at(sites)} differs between {self._runs(earlier)} and "
                 f"{self._runs(runs)}: {joined(aspects)}."
-                for (runs, earlier, aspects), keys in differing.items()
+                for (runs, earlier, aspects), sites in differing.items()
             ),
-            *(
-                f"The data{self._at(sites)} changed during {self._runs(runs)}."
-                for runs, sites in _by_value(self.changed).items()
-            ),
+            *(f"The data{self._at(sites)} changed during {self._runs(runs)}." for runs, sites in changed.items()),
             *(
                 f"It is unknown whether the data{self._at(sites)} is the same in {self._runs(runs)}."
-                for runs, sites in _by_value(self.unknown).items()
+                for runs, sites in unknown.items()
             ),
             *([WHY_UNKNOWN] if self.unknown else []),
         ]
@@ -285,9 +285,7 @@ class DataComparison:
         """The findings about one run, for its row; "" if there are none."""
         present = self.runs[position].sites
         absent = [site for site in self._sites if site not in present and any(site in one for one in self.site_sets)]
-        differing = _by_value(
-            {one.site: (one.earlier, one.aspects) for one in self.differences if position in one.runs}
-        )
+        differing = grouped(((one.earlier, one.aspects), one.site) for one in self.differences if position in one.runs)
         parts = [f"without {_site_names(absent)}"] if present and absent else []
         parts += [
             f"differs from {self.names[earlier[-1]]}{self._at(sites)} ({', '.join(aspects)})"
@@ -324,13 +322,6 @@ class DataComparison:
 
 def _is_complete(data: SiteData) -> bool:
     return data.contents is not None and not data.contents.is_partial
-
-
-def _by_value(values: Mapping[Any, Any]) -> dict[Any, list[Any]]:
-    keys: dict[Any, list[Any]] = {}
-    for key, value in values.items():
-        keys.setdefault(value, []).append(key)
-    return keys
 
 
 def _site_names(sites: Sequence[str]) -> str:

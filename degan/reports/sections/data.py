@@ -11,6 +11,7 @@ from degan.reports.sections.tolerant import as_list, as_map
 from degan.reports.text import DASH, count
 from degan.storage.runs.folder import Run, Shards
 from degan.storage.runs.records import as_finite
+from degan.utils.grouping import grouped
 
 
 def section(run: Run) -> list[Block]:
@@ -29,9 +30,7 @@ def section(run: Run) -> list[Block]:
     records = {worker: record | {"digest": _digest(run, worker)} for worker, record in run.data.items()}
 
     # The same data may lie in different folders on two hosts.
-    workers_by_data: dict[str, list[int]] = {}
-    for worker, record in sorted(records.items()):
-        workers_by_data.setdefault(repr({**record, "root": ""}), []).append(worker)
+    workers_by_data = grouped((repr({**record, "root": ""}), worker) for worker, record in sorted(records.items()))
 
     blocks: list[Block] = [Heading("Data"), _shards(run.shards, labels) if run.shards else None]
     for workers in workers_by_data.values():

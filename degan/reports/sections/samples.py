@@ -11,6 +11,7 @@ from degan.settings.schema.data import SITE_DATASETS
 from degan.storage.runs import facts, metrics, symptoms
 from degan.storage.runs.folder import NEAREST, REALS, Run
 from degan.storage.runs.images import RunImage
+from degan.utils.grouping import grouped
 
 # The maximum number of class rows in a grid.
 MAX_NAMES = 100
@@ -86,9 +87,7 @@ def worker_samples(run: Run) -> list[Block]:
             Heading("Training data"),
             Grid([CaptionedImage(run.sample_grids[0], "reals", "Real samples")], "pictures"),
         ]
-    workers_by_image: dict[bytes, list[int]] = {}
-    for worker, image in run.newest.items():
-        workers_by_image.setdefault(image.data, []).append(worker)
+    workers_by_image = grouped((image.data, worker) for worker, image in run.newest.items())
     if len(workers_by_image) < 2:
         return []
     labels = Labels.of(run.experiment)
