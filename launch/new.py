@@ -214,11 +214,7 @@ def run(
         mode = mode if recipe["mode"] == mode else recipe["mode"]
         blocks, lines, guessed = recipe["blocks"], recipe["lines"], recipe["proposed"]
         timing = Timing(recipe.get("values", 0), recipe.get("batch_s", 0.0))
-        if guessed and hosts:
-            log.warn("warning: the other hosts have other files, so give this host's worker those lines with --set")
-        elif guessed:
-            log.warn(f"warning: the guesses are written to {path} as settings; check data.{', data.'.join(guessed)}")
-            data_overrides |= guessed
+        data_overrides |= _guesses_to_write(guessed, bool(hosts), log)
         blocks["data"] |= data_overrides
     elif (data in BUILT_IN or root_exists and not settings.data.download) and not path.exists():
         if kind == "photos" and processes.run([sys.executable, "-m", "degan.fetch", RESNET]).code:
@@ -252,6 +248,14 @@ def run(
     for line in lines:
         log.show(line)
     return _write_experiment("".join(f"# {line}\n" for line in lines) + text, name, hosts, log)
+
+
+def _guesses_to_write(guessed: dict[str, Any], on_hosts: bool, log: Log) -> dict[str, Any]:
+    if guessed and on_hosts:
+        log.warn("warning: the other hosts have other files, so give this host's worker those lines with --set")
+    elif guessed:
+        log.warn(f"warning: the guesses are written to {SETTINGS} as settings; check data.{', data.'.join(guessed)}")
+    return {} if on_hosts else guessed
 
 
 def _recipe_blocks(kind: Kind, data: dict[str, Any]) -> dict[str, Any]:
@@ -293,15 +297,8 @@ def _dp_experiment_text(
         recipe = _choose_recipe(
             site_data, len(peers) if isinstance(peers, list) else peers, mode, [False, None, classify, epsilon], log
         )
-        blocks, guessed = recipe["blocks"], recipe["proposed"]
         log.show("\n".join(recipe["lines"]))
-        if guessed and on_hosts:
-            log.warn("warning: the other hosts have other files, so give this host's worker those lines with --set")
-        elif guessed:
-            log.warn(
-                f"warning: the guesses are written to {SETTINGS} as settings; check data.{', data.'.join(guessed)}"
-            )
-        data = blocks["data"] | ({} if on_hosts else guessed) | data
+        data = recipe["blocks"]["data"] | _guesses_to_write(recipe["proposed"], on_hosts, log) | data
     elif is_folder and not (on_hosts and {"classes", "channels"} <= data.keys()):
         fix = ", or declare them with --set data.classes=[A,B] --set data.channels=3" if on_hosts else ""
         raise UsageError(f"--root {data['root']}: there is no such folder; name the folder with the images{fix}")

@@ -37,7 +37,7 @@ from degan.metrics.intervals import Bounds, Uncertainty
 from degan.metrics.rows import BatchMean, Rows, Statistic, WholeSet
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.models.standardise import Standardise
-from degan.reports.text import many
+from degan.reports.text import many, printable
 from degan.settings import Experiment
 from degan.settings.schema.models import Pretrained
 from degan.storage.artifacts.description import Description, TrainingOrigin
@@ -212,14 +212,8 @@ def _metrics_section(saved: Saved, run: Path) -> Iterator[str]:
     measured = [] if study is not None else _measure_on_test_set(saved)
     if measured:
         yield from measured
-        stored_verdict = verdict.read(run / f"w{saved.worker}")
-        if (
-            is_final
-            and stored_verdict is not None
-            and stored_verdict.overall is not None
-            and stored_verdict.step == saved.step
-        ):
-            yield verdict_text.for_card(stored_verdict.overall, _escape)
+        if is_final:
+            yield from _verdict_sentence(verdict.read(run / f"w{saved.worker}"), saved.step)
     else:
         yield from _recorded_metrics(settings, run, saved.worker, saved.step, is_final)
 
@@ -247,14 +241,17 @@ def _recorded_metrics(settings: Experiment, run: Path, worker: int, step: int, i
             where = " with `degan.score`" if settings.is_script else ", on its test data"
             blocks += [f"As recorded by {who}{where}:", "\n".join([_TABLE_HEADER, *rows])]
             blocks += likeness.summary(at_step.values())
-        site_verdict = verdicts[who]
-        if site_verdict is not None and site_verdict.overall is not None and site_verdict.step == step:
-            blocks.append(f"At {who}: {verdict_text.for_card(site_verdict.overall, _escape)}")
+        blocks += [f"At {who}: {sentence}" for sentence in _verdict_sentence(verdicts[who], step)]
     is_gan = settings.classifier is None and not settings.is_script
     remedy = "; `degan evaluate` measures a generator" if is_gan else ", and degan cannot measure it here"
     yield from blocks or [f"None: the run has recorded none for this model{remedy}."]
     if blocks:
         yield "Recorded figures have an interval only for accuracy and utility; it counts a patient's cases as one."
+
+
+def _verdict_sentence(stored: verdict.Verdict | None, step: int) -> Iterator[str]:
+    if stored is not None and stored.overall is not None and stored.step == step:
+        yield verdict_text.for_card(stored.overall, _escape)
 
 
 def _measure_on_test_set(saved: Saved) -> list[str]:
@@ -352,4 +349,4 @@ def _row(title: str, value: float, bounds: Bounds | None, is_share: bool, doubt:
 
 def _escape(text: str) -> str:
     """Escape the user's text, so that it cannot become a link, a tag or a table cell."""
-    return re.sub(r"([\\`*\[\]<>|&])", r"\\\1", "".join(one if one.isprintable() else " " for one in text))
+    return re.sub(r"([\\`*\[\]<>|&])", r"\\\1", printable(text))

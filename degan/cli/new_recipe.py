@@ -162,6 +162,8 @@ def recipe(
     declared = declared_data(data_set, summary)
     warnings = list(dict.fromkeys((*guessed, *summary.warnings)))
     base, minutes = base | {"data": {"name": "folder", **declared, **given}}, minutes or new_duration.MINUTES
+    if classify and (classes := len(summary.classes)) < 2:
+        raise UsageError(f"--classify needs two or more classes, and the images have {classes}; sort them into folders")
     if classify or epsilon is not None:
         if epsilon is None:
             result = _classifier_recipe(base, summary, data_set, minutes)
@@ -209,9 +211,6 @@ def _classifier_recipe(
 ) -> dict[str, Any]:
     """Choose the settings of a pretrained classifier, at the largest size that the images and `minutes` allow."""
     machine = Machine.for_workers(base["peers"])
-    classes = len(summary.classes)
-    if classes < 2:
-        raise UsageError(f"--classify needs two or more classes, and the images have {classes}; sort them into folders")
 
     smallest, *larger = CLASSIFIER_SIZES
     image_s = new_duration.image_s(Pretrained(image_size=smallest), machine)
@@ -240,8 +239,6 @@ def _private_recipe(
 ) -> dict[str, Any]:
     """Choose the settings for differential privacy. Every setting derived from the images becomes public."""
     classes = len(summary.classes)
-    if classify and classes < 2:
-        raise UsageError(f"--classify needs two or more classes, and the images have {classes}; sort them into folders")
     if summary.scales and not data.window:
         raise UsageError(
             "--epsilon: these images have more than 8 bits, and their range must not follow from the data; declare it, "

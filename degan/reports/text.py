@@ -97,6 +97,11 @@ def or_dash(value: float | None, text: Callable[[float], str] = short) -> str:
     return DASH if value is None else text(value)
 
 
+def metric_value(name: str, value: float) -> str:
+    """A finite value of a metric: `93.1%` for a share, else `0.841`."""
+    return f"{value:.1%}" if metrics.kind_of(name).unit == "share" else short(value)
+
+
 def finite(value: float) -> str:
     """Format a metric's value, or return `not finite` for a diverged model."""
     return short(value) if math.isfinite(value) else "not finite"

@@ -30,7 +30,7 @@ class Point(msgspec.Struct, frozen=True):
     """The measurements of a run after a step.
 
     Attributes:
-        work: the work done so far.
+        work: the work done so far: the mean over the live workers, except the time, which is the slowest worker's.
         workers: the number of live workers.
         scores: the metrics, for each of `MEASURES` that the task has.
         notes: the values of `Algorithm.note`: each worker's latest value, averaged over the workers.

@@ -115,7 +115,8 @@ class Contest:
         # Record the files that building the networks reads, such as pretrained weights.
         with provenance.recording(self._files[self._code] if self._code else set()):
             self._simulator = Simulator(settings, self._source, valid)
-        weights = provenance.weights_digest(self._simulator.learner.modules.values())
+        networks = self._simulator.learner.modules.values()
+        weights = provenance.tensors_digest(tensor for one in networks for tensor in one.state_dict().values())
 
         self._templates: dict[tuple[int, TrialSettings], ArenaCell] = {}
         self._search_spaces = [self._search_space(index) for index in range(len(entries))]

@@ -68,12 +68,10 @@ def code_digest(files: Iterable[Path]) -> str:
     return _digest(parts)
 
 
-def weights_digest(networks: Iterable[torch.nn.Module]) -> str:
-    """The digest of the initial weights, wherever they were loaded from."""
+def tensors_digest(tensors: Iterable[torch.Tensor]) -> str:
     digest = hashlib.sha256()
-    for network in networks:
-        for tensor in network.state_dict().values():
-            digest.update(tensor.cpu().reshape(-1).contiguous().view(torch.uint8).numpy().data)
+    for tensor in tensors:
+        digest.update(tensor.cpu().reshape(-1).contiguous().view(torch.uint8).numpy().data)
     return digest.hexdigest()
 
 

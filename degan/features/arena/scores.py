@@ -14,7 +14,6 @@ Measuring costs no simulated time and no bytes, and changes no worker.
 from __future__ import annotations
 
 import functools
-import hashlib
 import itertools
 import math
 import statistics
@@ -26,6 +25,7 @@ import torch
 
 from degan.data.base import Source
 from degan.features.arena.cells import AVERAGED, MEAN, OWN, VALIDATION, WORST, Values
+from degan.features.arena.provenance import tensors_digest
 from degan.features.arena.world.workers import SimulatedWorker, World
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.evaluators import measure_utility
@@ -91,7 +91,7 @@ class Scorer:
         self._own: dict[int, list[Scores]] = defaultdict(list)
         self._sums: dict[int, tuple[int, list[torch.Tensor]]] = {}
         # Equal models, as after a round, are measured once.
-        self._score_cache: dict[tuple[int, bytes], Scores] = {}
+        self._score_cache: dict[tuple[int, str], Scores] = {}
 
     def _matching_cases(self, worker: SimulatedWorker) -> HeldOutCases | None:
         """The held-out cases that match a worker's data; None without such test cases."""
@@ -140,10 +140,7 @@ class Scorer:
         return scores
 
     def _score_on_all_data(self, learner: GradientLearner, step: int) -> Scores:
-        digest = hashlib.blake2b()
-        for tensor in _trained_tensors(learner):
-            digest.update(tensor.cpu().reshape(-1).contiguous().view(torch.uint8).numpy().data)
-        if (key := (step, digest.digest())) not in self._score_cache:
+        if (key := (step, tensors_digest(_trained_tensors(learner)))) not in self._score_cache:
             self._score_cache[key] = _compute_scores(learner, self._evaluator)
         return self._score_cache[key]
 

@@ -22,7 +22,7 @@ from degan.data.base import Source
 from degan.datasets import dataset
 from degan.errors import DivergedError, UsageError
 from degan.features.arena import provenance, variants, world
-from degan.features.arena.cells import VALIDATION, ArenaCell, CellResult, Point
+from degan.features.arena.cells import VALIDATION, ArenaCell, CellResult
 from degan.features.arena.scores import Scorer, compute_metrics
 from degan.features.arena.world.custom_state import CustomState, modules_of, reload_modules
 from degan.features.arena.world.workers import OverBudget, World, printable
@@ -151,16 +151,9 @@ class Simulator:
             for step, measures in scores.items()
         }
         points = [
-            Point(
-                summary.step,
-                summary.work,
-                summary.workers,
-                scores[summary.step],
-                {**summary.notes},
-                valid[summary.step],
-            )
-            for summary in simulated.moments()
-            if summary.step in scores
+            msgspec.structs.replace(point, scores=scores[point.step], valid=valid[point.step])
+            for point in simulated.moments()
+            if point.step in scores
         ]
         if not failure and (not points or points[-1].step < steps):
             failure = "lost all of its leaders or workers"

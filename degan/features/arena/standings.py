@@ -10,7 +10,7 @@ from typing import NamedTuple
 from degan.features.arena.budget import AXES, Work
 from degan.features.arena.cells import MEASURES, ArenaCell, CellResult
 from degan.reports import text
-from degan.storage.runs.metrics import is_lower_better, kind_of
+from degan.storage.runs.metrics import is_lower_better
 
 # The default target is this fraction short of the median algorithm's final value.
 TARGET_MARGIN = 0.1
@@ -38,9 +38,7 @@ def tuning_cost(result: CellResult, measure: str) -> float:
 
 def value_text(metric: str, value: float) -> str:
     """A value of a metric, formatted for display."""
-    if not math.isfinite(value):
-        return text.DASH
-    return f"{value:.1%}" if kind_of(metric).unit == "share" else text.short(value)
+    return text.metric_value(metric, value) if math.isfinite(value) else text.DASH
 
 
 class Standing(NamedTuple):

@@ -9,7 +9,7 @@ from degan.features.verdict import model_tests
 from degan.features.verdict.model_tests import Estimate, ModelTest
 from degan.reports import text
 from degan.reports.blocks import Cell, Row, Table
-from degan.reports.text import printable
+from degan.reports.text import metric_value, printable
 from degan.storage.runs import metrics
 
 # Test results by the name of the site that ran the tests.
@@ -42,7 +42,7 @@ def matrix(tests: Tests, note: str = "") -> Table | None:
             return Cell(text.DASH)
         share = 1 - 0.9 * abs(estimate.value - best) / spread if spread else 1.0
         remarks = [_interval(tested.metric, estimate), f"n = {test.cases:,}"]
-        return Cell(_value(tested.metric, estimate.value), share=share, after="\n".join(filter(None, remarks)))
+        return Cell(metric_value(tested.metric, estimate.value), share=share, after="\n".join(filter(None, remarks)))
 
     rows: list[Row] = [[name, *map(cell, estimates[name], row)] for name, row in models.items()]
     notes = [
@@ -112,15 +112,11 @@ def csv_rows(tests: Tests) -> Iterator[dict[str, float | str | None]]:
 def _estimate_cell(name: str, estimate: Estimate | None) -> Cell:
     if estimate is None or estimate.value is None:
         return Cell(text.DASH)
-    return Cell(_value(name, estimate.value), after=_interval(name, estimate))
-
-
-def _value(name: str, value: float) -> str:
-    return f"{value:.1%}" if metrics.kind_of(name).unit == "share" else text.short(value)
+    return Cell(metric_value(name, estimate.value), after=_interval(name, estimate))
 
 
 def _interval(name: str, estimate: Estimate) -> str:
     if estimate.low is None or estimate.high is None:
         return f"(no interval: {printable(estimate.doubt)})" if estimate.doubt else ""
-    bounds = f"{_value(name, estimate.low).rstrip('%')} to {_value(name, estimate.high).rstrip('%')}"
+    bounds = f"{metric_value(name, estimate.low).rstrip('%')} to {metric_value(name, estimate.high).rstrip('%')}"
     return f"({'; '.join(filter(None, [bounds, printable(estimate.doubt)]))})"

@@ -30,10 +30,6 @@ class AdviceRow(NamedTuple):
     comparison: Comparison
     is_same: bool = False
 
-    @property
-    def figures(self) -> list[str]:
-        return [verdict_text.value(self.comparison, one) for one in (self.comparison.alone, self.comparison.together)]
-
 
 def advice_rows(verdicts: Verdicts) -> Iterator[AdviceRow]:
     """For each worker with a personal model: that model on its own data, and the joint model on unseen data."""
@@ -96,7 +92,8 @@ def for_terminal(verdicts: Verdicts) -> str:
     for row in advice_rows(dict(list(verdicts.items())[: verdict_text.MAX_WORKERS])):
         comparison = row.comparison
         difference = (verdict_text.change(comparison), verdict_text.interval(comparison), comparison.outcome)
-        table.append((row.title, row.model, *row.figures, *((DASH, DASH, "same") if row.is_same else difference)))
+        values = verdict_text.both_values(comparison)
+        table.append((row.title, row.model, *values, *((DASH, DASH, "same") if row.is_same else difference)))
     advice = [*verdict_text.align_table(table), *map(verdict_text.wrap, [*notes(verdicts), advice_text(verdicts)])]
     return "\n".join([verdict_text.for_terminal(verdicts), *(["", *advice] if _with_personal_model(verdicts) else [])])
 
@@ -166,7 +163,7 @@ def _describe_outcome(comparisons: list[Comparison]) -> str:
     if len(comparisons) > 1:
         return verdict_text.tally(comparisons)
     (comparison,) = comparisons
-    alone, other = (verdict_text.value(comparison, one) for one in (comparison.alone, comparison.together))
+    alone, other = verdict_text.both_values(comparison)
     return (
         f"{verdict_text.WORDS[comparison.outcome]} ({verdict_text.word(comparison)} {other} against {alone} alone, "
         f"{verdict_text.INTERVAL} of the difference {verdict_text.interval(comparison)})"

@@ -34,7 +34,7 @@ def advice(run: Run) -> list[Block]:
             [
                 Cell(row.title, tip=verdict_text.sample_size(row.comparison)),
                 row.model,
-                *row.figures,
+                *verdict_text.both_values(row.comparison),
                 Cell("the same model", css="soft") if row.is_same else _difference(row.comparison),
             ]
             for row in model_advice.advice_rows(subset)
@@ -146,8 +146,7 @@ def _rows(verdicts: Verdicts) -> Iterator[Row]:
                 tip=verdict_text.sample_size(comparison),
                 css="own" if own_classes else "",
             ),
-            verdict_text.value(comparison, comparison.alone),
-            verdict_text.value(comparison, comparison.together),
+            *verdict_text.both_values(comparison),
             _difference(comparison),
         ]
 

@@ -9,7 +9,7 @@ from statistics import fmean
 from typing import NamedTuple, TypeAlias
 
 from degan.features.verdict.records import OfClass, Verdict
-from degan.reports.text import count, many
+from degan.reports.text import count, joined, many
 from degan.storage.runs.values import CONFIDENCE, Comparison, Outcome, small_class_warning
 from degan.utils.spelling import short_list
 
@@ -54,7 +54,7 @@ def sentence(verdicts: Verdicts) -> str:
     if len(with_verdict) == 1:
         return _single_worker_sentence(*with_verdict.popitem())
 
-    overall = tally([verdict.overall for verdict in with_verdict.values()])
+    overall = tally(comparisons)
     if not any(verdict.own for verdict in with_verdict.values()):
         return f"Training together was {overall}."
     own = tally([verdict.own or verdict.overall for verdict in with_verdict.values() if _held_classes(verdict)])
@@ -120,8 +120,7 @@ def tally(comparisons: Sequence[Comparison | None]) -> str:
         if outcome == "unclear":
             return f"{WORDS[outcome]} for {'either worker' if number == 2 else f'any of the {number:,} workers'}"
         return f"{WORDS[outcome]} for {'both' if number == 2 else f'all {number:,}'} workers"
-    *first, last = [f"{WORDS[outcome]} for {many(counts[outcome], 'worker')}" for outcome in WORDS if counts[outcome]]
-    return " and ".join(filter(None, [", ".join(first), last]))
+    return joined([f"{WORDS[one]} for {many(counts[one], 'worker')}" for one in WORDS if counts[one]])
 
 
 def points(difference: float) -> str:
@@ -137,6 +136,11 @@ def word(comparison: Comparison) -> str:
 def value(comparison: Comparison, number: float) -> str:
     """Format a value of the comparison's metric: `93.1%`, `0.8412`."""
     return f"{number:.4g}" if comparison.metric else f"{number:.1%}"
+
+
+def both_values(comparison: Comparison) -> tuple[str, str]:
+    """Format the results alone and together."""
+    return value(comparison, comparison.alone), value(comparison, comparison.together)
 
 
 def change(comparison: Comparison, number: float | None = None) -> str:
@@ -250,12 +254,7 @@ def for_terminal(verdicts: Verdicts) -> str:
     shown = dict(list(verdicts.items())[:MAX_WORKERS])
     table = [("", "alone", "together", "difference", INTERVAL, "")]
     for title, own, comparison in rows(shown):
-        values = (
-            value(comparison, comparison.alone),
-            value(comparison, comparison.together),
-            change(comparison),
-            bounds(comparison),
-        )
+        values = *both_values(comparison), change(comparison), bounds(comparison)
         outcome = (
             comparison.outcome + (f" on {own}" if own else "") + (f": {comparison.doubt}" if comparison.doubt else "")
         )
@@ -292,9 +291,4 @@ def _classes(number: int) -> str:
 
 def for_card(each: Comparison, escape: Callable[[str], str]) -> str:
     """One comparison as a sentence of a model card."""
-    alone, together = (value(each, one) for one in (each.alone, each.together))
-    return (
-        f"Training together was {WORDS[each.outcome]}: {escape(word(each))} {alone} alone, "
-        f"{together} together ({change(each)}{'' if each.metric else ' points'}, {INTERVAL} "
-        f"{interval(each)})."
-    )
+    return f"Training together was {WORDS[each.outcome]}: {escape(word(each))} {_format_comparison(each)}."

@@ -22,12 +22,12 @@ from degan.storage.runs import facts, likeness, metrics
 from degan.storage.runs.facts import EvaluationPoint
 
 TextTable = tuple[list[str], list[list[str]]]  # titles, rows of cells
-# The values summarised for each group, in the table and in JSON. Totals over only some workers are omitted.
-SPREADS: dict[str, Callable[[ComparedRun], float | None]] = {
-    "last": lambda entry: entry.last,
-    "coverage": lambda entry: facts.lowest_coverage(entry.run),
-    "sent_bytes": lambda entry: None if entry.run.absent else facts.total(entry.run, "sent_bytes"),
-    "images_per_s": lambda entry: None if entry.run.absent else facts.images_per_s(entry.run),
+# The values summarised for each group, each with its format in the table. Totals over only some workers are omitted.
+SPREADS: dict[str, tuple[Callable[[ComparedRun], float | None], Callable[[float], str]]] = {
+    "last": (lambda entry: entry.last, finite),
+    "coverage": (lambda entry: facts.lowest_coverage(entry.run), short),
+    "sent_bytes": (lambda entry: None if entry.run.absent else facts.total(entry.run, "sent_bytes"), byte_size),
+    "images_per_s": (lambda entry: None if entry.run.absent else facts.images_per_s(entry.run), short),
 }
 
 
@@ -162,24 +162,13 @@ def groups_table(groups: Sequence[Group]) -> TextTable:
     """One row for each configuration: the median and the range over its seeds."""
     metric_names = {word(entry.metric): None for group in groups for entry in group.entries if entry.metric}
     titles = ["setting", "runs", f"{' or '.join(metric_names) or 'metric'} last", "coverage", "sent by all", "images/s"]
-    formatters: dict[str, Callable[[float], str]] = {
-        "last": finite,
-        "coverage": short,
-        "sent_bytes": byte_size,
-        "images_per_s": short,
-    }
     rows = []
     for group in groups:
         counted = len(group.counted)
         total = len(group.entries)
         runs = str(total) if counted == total else f"{counted} of {total}"
-        rows.append(
-            [
-                group.label,
-                runs,
-                *(_format_spread(group.spread(SPREADS[what]), text) for what, text in formatters.items()),
-            ]
-        )
+        spreads = [_format_spread(group.spread(value_of), text) for value_of, text in SPREADS.values()]
+        rows.append([group.label, runs, *spreads])
     return titles, rows
 
 
@@ -264,7 +253,7 @@ def _group_to_dict(group: Group) -> dict[str, object]:
         "runs": [entry.label for entry in group.entries],
         "counted": [entry.label for entry in group.counted],
     }
-    for what, value_of in SPREADS.items():
+    for what, (value_of, _) in SPREADS.items():
         median, low, high = group.spread(value_of) or (None, None, None)
         row[what] = _non_finite_to_none({"median": median, "low": low, "high": high})
     return row

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from degan.reports.assessment import status_of
 from degan.reports.page import render
-from degan.reports.pages.run_page import render_sections, subtitle
+from degan.reports.pages.run_page import render_report, render_sections
 from degan.reports.text import finite, join_dotted, metric_label
 from degan.storage.runs import facts, state
 from degan.storage.runs.folder import Run
@@ -21,7 +21,7 @@ def cell_output(run: Run) -> str:
     ]
 
     parts = {name: html for name, html in render_sections(run, SHOWN_SECTIONS).items() if html}
-    page = render("report.html", title=run.name, command="degan report", subtitle=subtitle(run), parts=parts)
+    page = render_report(run, parts)
     return render(
         "notebook.html",
         folder=run.folder,

@@ -65,10 +65,7 @@ SECTIONS: dict[str, Callable[[Run], list[Block]]] = {
 def study_page(run: Run) -> str:
     """Render the organiser's report. It omits the statistics sections, because this folder has only the last record."""
     parts = render_sections(run, [*study.SECTIONS, "privacy", "settings"])
-    as_of = time.strftime("as of %Y-%m-%d %H:%M", time.localtime(last_write_s(run.folder)))
-    return render(
-        "report.html", title=run.name, command="degan report", subtitle=join_dotted(subtitle(run), as_of), parts=parts
-    )
+    return render_report(run, parts, last_write_s(run.folder))
 
 
 def run_page(run: Run, shows_reals: bool = False) -> str:
@@ -80,14 +77,13 @@ def run_page(run: Run, shows_reals: bool = False) -> str:
     parts = {name: html for name, html in parts.items() if html}
     run_state = state.run_state(run)
     # The file is not updated while the run continues.
-    as_of = (
-        time.strftime("as of %Y-%m-%d %H:%M", time.localtime(run_state.changed_s))
-        if run_state.name == "running"
-        else ""
-    )
-    return render(
-        "report.html", title=run.name, command="degan report", subtitle=join_dotted(subtitle(run), as_of), parts=parts
-    )
+    return render_report(run, parts, run_state.changed_s if run_state.name == "running" else None)
+
+
+def render_report(run: Run, parts: dict[str, Markup], as_of_s: float | None = None) -> str:
+    as_of = "" if as_of_s is None else time.strftime("as of %Y-%m-%d %H:%M", time.localtime(as_of_s))
+    dated = join_dotted(subtitle(run), as_of)
+    return render("report.html", title=run.name, command="degan report", subtitle=dated, parts=parts)
 
 
 def render_sections(run: Run, names: Iterable[str] = SECTIONS) -> dict[str, Markup]:

@@ -20,12 +20,7 @@ def sentences(run: Run) -> list[str]:
         return []
 
     labels = Labels(settings.seats, settings.unit)
-    lines = []
-    for number in run.workers:
-        home = run.folder / f"w{number}"
-        if home.is_dir():
-            record = attendance.read(home, run.log_every)
-            lines.append(_describe(record, number, labels, run.planned_steps or 0))
+    lines = [_describe(record, number, labels, run.planned_steps or 0) for number, record in _records(run).items()]
     sums = (contributors.sentence(settings, contributors.read(run.folder / f"w{one}") or ()) for one in run.workers)
     return [*lines, *filter(None, dict.fromkeys(sums))]
 
@@ -37,13 +32,16 @@ def never_together(run: Run) -> list[str]:
         return []
 
     labels = Labels(settings.seats, settings.unit)
-    homes = {number: run.folder / f"w{number}" for number in run.workers if not settings.is_test_site(number)}
-    records = {number: attendance.read(home, run.log_every) for number, home in homes.items() if home.is_dir()}
     return [
         _describe(record, number, labels, run.planned_steps or 0)
-        for number, record in records.items()
-        if record.took_part == record.alone
+        for number, record in _records(run).items()
+        if record.took_part == record.alone and not settings.is_test_site(number)
     ]
+
+
+def _records(run: Run) -> dict[int, Attendance]:
+    homes = {number: run.folder / f"w{number}" for number in run.workers}
+    return {number: attendance.read(home, run.log_every) for number, home in homes.items() if home.is_dir()}
 
 
 def _describe(record: Attendance, number: int, labels: Labels, steps: int) -> str:

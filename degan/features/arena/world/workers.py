@@ -7,7 +7,6 @@ import statistics
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
-from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -20,6 +19,7 @@ from degan.data.shard import Shard
 from degan.data.sharding import class_counts, split
 from degan.errors import UsageError
 from degan.features.arena.budget import Work
+from degan.features.arena.cells import Point
 from degan.features.arena.conditions import Conditions, MachineTimeline, sample_timelines
 from degan.features.arena.world.clock import Clock, Event
 from degan.features.arena.world.custom_state import CustomState
@@ -100,20 +100,6 @@ class SimulatedWorker:
         """Count a pass over a batch, and its time."""
         self.time_s += 1 / self.timeline.at(self.time_s).speed
         self.batches += 1
-
-
-class StepSummary(NamedTuple):
-    """The workers after a step.
-
-    Attributes:
-        work: the mean over the live workers, except the time, which is the slowest worker's.
-        notes: the mean of each metric over the workers that have it.
-    """
-
-    step: int
-    work: Work
-    workers: int
-    notes: dict[str, float]
 
 
 class World:
@@ -299,14 +285,14 @@ class World:
         self.enter(worker)
         self.look(worker, step)
 
-    def moments(self) -> list[StepSummary]:
-        """The steps at which the run was measured."""
+    def moments(self) -> list[Point]:
+        """The steps at which the run was measured, as points without scores."""
         summaries = []
         for step, notes in sorted(self._notes.items()):
             names = dict.fromkeys(name for one in notes for name in one)
             with np.errstate(all="ignore"):
                 means = {name: float(np.mean([one[name] for one in notes if name in one])) for name in names}
-            summaries.append(StepSummary(step, self._work(step), len(notes), means))
+            summaries.append(Point(step, self._work(step), len(notes), {}, {**means}))
         return summaries
 
     def shared(self) -> list[str]:
