@@ -78,17 +78,7 @@ class Inputs:
         self.notes = list[str]()
         self.done = 0.0
         self._description, self._parameters = description, parameters
-        self._preprocessor = Preprocessor(description, self.remarks, self.left_out)
-
-    @property
-    def has_scaled(self) -> bool:
-        """Whether one of the model's value ranges has been used to scale an input."""
-        return self._preprocessor.has_scaled
-
-    @property
-    def kinds_by_site(self) -> set[str]:
-        """The kinds of values in the inputs that were scaled by the range of one site (`Preprocessing.by_site`)."""
-        return self._preprocessor.kinds_by_site
+        self.preprocessor = Preprocessor(description, self.remarks, self.left_out)
 
     @contextlib.contextmanager
     def _catch_failure(self, name: str) -> Iterator[None]:
@@ -125,7 +115,7 @@ class Inputs:
                 if one.image is None:
                     yield from self._read_arrays(one.name, array_files.list_arrays(one.path), 1 / len(files))
                 else:
-                    for frame, sample in self._preprocessor.read_file(one.path, one.image, one.name):
+                    for frame, sample in self.preprocessor.read_file(one.path, one.image, one.name):
                         yield _sample_name(one.name, frame), sample
 
     def _list_files(self, path: Path, has_prefix: bool) -> list[_InputFile]:
@@ -187,13 +177,13 @@ class Inputs:
             return
         chosen = _sample_arrays(arrays, least_axes=3 if len(self._description.sample_shape) == 3 else 2)
         for array in chosen:
-            self._preprocessor.check_array(array)
+            self.preprocessor.check_array(array)
         for array in chosen:
             for number, row in enumerate(array.rows()):
                 self.done += progress_weight / len(chosen) / array.shape[0]
                 suffix = f"{array.key}/{number}" if len(chosen) > 1 else str(number)
                 with self._catch_failure(row_name := _sample_name(name, suffix)):
-                    for frame, sample in self._preprocessor.read_row(row, row_name):
+                    for frame, sample in self.preprocessor.read_row(row, row_name):
                         yield f"{row_name}/{frame}" if frame else row_name, sample
 
     def _as_arguments(
@@ -263,7 +253,7 @@ class Inputs:
         if not self._description.sample_shape:
             return user_code.call("dataset", get_items, dataset, [number])[0]
         item = user_code.call("dataset", dataset.__getitem__, number)
-        return self._preprocessor.read_item(forms.split_item(item, NONE)[0], name)
+        return self.preprocessor.read_item(forms.split_item(item, NONE)[0], name)
 
 
 class _InMemory:

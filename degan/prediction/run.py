@@ -32,8 +32,6 @@ from degan.trained.as_called import OUTPUTS
 from degan.utils.atomic import write_atomically
 from degan.utils.pacing import Pacer
 
-# Without a terminal, the interval between progress lines.
-
 
 @dataclass(frozen=True)
 class Request:
@@ -143,14 +141,14 @@ def predict(request: Request, keeps_answers: bool) -> Predictions:
     if unseen := described.training.unseen:
         how = " alone," if described.training.is_alone else ""
         result.notes.append(f"this model has trained{how} without any {few(unseen)}, so it cannot recognise these")
-    for kind in sorted(inputs.kinds_by_site) if request.worker is None else ():
+    for kind in sorted(inputs.preprocessor.kinds_by_site) if request.worker is None else ():
         has_sites = request.model.is_dir() and len(worker_folders(request.model)) > 1
         result.notes.append(
             f"{kind} are scaled by {described.preprocessing.scales[kind]}, as at worker {described.training.worker}, "
             "but each site has trained with its own range; for another site's images, "
             + ("add its --worker N" if has_sites else "give its range as --window LOW HIGH")
         )
-    if request.window is not None and not inputs.has_scaled:
+    if request.window is not None and not inputs.preprocessor.has_scaled:
         result.notes.append("--window is not applied: no input has values that degan scales by a range")
     if is_classifier and not described.class_names:
         result.notes.append("the run does not record the names of its classes, so they are numbered; see data.classes")

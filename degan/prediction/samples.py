@@ -51,6 +51,10 @@ class Preprocessor:
     Args:
         remarks: collects warnings about files that are still predicted.
         left_out: collects what training would skip too.
+
+    Attributes:
+        has_scaled: whether one of the model's value ranges has been used to scale an input.
+        kinds_by_site: the kinds of values that were scaled by the range of one site (`Preprocessing.by_site`).
     """
 
     def __init__(self, description: Description, remarks: LeftOut, left_out: LeftOut) -> None:

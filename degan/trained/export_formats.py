@@ -17,7 +17,6 @@ import warnings
 import zipfile
 from collections.abc import Mapping
 from pathlib import Path
-from types import MappingProxyType
 
 import torch
 from safetensors.torch import load, save
@@ -34,13 +33,10 @@ TOLERANCE = 1e-5
 # The arguments of a network, by the names that they have in the file.
 Inputs = dict[str, torch.Tensor]
 Metadata = Mapping[str, str]
-NO_METADATA: Metadata = MappingProxyType({})
 
 
 @torch.no_grad()
-def write(
-    network: nn.Module, inputs: Inputs, out: Path, is_relative: bool = False, metadata: Metadata = NO_METADATA
-) -> float:
+def write(network: nn.Module, inputs: Inputs, out: Path, metadata: Metadata, is_relative: bool = False) -> float:
     """Write a network in the format of `out`'s suffix; returns the largest difference of the outputs on `inputs`.
 
     Args:
@@ -67,7 +63,7 @@ def write(
     return difference
 
 
-def write_tensors(network: nn.Module, out: Path, metadata: Metadata = NO_METADATA) -> None:
+def write_tensors(network: nn.Module, out: Path, metadata: Metadata) -> None:
     """Write the tensors of a network whose inputs are unknown, as safetensors. Raises OSError."""
     out.parent.mkdir(parents=True, exist_ok=True)
     write_atomically(out, _as_bytes(network, metadata))

@@ -38,16 +38,14 @@ def export(read: Reader, saved: Saved, out: Path) -> tuple[Description, float | 
     if described.kind == "model":
         called, traced = trace_call(read, saved)
         described = msgspec.structs.replace(described, inputs=traced)
-        return described, export_formats.write(
-            called, called.inputs, out, is_relative=True, metadata=described.as_metadata()
-        )
+        return described, export_formats.write(called, called.inputs, out, described.as_metadata(), is_relative=True)
 
     described = _describe(saved)
     with without_corrections(saved.network):
         # Logits may have any magnitude.
         is_relative = described.kind != "generator"
         return described, export_formats.write(
-            saved.network, _trial_inputs(saved), out, is_relative, described.as_metadata()
+            saved.network, _trial_inputs(saved), out, described.as_metadata(), is_relative
         )
 
 

@@ -11,7 +11,7 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Collection
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 
 import msgspec
@@ -32,7 +32,6 @@ from degan.settings import Experiment
 from degan.storage.runs.metrics import UTILITY
 from degan.training import build
 from degan.training.device import take_device
-from degan.training.learner import GradientLearner
 
 # How many workers' own models are measured; a GAN's metric costs far more.
 MEASURED_WORKERS, GAN_MEASURED_WORKERS = 16, 2
@@ -109,10 +108,9 @@ class Simulator:
         for _ in range(MAX_ATTEMPTS):
             # The workers of the previous run have reference cycles.
             gc.collect()
-            custom = CustomState(files)
             try:
-                with custom.isolated():
-                    result = self._simulate(cell, steps, files)
+                with CustomState(files).isolated():
+                    return self._simulate(cell, steps, files)
             except OverBudget as over:
                 # If the last step exceeds the budget again, finishing has an extra cost, as in `OnEnd.finish`.
                 is_last = over.step == steps
@@ -120,8 +118,6 @@ class Simulator:
                 has_costly_end = is_last
                 if steps < 1:
                     break
-            else:
-                return result
         return CellResult(metric, [], "no result within the budget")
 
     def _simulate(self, cell: ArenaCell, steps: int, files: Collection[Path]) -> CellResult:
@@ -132,9 +128,7 @@ class Simulator:
         with CustomState(files, simulated.learner.modules.values()).isolated():
             check_task(simulated.learner, simulated.workers[0].shard, self._evaluator)
 
-        def another_learner() -> GradientLearner:
-            return build.of_source(settings, self._source, 0, self.device)
-
+        another_learner = partial(build.of_source, settings, self._source, 0, self.device)
         scorer = Scorer(simulated, self._evaluator, self._measured_workers, another_learner)
         simulated.look = scorer.look
         failure = ""

@@ -97,11 +97,7 @@ def _values(path: Path) -> np.ndarray:
     return read(path).slices
 
 
-def _value_versions(path: Path) -> list[np.ndarray]:
-    return [_values(path)]
-
-
-FORMAT = ImageFormat((".nii", ".nii.gz"), scan, images, _values, _value_versions, is_volume=True)
+FORMAT = ImageFormat((".nii", ".nii.gz"), scan, images, _values, lambda path: [_values(path)], is_volume=True)
 
 
 def _nibabel() -> Any:

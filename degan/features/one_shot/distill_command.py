@@ -36,7 +36,7 @@ def main(argv: list[str]) -> int:
     from degan.data.shard import Shard
     from degan.data.sharding import split
     from degan.datasets import dataset, load
-    from degan.features.one_shot.stages import Stages
+    from degan.features.one_shot.stages import Stages, read_bundles
     from degan.metrics.task_evaluator import TaskEvaluator
     from degan.settings.loading import FILE
     from degan.settings.schema.modes.one_shot import OneShot
@@ -68,5 +68,7 @@ def main(argv: list[str]) -> int:
 
         learner = of_source(settings, source, worker, device)
         shard = Shard(source, parts[worker], settings.seed, worker, settings.data.batch_size)
-        Stages.of_worker(settings, run / f"w{worker}", learner, shard, evaluator, show, show).run(arguments.stage)
+        home = run / f"w{worker}"
+        bundles = read_bundles(settings, home, learner)
+        Stages(settings, home, bundles, learner.sample_shape, shard, evaluator, device, show, show).run(arguments.stage)
     return 0

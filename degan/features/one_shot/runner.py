@@ -22,7 +22,7 @@ from degan.features.one_shot.auxiliary_gan import AuxiliaryGan
 from degan.features.one_shot.cooperation import MAX_SHARED_BATCHES, Cooperation
 from degan.features.one_shot.parts import build_gan
 from degan.features.one_shot.pool import FOLDER as POOL
-from degan.features.one_shot.stages import Stages
+from degan.features.one_shot.stages import Stages, read_bundles
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import OneShot
@@ -65,12 +65,14 @@ class Distillation:
                 context.home / POOL / "ahead",
                 context.log,
             )
-        return Stages.of_worker(
+        return Stages(
             settings,
             context.home,
-            learner,
+            read_bundles(settings, context.home, learner),
+            learner.sample_shape,
             context.shard,
             evaluator,
+            learner.device,
             context.log,
             context.tell,
             context.is_leaving,

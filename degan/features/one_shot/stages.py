@@ -10,6 +10,7 @@ Each stage saves its progress, can resume, and stops between two batches or epoc
 from __future__ import annotations
 
 import copy
+import functools
 import json
 import math
 from collections.abc import Callable, Sequence
@@ -46,6 +47,21 @@ RESULTS = "results.json"
 COLUMNS = 8
 # How many images the weights of a learned ensemble are fitted to.
 ENSEMBLE_FIT_IMAGES = 1024
+
+
+def read_bundles(settings: Experiment, home: Path, learner: Learner) -> list[Bundle]:
+    """Load the bundles in a worker's folder; `learner` has the teachers' architecture. Raises UsageError."""
+    workers = workers_in(home / BUNDLES)
+    own = int(home.name[1:]) if settings.mode_as(OneShot).student.own_data else None
+    if len(workers) > 1 and own in workers:
+        # The student has the real images instead of its own teacher.
+        workers.remove(own)
+    if not workers:
+        raise UsageError(f"{home / BUNDLES} has no bundle; the worker writes them when its teacher finishes training")
+    weights, rest = bundle_sizes(learner, build_gan(settings, learner, workers[0]))
+    sizes = weights | rest
+    shape = learner.sample_shape
+    return [Bundle.read(home / BUNDLES, worker, sizes, learner.classes, shape[0]) for worker in workers]
 
 
 class Stages:
@@ -99,35 +115,6 @@ class Stages:
             self._maker = GanSampler(self._mode, self._teachers, settings.seed)
         self._load_moments()
 
-    @classmethod
-    def of_worker(
-        cls,
-        settings: Experiment,
-        home: Path,
-        learner: Learner,
-        shard: Shard | None,
-        evaluator: TaskEvaluator,
-        log: Callable[[str], None],
-        tell: Callable[[str], None] = lambda stage: None,
-        is_leaving: Callable[[], bool] = lambda: False,
-        others: Cooperation | None = None,
-    ) -> Stages:
-        """Load the bundles in a worker's folder; `learner` has the teachers' architecture. Raises UsageError."""
-        workers = workers_in(home / BUNDLES)
-        own = int(home.name[1:]) if settings.mode_as(OneShot).student.own_data else None
-        if len(workers) > 1 and own in workers:
-            # The student has the real images instead of its own teacher.
-            workers.remove(own)
-        if not workers:
-            raise UsageError(
-                f"{home / BUNDLES} has no bundle; the worker writes them when its teacher finishes training"
-            )
-        weights, rest = bundle_sizes(learner, build_gan(settings, learner, workers[0]))
-        sizes = weights | rest
-        shape = learner.sample_shape
-        bundles = [Bundle.read(home / BUNDLES, worker, sizes, learner.classes, shape[0]) for worker in workers]
-        return cls(settings, home, bundles, shape, shard, evaluator, learner.device, log, tell, is_leaving, others)
-
     def _check_weights(self, classes: int, own: Shard | None) -> None:
         weights = self._rules.class_weights
         if weights is None:
@@ -137,11 +124,8 @@ class Stages:
                 f"mode.student.class_weights: {len(weights)} weights, but the data has {classes} classes; "
                 "give one for each"
             )
-        is_present = (
-            self._ensemble.known.cpu().numpy()
-            if own is None
-            else self._ensemble.known.cpu().numpy() | own.holds(classes)
-        )
+        known = self._ensemble.known.cpu().numpy()
+        is_present = known if own is None else known | own.holds(classes)
         missing = [label for label, weight in enumerate(weights) if weight not in (0, 1) and not is_present[label]]
         if missing:
             raise UsageError(f"mode.student.class_weights: no worker has class {missing[0]}; give it the weight 1")
@@ -181,9 +165,7 @@ class Stages:
     def _next(self, batches: int, network: nn.Module) -> SyntheticBatch | None:
         """The next of `batches` batches; None if this worker is asked to end."""
 
-        def make(number: int) -> SyntheticBatch:
-            return self._maker.make(number, network)
-
+        make = functools.partial(self._maker.make, student=network)
         number = len(self._pool.lines)
         if self._cooperation is not None:
             return self._cooperation.take(number, batches, make, self._report, self._is_leaving)
@@ -261,15 +243,12 @@ class Stages:
         for row in rows:
             self._log(f"{row['who']}: accuracy {row['accuracy']:.1%}")
 
-    def _logits_fn(self, network: Callable[[torch.Tensor], torch.Tensor]) -> Callable[[torch.Tensor], torch.Tensor]:
+    def _test_metrics(self, network: Callable[[torch.Tensor], torch.Tensor]) -> dict[str, Any]:
         def logits(samples: torch.Tensor) -> torch.Tensor:
             with torch.no_grad():
                 return network(samples.to(self._device)).cpu()
 
-        return logits
-
-    def _test_metrics(self, network: Callable[[torch.Tensor], torch.Tensor]) -> dict[str, Any]:
-        metrics = {metric.name: metric.value for metric in self._evaluator.evaluate(self._logits_fn(network))}
+        metrics = {metric.name: metric.value for metric in self._evaluator.evaluate(logits)}
         return {name: _json_safe(metrics[name]) for name in ("accuracy", "loss", "accuracy_by_class")}
 
     def _mean_network(self) -> nn.Module:

@@ -218,7 +218,10 @@ class Student:
 
     def best(self) -> torch.nn.Module:
         """The network after the epoch with the best held-out accuracy, in evaluation mode."""
-        return _with_weights(copy.deepcopy(self.network), self.folder / BEST_FILE)
+        network = copy.deepcopy(self.network)
+        with safe_open(self.folder / BEST_FILE, "pt") as file:
+            network.load_state_dict({name: file.get_tensor(f"network.{name}") for name in network.state_dict()})
+        return network.eval()
 
 
 def is_finished(settings: Experiment, home: Path) -> bool:
@@ -228,12 +231,6 @@ def is_finished(settings: Experiment, home: Path) -> bool:
             return len(json.loads(file.metadata()["lines"])) >= settings.mode_as(OneShot).student.epochs
     except (OSError, SafetensorError, KeyError, TypeError, ValueError):
         return False
-
-
-def _with_weights(network: torch.nn.Module, path: Path) -> torch.nn.Module:
-    with safe_open(path, "pt") as file:
-        network.load_state_dict({name: file.get_tensor(f"network.{name}") for name in network.state_dict()})
-    return network.eval()
 
 
 def _split_indices(pool: ImagePool, own: Shard | None, is_held_out: bool) -> tuple[np.ndarray, np.ndarray]:

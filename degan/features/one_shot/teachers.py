@@ -49,7 +49,6 @@ class Teacher:
         self.worker = bundle.worker
         self.counts = torch.tensor(bundle.counts, dtype=torch.float32, device=device)
         self.classes = self.counts.nonzero().flatten()
-        self.accuracy = bundle.accuracy
         self.dtype = dtype_of(settings.optimiser, device)
         # Build with the teacher's seed: the bundle overwrites the weights, but lacks the values that are not trained.
         with seeded(spawn_seed(settings.seed, "weights")):

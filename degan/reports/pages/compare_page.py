@@ -208,13 +208,10 @@ def _axes(entries: Sequence[ComparedRun], name: str) -> list[Axis]:
     rounds = [facts.has_rounds(entry.run) for entry in entries]
     over = "rounds" if all(rounds) else "steps and rounds" if any(rounds) else "steps"
 
-    def time_of(point: EvaluationPoint) -> float | None:
-        return None if point.seconds is None else point.seconds / divisor
-
     return [
         Axis(over, lambda point: point.step, text.format_step, "round" if all(rounds) else "step"),
         Axis("bytes", lambda point: point.sent_bytes, byte_size, "sent by all workers so far", log),
-        Axis("time", time_of, short, f"training time ({unit})"),
+        Axis("time", lambda point: point.seconds and point.seconds / divisor, short, f"training time ({unit})"),
         Axis("images", lambda point: point.images, count, "images that all workers have trained on so far"),
     ]
 

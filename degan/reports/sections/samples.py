@@ -38,9 +38,9 @@ def sample_slider(run: Run) -> list[Block]:
     block = SampleSlider(
         frames, reals, f"{omitted_note if run.sample_grids_left_out else ''} {_row_names(run)}".strip()
     )
-    return [
-        replace(block, empty="No samples were drawn; see run.snapshot_every.") if _has_snapshots_off(run) else block
-    ]
+    if run.experiment is not None and not run.experiment.run.snapshot_every:
+        block = replace(block, empty="No samples were drawn; see run.snapshot_every.")
+    return [block]
 
 
 def has_private_reals(run: Run) -> bool:
@@ -67,10 +67,6 @@ def left_out(run: Run) -> list[Block]:
 def _has_only_reals(run: Run) -> bool:
     """Whether the run trains a classifier, and so generates no samples."""
     return bool(run.plain.get("classifier")) and all(image.is_reals for image in run.sample_grids)
-
-
-def _has_snapshots_off(run: Run) -> bool:
-    return run.experiment is not None and not run.experiment.run.snapshot_every
 
 
 def _row_names(run: Run) -> str:
