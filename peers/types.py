@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, NamedTuple, TypeVar
 
 import msgspec
 import numpy as np
 
 Buffer = bytes | bytearray | memoryview
+Record = TypeVar("Record", bound=msgspec.Struct)
 
 # A wait that takes longer than this logs a line.
 LOG_AFTER_S = 5.0
@@ -118,6 +119,14 @@ class Lease(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def is_blocked(self) -> bool:
         """Whether the worker has waited for its peers for longer than its limit; see `peers.session.hangs`."""
         return bool(self.beat & BLOCKED_BEAT)
+
+
+def decode_record(value: Buffer | None, kind: type[Record]) -> Record | None:
+    """Decode a lease or another record that a peer has written; None if it is missing or invalid."""
+    try:
+        return None if value is None else msgspec.msgpack.decode(value, type=kind)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return None
 
 
 class MembershipView(NamedTuple):

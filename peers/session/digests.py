@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -16,7 +15,7 @@ from peers.session import activity
 from peers.session.lease import live_leases
 from peers.session.rendezvous import POLL_S
 from peers.session.session import names
-from peers.types import Side, Work
+from peers.types import Side, Work, decode_record
 
 
 class Mark(msgspec.Struct, frozen=True):
@@ -28,11 +27,7 @@ class Mark(msgspec.Struct, frozen=True):
 
 
 def decode_marks(values: Mapping[int, bytes]) -> dict[int, Mark]:
-    marks = {}
-    for worker, value in values.items():
-        with contextlib.suppress(msgspec.MsgspecError, ValueError):
-            marks[worker] = msgspec.msgpack.decode(value, type=Mark)
-    return marks
+    return {worker: mark for worker, value in values.items() if (mark := decode_record(value, Mark))}
 
 
 def digest_of(blocks: Iterable[np.ndarray]) -> bytes:

@@ -18,7 +18,7 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 
@@ -28,7 +28,7 @@ from peers.bus.redis.tls import Access
 from peers.bus.redis.url import DatabaseAddress, RedisUrl
 from peers.errors import PeersError, SetupError
 from peers.session.lease import live_leases
-from peers.types import MAX_SEATS, Count, Lease, Short
+from peers.types import MAX_SEATS, Count, Lease, Short, decode_record
 from peers.wording import term
 
 # The field of a worker's state hash.
@@ -146,13 +146,6 @@ class Directory:
             )
 
 
-def decode(value: bytes, kind: type[Listing] | type[Newcomer]) -> Any:
-    """A listing or a claim from another worker; None if it is invalid."""
-    with contextlib.suppress(msgspec.MsgspecError, ValueError):
-        return msgspec.msgpack.decode(value, type=kind)
-    return None
-
-
 class DirectoryKeeper:
     """Keeps a member's directory and its bus up to date, on a thread of its own.
 
@@ -196,7 +189,7 @@ class DirectoryKeeper:
         with contextlib.suppress(PeersError):
             claims = self._bus.claims(self.directory.free() + self.directory.guests())
             listed = ask_all(self._read_newcomers, live_leases(self._bus).values())
-            claimed = [one for value in claims.values() if (one := decode(value, Newcomer))]
+            claimed = [one for value in claims.values() if (one := decode_record(value, Newcomer))]
             # What a peer lists has priority: it may have been claimed at another node.
             self._add([one for some in listed for one in some] + claimed)
             self._probe()
@@ -205,7 +198,7 @@ class DirectoryKeeper:
     def _read_newcomers(self, lease: Lease) -> list[Newcomer]:
         with contextlib.suppress(PeersError):
             state = self._bus.get_state(lease.worker, lease.incarnation, [FIELD])
-            if listing := decode(state.get(FIELD, b""), Listing):
+            if listing := decode_record(state.get(FIELD, b""), Listing):
                 own = self.directory.newcomers.get(self._bus.worker)
                 if own is not None and own not in listing.newcomers:
                     self._bus.repeat_claim(lease.worker, msgspec.msgpack.encode(own))

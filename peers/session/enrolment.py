@@ -16,9 +16,10 @@ from peers.bus.redis.tls import Access
 from peers.bus.redis.url import RedisUrl
 from peers.bus.redis.visitor import Visitor
 from peers.errors import AbsentError, BusError, SetupError, UnreachableError
-from peers.session.directory import FIELD, Directory, Listing, Newcomer, decode
+from peers.session.directory import FIELD, Directory, Listing, Newcomer
 from peers.session.processes import is_dead
 from peers.session.session import names
+from peers.types import decode_record
 from peers.wording import Wording, term, using
 
 POLL_S, LOG_AT_POLL = 0.2, 10
@@ -118,7 +119,7 @@ def _returned(worker: int, directory: Directory) -> tuple[int, Directory]:
 def _listings_at(visitor: Visitor, url: str) -> dict[int, Listing | None]:
     """Of each live worker on a node, its listing if it has one. Raises BusError, SetupError."""
     found = visitor.members(url, FIELD)
-    return {lease.worker: decode(value, Listing) for lease, value in found if not is_dead(lease)}
+    return {lease.worker: decode_record(value, Listing) for lease, value in found if not is_dead(lease)}
 
 
 def _find_member(visitor: Visitor, contact: Contact, log: Callable[[str], None]) -> tuple[int, Listing]:

@@ -16,10 +16,9 @@ from peers.bus.redis.keys import Keys
 from peers.bus.redis.mac import MAC_PREFIX, Macs, describe_key_mismatch
 from peers.bus.redis.refusals import RejectionCounter
 from peers.errors import MessageError
-from peers.types import Buffer, Lease
+from peers.types import Buffer, Lease, decode_record
 
 _encode_lease = msgspec.msgpack.Encoder().encode
-_lease_decoder = msgspec.msgpack.Decoder(Lease)
 
 
 class Authenticator:
@@ -77,10 +76,7 @@ class Authenticator:
             self.refusals.note(worker, "mac", "its lease", 0)
             return None
         self.strangers.pop(worker, None)
-        try:
-            lease = None if plaintext is None else _lease_decoder.decode(plaintext)
-        except (msgspec.MsgspecError, ValueError, RecursionError):
-            return None
+        lease = decode_record(plaintext, Lease)
         if lease is None or lease.worker != worker:
             return None
         self._lease_cache[worker] = value, lease
@@ -108,6 +104,12 @@ class Authenticator:
         if cipher is not None:
             return cipher.field(name, value)
         return bytes(value) if isinstance(value, bytearray) else value
+
+    def open_value(self, key: str, value: bytes | None) -> bytes | None:
+        """Decrypt a key's value. One written under another run key counts as missing (None), not as a rejection."""
+        if value is None or (cipher := self.cipher(key)) is None:
+            return value
+        return cipher.open_field("", value)
 
     def open_fields(self, peer: int, key: str, fields: dict[str, Any]) -> dict[str, bytes]:
         """Decrypt fields of a peer's state hash.

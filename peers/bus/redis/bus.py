@@ -53,7 +53,7 @@ from peers.bus.redis.tls import Access
 from peers.bus.redis.url import RedisUrl
 from peers.bus.redis.writer import Writer
 from peers.errors import BusError
-from peers.types import Buffer, ChunkQuery, Lease, PostedRound, RoundEntry, RoundQuery, Side, StreamEntry
+from peers.types import Buffer, ChunkQuery, Lease, PostedRound, RoundEntry, RoundQuery, Side, StreamEntry, decode_record
 
 # A repeated claim lasts for a few polls of the member, so that a later run of the same name does not read it.
 REPEATED_CLAIM_TTL_S = 20
@@ -284,8 +284,8 @@ class RedisBus:
         keys = {number: self._keys.claim(number) for number in numbers}
         with as_bus_errors(self._node.client, str(self._own_url)):
             values: Any = self._node.client.mget(list(keys.values())) if keys else []
-        opened = {number: self._open_mark(keys[number], value) for number, value in zip(keys, values, strict=True)}
-        return {number: claim for number, claim in opened.items() if claim}
+        opened = map(self._authenticator.open_value, keys.values(), values)
+        return {number: claim for number, claim in zip(keys, opened, strict=True) if claim}
 
     def refused(self) -> dict[str, int]:
         return self._authenticator.refusals.counts()
@@ -326,7 +326,7 @@ class RedisBus:
                 values.update(zip(by_node[node], node[0].mget(list(by_node[node].values())), strict=True))
 
         ask_all(read, by_node)
-        marks = {worker: self._open_mark(self._keys.finished(worker), values[worker]) for worker in sorted(values)}
+        marks = {one: self._authenticator.open_value(self._keys.finished(one), values[one]) for one in sorted(values)}
         return {worker: mark for worker, mark in marks.items() if mark}
 
     def read_marks(self, name: str, of_all_runs: bool = False) -> dict[tuple[str, int], bytes]:
@@ -347,13 +347,8 @@ class RedisBus:
         return {
             (key[1], int(key[2])): mark
             for key, value in self._node.with_retries(read, "read the marks")
-            if isinstance(value, bytes) and (mark := self._open_mark(key[0], value))
+            if isinstance(value, bytes) and (mark := self._authenticator.open_value(key[0], value))
         }
-
-    def _open_mark(self, key: str, value: bytes | None) -> bytes | None:
-        """A value written under another run key is ignored, without counting as a rejection."""
-        cipher = self._authenticator.cipher(key) if value else None
-        return cipher.open_field("", value) if value and cipher else value
 
     def last(self, peer: int) -> str:
         client, name = self._node_of[peer]
@@ -431,11 +426,9 @@ class RedisBus:
 
     def _open_lease(self, peer: int, values: Mapping[str, Any]) -> Lease | None:
         lease, key = self._authenticator.open_lease(peer, values[self._keys.lease(peer)]), self._keys.side(peer)
-        if lease is not None and (value := self._open_mark(key, values[key])):
-            with contextlib.suppress(msgspec.MsgspecError, ValueError, RecursionError):
-                side = msgspec.msgpack.decode(value, type=Side)
-                if side.members.get(peer) == lease.incarnation:
-                    return msgspec.structs.replace(lease, side=side)
+        side = decode_record(self._authenticator.open_value(key, values[key]), Side)
+        if lease is not None and side is not None and side.members.get(peer) == lease.incarnation:
+            return msgspec.structs.replace(lease, side=side)
         return lease
 
     def echo(self, peer: int, size_bytes: int) -> None:

@@ -22,7 +22,6 @@ from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Any
 
-import msgspec
 import redis
 
 from peers.bus.parallel import ask_all
@@ -30,7 +29,7 @@ from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.diagnosis import printable
 from peers.bus.redis.keys import Keys
 from peers.bus.redis.url import DatabaseAddress, RedisUrl
-from peers.types import Lease
+from peers.types import Lease, decode_record
 from peers.wording import term
 
 # How many extra worker numbers to search, because another host's settings may list more workers.
@@ -38,7 +37,6 @@ EXTRA_WORKER_NUMBERS = 8
 SCAN_TIMEOUT_S, MAX_LINES = 0.3, 4
 CLAIMED = "+lease"
 WAITING_PHASES = ("waiting", "ready")
-_lease_decoder = msgspec.msgpack.Decoder(Lease)
 
 
 def client_name(run: str, worker: int, has_claimed: bool = False) -> str:
@@ -134,7 +132,8 @@ class MisplacedWorkers:
                 run, _, number = key.removeprefix("degan:").removesuffix(":lease").rpartition(":")
                 if run == self._keys.run or not number.isdecimal():
                     continue
-                lease = _decode_lease(client.get(key))
+                value: Any = client.get(key)
+                lease = decode_record(value, Lease)  # Not authenticated, so for display only.
                 if lease is not None and lease.phase in WAITING_PHASES:
                     line = (
                         f"worker {number} of the run {printable(run, 60)} ({_describe_process(lease)}) waits on {node}"
@@ -193,11 +192,3 @@ class MisplacedWorkers:
 
 def _describe_process(lease: Lease) -> str:
     return printable(f"{lease.host.split('/', 1)[0]}, process {lease.pid}", 100)
-
-
-def _decode_lease(value: Any) -> Lease | None:
-    """Decode another run's lease without authentication, for display only."""
-    try:
-        return None if value is None else _lease_decoder.decode(value)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
-        return None

@@ -47,8 +47,7 @@ class Notices:
         if value is None or self._logged.get(peer) == value:
             return
         self._logged[peer] = value
-        cipher = self._authenticator.cipher(key)
-        line = value if cipher is None else cipher.open_field("", value)
+        line = self._authenticator.open_value(key, value)
         if line is not None:
             text = printable(bytes(line), MAX_CHARACTERS)
             self.present = {**self.present, peer: text}

@@ -94,9 +94,8 @@ class RunObserver:
             why = self._authenticator.strangers.get(worker, "")
             latest_news = self._read(worker, keys.news(worker), news)
             final_report = self._read(worker, keys.report(worker), report)
-            statuses[worker] = NodeStatus(
-                opened, latest_news, *memory, why, final_report, self._decrypt_mark(keys.finished(worker), mark)
-            )
+            finish_mark = self._authenticator.open_value(keys.finished(worker), mark) or b""
+            statuses[worker] = NodeStatus(opened, latest_news, *memory, why, final_report, finish_mark)
         return statuses
 
     def _explain_error(self, error: redis.RedisError, url: str) -> str:
@@ -104,11 +103,6 @@ class RunObserver:
             return explain_error(error)
         cause = diagnose(error, url, self._access)
         return f"{cause.seen}; {cause.fix}"
-
-    def _decrypt_mark(self, key: str, mark: bytes | None) -> bytes:
-        """Decrypt a finish mark. A mark written under an earlier run key counts as missing, not as a rejection."""
-        cipher = self._authenticator.cipher(key)
-        return (cipher.open_field("", mark) if mark and cipher is not None else mark) or b""
 
     def _read(self, worker: int, key: str, text: Any) -> dict[str, Any]:
         if text is None:

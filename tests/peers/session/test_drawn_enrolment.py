@@ -9,7 +9,8 @@ import pytest
 
 from peers.errors import AbsentError
 from peers.session import enrolment
-from peers.session.directory import Directory, Newcomer, decode
+from peers.session.directory import Directory, Newcomer
+from peers.types import decode_record
 
 URLS = [f"redis://node{worker}.invalid:1" for worker in range(3)]
 LAST_POLL = 8
@@ -39,7 +40,7 @@ class Members:
 
     def claim(self, url, number, value):
         if number >= self.free:
-            self.claims[url, number] = decode(value, Newcomer)
+            self.claims[url, number] = decode_record(value, Newcomer)
         return number >= self.free
 
     def withdraw(self, url, number):
