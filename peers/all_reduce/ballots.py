@@ -111,16 +111,12 @@ class Ballots(Mailbox):
         """The members that take part only in later operations."""
         return {peer for peer in self.members if self._since[peer] >= operation}
 
-    def is_alive(self, peer: int, incarnation: str) -> bool:
-        record = self.roster.peers[peer]
-        return record.is_here and record.incarnation == incarnation
-
     def live_members(self) -> list[int]:
-        return [peer for peer, incarnation in self.members.items() if self.is_alive(peer, incarnation)]
+        return [peer for peer, incarnation in self.members.items() if self.roster.is_alive(peer, incarnation)]
 
     def joiners(self) -> dict[int, str]:
         """The live peers that wait for this worker's state."""
-        return {peer: one for peer, one in sorted(self.requests.items()) if self.is_alive(peer, one)}
+        return {peer: one for peer, one in sorted(self.requests.items()) if self.roster.is_alive(peer, one)}
 
     def votes(self, operation: Operation) -> dict[int, Vote]:
         """Of each member that has voted: its latest vote in an operation, or its newest if it is elsewhere."""
@@ -152,7 +148,7 @@ class Ballots(Mailbox):
             vote = kept[max(kept)]
             other = vote.ballot.view
             is_apart = self._worker not in other and peer not in view and vote.operation > since
-            if is_apart and self.is_alive(peer, incarnation) and is_smaller(view, other):
+            if is_apart and self.roster.is_alive(peer, incarnation) and is_smaller(view, other):
                 raise LeaseExpiredError(f"workers {names(other)} have continued without this one")
 
 

@@ -337,8 +337,7 @@ class LeaderRounds:
 
     def is_superseded(self, announcement: PeerMessage) -> bool:
         """Whether the sender of an announcement is gone, or has made a later announcement."""
-        peer = self.roster.peers[announcement.sender]
-        if not peer.is_here or peer.incarnation != announcement.incarnation:
+        if not self.roster.is_alive(announcement.sender, announcement.incarnation):
             return True
         newest = [self.messages.get(kind, announcement.sender) for kind in ANNOUNCEMENTS]
         return any(received.at_s > announcement.at_s for received in newest if received is not None)

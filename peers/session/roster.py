@@ -357,6 +357,11 @@ class Roster:
         with self.lock:
             return tuple(number for number, peer in self.peers.items() if peer.is_here)
 
+    def is_alive(self, number: int, incarnation: str) -> bool:
+        """Whether a peer is here, and still has this incarnation."""
+        peer = self.peers[number]
+        return peer.is_here and peer.incarnation == incarnation
+
     def members(self, round: int | None = None) -> tuple[int, ...]:
         """Return the participating peers, optionally for a given round."""
         with self.lock:

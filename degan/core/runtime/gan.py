@@ -85,10 +85,8 @@ class Gan:
 
     def train_discriminator(self, real: Batch, fake: np.ndarray, labels: np.ndarray | None = None) -> None:
         """One step of the discriminator on a batch of `Algorithm.data`, and a batch of fakes."""
-        snapshot = self._learner.snapshot()
-        gradient, loss = self._split.discriminator_gradient(real, fake.reshape(self._shape), labels)
-        if self._guard.passes(gradient, snapshot):
-            self._apply(DISCRIMINATOR, gradient)
+        fake = fake.reshape(self._shape)
+        loss = self.descend(DISCRIMINATOR, lambda: self._split.discriminator_gradient(real, fake, labels))
         losses = self._training.losses
         if "d_loss" not in losses:
             self._step_losses = []

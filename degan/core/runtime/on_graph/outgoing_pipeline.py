@@ -83,8 +83,8 @@ class Release:
     """
 
     def __init__(self, settings: Experiment, name: str, worker: int, attack: Callable[[np.ndarray], np.ndarray] | None):
-        noise_settings = self._noise = settings.mode_as(Gossip).noise
-        self._clip = 0.0 if isinstance(noise_settings, NoNoise) else noise_settings.clip
+        self._noise = settings.mode_as(Gossip).noise
+        self._clip = clip_norm(settings.mode_as(Gossip))
         self._name, self._worker, self._attack = name, worker, attack
         self.known: np.ndarray | None = None
         self.seen: np.ndarray | None = None

@@ -81,11 +81,7 @@ class ModelRecovery:
         with contextlib.suppress(StalledError):
             self._roster.until(
                 # A new incarnation never reads this request.
-                lambda: (
-                    self._messages.get(GIVEN, worker)
-                    or not self._roster.peers[worker].is_here
-                    or self._roster.peers[worker].incarnation != incarnation
-                ),
+                lambda: self._messages.get(GIVEN, worker) or not self._roster.is_alive(worker, incarnation),
                 lambda: f"the model of worker {worker}",
                 timeout_s,
             )

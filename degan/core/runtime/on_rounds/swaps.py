@@ -222,7 +222,7 @@ class Swaps:
         self._rounds.session.send(giver, WANT, round, {"token": token})
         self._roster.until(
             # A new incarnation of the giver never reads this request.
-            lambda: reply() or self._is_gone(giver, incarnation),
+            lambda: reply() or not self._roster.is_alive(giver, incarnation),
             lambda: f"the {self.network} of worker {giver}",
             max(0.0, until_s - time.monotonic()),
         )
@@ -231,10 +231,6 @@ class Swaps:
             self._load(received)
             self._messages.close_round(SWAP, received.round)
         return received is not None
-
-    def _is_gone(self, giver: int, incarnation: str) -> bool:
-        peer = self._roster.peers[giver]
-        return not peer.is_here or peer.incarnation != incarnation
 
     def give(self, step: int) -> None:
         """Before a step: send the network, as the previous step left it, to the workers that have asked."""
