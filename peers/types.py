@@ -233,10 +233,6 @@ class Cursor:
         return cls(str(incarnation), int(round), int(sequence))
 
 
-def _no_values() -> np.ndarray:
-    return _NO_VALUES
-
-
 _NO_VALUES = np.empty(0, np.float32)
 
 
@@ -266,7 +262,7 @@ class PeerMessage:
     incarnation: str
     round: int
     slice: Slice = Slice(0, 0)
-    values: np.ndarray = field(default_factory=_no_values)
+    values: np.ndarray = field(default_factory=lambda: _NO_VALUES)
     fields: dict[str, Any] = field(default_factory=dict)
     last_sequence: int = 0
     extras: dict[str, float] = field(default_factory=dict)
@@ -276,5 +272,5 @@ class PeerMessage:
 
     def take_values(self) -> np.ndarray:
         """Return the values, and keep their memory alive no longer."""
-        values, self.values = self.values, _no_values()
+        values, self.values = self.values, _NO_VALUES
         return values

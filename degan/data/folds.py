@@ -63,7 +63,7 @@ def with_fold(read: Reader, data: Data) -> DataSet:
     patients, digests = _numbered_by_content(pool, joins_copies=not data.is_private)
 
     before = history.load_for_run(data)
-    seen = set(before.inherited) if before else lineage.load_for_initial_weights(data).used
+    seen = set(before.inherited) if before else lineage.used_by(lineage.load_for_initial_weights(data))
     is_eligible = ~np.isin(patients, patients[pool.is_among(seen)])
     if (count := len(np.unique(patients[is_eligible]))) < data.folds:
         which = " that init_from was not trained on" if not is_eligible.all() else ""

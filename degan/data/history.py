@@ -126,18 +126,27 @@ def short_hash(name: bytes) -> str:
 def load_for_run(data: Data) -> History | None:
     """Return the history of the run on this data; None for a new run. Raises DataError if the file is damaged."""
     worker_dir = worker_folder(data.history, data) if isinstance(data, RunData) else None
-    return None if worker_dir is None else _read(worker_dir / FILE)
+    return None if worker_dir is None else load_for_worker(worker_dir)
 
 
 def load_for_worker(home: Path) -> History | None:
     """Return the history in a worker's folder, if any. Raises like `load_for_run`."""
-    return _read(home / FILE)
+    file = home / FILE
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=History)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except (OSError, msgspec.MsgspecError) as error:
+        raise DataError(
+            f"{file}, the list of the run's test images, cannot be read ({error}); restore it, or remove it if the "
+            "data has not changed since the first start"
+        ) from None
 
 
 def load_for_ancestor(data: Data) -> History | None:
     """Return the history of the `init_from` run, if any. Raises like `load_for_run`."""
     worker_dir = worker_folder(ancestor_folder(data), data)
-    return None if worker_dir is None else _read(worker_dir / FILE)
+    return None if worker_dir is None else load_for_worker(worker_dir)
 
 
 def inherited_digests(data: Data, before: History | None) -> list[str]:
@@ -150,7 +159,7 @@ def inherited_digests(data: Data, before: History | None) -> list[str]:
         return [] if before is None or data.is_external else before.inherited
     worker_dirs = (Path(folder), *run_of(Path(folder)).glob("w[0-9]*"))
     return sorted(
-        {content for worker_dir in worker_dirs if (one := _read(worker_dir / FILE)) for content in one.trained}
+        {content for worker_dir in worker_dirs if (one := load_for_worker(worker_dir)) for content in one.trained}
     )
 
 
@@ -250,15 +259,3 @@ def _has_trained(worker_dir: Path) -> bool:
 
 def read_summary(worker_dir: Path) -> DatasetSummary | None:
     return read_json_or_none(worker_dir / SUMMARY, DatasetSummary)
-
-
-def _read(file: Path) -> History | None:
-    try:
-        return msgspec.json.decode(file.read_bytes(), type=History)
-    except (FileNotFoundError, NotADirectoryError):
-        return None
-    except (OSError, msgspec.MsgspecError) as error:
-        raise DataError(
-            f"{file}, the list of the run's test images, cannot be read ({error}); restore it, or remove it if the "
-            "data has not changed since the first start"
-        ) from None

@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import NamedTuple
 
 import torch
 from safetensors import SafetensorError, safe_open
@@ -30,18 +29,12 @@ _RUN_MODEL_GLOBS = f"w[0-9]*/*/[0-9]*/{_MODEL}", "w[0-9]*/student/*.safetensors"
 _WORKER_MODEL_GLOBS = f"checkpoints/[0-9]*/{_MODEL}", f"[0-9]*/{_MODEL}", _MODEL
 
 
-class Lineage(NamedTuple):
-    """The histories of all workers of some runs."""
-
-    histories: list[History]
-
-    @property
-    def used(self) -> set[str]:
-        """The digests of the samples on which these runs trained or validated."""
-        return set().union(*(one.used for one in self.histories))
+def used_by(histories: Iterable[History]) -> set[str]:
+    """Return the digests of the samples on which these workers trained or validated."""
+    return set().union(*(one.used for one in histories))
 
 
-def load_for_initial_weights(data: Data) -> Lineage:
+def load_for_initial_weights(data: Data) -> list[History]:
     """Return the histories of `runs_of_initial_weights`. Raises UsageError if a history is damaged."""
     return _load_histories(runs_of_initial_weights(data))
 
@@ -71,7 +64,7 @@ def runs_of_initial_weights(data: Data) -> list[Path]:
     return runs
 
 
-def load_for_listed_runs(data: Data) -> Lineage:
+def load_for_listed_runs(data: Data) -> list[History]:
     """Return the histories of all `data.earlier_runs`. Raises UsageError if a history is damaged."""
     return _load_histories(_listed_runs(data))
 
@@ -84,15 +77,9 @@ def _listed_runs(data: Data) -> list[Path]:
     return _run_folders(map(history.run_of, paths))
 
 
-def _load_histories(runs: Iterable[Path]) -> Lineage:
-    return Lineage(
-        [
-            one
-            for run in runs
-            for worker_dir in sorted(run.glob("w[0-9]*"))
-            if (one := history.load_for_worker(worker_dir))
-        ]
-    )
+def _load_histories(runs: Iterable[Path]) -> list[History]:
+    worker_dirs = (worker_dir for run in runs for worker_dir in sorted(run.glob("w[0-9]*")))
+    return [one for one in map(history.load_for_worker, worker_dirs) if one]
 
 
 def _run_folders(paths: Iterable[Path]) -> list[Path]:

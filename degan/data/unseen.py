@@ -35,12 +35,12 @@ def as_test_part(read: Reader, data: Data) -> DataSet:
     assert isinstance(data, RunData)
     pool = SamplePool.from_all_parts(read, data)
     runs = lineage.load_for_initial_weights(data)
-    if not data.is_outside and not any(_is_recognised(pool, one, data) for one in runs.histories):
-        runs = lineage.Lineage([*runs.histories, *lineage.load_for_listed_runs(data).histories])
+    if not data.is_outside and not any(_is_recognised(pool, one, data) for one in runs):
+        runs += lineage.load_for_listed_runs(data)
         _check_recognised(pool, runs, data)
 
     before = history.load_for_run(data)
-    seen = runs.used.union(before.inherited if before else (), *_used_by_other_workers(Path(data.history)))
+    seen = lineage.used_by(runs).union(before.inherited if before else (), *_used_by_other_workers(Path(data.history)))
     is_seen = pool.is_among(seen)
     if pool.is_random and data.is_outside and is_seen.any():
         raise DataError(
@@ -83,18 +83,18 @@ def _is_recognised(pool: SamplePool, earlier: History, data: Data) -> bool:
     return matched >= _MIN_RECOGNISED_FRACTION * len(entries) and not pool.has_rare_randomness()
 
 
-def _check_recognised(pool: SamplePool, runs: lineage.Lineage, data: Data) -> None:
+def _check_recognised(pool: SamplePool, runs: list[History], data: Data) -> None:
     if pool.record is None:
         raise DataError(
             "init_from: degan cannot tell which samples this model was trained on, because the items of your dataset "
             f"are too large or of a type that it cannot hash; {_DECLARE}"
         )
-    if not runs.histories:
+    if not runs:
         raise DataError(
             "init_from: this site has no record of the samples that this model was trained on; name its run folder "
             f"at this site by --set data.earlier_runs=[DIR], or, {_DECLARE}"
         )
-    if not any(_is_recognised(pool, one, data) for one in runs.histories):
+    if not any(_is_recognised(pool, one, data) for one in runs):
         raise DataError(
             "init_from: this site's data does not contain the samples that the model's run has recorded, so degan "
             f"cannot tell which are new; use that run's data and preprocessing, without augmentation, or, {_DECLARE}"

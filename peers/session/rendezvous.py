@@ -122,6 +122,7 @@ class Rendezvous:
 
     Attributes:
         lease: this worker's lease.
+        heard: the workers known to be present, including those that are not direct peers.
         member_seen_at: when a peer was last present that has a model or may begin one, on the monotonic clock.
         awaits_links_until: until then, a node that does not answer postpones the timeout.
     """
@@ -181,13 +182,7 @@ class Rendezvous:
         # The peers with which this worker started, and the start time.
         self._started_with: dict[int, str] = {}
         self._started_at = -math.inf
-        # The workers known to be present.
-        self._heard: frozenset[int] = frozenset()
-
-    @property
-    def heard(self) -> frozenset[int]:
-        """The workers known to be present, including those that are not direct peers."""
-        return self._heard
+        self.heard: frozenset[int] = frozenset()
 
     def claim(self, checkpoints: list[int]) -> None:
         """Claim this worker's number, and publish its experiment and checkpoints.
@@ -290,9 +285,9 @@ class Rendezvous:
             is_cut_off = (
                 self._arrival.silent and self._begin_with is None and time.monotonic() < self.awaits_links_until
             )
-            if not self._heard <= heard or self._arrival.broken_link or is_cut_off:
+            if not self.heard <= heard or self._arrival.broken_link or is_cut_off:
                 deadline = time.monotonic() + self._timeout_s
-                heard = self._heard
+                heard = self.heard
             now = time.monotonic()
             missing = [peer for peer in self._peers if leases.get(peer) is None and peer not in self._unplanned]
             self._check_failed(leases, missing)
@@ -318,7 +313,7 @@ class Rendezvous:
         """Whether every missing worker is known not to start, so that waiting for the timeout is pointless."""
         unawaited = (*self._known_absent(), *self._known_failed(), *self._unplanned)
         absent = {worker for worker in unawaited if leases.get(worker) is None}
-        return self._begin_with is not None and bool(absent) and self._all_workers <= self._heard | absent
+        return self._begin_with is not None and bool(absent) and self._all_workers <= self.heard | absent
 
     def _check_failed(self, leases: Mapping[int, Lease | None], missing: list[int]) -> None:
         """Raise AbsentError if the run needs all workers and one has failed, unless there may be a run to join."""
@@ -333,8 +328,8 @@ class Rendezvous:
     def _describe_timeout(self, left_s: float) -> str:
         """Describe how long the wait will last, for the log."""
         elapsed = f"{min(self._timeout_s, self._timeout_s - left_s):.0f} s of {self._timeout_s:g} ({term('timeout_s')})"
-        present_count = max(1, len(self._heard))
-        if away := sorted(set(self._finished) - self._heard):
+        present_count = max(1, len(self.heard))
+        if away := sorted(set(self._finished) - self.heard):
             return (
                 f"because worker {_names(away)} has the final model, which this worker cannot get yet; a finished "
                 "worker must run its command again, and this worker needs the same classes and code"
@@ -352,7 +347,7 @@ class Rendezvous:
 
     def _unreported_workers(self) -> list[int]:
         """Return the workers that are not direct peers, and that no peer has reported."""
-        return sorted(self._all_workers - self._heard - set(self._peers))
+        return sorted(self._all_workers - self.heard - set(self._peers))
 
     def _try_join(
         self, checkpoints: list[int], followed: dict[int, tuple[str, int]], present: dict[int, Lease]
@@ -415,14 +410,14 @@ class Rendezvous:
         self.lease.show(
             phase="ready" if len(present) == len(self._peers) else "waiting", seen=seen, common=sorted(common)
         )
-        self._heard = self.lease.merge_heartbeats(aware.values())
+        self.heard = self.lease.merge_heartbeats(aware.values())
         if error := self._arrival.foreign(aware, needs_all=self._begin_with is None):
             time.sleep(SEEN_S)
             raise error
         is_complete = len(aware) == len(self._peers) and not self._unreported_workers()
         if self._begin_with is not None:
-            is_enough = is_timed_out and len(aware) == len(present) and len(self._heard) >= self._begin_with
-            is_complete = is_complete or is_enough and self._heard.issuperset(self._finished)
+            is_enough = is_timed_out and len(aware) == len(present) and len(self.heard) >= self._begin_with
+            is_complete = is_complete or is_enough and self.heard.issuperset(self._finished)
             if self._follows_all:
                 return self._adopt_chosen_start(leases, aware, agreeing) or (
                     self._choose_start(checkpoints, aware, agreeing) if is_complete else None
@@ -502,7 +497,7 @@ class Rendezvous:
         if not missing and unheard:
             return AbsentError(
                 f"worker {self._bus.worker} waited {self._timeout_s:g} s for worker {_names(unheard)}, which "
-                f"no peer has seen; reachable workers: {_names(sorted(self._heard))}; {fix}"
+                f"no peer has seen; reachable workers: {_names(sorted(self.heard))}; {fix}"
             )
         return AbsentError(
             f"worker {self._bus.worker} waited {self._timeout_s:g} s for worker {_names(missing or sorted(leases))}, "

@@ -14,7 +14,7 @@ MUTANTS = (
     Mutant(
         "late sites begin without those that have finished",
         "peers/session/rendezvous.py",
-        " and self._heard.issuperset(self._finished)",
+        " and self.heard.issuperset(self._finished)",
         "",
         SEATS + "test_enough_workers_do_not_begin_without_one_that_has_finished",
     ),
