@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -58,13 +59,20 @@ def announce(leader, rounds, term=1):
     leader.session.drain()
 
 
+def link_of(rounds, leases, steps, patience_s, may_lead, log):
+    """The parts of a `Link` that `join` reads."""
+    settings = SimpleNamespace(run=SimpleNamespace(steps=steps), bus=SimpleNamespace(lease_s=patience_s))
+    return SimpleNamespace(rounds=rounds, rendezvous=leases, settings=settings, may_lead=may_lead, log=log)
+
+
 def joining(
     rounds, furthest=0, own=0, may_lead=False, patience_s=20.0, catch_up=lambda *_: None, leases=None, steps=99
 ):
     start = Start("join", 0, {0: "life-0"}, 0, furthest)
     rounds.start(start, own)
     lines = []
-    round, _ = join(rounds, leases or Leases(), start, own, steps, patience_s, may_lead, catch_up, lines.append)
+    link = link_of(rounds, leases or Leases(), steps, patience_s, may_lead, lines.append)
+    round, _ = join(link, start, own, catch_up)
     return round, lines
 
 
@@ -101,7 +109,7 @@ def test_a_joiner_does_not_go_on_from_an_older_term_than_that_of_the_leases(pair
     def catch_up(sender, received):
         tried.append(received.round)
 
-    assert join(second, Leases(), start, 0, 99, 1000.0, False, catch_up, lambda line: None)[0] == 8
+    assert join(link_of(second, Leases(), 99, 1000.0, False, lambda line: None), start, 0, catch_up)[0] == 8
     assert tried == [8] and second.leadership.term == 4
     later.join()
 
@@ -157,10 +165,10 @@ def test_nobody_waits_for_one_that_was_started_again_and_waits_for_it(pair):
     assert second.leader() == 0
     second.messages.restarted(0, "another")
     with pytest.raises(LeaseExpiredError, match="were restarted"):
-        join(second, Leases(5), start, 0, 20, 20.0, False, lambda *_: None, lambda line: None)
+        join(link_of(second, Leases(5), 20, 20.0, False, lambda line: None), start, 0, lambda *_: None)
     # It must not lead round 5 from its initial weights either.
     with pytest.raises(LeaseExpiredError):
-        join(second, Leases(5), start, 0, 20, 20.0, True, lambda *_: None, lambda line: None)
+        join(link_of(second, Leases(5), 20, 20.0, True, lambda line: None), start, 0, lambda *_: None)
 
 
 def test_an_answer_to_the_former_incarnation_of_a_leader_is_none(pair):

@@ -16,11 +16,12 @@ from collections.abc import Callable, Iterable
 
 import numpy as np
 
+from degan.core.runtime.on_rounds.link import Link
 from degan.core.runtime.on_rounds.peer_fields import is_count
 from peers.codecs.base import as_bytes
 from peers.errors import BusError, LeaseExpiredError, MessageError, StalledError
 from peers.rounds.rounds import LeaderRounds
-from peers.session.rendezvous import Rendezvous, Start
+from peers.session.rendezvous import Start
 from peers.types import PeerMessage
 
 # The term of the leader that made a model, and the round.
@@ -102,26 +103,14 @@ def version_of(message: PeerMessage) -> Version:
 
 
 def join(
-    rounds: LeaderRounds,
-    rendezvous: Rendezvous,
-    start: Start,
-    own: int,
-    steps: int,
-    patience_s: float,
-    may_lead: bool,
-    catch_up: Callable[[int, PeerMessage], None],
-    log: Callable[[str], None],
+    link: Link, start: Start, own: int, catch_up: Callable[[int, PeerMessage], None]
 ) -> tuple[int, PeerMessage | None]:
     """Find the round of the other workers.
 
     Args:
         start: the result of the rendezvous.
         own: the round of this worker's newest checkpoint.
-        steps: the total number of rounds in the run.
-        patience_s: how long to wait for an announcement that is as recent as the round shown in the peers' leases.
-        may_lead: whether this worker leads if no other worker does.
         catch_up: fetches the state that an announcement names; raises one of `FETCH_ERRORS`.
-        log: called with each log message.
 
     Returns:
         the newest round that is over for this worker, and a leader's announcement of it; None if no worker leads.
@@ -129,11 +118,13 @@ def join(
     Raises:
         LeaseExpiredError: all peers that this worker was to join have restarted or left; it must meet again.
     """
+    rounds = link.rounds
     leadership, roster = rounds.leadership, rounds.roster
     leadership.raise_term(start.term)
     tried: PeerMessage | None = None
     announcement: tuple[int, PeerMessage] | None = None
-    until_s = time.monotonic() + patience_s
+    # Until then, wait for an announcement that is as recent as the round shown in the peers' leases.
+    until_s = time.monotonic() + link.settings.bus.lease_s
 
     def is_left_alone() -> bool:
         live = roster.live()
@@ -152,7 +143,7 @@ def join(
     def poll() -> bool:
         nonlocal announcement
         announcement = announced()
-        return announcement is not None or (rounds.leader() is None if may_lead else is_left_alone())
+        return announcement is not None or (rounds.leader() is None if link.may_lead else is_left_alone())
 
     while True:
         roster.until(poll, lambda: "a leader's next round")
@@ -163,16 +154,16 @@ def join(
                 catch_up(sender, received)
                 return received.round, received
             except FETCH_ERRORS as error:
-                log(f"{error}; waiting for the next round")
-        elif may_lead:
-            furthest, term = rendezvous.furthest(start)
+                link.log(f"{error}; waiting for the next round")
+        elif link.may_lead:
+            furthest, term = link.rendezvous.furthest(start)
             leadership.raise_term(term)
             if not roster.members():
                 # They have finished or left, and this worker's own model is older than theirs.
                 raise LeaseExpiredError("all workers that this one was joining are gone")
             # The other workers wait in that round: for its beginning, or for its end.
-            round = max(own, min(furthest, steps) - 1)
-            log(f"no leader is left; resuming from this worker's state, at round {round}")
+            round = max(own, min(furthest, link.settings.run.steps) - 1)
+            link.log(f"no leader is left; resuming from this worker's state, at round {round}")
             return round, None
         else:
             raise LeaseExpiredError("all workers that this one was joining were restarted")

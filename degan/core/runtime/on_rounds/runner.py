@@ -219,18 +219,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
 
     def _join(self, start: Start) -> None:
         """Find the round of the other workers, and continue from there."""
-        steps = self._settings.run.steps
-        step, received = join(
-            self._rounds,
-            self.meeting.rendezvous,
-            start,
-            own=self._state.step,
-            steps=steps,
-            patience_s=self._settings.bus.lease_s,
-            may_lead=self._link.may_lead,
-            catch_up=self._catch_up,
-            log=self._log,
-        )
+        step, received = join(self._link, start, self._state.step, self._catch_up)
         if received and self._is_awaited(received):
             step = step - 1
             received = None
@@ -239,7 +228,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         self._state.note_joined(step)
         self._rounds.note_caught_up(step)
         self.meeting.lease.joined(step)
-        if received and step in (steps, received.fields.get("stop_at")):
+        if received and step in (self._settings.run.steps, received.fields.get("stop_at")):
             # This round is the last one: this worker ends with the model after it.
             self._announcements.note(received)
             self.synchronise(step)
