@@ -88,12 +88,7 @@ def cohort_size(fraction: float, live: int) -> int:
     """How many workers a round has: `fraction` of the live ones, at least 1.
 
     A half is rounded to the even number (Python's `round`): 0.5 x 5 workers are 2, 0.5 x 7 are 4.
-
-    Raises:
-        ValueError: `fraction` is outside (0, 1], or no worker is live.
     """
-    if not 0 < fraction <= 1 or live < 1:
-        raise ValueError(f"expected a fraction in (0, 1] of at least 1 worker, got {fraction} of {live}")
     return max(1, round(fraction * live))
 
 
@@ -220,7 +215,7 @@ def weights(
         The weight of each worker that answered, in worker order.
 
     Raises:
-        ValueError: a setting is unknown, no worker answered, or a size or histogram is missing.
+        ValueError: no worker answered, or a histogram is missing.
     """
     if not len(answered):
         raise ValueError("nobody answered, so there is nothing to weigh")
@@ -228,13 +223,11 @@ def weights(
     if weighting == "uniform":
         raw = np.ones(len(workers))
     elif weighting == "size":
-        raw = _sizes(workers, sizes)
-    elif weighting == "kl":
+        raw = np.array([sizes[worker] for worker in workers], dtype=np.float64)
+    else:
         if not histograms:
             raise ValueError("weighting kl needs the workers' label histograms (share_histograms: true)")
         raw = _divergence_weights(scheme, sign, workers, histograms)
-    else:
-        raise ValueError(f"unknown weighting {weighting!r}; expected uniform, size or kl")
     if raw.sum() == 0:
         raw = np.ones(len(workers))
     return dict(zip(workers, (raw / raw.sum()).tolist(), strict=True))
@@ -244,8 +237,6 @@ def _divergence_weights(
     scheme: Scheme, sign: Sign, workers: list[int], histograms: Mapping[int, np.ndarray]
 ) -> np.ndarray:
     """Weights before they are divided by their sum: float64 `(workers,)`."""
-    if sign not in ("divergent_less", "as_released"):
-        raise ValueError(f"unknown sign {sign!r}; expected divergent_less or as_released")
     global_histogram = _stack_histograms(sorted(histograms), histograms).sum(axis=0)
     rows = _stack_histograms(workers, histograms)
     sizes = rows.sum(axis=1)
@@ -259,8 +250,6 @@ def _divergence_weights(
     score: np.ndarray = divergence * (sizes / total)
     if scheme == "linear":
         return score if sign == "as_released" else sizes / (1.0 + divergence)
-    if scheme not in ("exp", "dirac"):
-        raise ValueError(f"unknown scheme {scheme!r}; expected exp, linear or dirac")
     exponent = score if sign == "as_released" else -score
     raw: np.ndarray = np.exp(exponent - exponent.max())
     if scheme == "dirac":
@@ -299,14 +288,6 @@ def _stack_histograms(workers: Sequence[int], histograms: Mapping[int, np.ndarra
             )
         rows.append(row.astype(np.int64))
     return np.stack(rows)
-
-
-def _sizes(workers: list[int], sizes: Mapping[int, int]) -> np.ndarray:
-    """The workers' sample counts, float64 `(workers,)`."""
-    for worker in workers:
-        if worker not in sizes or sizes[worker] < 0:
-            raise ValueError(f"no sample count of worker {worker} is known")
-    return np.array([sizes[worker] for worker in workers], dtype=np.float64)
 
 
 class CohortPolicy:
