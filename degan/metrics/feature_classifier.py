@@ -51,7 +51,6 @@ _MAX_EPOCH_SAMPLES = 100_000
 _MAX_CACHED_IMAGES = 20_000  # images of 3 x 32 x 32 in memory, 250 MB
 _LEARNING_RATE = 4e-3
 _LOCK_TIMEOUT_S = 1800.0
-_INFERENCE_BATCH = 500
 _LOG_INTERVAL_S = 10.0
 
 
@@ -95,17 +94,6 @@ class Classifier(nn.Module):
         """Class scores: float32 `(batch, *sample_shape)` to float32 `(batch, classes)`."""
         scores: torch.Tensor = self.head(self.features(samples))
         return scores
-
-    @torch.no_grad()
-    def accuracy(self, source: Source) -> float:
-        """Return the fraction of `source` that is classified correctly."""
-        device = self.head.weight.device
-        correct = 0
-        for start in range(0, len(source), size := batch_size_for(_INFERENCE_BATCH, source.sample_shape)):
-            chosen = np.arange(start, min(start + size, len(source)))
-            predicted = self(source.take(chosen).to(device)).argmax(dim=1).cpu().numpy()
-            correct += int((predicted == source.labels[chosen]).sum())
-        return correct / len(source)
 
 
 def _downsampled_shape(sample_shape: Sequence[int]) -> list[int]:

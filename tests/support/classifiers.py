@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 
+import numpy as np
 import torch
 
 import config
@@ -96,3 +97,11 @@ def assert_follows(learner: TaskLearner, plain: Plain, began: dict[str, torch.Te
         moved = (value - began[name]).norm()
         assert moved > 1e-4, name
         assert (found[name] - value).norm() <= 5e-3 * moved, name
+
+
+@torch.no_grad()
+def accuracy_on(network, source):
+    """The fraction of `source` that a network on the CPU classifies correctly."""
+    batches = np.split(np.arange(len(source)), range(500, len(source), 500))
+    predicted = torch.cat([network(source.take(batch)).argmax(dim=1) for batch in batches])
+    return float((predicted.numpy() == source.labels).mean())

@@ -12,6 +12,7 @@ from torch.nn import functional as F
 from degan.data.base import ImageSource, PointSource
 from degan.metrics import feature_classifier as classifiers
 from degan.metrics.feature_classifier import Classifier, train_classifier
+from tests.support.classifiers import accuracy_on
 
 
 class Watched(PointSource):
@@ -70,12 +71,12 @@ def test_the_learnt_classes_hold_for_samples_that_it_has_not_seen():
     random = np.random.default_rng(2)
     labels = random.integers(0, 3, 1100)
     unseen = PointSource(random.normal(labels[:, None] / 2 - 0.5, 0.05, (1100, 2)), labels, "abc")
-    assert learnt.accuracy(unseen) > 0.99
+    assert accuracy_on(learnt, unseen) > 0.99
     # One sample in ten has a wrong label, in the last of three batches too.
     unseen.labels = np.where(np.arange(1100) % 10 == 9, (labels + 1) % 3, labels)
     answers = learnt(unseen.take(np.arange(1100))).argmax(dim=1).numpy()
     right = (answers == unseen.labels).mean()
-    assert 0.85 < right < 0.92 and learnt.accuracy(unseen) == pytest.approx(right)
+    assert 0.85 < right < 0.92 and accuracy_on(learnt, unseen) == pytest.approx(right)
 
 
 def test_the_rate_rises_over_a_fifth_and_falls_to_nothing():

@@ -25,6 +25,7 @@ from degan.settings.schema.data import Data
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Dcgan, Mlp
 from degan.settings.schema.run import Run
+from tests.support.classifiers import accuracy_on
 from tests.support.forks import Fork
 from tests.support.workers import read_text, wait_for
 
@@ -137,7 +138,7 @@ def trained(digits):
 
 @pytest.mark.slow
 def test_it_learns_the_digits_and_gives_64_features(digits, trained):
-    assert trained.accuracy(digits[1]) > 0.95
+    assert accuracy_on(trained, digits[1]) > 0.95
     features = trained.features(digits[1].take([0, 1, 2]))
     assert features.shape == (3, 64)
     assert features.dtype == torch.float32
@@ -380,4 +381,4 @@ def test_missing_data_is_the_data_floors_error(cache, tmp_path):
 @pytest.mark.skipif("DEGAN_TEST_DATA" not in os.environ, reason="DEGAN_TEST_DATA names no folder with MNIST")
 def test_the_classifier_is_good_at_mnist(cache):
     data = Data(name="mnist", root=os.environ["DEGAN_TEST_DATA"])
-    assert classifiers.load_or_train(load(data, 32, "train")).accuracy(load(data, 32, "test")) >= 0.98
+    assert accuracy_on(classifiers.load_or_train(load(data, 32, "train")), load(data, 32, "test")) >= 0.98

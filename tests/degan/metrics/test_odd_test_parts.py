@@ -19,7 +19,7 @@ from degan.metrics.metric import Metric
 from degan.metrics.task_evaluator import TaskEvaluator
 from tests.degan.metrics.test_accuracy import give
 from tests.degan.metrics.test_evaluator import COUNT, FAKE, TEST, Planted, by_hand, pictures
-from tests.support.classifiers import experiment
+from tests.support.classifiers import accuracy_on, experiment
 
 
 @pytest.fixture
@@ -69,7 +69,7 @@ def test_the_classifier_of_the_metrics_learns_sorted_data():
     random = np.random.default_rng(0)
     pixels = np.clip(random.normal(60 + 60 * labels[:, None, None, None], 8, (300, 1, 8, 8)), 0, 255).astype(np.uint8)
     source = ImageSource(pixels, labels, list("abc"))
-    assert classifiers.train_classifier(source).accuracy(source) > 0.98
+    assert accuracy_on(classifiers.train_classifier(source), source) > 0.98
 
 
 @pytest.mark.parametrize("seed", range(8))
