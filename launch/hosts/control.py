@@ -85,7 +85,8 @@ class RemoteRun:
             try:
                 do(place)
             except (ConnectionLostError, UsageError) as error:
-                place.problem = str(error)
+                # A connection that was cut on purpose says nothing about its host.
+                place.problem = "" if is_over() else str(error)
 
         on_all([place.host for place in by_target.values()], lambda host: attempt(by_target[host.target]), is_over)
 

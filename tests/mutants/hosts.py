@@ -97,4 +97,25 @@ MUTANTS = (
         "tests/launch/hosts/test_encryption.py::"
         "test_a_host_gets_only_the_secrets_of_its_workers_and_new_ones_at_each_start",
     ),
+    Mutant(
+        "a host with less deletes the newer checkpoint here",
+        "launch/hosts/copies.py",
+        "if self.is_current(place, home):",
+        "if True:",
+        "tests/launch/hosts/test_copies.py::test_a_host_with_less_deletes_no_checkpoint_here",
+    ),
+    Mutant(
+        "nobody gets the newest checkpoint",
+        "launch/placement.py",
+        "if best and any(best.steps) and not any(",
+        "if False and not any(",
+        "tests/launch/test_placement.py",
+    ),
+    Mutant(
+        "parts in flight survive a change of the workers' numbers",
+        "degan/core/worker/loop.py",
+        '{"drops_in_flight": True}',
+        "{}",
+        "tests/simulator/test_regrouping.py",
+    ),
 )

@@ -86,9 +86,9 @@ MUTANTS = (
     Mutant(
         "a diverged answer is summed early",
         "degan/core/runtime/on_rounds/aggregator.py",
-        " and worker not in diverged(self._measures)",
-        "",
-        "tests/degan/features/script/test_divergence.py",
+        "if measure.growth > 1 or measure.excess:",
+        "if False:",
+        "tests/degan/core/runtime/test_aggregator.py",
     ),
     Mutant(
         "a diverged script keeps its momentum",

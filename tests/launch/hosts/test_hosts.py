@@ -186,7 +186,9 @@ def test_a_silent_host_does_not_hold_up_a_stop(tmp_path, monkeypatch):
     monkeypatch.setattr(places, "Host", Recorded)
     three = [places.Place(host, "there", [k]) for k, host in enumerate(parse_hosts("silent,a,b", "py", "ssh"))]
     places.write(tmp_path, three)
-    assert RemoteRun(tmp_path, Output()).ask_to_stop() and len(signalled) == 1
+    remote = RemoteRun(tmp_path, Output())
+    assert remote.ask_to_stop() and len(signalled) == 1
+    assert not any(place.problem for place in remote.places), "the command to resume would omit a slow host"
     places.write(tmp_path, three[:1])
     with pytest.raises(UsageError, match="silent: timed out"):
         RemoteRun(tmp_path, Output()).ask_to_stop()
