@@ -19,8 +19,11 @@ from peers.rules.weights import Sent, WeightRule
 from peers.types import MAX_WEIGHT, PeerMessage, Slice
 from peers.vectors.buffers import BufferPool
 from peers.vectors.divergence import Measure
-from peers.vectors.reduce import Reduce, distance, is_finite, mean, weighted_mean
+from peers.vectors.reduce import Reduce, distance, is_finite, mean, norm, weighted_mean
 from peers.vectors.update_filter import UpdateFilter
+
+# An update counts as at least this share of the weights. Beside a mere rounding error, any step would seem to diverge.
+ROUNDING = 1e-5
 
 
 def label_of(message: PeerMessage) -> Label | None:
@@ -83,7 +86,8 @@ class StreamedParameters(ParameterRule):
             weights = values.read(part)()
         measure = Measure()
         if self.roster is not None and self.roster.growth.limit:
-            measure = self.roster.growth.measure(part, distance(weights, self.weights.shared_in(part)), label.weight)
+            update = distance(weights, shared := self.weights.shared_in(part))
+            measure = self.roster.growth.measure(part, update and max(update, ROUNDING * norm(shared)), label.weight)
         if label.sent is Sent.DIFFERENCES:
             in_flight = [(own.sent, one.values) for one in earlier if (own := label_of(one)) and own.weight]
             with np.errstate(over="ignore", invalid="ignore"):
@@ -100,8 +104,10 @@ class StreamedParameters(ParameterRule):
         part = self._schedule.slice(round)
         own = None if mine is None else label_of(mine)
         is_final = own is not None and own.sent is Sent.FINAL
+        # Workers that finish and workers that continue ignore each other.
+        items = [one for one in items if not (label := label_of(one)) or is_final == (label.sent is Sent.FINAL)]
         items = self._without_diverged(round, mine, items)
-        terms = self._usable(part, items if mine is None else [*items, mine], is_final)
+        terms = self._usable(part, items if mine is None else [*items, mine])
         sent = Sent.FINAL if is_final else self._stream.judge(round, [label for label, _ in terms])
         if sent is None or not terms:
             self.counts["diverged"] += bool(terms)
@@ -126,14 +132,14 @@ class StreamedParameters(ParameterRule):
             term = mine.values.copy() if self._layout.codec.is_exact or mine.is_whole else mine.values
         self.weights.apply(values, part, sent, average, term)
 
-    def _usable(self, part: Slice, messages: list[PeerMessage], is_final: bool) -> list[tuple[Label, np.ndarray]]:
-        """The terms that count, in worker order. Workers that finish and workers that continue ignore each other."""
+    def _usable(self, part: Slice, messages: list[PeerMessage]) -> list[tuple[Label, np.ndarray]]:
+        """The terms that count, in worker order."""
         labelled = []
         for message in sorted(messages, key=lambda one: one.sender):
             label = label_of(message)
             if label is None:
                 self.counts["malformed"] += 1
-            elif label.weight and is_final == (label.sent is Sent.FINAL):
+            elif label.weight:
                 if label.sent is not Sent.DIFFERENCES:
                     message.norm = distance(message.values, self.weights.shared_in(part))
                 labelled.append((label, message))

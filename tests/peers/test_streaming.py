@@ -281,6 +281,19 @@ def test_a_worker_that_finishes_early_does_not_disturb_the_others(open_worker, r
     np.testing.assert_allclose(velocity[-1], -2 * sum(0.5**age for age in range(5)), rtol=1e-5)
 
 
+def test_a_step_after_the_last_round_enters_the_final_mean(open_worker):
+    def work(worker):
+        with open_worker(worker, 2, slack=2) as mean:
+            while mean.round < 4:
+                mean.values = mean.values + update(worker, mean.round)
+                mean.average()
+            mean.values = mean.values + np.float32(2 * worker)
+        return mean.values
+
+    expected = INITIAL + 1 + sum(update(worker, round) for worker in (0, 1) for round in range(4)) / 2
+    np.testing.assert_allclose(in_threads([lambda: work(0), lambda: work(1)]), [expected] * 2, atol=1e-5)
+
+
 def test_a_joiner_reads_the_parts_in_flight_of_a_worker_that_has_finished(open_worker):
     has_finished, has_asked, last = threading.Event(), threading.Event(), [math.inf]
 
