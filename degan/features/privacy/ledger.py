@@ -130,10 +130,10 @@ class Ledger:
             if not (path := self.folder / f"{hashlib.sha256(content).hexdigest()[:32]}.links").exists():
                 write_durably(path, content)
 
-    def check(self, amount: float) -> None:
-        """Raise BudgetError if `reserve` would."""
+    def check(self, amount: float, lost: float = 0.0) -> None:
+        """Raise BudgetError if `reserve` would, once the mu^2 `lost` is restored."""
         with locked(self.folder):
-            self._check(amount, amount)
+            self._check(lost + amount, lost + amount, lost)
 
     def is_available(self, amount: float) -> bool:
         """Whether the budget has room for this mu^2, if others give up their reservations."""
@@ -231,11 +231,11 @@ class Ledger:
     def _fits(self, amount: float, with_reserved: bool = True) -> bool:
         return self._max_total(amount, with_reserved) <= mu_of(self.budget, self._delta) ** 2 * (1 + BUDGET_TOLERANCE)
 
-    def _check(self, amount: float, planned: float) -> None:
+    def _check(self, amount: float, planned: float, lost: float = 0.0) -> None:
         if self._fits(amount):
             return
         before, taken, needed = (
-            self._as_epsilon(self._max_total(*case)) for case in ((0.0, False), (0.0, True), (planned, True))
+            self._as_epsilon(self._max_total(*case)) for case in ((lost, False), (lost, True), (planned, True))
         )
         running = f", running experiments have reserved up to {taken:.2f}" if taken > before else ""
         fix = "set the policy's budget to " if note_empty_budget() else "add --set privacy.budget="

@@ -179,7 +179,7 @@ class PrivateSite:
     def check_budget(self) -> None:
         """Refuse a run that the budget cannot cover, and reserve nothing. Raises UsageError."""
         if needed := self.needed():
-            self.ledger.check(needed + sum(self._lost_charges().values()))
+            self.ledger.check(needed, sum(self._lost_charges().values()))
 
     @contextlib.contextmanager
     def reserving_budget(self, check_cancelled: Callable[[], None]) -> Iterator[None]:

@@ -97,9 +97,11 @@ def test_the_finish_mark_of_an_earlier_release_counts_once(study, is_lost):
         study.hub.marks[worker] = provenance.encode_mark(settings, "life", finished)
     if is_lost:
         study.lose_machine()
-    site = study.open(epsilon=2)
+    site = study.open(epsilon=2, budget=3)
     site.read_marks(study.hub.bus(0, ()))
     assert "epsilon 3.00 of" in site.lines()[1]
+    with pytest.raises(BudgetError, match="epsilon 3.00"):
+        site.check_budget()
     assert study.answer(0, 1, epsilon=2) == pytest.approx(squared(3) + squared(2))
 
 
