@@ -197,7 +197,8 @@ def update(
     if earlier.has_other_experiment(folder, settings, digests):
         log.log(f"the settings or the code have changed; the earlier results are in {earlier.archive_all(folder)}")
     StudyMirror(folder, settings, digests).note(look)
-    site_records = (sites.read(folder) or sites.Study([])).sites
+    study = sites.read(folder) or sites.Study([])
+    site_records = study.sites
     votes = sites.vote(site_records)
 
     model = folder / "w0" / "checkpoints" / f"{sites.final_step(site_records, settings):06d}"
@@ -224,13 +225,10 @@ def update(
         fetch_model()
 
     page = write_report(folder)
-    run = read_run(folder)
-    study = sites.of_run(run)
-    assert study is not None, "the mirror has written it"
     if is_brief:
         log.show(f"report: {page}")
     else:
-        log.show(study_table.build_table(study, run, settings).markdown())
+        log.show(study_table.build_table(study, read_run(folder), settings).markdown())
         log.show(f"report: {page}, with its methods, figures and table ({', '.join(study_table.FILES)}) beside it")
     if is_disputed:
         raise UsageError(

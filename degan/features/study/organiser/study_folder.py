@@ -302,7 +302,7 @@ def save(
         passwords: the passwords by site. Those that it lacks, and those of sites without a seat, are withdrawn.
         is_withdrawal: whether the user has asked to lock sites out.
     """
-    addresses = nodes.nodes_of(experiment)
+    address = nodes.nodes_of(experiment)[0]
     sites = seats_of(experiment)
     for site in sorted(passwords.keys() - {ORGANISER_ENTRY, MARKS_ENTRY, *sites}):
         del passwords[site]
@@ -342,11 +342,9 @@ def save(
     digest = digest_of(users)
     users[finish_marks.USER].append(f"%R~degan-rules:{digest}")
     text = "".join(f"user {user} {' '.join(rules)}\n" for user, rules in users.items())
-    login = finish_marks.Login(
-        NodeAddress(servers.HOST, addresses[0].port, addresses[0].database).url, passwords[MARKS_ENTRY]
-    )
+    login = finish_marks.Login(NodeAddress(servers.HOST, address.port, address.database).url, passwords[MARKS_ENTRY])
     with folder_errors(folder):
-        _update_address(addresses[0], folder, log)
+        _update_address(address, folder, log)
         write_atomically(folder / PASSWORDS, json.dumps(passwords), mode=PRIVATE)
         write_atomically(folder / RULES, digest)
         write_atomically(folder / RELAY / nodes.USERS, text, mode=PRIVATE)

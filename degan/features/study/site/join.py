@@ -96,11 +96,10 @@ def run(
             if invited.version != invitation.VERSION:
                 cause += f"; the study has degan {invited.version}, and this is {invitation.VERSION}: install the same"
             raise UsageError(cause) from None
-        run_settings = experiment.run
         shared = {
-            "share_verdict": ("verdicts", run_settings.share_verdict),
-            "share_curves": ("curves", run_settings.share_curves),
-            "share_classes": ("results by class", run_settings.share_classes),
+            "share_verdict": ("verdicts", experiment.run.share_verdict),
+            "share_curves": ("curves", experiment.run.share_curves),
+            "share_classes": ("results by class", experiment.run.share_classes),
         }
         for key, (what, is_shared) in shared.items():
             if is_shared and not invited.collects(key):

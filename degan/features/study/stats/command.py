@@ -56,9 +56,8 @@ def run(
     if experiment is not None and code is not None:
         raise UsageError("--code: --experiment shows an earlier request; leave one of them out")
     if experiment is None:
-        stored = study_folder.inputs_of(study_folder.folder_of(file, None), file).code
-        custom = study_folder.attach(file, code, (), None) if code else stored
-        statistics.check(study_folder.load(file, custom))
+        custom = study_folder.attach(file, code, (), None) if code else None
+        statistics.check(organiser.Organiser(file, code=custom).settings)
         (request,) = organiser.submit(file, log, code=code, kind=STATS)
     elif (request := organiser.submission(file, experiment)).kind != STATS:
         raise UsageError(
