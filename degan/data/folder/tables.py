@@ -95,7 +95,7 @@ def read_table(
     """
     if isinstance(columns, str) or decimal not in ("", *_NUMBERS):
         raise UsageError('read_table: expected a list of columns, such as ["age"], and decimal="." or ","')
-    table = read(Path(path).expanduser(), str(path), columns)
+    table = read(Path(path).expanduser(), str(path), columns, has_ids=True)
     if table is None or not table.rows:
         raise DataError(f"{path}: expected a header and rows, found no rows; name another file")
     if table.overlong:
@@ -119,10 +119,12 @@ def read_table(
         if cells[row, place] is None:
             problem = f"{shown(cell)} is not a number; correct it" if cell else "it is empty; fill it, or pass defaults"
             raise DataError(f"{path}, row {row + 1} below the header, column {columns[place]}: {problem}")
-    if not as_text and len(cells) > 2 and any(map(str.isalpha, "".join(table.rows[-1]))):
-        *others, last = cells.astype(float)
-        if np.allclose(np.sum(others, 0), last, rtol=1e-4, equal_nan=True) and (last > np.max(others, 0)).any():
-            raise DataError(f"{path}: the last row is the total of the others; delete it")
+    # A mean or a count may follow a total.
+    for row in () if as_text else range(max(2, len(cells) - 3), len(cells)):
+        *others, last = cells[: row + 1].astype(float)
+        is_total = np.allclose(np.sum(others, 0), last, rtol=1e-4, equal_nan=True) and (last > np.max(others, 0)).any()
+        if is_total and any(map(str.isalpha, "".join(table.rows[row]))):
+            raise DataError(f"{path}: row {row + 1} below the header is the total of those above; delete such rows")
     return cells.astype(str if as_text else np.float32)
 
 
@@ -142,12 +144,15 @@ def _number(cell: str, mark: str) -> float | None:
     return float(re.sub(rf"[^-+\deE{mark}]", "", text).replace(",", ".")) if _NUMBERS[mark].fullmatch(text) else None
 
 
-def read(path: Path, where: str, wanted: Collection[str], labels: Collection[str] = ()) -> LabelTable | None:
+def read(
+    path: Path, where: str, wanted: Collection[str], labels: Collection[str] = (), has_ids: bool = False
+) -> LabelTable | None:
     """Read the table in a .csv, .tsv, .jsonl or .xlsx file; None if it has no rows.
 
     Args:
         wanted: column headers that identify the header row.
         labels: the declared labels; such a cell does not count as empty, even if it reads `NA`.
+        has_ids: whether a row that begins like `#17,` is data, and no comment.
 
     Raises:
         UsageError: the file cannot be read, or is damaged.
@@ -164,6 +169,9 @@ def read(path: Path, where: str, wanted: Collection[str], labels: Collection[str
         except UsageError as error:
             text = _read_cp1252(path, error)
             undecoded = error
+        if has_ids:
+            # `_to_text` removes the zero-width space.
+            text = re.sub(r'(?m)^("?)(?=#[\w-]*\d"?[\t;,])', "\\1\u200b", text)
         rows = raw_rows(text, path, where) if path.suffix.lower() == ".jsonl" else _csv_rows(text, where, known)
     rows = [cells for row in rows if any(cells := [_normalise_cell(value, labels) for value in row])]
     if not rows:
@@ -186,7 +194,9 @@ def raw_rows(text: str, path: Path, where: str) -> list[list[Any]]:
     try:
         lines = [msgspec.json.decode(line, type=dict[str, Any]) for line in text.split("\n") if line.strip()]
     except msgspec.MsgspecError as error:
-        raise DataError(f"{where} is not a label list ({error_line(error)}); correct it, or move it away") from None
+        raise DataError(
+            f"{where} is not a label list or a table ({error_line(error)}); correct it, or move it away"
+        ) from None
     keys = list(dict.fromkeys(key for line in lines for key in line))
     return [keys, *([line.get(key) for key in keys] for line in lines)]
 

@@ -19,6 +19,7 @@ SAVED = {
     "german": b"Export 2024\n\nID;Body Mass;AGE;\na;1.032,5;59,0;\n;;;\nb;-0,125;48;\n",
     "french": "body_mass;age\n1\u202f032,5;59\n\u22120,125;48\n".encode(),
     "quoted": b'body_mass,age\n"1,032.5",59\n-1.25E-01,48\n',
+    "numbered": b'id,age,body_mass\n#1,59,1032.5\n# a note\n"#P-2",48,-.125\n',
     "numpy": b"# id,age,body_mass\n1,5.9e+01,1032.5\n2,48,-.125\n",
 }
 
@@ -50,6 +51,7 @@ def test_each_form_gives_the_same_values(read, form):
         (b"age;body_mass\n1;1.032\n", "decimal"),
         (b"age;body_mass\n1;1.5\n2;1,5\n3;2,5\n", "1.5"),
         (b"id,age,body_mass\na,1,2.5\nb,3,4\nSumme,4,6.5\n", "total"),
+        (b"id,age,body_mass\na,1,2.5\nb,3,4\nSumme,4,6.5\nMittel,2,3.25\n", "total"),
         (b"age,body_mass\n", "no rows"),
     ],
 )
