@@ -24,6 +24,7 @@ from degan.storage.runs import facts, final_weights, lock, polled, state
 from degan.storage.runs.folder import METRICS, Run, RunReader, check_single_run, read_latest
 from degan.utils.durations import duration
 from degan.utils.logs import Log
+from degan.utils.paths import run_folder
 from degan.utils.pid_files import holder
 from launch import processes
 from launch.hosts import control, places
@@ -88,6 +89,9 @@ def _snapshots(target: str, is_watched: bool, numbers: Sequence[int]) -> Iterato
 
     with _explain_missing_target(target):
         settings = remote.settings_of(target)
+        if isinstance(settings.peers, int) and (run := run_folder(None, settings.name)).is_dir():
+            yield from _snapshots(str(run), is_watched, numbers)
+            return
         for snapshot in remote.looks(target, WATCH_S if is_watched else None):
             states = {one["state"] for one in snapshot["workers"]}
             # If all workers are missing, the run has not started yet.

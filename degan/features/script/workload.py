@@ -17,6 +17,7 @@ from degan.data.dataset_summary import UNLABELLED, DatasetSummary
 from degan.errors import UsageError
 from degan.features.script import gpus, site
 from degan.features.script.learner import ScriptLearner
+from degan.features.script.tensors import is_copy
 from degan.metrics.metric import Metric
 from degan.settings import Experiment
 from degan.settings.schema.modes.optional import optional_settings
@@ -125,6 +126,8 @@ class ScriptWorkload(Workload):
     def restore(self, checkpoint: Checkpoint) -> ModeState:
         learner, values = self.learner, checkpoint.values
         try:
+            if any(map(is_copy, checkpoint.model)) != any(map(is_copy, learner.tensors.now())):
+                raise UsageError("weight_copies has changed; start a new run, and call degan.load before its optimiser")
             if values[FROZEN_DIGEST_KEY] != learner.layout.frozen:
                 raise UsageError("it was trained on other frozen parameters; load and freeze the same layers as then")
             learner.load_tensors(checkpoint.model)

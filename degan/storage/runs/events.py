@@ -57,8 +57,11 @@ def warnings_of(folder: Path) -> list[str]:
 def run_warnings(run: Path, workers: Iterable[int]) -> dict[str, list[int]]:
     """Each warning with the workers that have recorded it; the urgent ones first."""
     events = [(one, worker) for worker in workers for one in _since_start(_read(run / f"w{worker}", ignored=()) or [])]
+    # A worker's urgent warning lists all files so far, and so replaces its earlier ones.
+    urgent = {worker: event for event, worker in events if event.is_urgent}
+    events = [(one, worker) for worker, one in urgent.items()] + [pair for pair in events if not pair[0].is_urgent]
     warnings: dict[str, list[int]] = {}
-    for event, worker in sorted(dict.fromkeys(events), key=lambda pair: not pair[0].is_urgent):
+    for event, worker in dict.fromkeys(events):
         if event.name == "warning":
             warnings.setdefault(event.why.removeprefix("warning: "), []).append(worker)
     return warnings
