@@ -17,7 +17,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 import degan.settings
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.settings import Experiment, newcomers
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.storage.runs.folder import DIRECTORY, MOVED, REGROUPED, SETTINGS, SHARDS, worker_folders
@@ -154,15 +154,13 @@ class Placement:
 
     def apply(self) -> None:
         """Arrange the run folder. Raises UsageError."""
-        try:
+        with os_errors(f"cannot write to {self.run}"):
             if not self.has_same_workers:
                 arrange(self.run, {one.home: number for number, one in self.saved.items()}, self.is_regrouped)
             for number in self.moved:
                 mark(self.run / f"w{number}", MOVED)
                 for name in (MACHINE, "pid"):
                     (self.run / f"w{number}" / name).unlink(missing_ok=True)
-        except OSError as error:
-            raise UsageError(f"cannot write to {self.run}: {error.strerror or error}") from None
 
 
 def place(run: Path, now: Experiment, machines: Sequence[str] = ()) -> Placement:

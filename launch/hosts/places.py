@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.storage.runs.lines import read_object
 from degan.utils.atomic import write_atomically
 from launch.hosts.ssh import Host
@@ -66,14 +66,12 @@ def write(run: Path, places: Sequence[Place]) -> None:
         one.host.target: {key: vars(one.host)[key] for key in HOST_KEYS} | {key: vars(one)[key] for key in KEYS}
         for one in places
     }
-    try:
+    with os_errors(f"cannot write to {run}", "choose another --out"):
         if records:
             run.mkdir(parents=True, exist_ok=True)
             write_atomically(run / FILE, json.dumps(records, indent=2))
         else:
             (run / FILE).unlink(missing_ok=True)
-    except OSError as error:
-        raise UsageError(f"cannot write to {run}: {error.strerror or error}; choose another --out") from None
 
 
 def read(run: Path) -> list[Place]:

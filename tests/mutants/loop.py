@@ -113,7 +113,7 @@ MUTANTS = (
     Mutant(
         "a lone worker deletes the checkpoints that its peers have",
         "degan/core/worker/isolation.py",
-        "return self._since is None or not self._stops",
+        "return self._since is None or not self._keeps_all",
         "return True",
         ISOLATION + "test_the_checkpoints_of_the_time_together_are_kept_for_the_others",
     ),
