@@ -22,7 +22,6 @@ import contextlib
 import dataclasses
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 import msgspec
@@ -39,6 +38,7 @@ from degan.settings.peers_wording import degan_wording
 from degan.storage.runs import polled, provenance
 from degan.storage.runs.provenance import Provenance
 from peers.bus.redis.observer import NodeStatus, RunObserver
+from peers.bus.redis.tls import Access
 from peers.errors import BusError, SetupError
 
 _Detail = TypeVar("_Detail", History, ByClass)
@@ -77,50 +77,32 @@ def looks(
 def ask_to_stop(file: str) -> list[int]:
     """Ask all workers to save and stop together; returns the connected workers. Raises UsageError like `looks`."""
     settings = settings_of(file)
-    asked = set[int]()
-    failure = ""
-    # Sites do not forward the request, and a seat accepts it only from its own user. The organiser has all logins.
-    observers = _organiser_observers(settings, file) or [_open_observer(settings, file)]
-    with ThreadPoolExecutor(len(observers)) as pool:
-        requests = [pool.submit(observer.ask_to_stop) for observer in observers]
-    for observer, request in zip(observers, requests, strict=True):
-        with contextlib.closing(observer):
-            try:
-                asked.update(request.result())
-            except BusError as error:
-                failure = str(error)
-    if not asked and not failure and settings.security.study is not None:
+    with contextlib.closing(_open_observer(settings, file)) as observer:
+        try:
+            asked = observer.ask_to_stop()
+        except BusError as error:
+            raise UsageError(str(error)) from None
+    if not asked and settings.security.study is not None:
         # An unreachable relay shows no site, although the sites may still be training.
-        failure = next((one["why"] for snapshot in looks(file) for one in snapshot["workers"] if one["why"]), "")
-    if failure and not asked:
-        raise UsageError(failure)
+        for why in (one["why"] for snapshot in looks(file) for one in snapshot["workers"] if one["why"]):
+            raise UsageError(why)
     return sorted(asked)
 
 
-def _organiser_observers(settings: degan.settings.Experiment, file: str) -> list[RunObserver]:
-    """Create an observer per site, if a study's folder is next to the file. Raises UsageError if it is damaged."""
-    if isinstance(settings.peers, int) or settings.security.folder is not None:
-        return []
-    try:
-        return [RunObserver(settings.name, settings.peers, *login) for login in study_folder.logins(file, settings)]
-    except SetupError as error:
-        raise UsageError(str(error)) from None
-
-
 def _open_observer(settings: degan.settings.Experiment, file: str) -> RunObserver:
-    """Create an observer with the credentials of the first worker whose secrets this machine has.
+    """Create an observer as the organiser, or else as the first worker whose secrets this machine has.
 
     Raises:
         UsageError: there are no nodes, no worker's secrets are here, or they cannot be used.
     """
     if isinstance(settings.peers, int):
         raise UsageError(f"{file}: peers is a number, not a list of Redis URLs; give the run folder instead")
-    for observer in _organiser_observers(settings, file):
-        return observer
-
-    worker = first_with_secrets(settings, range(settings.places))
+    if settings.security.folder is None and (study_folder.folder_of(file, None) / study_folder.PASSWORDS).is_file():
+        login: tuple[Access, bytes | None] = study_folder.organiser_login(file)
+    else:
+        login = access_of(settings, first_with_secrets(settings, range(settings.places)))
     try:
-        return RunObserver(settings.name, settings.peers, *access_of(settings, worker))
+        return RunObserver(settings.name, settings.peers, *login)
     except SetupError as error:
         raise UsageError(str(error)) from None
 

@@ -263,11 +263,6 @@ def folder_errors(folder: Path) -> Iterator[None]:
         raise UsageError(f"cannot use the study's folder {folder}: {error}; {fix}") from None
 
 
-def logins(file: str, experiment: Experiment) -> list[tuple[Access, bytes]]:
-    """The `organiser_login`; empty if no study's folder is next to the file."""
-    return [organiser_login(file)] if (folder_of(file, None) / PASSWORDS).is_file() else []
-
-
 def organiser_login(file: str, out: str | None = None) -> tuple[Access, bytes]:
     """The organiser's credentials, and the run key. Raises UsageError."""
     folder = folder_of(file, out)
