@@ -122,7 +122,8 @@ def read_table(
     # A mean or a count may follow a total.
     for row in () if as_text else range(max(2, len(cells) - 3), len(cells)):
         *others, last = cells[: row + 1].astype(float)
-        is_total = np.allclose(np.sum(others, 0), last, rtol=1e-4, equal_nan=True) and (last > np.max(others, 0)).any()
+        fits = np.isclose([np.sum(others, 0), np.mean(others, 0)], last, rtol=1e-4, equal_nan=True)
+        is_total = fits.any(0).all() and (last > np.max(others, 0)).any()
         if is_total and any(map(str.isalpha, "".join(table.rows[row]))):
             raise DataError(f"{path}: row {row + 1} below the header is the total of those above; delete such rows")
     return cells.astype(str if as_text else np.float32)
@@ -152,7 +153,7 @@ def read(
     Args:
         wanted: column headers that identify the header row.
         labels: the declared labels; such a cell does not count as empty, even if it reads `NA`.
-        has_ids: whether a row that begins like `#17,` is data, and no comment.
+        has_ids: whether a row that begins like `#17,` or `#NV,` is data, and no comment.
 
     Raises:
         UsageError: the file cannot be read, or is damaged.
@@ -171,7 +172,7 @@ def read(
             undecoded = error
         if has_ids:
             # `_to_text` removes the zero-width space.
-            text = re.sub(r'(?m)^("?)(?=#[\w-]*\d"?[\t;,])', "\\1\u200b", text)
+            text = re.sub(r'(?m)^("?)(?=#[^\s;,]+[\t;,].*\d)', "\\1\u200b", text)
         rows = raw_rows(text, path, where) if path.suffix.lower() == ".jsonl" else _csv_rows(text, where, known)
     rows = [cells for row in rows if any(cells := [_normalise_cell(value, labels) for value in row])]
     if not rows:

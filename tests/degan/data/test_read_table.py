@@ -52,6 +52,8 @@ def test_each_form_gives_the_same_values(read, form):
         (b"age;body_mass\n1;1.5\n2;1,5\n3;2,5\n", "1.5"),
         (b"id,age,body_mass\na,1,2.5\nb,3,4\nSumme,4,6.5\n", "total"),
         (b"id,age,body_mass\na,1,2.5\nb,3,4\nSumme,4,6.5\nMittel,2,3.25\n", "total"),
+        (b"id,age,body_mass\na,1,2.5\nb,3,4\nAlle,2,6.5\n", "total"),
+        (b"age;body_mass\n1;2,5\n#WERT!;4\n", "row 2"),
         (b"age,body_mass\n", "no rows"),
     ],
 )
