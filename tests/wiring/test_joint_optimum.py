@@ -159,7 +159,8 @@ def test_each_way_reaches_the_joint_optimum_with_all_steps(tmp_path, redis_url, 
     for result in way(tmp_path, redis_url, **options):
         assert result[0] == pytest.approx(pooled.evaluated()[0].item(), abs=TOLERANCE)
         assert result[1] == pytest.approx(pooled.evaluated()[1].item(), abs=0.5 / ROUNDS)
-    assert not events.run_warnings(tmp_path / "run", (0, 1))
+    warnings = ["mode.parts=1" in one for one in events.run_warnings(tmp_path / "run", (0, 1))]
+    assert warnings == ([True] if options.get("arguments") == COPIES and "parts" in options else [])
 
 
 def test_undeclared_master_weights_miss_the_optimum_with_a_warning(tmp_path, redis_url):

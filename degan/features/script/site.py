@@ -26,7 +26,7 @@ from degan.features.script.files.layout import Note, add_note
 from degan.features.script.kept_state import Kept
 from degan.features.script.learner import ScriptLearner
 from degan.features.script.starting import StartupLock
-from degan.features.script.tensors import ScriptTensors, Tensors
+from degan.features.script.tensors import ScriptTensors, Tensors, is_copy
 from degan.features.script.turns import (
     Ended,
     Exited,
@@ -41,6 +41,7 @@ from degan.features.script.turns import (
 )
 from degan.metrics.metric import Metric
 from degan.settings.schema.modes.optional import optional_settings
+from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.settings.script import with_seconds, with_steps
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.artifacts.tensor_file import write_tensors
@@ -176,6 +177,12 @@ class ScriptSite:
         self.learner = ScriptLearner(tensors, samples, self._run_pass, is_alone=self.settings.max_workers == 1)
         self.learner.keep_initial = self._keep_initial
         user_code.register_classes(vars(sys.modules["__main__"]))
+        mode = self.settings.mode
+        if isinstance(mode, PartialExchange) and mode.parts != 1 and any(map(is_copy, tensors.now())):
+            self.console.warn(
+                "warning: weight_copies are averaged in other rounds than their weights, which can cost accuracy; set "
+                "mode.parts=1"
+            )
         shared = (*tensors.layout.trained, *tensors.layout.statistics)
         wide = [one for one in shared if one.dtype in ("float64", "complex128")]
         if wide and self.settings.max_workers > 1:

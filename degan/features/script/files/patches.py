@@ -87,6 +87,7 @@ def wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
         patched = functools.update_wrapper(_Builtin(function), original)
         patched.__module__ = owner.__name__
     elif inspect.ismodule(owner):
+        patched.__signature__ = inspect.signature(original)
         # As `torch.serialization` for `torch.load`.
         setattr(sys.modules[original.__module__], original.__name__, patched)
     setattr(owner, name, patched)
