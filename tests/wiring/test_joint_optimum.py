@@ -16,6 +16,7 @@ from safetensors.torch import load_file
 
 from degan.storage.runs import events
 from peers.averaging import Averaging
+from peers.vectors.discards import WARNING
 from tests.degan.features.script.scripts import Sites
 from tests.support import copying_optimisers
 from tests.support.fleets import in_threads
@@ -89,12 +90,12 @@ def script(folder, url, optimiser="Plain", arguments="", **mode):
     return [torch.load(sites.run / f"w{site}/out/result") for site in (0, 1)]
 
 
-def workers(folder, url, **mode):
+def workers(folder, url, task=TASK, **mode):
     mode |= {} if mode["name"] == "partial_exchange" else {"local_steps": 1}
     settings = {"name": f"r{uuid.uuid4().hex}", "peers": [url] * 2, "mode": mode}
     settings |= {"data": {"batch_size": 2, "split": {"kind": "iid"}}, "bus": {"lease_s": 60}}
     settings |= {"optimiser": {"algorithm": "sgd", "lr": RATE}, "run": {"steps": ROUNDS}}
-    (folder / "task.py").write_text(TASK)
+    (folder / "task.py").write_text(task)
     (folder / "task.yaml").write_text(yaml.dump(settings))
     words = ["--config", folder / "task.yaml", "--code", folder / "task.py", "--out", folder / "run"]
     started = [Worker([site, *words], folder / f"log{site}", SITE=str(site)) for site in (0, 1)]
@@ -167,3 +168,21 @@ def test_undeclared_master_weights_miss_the_optimum_with_a_warning(tmp_path, red
     assert script(tmp_path, redis_url, "Masters", **FEDERATED)[0][0] > 0.3
     (warning,) = events.run_warnings(tmp_path / "run", (0, 1))
     assert "weight_copies" in warning
+
+
+OPTIMISER = f"""
+class Masters(torch.optim.Optimizer):
+    def step(self):
+        for one in self.param_groups[0]["params"]:
+            one.data.copy_(self.state[one].setdefault("copy", one.data.clone()).sub_({RATE} * one.grad))
+
+def optimiser(parameters):
+    return Masters(parameters, dict())
+"""
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("state", ["keep", "average"])
+def test_a_custom_optimisers_copy_is_warned_of_unless_it_is_averaged(tmp_path, redis_url, state):
+    workers(tmp_path, redis_url, TASK + OPTIMISER, **FEDERATED, optimiser_state=state)
+    assert any(WARNING in (tmp_path / f"log{site}").read_text() for site in (0, 1)) == (state == "keep")

@@ -120,8 +120,8 @@ class Training:
         self.counters: Counters = {}
         self.work = 0
         self._batch_work = settings.data.batch_size if settings.has_own_batch_size else 1
-        custom = [name.partition(".")[0] for name in learner.sizes if name.endswith(names.CUSTOM_STATE)]
-        weights = [one for name in custom for one in learner.modules[name].parameters() if one.requires_grad]
+        custom = [one for name, one in learner.modules.items() if f"{name}.{names.CUSTOM_STATE}" in learner.sizes]
+        weights = [one for network in custom for one in network.parameters() if one.requires_grad]
         remedy = "choose another optimiser, or mode.name: federated with mode.optimiser_state: average"
         self._watch = DiscardWatch(weights, lambda: weights, remedy, user_code.warn)
 
