@@ -57,6 +57,11 @@ class NeighbourReader(ServerReader):
         # By neighbour: the round that was reread because it was corrupted in transit.
         self._reread_rounds: dict[int, int] = {}
 
+    @property
+    def is_vacant(self) -> bool:
+        """A round waits for each neighbour until its reader has found no lease."""
+        return False
+
     def stop(self) -> None:
         super().stop()
         self._states.wake()

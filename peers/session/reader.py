@@ -86,6 +86,11 @@ class ServerReader:
         self._outage = Outage(f"the Redis of workers {names}", log, lambda: time.monotonic())
         self._is_stopped = False
 
+    @property
+    def is_vacant(self) -> bool:
+        """Whether nothing depends on this reader yet, because its server has no address."""
+        return self._bus.servers[self._server][0] in self._bus.vacant
+
     def serve(self, timeout_s: float) -> bool:
         """Run one iteration: poll the leases if that is due, and then read.
 

@@ -86,9 +86,7 @@ class Session:
             make_reader(self._bus, server, self._decoder, self._mailbox, self._options.lease_s, incarnations, self._log)
             for server in range(len(self._bus.servers))
         ]
-        self._readers = ReaderThreads(
-            readers, self._roster.fail, lambda one: self._bus.servers[one][0] in self._bus.vacant
-        )
+        self._readers = ReaderThreads(readers, self._roster.fail, lambda server: readers[server].is_vacant)
 
     def finish(self, round: int, unfinished: Callable[[], Collection[int]], is_bounded: bool = True) -> int:
         """Say goodbye after a round, and wait until the peers have finished as well.
