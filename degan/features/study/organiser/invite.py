@@ -160,6 +160,8 @@ def _withdraw(organiser: Organiser, site: str, log: Log, has_new_key: bool) -> N
         seats = seats_of(experiment)
         others = f"; {absence.others_without(experiment, seats.index(site))}" if site in seats else ""
         log.log(f"{site} is locked out{others}")
+        if site in seats and experiment.bus.begin_with is None:
+            log.log(f"without bus.begin_with a restart needs every seat: remove {site}'s, and invite the others again")
         log.log(
             "it keeps the run key, which decrypts any traffic that the relay's owner gives it; --new-key renews that"
         )
