@@ -56,7 +56,7 @@ def of_models(run: Path, settings: Experiment, worker: int | None = None) -> lis
         others = ", ".join(f"w{number}" for number in final.unconfirmed)
         lines = [f"w{worker}'s final model is in {_shown(newest)}{frozen}; {others} may have another"]
     if _round_of(newest) < settings.run.steps:
-        lines[0] = f"not the final model (round {settings.run.steps}): {lines[0]}"
+        lines[0] += f"; it is not the result, because the run has {settings.run.steps} rounds"
     saved = [(one.round, home, one.path) for home in homes for one in _joint_files(home)]
     if saved:
         number, home, _ = max(saved, key=lambda one: one[0])

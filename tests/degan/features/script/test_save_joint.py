@@ -163,6 +163,7 @@ def test_the_last_lines_say_what_the_newest_model_is(tmp_path, mode, step, name)
     add_note(tmp_path / "w1", Note("joint", str(saved), round=step, path=str(saved), stamp=stamp_of(str(saved))))
     first, second = summary.of_models(tmp_path, settings)
     assert first.startswith(name) and f"w1/checkpoints/{step:06d}" in first and name in second
+    assert ("not the result" in first) == (step < 3)
 
     saved.write_text("the site's own")
     assert summary.of_models(tmp_path, settings) == [first, summary.OWN_MODEL]
