@@ -19,7 +19,7 @@ from degan.features.study.organiser.study_follower import StudyFollower
 from degan.features.study.relay.relay_queue import SiteState
 from degan.features.study.submission import Submission
 from degan.reports.pages.run_page import render_sections
-from degan.storage.runs.folder import read_run
+from degan.storage.runs.folder import read_latest, read_run
 from degan.utils.pacing import Pacer
 from launch.__main__ import main
 from launch.dashboard import server
@@ -79,7 +79,7 @@ def queue(tmp_path, monkeypatch):
         (organiser, "request_results"): lambda file, numbers: found.requested.extend(numbers),
         (study_folder, "organiser_settings"): lambda file: found.studies["lungs"].settings,
         (remote, "looks"): found.looks,
-        (report, "_fetch_model"): lambda file, settings, code, folder: found.fetched.append(settings.name),
+        (report, "_fetch_model"): lambda file, code, folder: found.fetched.append(read_latest(folder).name),
     }
     for (module, name), function in replaced.items():
         monkeypatch.setattr(module, name, function)
