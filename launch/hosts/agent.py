@@ -102,7 +102,8 @@ def prepare(name: str, folder: str | None) -> dict[str, Any]:
 
 
 def arrange(folder: str, numbers: dict[str, int], is_regrouped: bool) -> dict[str, Any]:
-    """See `placement.arrange`."""
+    """See `placement.arrange`. A worker that has never started has no folder."""
+    numbers = {name: number for name, number in numbers.items() if Path(folder, "run", name).is_dir()}
     placement.arrange(Path(folder, "run"), numbers, is_regrouped)
     Path(folder, "run", SETTINGS).unlink(missing_ok=True)
     return {}

@@ -112,9 +112,9 @@ class RunCopy:
         return self.run / worker
 
     def is_current(self, place: Place, home: Path) -> bool:
-        """After `fetch`: whether the host has the newest checkpoint of a worker's folder."""
+        """After `fetch`: whether the host has the newest checkpoint of a worker's folder, if there is one."""
         newest = list(checkpoints_of(home).values())[-1:]
-        return any(str(one.relative_to(self.run)) in place.checkpoints for one in newest)
+        return all(str(one.relative_to(self.run)) in place.checkpoints for one in newest)
 
     def _take_shared(self, part: Path, may_replace: bool) -> None:
         for file in [one for one in part.glob("[!.]*") if one.is_file()]:

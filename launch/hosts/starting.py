@@ -65,7 +65,7 @@ def prepare_folders(plan: HostsPlan, remote: RemoteRun, placement: Placement | N
     """Create or find the run's folder on each host, and upload the saved workers that it lacks."""
     known = {place.host.target: place for place in remote.places}
     current = {
-        (target, f"w{number}")
+        (target, place.folder, f"w{number}")
         for target, place in known.items()
         for number in place.workers
         if remote.copy.is_current(place, plan.out / f"w{number}")
@@ -81,7 +81,7 @@ def prepare_folders(plan: HostsPlan, remote: RemoteRun, placement: Placement | N
         place = Place(host, folder, [number for number, one in enumerate(plan.hosts) if one is host])
         if placement is not None:
             saved = {one.home: number for number, one in placement.saved.items() if number in place.workers}
-            kept = {home: number for home, number in saved.items() if (host.target, home) in current}
+            kept = {home: number for home, number in saved.items() if (host.target, folder, home) in current}
             if kept != saved or not placement.has_same_workers:
                 place.ask("arrange", numbers=kept, is_regrouped=placement.is_regrouped)
             for home in saved.keys() - kept.keys():
