@@ -24,7 +24,7 @@ from degan.models.class_mixture import ClassMixture, trained_classes
 from degan.models.conditional import RoundRobin, cyclic_labels_per_batch, run_in_batches
 from degan.settings import Experiment
 from degan.storage.artifacts import model_file
-from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints, read
+from degan.storage.artifacts.checkpoints import MANIFEST, Checkpoint, Checkpoints, read
 from degan.storage.artifacts.description import Description, TrainingOrigin
 from degan.storage.artifacts.learner_state import strip_prefix
 from degan.storage.artifacts.rebuilding import load_export, load_settings, load_student, rebuild, run_generator
@@ -106,7 +106,7 @@ class Saved:
 
         Args:
             run: the run folder, or a .safetensors or .pt file written by `degan export`.
-            worker: None for the lowest-numbered worker with the newest checkpoint or, for a mixture, the best cell.
+            worker: None for the lowest-numbered worker with the newest model or, for a mixture, the best cell.
             model: None for the newest intact checkpoint.
 
         Raises:
@@ -128,9 +128,7 @@ class Saved:
             _check_one_owner(
                 run, stored, [number for number, worker_dir in worker_dirs.items() if (worker_dir / stored).is_dir()]
             )
-        # A worker that was lost has an older model than the others.
-        newest = {number: Checkpoints(home / "checkpoints", 1).steps()[-1:] for number, home in worker_dirs.items()}
-        for number, worker_dir in sorted(worker_dirs.items(), key=lambda one: newest[one[0]], reverse=True):
+        for number, worker_dir in sorted(worker_dirs.items(), key=lambda one: -_progress(one[1], settings)):
             if (saved := cls._load_stored(settings.at_site(number), number, worker_dir, stored)) is not None:
                 return replace(saved, name=model, origin=run)
         raise _missing_model_error(run, settings, worker, stored)
@@ -369,6 +367,14 @@ class Saved:
             return evaluate(self.network)
         drawn = self.drawn_classes if self.settings.conditional else []
         return evaluate(RoundRobin(lambda count: self.sample(count, random), drawn))
+
+
+def _progress(home: Path, settings: Experiment) -> int:
+    """A worker's newest step, if that has the final model or one that all share; a lost worker's is older. Else 0."""
+    checkpoints = Checkpoints(home / "checkpoints", keep=1)
+    step = max(checkpoints.steps(), default=0)
+    is_shared = "history" in read_object(checkpoints.path(step) / MANIFEST).get("values", ())
+    return step if is_shared or step >= settings.run.steps else 0
 
 
 def check_no_model_options(file: Path, worker: int | None, model: Name | None) -> None:

@@ -106,6 +106,15 @@ def test_generated_images_are_the_averages_of_that_checkpoint(run, tmp_path, cap
     assert expected.std() > 20
 
 
+@pytest.mark.parametrize("is_final", [False, True])
+def test_a_survivors_model_comes_before_that_of_a_lost_first_worker(run, tmp_path, is_final):
+    copy, settings = shutil.copytree(run, tmp_path / "copy"), config.load(run)
+    newer = checkpoint(settings, settings.run.steps if is_final else 7, seed=0)
+    newer.values |= {} if is_final else {"history": {"identity": "a", "work": 11}}
+    Checkpoints(copy / "w1" / "checkpoints", keep=9).save(newer)
+    assert Saved.load(copy, None).step == newer.step
+
+
 def test_where_the_newest_is_damaged_the_newest_whole_one_is_shown(run, tmp_path, capsys):
     copy = shutil.copytree(run, tmp_path / "copy")
     for step in (3, 4):
