@@ -91,7 +91,7 @@ def script(folder, url, optimiser="Plain", arguments="", **mode):
 
 
 def workers(folder, url, task=TASK, **mode):
-    mode |= {} if mode["name"] == "partial_exchange" else {"local_steps": 1}
+    mode = ({} if mode["name"] == "partial_exchange" else {"local_steps": 1}) | mode
     settings = {"name": f"r{uuid.uuid4().hex}", "peers": [url] * 2, "mode": mode}
     settings |= {"data": {"batch_size": 2, "split": {"kind": "iid"}}, "bus": {"lease_s": 60}}
     settings |= {"optimiser": {"algorithm": "sgd", "lr": RATE}, "run": {"steps": ROUNDS}}
@@ -184,5 +184,5 @@ def optimiser(parameters):
 @pytest.mark.release
 @pytest.mark.parametrize("state", ["keep", "average"])
 def test_a_custom_optimisers_copy_is_warned_of_unless_it_is_averaged(tmp_path, redis_url, state):
-    workers(tmp_path, redis_url, TASK + OPTIMISER, **FEDERATED, optimiser_state=state)
+    workers(tmp_path, redis_url, TASK + OPTIMISER, **FEDERATED, optimiser_state=state, local_steps=2)
     assert any(WARNING in (tmp_path / f"log{site}").read_text() for site in (0, 1)) == (state == "keep")

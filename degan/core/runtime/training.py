@@ -121,6 +121,8 @@ class Training:
         self.work = 0
         self._batch_work = settings.data.batch_size if settings.has_own_batch_size else 1
         custom = [one for name, one in learner.modules.items() if f"{name}.{names.CUSTOM_STATE}" in learner.sizes]
+        # A copy does harm only from a pass's second step on, and the watch makes a device wait twice in each pass.
+        custom = custom if self.steps > 1 or self.time_s else []
         weights = [one for network in custom for one in network.parameters() if one.requires_grad]
         remedy = "choose another optimiser, or mode.name: federated with mode.optimiser_state: average"
         self._watch = DiscardWatch(weights, lambda: weights, remedy, user_code.warn)
