@@ -335,7 +335,8 @@ def check_same_settings(
         UsageError: names the first key that differs, with both values.
     """
     old, new = degan.settings.agreed(before), degan.settings.agreed(script.with_clock_of(now, before))
-    for key in {**old, **new}:
+    # The defaults of `bus` follow other settings, which are then the cause.
+    for key in sorted({**old, **new}, key=lambda key: key.startswith("bus.")):
         was, value = old.get(key, MISSING), new.get(key, MISSING)
         if was == value or key in free or (key == "run.steps" and value > was) or (key == "name" and now.has_epsilon):
             continue

@@ -31,6 +31,7 @@ PUBLIC = "degan", "degan.algorithms", "peers.averaging"
 STARTS = ["--starts", "1"]
 # The files whose code differs from today's: their arguments, and a text of their output.
 CHANGED = {
+    ("f5105e24", "regression.py"): ([], "mae"),
     ("f5105e24", "two_intervals.py"): (STARTS, "coevolution, parallel"),
     ("574a46d5", "two_intervals.py"): (STARTS, "degan.research: the old name of degan.features"),
     ("ce9a209", "two_intervals.py"): (STARTS, "degan.coevolution: the old name of"),
