@@ -136,7 +136,7 @@ class Lockstep:
         self.senders.append(Inline(self.deliver))
         return self.senders[-1]
 
-    def _make_pool(self, readers, fail) -> HandPool:
+    def _make_pool(self, readers, fail, is_vacant) -> HandPool:
         worker = next(
             bus.worker for bus, own in zip(self.buses, self.exchanges, strict=True) if own.roster.fail == fail
         )

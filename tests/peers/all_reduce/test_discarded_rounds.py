@@ -65,7 +65,7 @@ def test_a_checkpoint_resumes_on_more_seats():
     def resume(worker):
         bus = cluster.bus(worker)
         exchange = maker(cluster, **OPTIONS)(bus)
-        exchange.load_state(*state)
+        exchange.load_state(state[0], state[1] | {"drops_in_flight": True})
         with cluster.live(bus, exchange, [2]) as (start, _):
             exchange.start(start, 2)
             return last_round(exchange, worker, weights)
