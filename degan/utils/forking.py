@@ -48,7 +48,7 @@ def fork(work: Callable[[], int]) -> int:
     try:
         die_with_parent(parent)
         reopen_files()
-        _restart_thread_pool()
+        restart_thread_pool()
         code = work()
     except SystemExit as ending:
         code = ending.code if isinstance(ending.code, int) else int(ending.code is not None)
@@ -62,7 +62,7 @@ def fork(work: Callable[[], int]) -> int:
         os._exit(code)
 
 
-def _restart_thread_pool() -> None:
+def restart_thread_pool() -> None:
     """Have torch replace the thread pool that a fork has lost, while this process has only one thread.
 
     Otherwise the first operation of each new thread does so without a lock, and one of two concurrent threads can

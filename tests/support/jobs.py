@@ -18,6 +18,8 @@ from typing import NoReturn
 import pytest
 from _pytest.runner import runtestprotocol
 
+from degan.utils.forking import restart_thread_pool
+
 INDEX_BYTES = 2
 SHARED = pytest.StashKey[Path]()
 
@@ -126,6 +128,9 @@ def _run_fork(session: pytest.Session, items: Iterator[pytest.Item], connection:
     config = session.config
     code = 1
     try:
+        restart_thread_pool()
+        # A shell's background job ignores this signal, by which the parent ends its forks.
+        signal.signal(signal.SIGINT, signal.default_int_handler)
         # The parent's files for captured output would mix the output of all forks.
         capture = config.pluginmanager.get_plugin("capturemanager")
         capture.stop_global_capturing()
