@@ -68,17 +68,20 @@ class _Comparison:
     def _held_out(self, source: Source) -> torch.Tensor:
         return self._real_features(source, np.random.default_rng(SEED).permutation(len(source))[:MAX_HELD_OUT_IMAGES])
 
-    def _real_features(self, source: Source, indices: np.ndarray) -> torch.Tensor:
+    def _real_features(self, source: Source, indices: np.ndarray, is_noisy: bool = False) -> torch.Tensor:
+        def take(batch: np.ndarray) -> torch.Tensor:
+            return _with_noise(source.take(batch), batch) if is_noisy else source.take(batch)
+
         batches = np.array_split(indices, math.ceil(len(indices) / BATCH_SIZE))
         key = hashlib.sha256(f"{self._network.key} {source.sample_shape}".encode())
         for batch in batches:
-            key.update(source.take(batch).numpy().tobytes())
+            key.update(take(batch).numpy().tobytes())
         path = cache_folder("features") / f"{key.hexdigest()[:32]}.safetensors"
         with locked(path.with_suffix(".lock"), LOCK_TIMEOUT_S, "computing DINOv2's features"):
             with contextlib.suppress(FileNotFoundError, safetensors.SafetensorError):
                 return safetensors.torch.load(path.read_bytes())["features"]
             log.info("computing the DINOv2 features of %d real images (once)", len(indices))
-            features = torch.cat([self._network.features(source.take(one)) for one in counted(batches, "real images")])
+            features = torch.cat([self._network.features(take(one)) for one in counted(batches, "real images")])
             write_atomically(path, safetensors.torch.save({"features": features}))
         return features
 
@@ -147,7 +150,8 @@ class Likeness(_Comparison):
 
     Both sets are training images (see `real_images.split`), so a test set that leaks or differs moves no figure. All
     three figures depend on the number of images. So if there are fewer real images than samples, a figure is the mean
-    over sets of as many samples as there are real images.
+    over sets of as many samples as there are real images. The real images are also scored with faint noise, which
+    shows how much of a figure can come from differences that people hardly see.
 
     Args:
         test: searched for duplicates of training images; None for no search.
@@ -169,6 +173,7 @@ class Likeness(_Comparison):
         super().__init__(network, train, np.concatenate([real, reference]), valid)
         self._reference = self._training[len(real) :].numpy()
         self._floors = self._figures(self._training[: len(real)])
+        self._noisy_floors = self._figures(self._real_features(train, real, True)) if len(real) else self._floors
         self._leak = {} if test is None else {table.LEAKED: real_images.leaked_share(train, test)}
 
         # For the copy check, an image is held out from the images of all other patients.
@@ -205,9 +210,9 @@ class Likeness(_Comparison):
         figures = np.mean([self._figures(one) for one in features.split(size)[: count // size]], axis=0)
 
         values: dict[str, float] = {}
-        for kind, figure, floor in zip(table.LIKENESS, figures, self._floors, strict=True):
+        for kind, figure, floor, noisy in zip(table.LIKENESS, figures, self._floors, self._noisy_floors, strict=True):
             name = f"{kind.family}{count}_{table.FAST}"
-            values |= {name: float(figure), name + table.FLOOR: floor}
+            values |= {name: float(figure), name + table.FLOOR: floor, name + table.NOISY_FLOOR: noisy}
         copies = self._copies(features, self._training, self._held_out_distances, self._split.share, table.FAST)
         return (
             values | copies | {table.COMPARED: float(size), table.REFERENCE: float(len(self._reference))} | self._leak
@@ -223,6 +228,11 @@ class Likeness(_Comparison):
     @functools.cached_property
     def _gaussian(self) -> frechet.Gaussian:
         return frechet.fit(self._reference)
+
+
+def _with_noise(images: torch.Tensor, indices: np.ndarray) -> torch.Tensor:
+    noise = np.random.default_rng([SEED, *indices]).standard_normal(images.shape, np.float32)
+    return (images + table.NOISE_LEVELS / 127.5 * torch.from_numpy(noise)).clamp(-1, 1)
 
 
 def _pick(batches: Iterable[torch.Tensor], places: np.ndarray) -> Iterable[torch.Tensor]:

@@ -103,8 +103,10 @@ def _likeness_column(index: int, kind: metrics.MetricKind) -> tuple[str, Callabl
     """The column of a DINOv2 figure, with its value for real images."""
 
     def show(entry: ComparedRun) -> str:
-        figures = likeness.of_run(entry.run)
-        return DASH if figures is None else "{1} ({2})".format(*figures.rows[index])
+        if (figures := likeness.of_run(entry.run)) is None:
+            return DASH
+        _, value, *reals = figures.rows[index]
+        return f"{value} ({likeness.references(*reals)})"
 
     return f"{kind.word} (real)", show
 

@@ -8,7 +8,7 @@ from degan.reports.assessment import status_of
 from degan.reports.blocks import Alert, Block, Code, Fold, Table
 from degan.reports.sections import attendance, faults
 from degan.reports.text import many
-from degan.storage.runs import events, likeness, state, symptoms
+from degan.storage.runs import events, likeness, metrics, state, symptoms
 from degan.storage.runs.folder import Run
 from degan.utils.spelling import short_list
 
@@ -28,10 +28,13 @@ def _likeness(run: Run) -> list[Block]:
     """The DINOv2 distance, precision and recall, each beside its value for real images."""
     if (figures := likeness.of_run(run)) is None:
         return []
-    names, values, reals = zip(*figures.rows, strict=True)
+    names, values, reals, noisy = zip(*figures.rows, strict=True)
     aside = "The distance is better when lower; precision (realism) and recall (variety) when higher. "
     aside += "From the newest evaluation, and of several models the one with the greatest distance."
-    table = Table(["by DINOv2", *names], [["samples", *values], ["real images", *reals]], aside=aside)
+    rows = [["samples", *values], ["real images", *reals]]
+    if noisy[0] != likeness.MISSING:
+        rows.append([f"real images with noise of {metrics.NOISE_LEVELS} grey levels", *noisy])
+    table = Table(["by DINOv2", *names], rows, aside=aside)
     return [table, Alert([figures.warning]) if figures.warning else None]
 
 

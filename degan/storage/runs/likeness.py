@@ -12,13 +12,15 @@ from degan.storage.runs.records import Records, as_finite
 # Samples are far from real images above this multiple of their distance, or below this fraction of their precision or
 # recall. Other real images stay well within both.
 FAR_DISTANCE, FAR_SHARE = 1.5, 0.5
+MISSING = "-"
 
 
 class Figure(NamedTuple):
-    """A value of the samples, and that of real images; NaN if it is missing."""
+    """A value of the samples, and those of real images without and with faint noise; NaN if it is missing."""
 
     value: float
     real: float
+    noisy: float
 
 
 class Likeness(NamedTuple):
@@ -30,8 +32,9 @@ class Likeness(NamedTuple):
 
     @property
     def text(self) -> str:
-        """`DINOv2 distance 301 (real 34.2), precision 0.21 (real 0.88), recall 0.05 (real 0.90)`."""
-        return "DINOv2 " + ", ".join(f"{name} {value} (real {real})" for name, value, real in self.rows)
+        """`DINOv2 distance 301.0 (real 34.2, with noise 132.0), precision 0.21 (real 0.88, with noise 0.44), ...`."""
+        parts = (f"{name} {value} (real {references(*reals)})" for name, value, *reals in self.rows)
+        return "DINOv2 " + ", ".join(parts)
 
     @property
     def sentences(self) -> list[str]:
@@ -39,10 +42,10 @@ class Likeness(NamedTuple):
         return [f"{self.text}.", *filter(None, [self.sentence])]
 
     @property
-    def rows(self) -> list[tuple[str, str, str]]:
-        """Each figure's name, value and real value as text."""
+    def rows(self) -> list[tuple[str, ...]]:
+        """Each figure's name and its three values as text."""
         return [
-            (name, _text(one.value, spec), _text(one.real, spec))
+            (name, *(_text(value, spec) for value in one))
             for name, one, spec in zip(self._fields, self, (",.1f", ".2f", ".2f"), strict=True)
         ]
 
@@ -68,6 +71,11 @@ class Likeness(NamedTuple):
         return f"{self.sentence} Try a longer run, with a higher run.steps." if is_far else self.sentence
 
 
+def references(real: str, noisy: str) -> str:
+    """The real values of one of `Likeness.rows`. Runs of earlier releases have none with noise."""
+    return real if noisy == MISSING else f"{real}, with noise {noisy}"
+
+
 def of_values(values: Mapping[str, float | None]) -> Likeness | None:
     """The figures among an evaluation's values by name; None if they were not measured."""
     names = {metrics.kind_of(name): name for name in metrics.displayed_names(values)}
@@ -75,9 +83,8 @@ def of_values(values: Mapping[str, float | None]) -> Likeness | None:
         return None
     finite = {name: value for name, value in values.items() if value is not None}
     wanted = (names[kind] for kind in metrics.LIKENESS)
-    return Likeness(
-        *(Figure(finite.get(name, math.nan), finite.get(name + metrics.FLOOR, math.nan)) for name in wanted)
-    )
+    suffixes = "", metrics.FLOOR, metrics.NOISY_FLOOR
+    return Likeness(*(Figure(*(finite.get(name + suffix, math.nan) for suffix in suffixes)) for name in wanted))
 
 
 def summary(lines: Iterable[Mapping[str, Any]]) -> list[str]:
@@ -99,4 +106,4 @@ def of_run(records: Records, only: int | None = None) -> Likeness | None:
 
 
 def _text(value: float, spec: str) -> str:
-    return format(value, spec) if math.isfinite(value) else "-"
+    return format(value, spec) if math.isfinite(value) else MISSING

@@ -28,6 +28,9 @@ CLASSES, LEAKED = "classes", "leaked_test"
 SEARCHED, HELD_OUT, EXACT_COPIES = "searched_", "held_out_", "exact_"
 # The source of the metrics of `run.metrics: [dinov2]`, and their default number of samples.
 FAST, LIKENESS_SAMPLES = "dinov2_fast", 512
+# The suffix of their values for real images with Gaussian noise, and its standard deviation in grey levels of 255. It
+# ends as a floor does, so that no reader, also of an earlier release, takes it for a metric of the model.
+NOISY_FLOOR, NOISE_LEVELS = f"_noisy{FLOOR}", 2.5
 # The number of samples, and of real images, behind each of their figures; and of the images they are compared with.
 COMPARED, REFERENCE = f"compared_{FAST}", f"reference_{FAST}"
 # Followed by a feature network's name: the number of test samples, logged if there are too few for a distance.
@@ -301,7 +304,7 @@ def parse(name: str) -> MetricName:
     """`fid5000_classifier_floor` -> `("fid", 5000, "classifier", True)`; any string parses."""
     if is_custom(name.removesuffix(FLOOR)):
         return MetricName(name.removesuffix(FLOOR), None, "", name.endswith(FLOOR))
-    stem = name.removesuffix(FLOOR)
+    stem = name.removesuffix(NOISY_FLOOR).removesuffix(FLOOR)
     parts = re.fullmatch(r"([a-z]+)([0-9]{1,19})_(.+)", stem)
     if parts is None:
         return MetricName(stem, None, "", stem != name)

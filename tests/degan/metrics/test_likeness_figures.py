@@ -81,6 +81,23 @@ def test_samples_and_real_images_are_compared_in_equal_numbers_with_one_referenc
     assert [one.real for one in figures] == pytest.approx(by_scipy(train.take(split.real), known), 1e-5)
 
 
+def test_the_second_reference_is_the_real_images_with_seeded_noise_and_is_cached():
+    pixels = pixels_of(one_class(300), 1)
+    pixels[:, :, 0] = 0
+    train, seen = source(one_class(300), 0, pixels), []
+    network = SimpleNamespace(key="spy", features=lambda images: seen.append(images) or images.flatten(1))
+    Likeness(network, train, None)
+    split, noisy = real_images.split(train, 1024, 512, False), torch.cat(seen)[300:]
+    levels = 127.5 * (noisy - train.take(split.real))[:, :, 1:]
+    assert float(levels.std()) == pytest.approx(2.5, rel=0.05) and noisy.min() == -1
+
+    seen.clear()
+    again = Likeness(network, train, None)
+    assert not seen
+    figures = likeness.of_values(again.measure([samples(one_class(100))]))
+    assert [one.noisy for one in figures] == pytest.approx(by_scipy(noisy, train.take(split.reference)), 1e-4)
+
+
 def test_no_patient_and_no_duplicate_is_on_both_sides():
     people = np.repeat(np.arange(60), np.arange(60) % 5 + 1)
     split = real_images.split(source(people % 4, 1, people=people), 1024, 512, is_balanced=False)

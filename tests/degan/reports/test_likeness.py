@@ -13,6 +13,7 @@ from degan.reports.pages import compare_data, compare_tables
 from degan.reports.pages.run_page import render_sections, run_page
 from degan.reports.text import DASH
 from degan.storage.artifacts.image_grids import save_png
+from degan.storage.runs import facts
 from degan.storage.runs.folder import NEAREST, read_run
 from launch.__main__ import main
 from launch.dashboard import run_cache
@@ -183,3 +184,19 @@ def test_a_page_says_why_one_worker_has_the_metrics(tmp_path):
 def test_a_run_near_real_images_without_a_leak_has_no_sentence(tmp_path):
     top = Page(render_sections(with_figures(tmp_path / "run", 40.0, 0.8, 0.02))["state"]).text
     assert "samples 40.0" in top and "far from" not in top and "leaks" not in top
+
+
+def test_real_images_with_noise_stand_beside_the_real_ones_and_are_no_metric(tmp_path):
+    before = with_figures(tmp_path / "run")
+    assert "with noise" not in Page(run_page(before)).text
+    with (before.folder / "metrics.jsonl").open("a") as file:
+        for family, value in {"fd": 132.0, "precision": 0.44, "recall": 0.6}.items():
+            name = f"{family}512_dinov2_fast_noisy_floor"
+            print(json.dumps({"step": 1000, "worker": 1, "metric": name, "value": value}), file=file)
+            assert not checkpoint_metrics._needs_parts(name)
+
+    run = read_run(before.folder)
+    assert facts.metric_names(run) == facts.metric_names(before)
+    assert "0.90 real images with noise of 2.5 grey levels 132.0 0.44 0.60" in Page(run_page(run)).text
+    assert "306.0 (real 34.0, with noise 132.0)" in table.line(WorkerRow(run.workers[1], 1000, run, "finished"))
+    assert "0.05 (0.90, with noise 0.60)" in compare_tables.runs_table(compare_data.read([run.folder]))[1][0]
