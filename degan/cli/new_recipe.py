@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 import numpy as np
 import torch.nn.functional as F
+from PIL import Image
 
 import degan.settings
 from degan.cli import new_duration
@@ -22,6 +23,7 @@ from degan.cli.new_duration import NO_DINOV2, Machine, why_missing
 from degan.data.base import Source
 from degan.data.data_set import DataSet
 from degan.data.dataset_summary import DatasetSummary
+from degan.data.pixels import COLOUR_CHECK_SIDE, shows_colour
 from degan.data.sharding import split
 from degan.datasets import dataset, load
 from degan.errors import UsageError
@@ -71,6 +73,7 @@ MIN_FLAT_FRACTION, FLAT_TOLERANCE = 0.6, 2.5 / 255
 # is textured if few of its pixels are flat. For each pixel that is not flat, digits have 0.3 of these, scans 0.5 to 1.
 PATCH_SIDE, MAX_FLAT_IN_TEXTURE, MAX_TEXTURED_PATCHES = 11, 0.3, 0.45
 SAMPLED_IMAGES = 64
+TRAINS_IN_GREY = "these RGB images are all grey, so the file has data.channels: 1; set 3 if other sites have colour"
 
 
 def are_drawings(source: Source) -> bool:
@@ -80,6 +83,13 @@ def are_drawings(source: Source) -> bool:
     flat = float(is_flat.mean())
     textured = float((F.avg_pool2d(is_flat, PATCH_SIDE, stride=1) < MAX_FLAT_IN_TEXTURE).float().mean())
     return flat > MIN_FLAT_FRACTION and textured <= MAX_TEXTURED_PATCHES * (1 - flat)
+
+
+def _has_colour(source: Source) -> bool:
+    """Whether any RGB image has visible colour. A sample of the images would miss a rare class."""
+    small = source.resized(COLOUR_CHECK_SIDE)
+    images = (small.compact([index])[0].permute(1, 2, 0).numpy() for index in range(len(small)))
+    return any(shows_colour(Image.fromarray(image)) for image in images)
 
 
 def blocks_for(found: DatasetSummary, workers: int, cores: float, has_gpu: bool, kind: Kind) -> dict[str, Any]:
@@ -161,7 +171,7 @@ def recipe(
 
     declared = declared_data(data_set, summary)
     warnings = list(dict.fromkeys((*guessed, *summary.warnings)))
-    base, minutes = base | {"data": {"name": "folder", **declared, **given}}, minutes or new_duration.MINUTES
+    base, minutes = base | {"data": {"name": "folder", **given}}, minutes or new_duration.MINUTES
     if classify and (classes := len(summary.classes)) < 2:
         raise UsageError(f"--classify needs two or more classes, and the images have {classes}; sort them into folders")
     if classify or epsilon is not None:
@@ -175,6 +185,9 @@ def recipe(
             warnings.append(f"{why}; the run needs these pretrained weights")
         return result | {"mode": mode, "warnings": warnings, "proposed": proposed}
 
+    # Only here: a pretrained classifier gains nothing, and with an epsilon one image must not decide a public setting.
+    if summary.channels == 3 and not folder.channels and not any(map(_has_colour, (source, data_set.read("test")))):
+        declared["channels"] = 1
     kind = kind or ("drawings" if are_drawings(load(folder, 32, "train")) else "photos")
     if kind == "photos" and (why := why_missing(RESNET)):
         warnings.append(f"{why}; the file has the recipe for drawings, which needs none")
@@ -299,6 +312,7 @@ def _plan_gan(
     reached = max(batches for batches in stages if batches <= plan.batches)
     lines = [
         f"{summary.summary()}: {what} of {size} x {size} pixels, for {machine}",
+        *([TRAINS_IN_GREY] if data["channels"] == 1 != summary.channels else []),
         *(_small_class_warning(summary) if settings.conditional else []),
         *(
             ["the sites are small, so the mode is mixture; --mode partial_exchange trains one generator"]

@@ -27,7 +27,7 @@ from degan.data.guesses import Guesses, warn_of_id_columns
 from degan.data.history import Rules
 from degan.data.holdout import EMPTY_HOLDOUT_HINT
 from degan.data.names import few, shown
-from degan.data.pixels import FLOATS, INTEGERS, RULE_OF_8_BITS, Ranges, to_pixels
+from degan.data.pixels import FLOATS, INTEGERS, RULE_OF_8_BITS, Ranges, shows_colour, to_pixels
 from degan.data.preprocessing import Preprocessing
 from degan.data.scaling import Scaling
 from degan.data.train_test import COPY, MIN_TEST_IMAGES, Past, SampleTable, SplitRules
@@ -202,9 +202,10 @@ def dataset(data: Data, file: Path) -> DataSet:
 
     count, _, height, width, stored_channels = images.shape
     discarded = Discarded()
+    frames = (Image.fromarray(frame) for volume in images for frame in volume)
     losses = [
         *([EXTRA_CHANNEL] if stored_channels == 4 else []),
-        *([GREYED] if stored_channels > channels == 1 else []),
+        *([GREYED] if stored_channels > channels == 1 and any(map(shows_colour, frames)) else []),
     ]
     discarded.add(file.name, (width, height), losses, count)
     warnings = [*guesses.warnings, *dict.fromkeys(warnings), *discarded.warnings()]

@@ -18,6 +18,9 @@ from pathlib import Path
 import numpy as np
 from PIL import ExifTags, Image, ImageOps
 
+# An image has colour if, at this size, the channels of a pixel differ by more grey levels than compression explains.
+COLOUR_CHECK_SIDE, MAX_CHROMA_NOISE = 64, 6
+
 _EXIF_TRANSPOSES = {
     2: Image.Transpose.FLIP_LEFT_RIGHT,
     3: Image.Transpose.ROTATE_180,
@@ -108,6 +111,12 @@ def choose_scale(kind: str, low: float, high: float) -> Scale:
         if range_min <= low and high <= range_max:
             return Scale(range_min, range_max)
     return Scale(low, high, is_usual=False)
+
+
+def shows_colour(image: Image.Image) -> bool:
+    """Whether an 8-bit image has visible colour, unlike a grey one that is stored as RGB."""
+    small = _remove_alpha(image, "RGB").resize((COLOUR_CHECK_SIDE, COLOUR_CHECK_SIDE), Image.Resampling.BOX)
+    return bool(np.ptp(np.stack([np.asarray(band) for band in small.split()]), axis=0).max() > MAX_CHROMA_NOISE)
 
 
 def kind_of(mode: str) -> str:

@@ -1,7 +1,7 @@
 """Scans every image before the first step: always its size and header, and its full content if necessary.
 
 Each file is opened once, to hash samples of its bytes and to read its header. It is also decoded if it is in the test
-set, if its values have no fixed range, or if it lacks its format's end marker and so may be truncated.
+set, may lose its colour, has values without a fixed range, or lacks its format's end marker and so may be truncated.
 
 The metadata is cached in `$DEGAN_CACHE` (default `~/.cache/degan`), keyed by path, size, inode and timestamps, so the
 next start opens only new and changed files. One process scans while the others on its machine wait, and then read the
@@ -32,7 +32,7 @@ from degan.data.folder.image_format import ImageMetadata, ScanRequest, ValueRang
 from degan.data.folder.reading import Reading
 from degan.data.folder.tree import ImageFile
 from degan.data.names import error_line, shown
-from degan.data.pixels import WIDE_KINDS, kind_of
+from degan.data.pixels import COLOUR, WIDE_KINDS, kind_of, shows_colour
 from degan.errors import CacheError, DataError
 from degan.utils.atomic import write_atomically
 from degan.utils.cache import locked
@@ -40,7 +40,7 @@ from degan.utils.paths import cache_folder
 
 log = logging.getLogger(__name__)
 
-VERSION = 9  # The format version of the cached metadata; increment it when that changes.
+VERSION = 10  # The format version of the cached metadata; increment it when that changes.
 
 _EDGE_BYTES = 32 * 1024
 _BLOCK_BYTES = 4 * 1024
@@ -230,7 +230,8 @@ def _decode_range(image: Image.Image) -> ValueRange:
     else:
         extrema = np.array((image.convert("RGBA") if image.mode in ("P", "PA") else image).getextrema())
     lows, highs = extrema.reshape(-1, 2).T.tolist()  # per band
-    return ValueRange(float(min(lows)), float(max(highs)), is_constant=lows == highs)
+    looks_grey = kind_of(image.mode) == COLOUR and not shows_colour(image)
+    return ValueRange(float(min(lows)), float(max(highs)), is_constant=lows == highs, looks_grey=looks_grey)
 
 
 def _scan_error(root: Path, errors: list[tuple[ImageFile, Exception]], count: int) -> DataError:

@@ -20,11 +20,12 @@ IDENTIFIERS = ("PatientID", "StudyInstanceUID", "SeriesInstanceUID")
 
 
 class ValueRange(msgspec.Struct, frozen=True, array_like=True):
-    """The lowest and highest value of a decoded image, and whether each of its bands is constant."""
+    """The lowest and highest value of a decoded image, whether its bands are constant, and if it is grey in RGB."""
 
     low: float
     high: float
     is_constant: bool
+    looks_grey: bool = False
 
 
 class ImageMetadata(msgspec.Struct, frozen=True, array_like=True):

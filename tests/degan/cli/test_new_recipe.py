@@ -91,6 +91,42 @@ def two_classes(tmp_path, monkeypatch):
     return {"root": str(make(tmp_path / "two", *(f"{'ab'[n % 2]}/{n}.png" for n in range(40)), size=32))}
 
 
+def scans_as_rgb(root, suffix, marked=None):
+    """Grey images with chroma noise, of which one may have a small red mark; returns their data settings."""
+    rng = np.random.default_rng(0)
+    images = (rng.integers(0, 200, (90, 128, 128, 1)) + rng.integers(0, 5, (90, 128, 128, 3))).astype(np.uint8)
+    if marked is not None:
+        images[marked, 60:64, 60:64] = 255, 0, 0
+    if suffix == "npz":
+        np.savez(root.with_suffix(".npz"), images=images, labels=np.arange(90) % 2)
+        return {"root": str(root.with_suffix(".npz"))}
+    for number, image in enumerate(images):
+        folder = root / ("train" if number < 80 else "test") / "ab"[number % 2]
+        folder.mkdir(parents=True, exist_ok=True)
+        Image.fromarray(image).save(folder / f"{number}.{suffix}")
+    return {"root": str(root)}
+
+
+@pytest.mark.parametrize("suffix", ["jpg", "png", "npz"])
+@pytest.mark.parametrize(("marked", "channels"), [(None, 1), (37, 3), (85, 3)])
+def test_rgb_scans_train_in_grey_unless_one_has_colour(two_classes, tmp_path, suffix, marked, channels):
+    given = scans_as_rgb(tmp_path / "scans", suffix, marked)
+    result = recipe(given, 2, "partial_exchange", False)
+    assert result["blocks"]["data"]["channels"] == channels
+    assert any("data.channels: 1" in line for line in result["lines"]) == (channels == 1)
+
+    # A site is warned only if it does lose colour, and a file without the setting is read as before.
+    warnings = prepare(Data(name="folder", channels=1, **given)).warnings
+    assert any("data.channels: 3" in line for line in warnings) == (channels == 3)
+    assert prepare(Data(name="folder", **given)).channels == 3
+
+
+@pytest.mark.parametrize(("data", "epsilon"), [({"channels": 3}, None), ({}, 1.0)])
+def test_rgb_scans_stay_rgb_for_the_user_and_in_a_public_file(two_classes, tmp_path, data, epsilon):
+    result = recipe(scans_as_rgb(tmp_path / "scans", "jpg") | data, 2, "federated", False, epsilon=epsilon)
+    assert result["blocks"]["data"]["channels"] == 3
+
+
 @pytest.mark.parametrize("kind", ["photos", "drawings"])
 def test_the_user_chooses_the_kind(two_classes, kind):
     blocks = recipe(two_classes, 2, "partial_exchange", False, kind=kind)["blocks"]
