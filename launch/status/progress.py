@@ -88,6 +88,7 @@ class ProgressBoard:
         # The first known step of the slowest worker, and its time.
         self._first: tuple[int, float] | None = None
         self._feed = RecordFeed(Tail(folder.path / METRICS))
+        self._feed.records.evaluates_once = settings is not None and settings.evaluates_once
         for worker in workers:
             self._feed.follow(worker.number, worker.stats)
         self.records = self._feed.records

@@ -49,7 +49,7 @@ def summary(look: Mapping[str, Any], settings: Experiment) -> Summary:
 
 def _rows(look: Mapping[str, Any], settings: Experiment) -> tuple[Records, list[WorkerRow]]:
     workers = {one["worker"]: one for one in look["workers"]}
-    records = Records({number: WorkerRecord(number) for number in workers})
+    records = Records({number: WorkerRecord(number) for number in workers}, evaluates_once=settings.evaluates_once)
     for number, one in workers.items():
         records.workers[number].add(one["stats"])
         for line in one["metrics"].values():

@@ -51,7 +51,7 @@ MUTANTS = (
         "the last picture is drawn before the rest is exchanged",
         "degan/core/worker/loop.py",
         "        mode.finish()\n",
-        "        monitor.show(step)\n        monitor.show = lambda step: None\n        mode.finish()\n",
+        "        monitor.show(step)\n        monitor.show = lambda *_: None\n        mode.finish()\n",
         LOOP + "test_the_files_of_a_run_and_what_they_show",
     ),
     Mutant(
@@ -64,7 +64,7 @@ MUTANTS = (
     Mutant(
         "only the first measures, also where models differ",
         "degan/core/worker/monitor.py",
-        "if not self._evaluates():",
+        "if not self._evaluates(is_chosen):",
         "if not self._mode.is_first():",
         LOOP + "test_a_worker_that_is_not_first_leaves_the_runs_pictures_alone",
     ),

@@ -33,6 +33,7 @@ class MemoryHub:
         self.changed = changed or threading.Condition()
         self.streams: dict[tuple[int, str, int], _Stream] = {}
         self.leases: dict[int, tuple[Lease, float]] = {}
+        self.released: dict[int, str] = {}
         self.states: dict[tuple[int, str], dict[str, bytes]] = {}
         # By worker, incarnation and board: the entries of each round.
         self.boards: dict[tuple[int, str, str], dict[int, list[tuple[bytes, bytes]]]] = {}
@@ -181,7 +182,7 @@ class MemoryBus:
     def last(self, peer: int) -> str:
         with self._hub.changed:
             lease = self._hub.leases.get(peer)
-            return lease[0].incarnation if lease else ""
+            return lease[0].incarnation if lease else self._hub.released.get(peer, "")
 
     def look(self, sought: Mapping[int, RoundQuery], timeout_s: float, reads_on: bool = True) -> dict[int, PostedRound]:
         with self._hub.changed:
@@ -337,6 +338,7 @@ class MemoryBus:
             old = self._lease(self.worker)
             if old is not None and old.incarnation == self.incarnation:
                 del self._hub.leases[self.worker]
+                self._hub.released[self.worker] = self.incarnation
 
     def _lease(self, worker: int) -> Lease | None:
         lease, expires = self._hub.leases.get(worker, (None, 0.0))

@@ -157,7 +157,7 @@ class Gate:
             # A reference is the rounding of vectors of that kind.
             is_asked = mode.traits.has_rounds and board.endswith("/asked")
             return "offer" if mode.traits.evolves else "asked" if is_asked else "model"
-        if board in KIND_BOARDS:
+        if board in KIND_BOARDS or board == "finished":
             return board
         if board.partition(".")[0] == "sums":
             # A site's own term of the sum is on the board `sums.NUMBER`.

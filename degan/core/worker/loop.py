@@ -17,6 +17,7 @@ from typing import Any
 
 import degan.settings
 from degan.core.runtime.checkpoint_lag import saves_each_evaluation
+from degan.core.runtime.final_evaluation import FinalEvaluation
 from degan.core.runtime.mode import DesertedError, HasRounds, Mode
 from degan.core.runtime.peer_runner import PeerRunner
 from degan.core.worker import describe
@@ -248,19 +249,23 @@ class Loop:
         monitor = self._monitor
         mode.finish()
         difference = self._hand_over.give_final(step, self._save_yielded)
+        turn = FinalEvaluation(mode.bus, step) if mode.bus is not None and self._settings.evaluates_once else None
+        is_chosen = None if turn is None else turn.is_first
         if step < self._settings.run.steps:
             # The round was evaluated, but the final exchange may have changed the model since.
-            monitor.evaluate_early_end(step)
+            monitor.evaluate_final(step, is_chosen)
         else:
-            monitor.show(step)
-        # So that the log also warns of symptoms in the last evaluation.
-        monitor.note_step(step, {}, mode.company())
+            monitor.show(step, is_chosen)
         if not self.is_outdated:
             self._save(step)
         self._best.end()
         self._hand_over.publish_best(step)
         if difference:
             raise IsolatedError(difference)
+        if turn is not None:
+            turn.ensure(partial(monitor.evaluate_final, step, True), lambda: self._stop.is_requested, self._log)
+        # So that the log also warns of symptoms in the last evaluation.
+        monitor.note_step(step, {}, mode.company())
         self._log(f"finished after {step} {self._settings.unit}s and {self._trained_s:.1f} s")
         return step
 

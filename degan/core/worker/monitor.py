@@ -85,7 +85,6 @@ class Monitor:
         self._status = status
         self._trackers: Trackers
         self._is_tracking = False
-        self._was_first = site.workload.worker == 0
         self._next_grid_s = FIRST_GRID_S
         # The newest finite score, by step; lower is better.
         self._score: dict[int, float] = {}
@@ -199,19 +198,20 @@ class Monitor:
         if step and self._is_due(step, self._settings.run.evaluate_every):
             self._best.judge(step, None)
 
-    def show(self, step: int) -> None:
-        """At a sync point, save sample images and evaluate if they are due, and call the user's `at_sync`."""
+    def show(self, step: int, is_chosen: bool | None = None) -> None:
+        """At a sync point, save sample images and evaluate if they are due, and call the user's `at_sync`.
+
+        Args:
+            is_chosen: whether this worker evaluates for all, if `FinalEvaluation` has decided that.
+        """
         run = self._settings.run
-        if self._settings.evaluates_once and step < run.steps:
-            # After the last step the peers have left, and every worker would be the first.
-            self._was_first = self._mode.is_first()
-        if not self._evaluates():
+        if not self._evaluates(is_chosen):
             self.skip(step)
         else:
             # A custom network or dataset may draw random numbers in evaluation mode too.
             with self._workload.learner.preserving_rng(self._workload.origin.is_thread):
                 if self._is_due(step, run.snapshot_every):
-                    self.draw(step, is_for_run=self._mode.is_first())
+                    self.draw(step, is_for_run=is_chosen or self._mode.is_first())
                 if self._is_due(step, run.evaluate_every) and (step or SLOW_METRICS.isdisjoint(run.metrics)):
                     self.evaluate(step, is_candidate=step > 0)
                 elif run.measure_snapshots and run.evaluate_every and self._is_due(step, run.snapshot_every):
@@ -228,18 +228,19 @@ class Monitor:
                     "at_sync", at_sync, user_code.SyncPoint(step, worker, metrics, networks, self._journal.folder)
                 )
 
-    def evaluate_early_end(self, step: int) -> None:
-        """Sample from and evaluate the final model of a run that `run.patience` has ended."""
-        if self._evaluates():
+    def evaluate_final(self, step: int, is_chosen: bool | None) -> None:
+        """Sample from and evaluate the final model after its round has been judged; `is_chosen` is as in `show`."""
+        if self._evaluates(is_chosen):
             with self._workload.learner.preserving_rng(self._workload.origin.is_thread):
                 if self._settings.run.snapshot_every:
-                    self.draw(step, is_for_run=self._mode.is_first())
-                self.evaluate(step)
+                    self.draw(step, is_for_run=is_chosen or self._mode.is_first())
+                if self._settings.run.evaluate_every:
+                    self.evaluate(step)
 
-    def _evaluates(self) -> bool:
+    def _evaluates(self, is_chosen: bool | None) -> bool:
         """Whether this worker evaluates and saves samples. If many share a model and a test set, a few suffice."""
         if self._settings.evaluates_once:
-            return self._was_first
+            return self._mode.is_first() if is_chosen is None else is_chosen
         is_replica = self._mode.is_shared and self._settings.splits_one_dataset and not self._mode.is_first()
         return not is_replica or self._workload.worker < MAX_REPLICAS
 

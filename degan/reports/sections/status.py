@@ -35,7 +35,7 @@ def _likeness(run: Run) -> list[Block]:
     if noisy[0] != likeness.MISSING:
         rows.append([f"real images with noise of {metrics.NOISE_LEVELS} grey levels", *noisy])
     table = Table(["by DINOv2", *names], rows, aside=aside)
-    return [table, Alert([figures.warning]) if figures.warning else None]
+    return [table, likeness.age_note(run) or None, Alert([figures.warning]) if figures.warning else None]
 
 
 def _warnings(run: Run) -> list[str]:

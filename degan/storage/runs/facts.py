@@ -109,7 +109,7 @@ def newest_evaluations(
         if name.endswith(source)
         for worker, values in records.measures[name].items()
     )
-    if has_rounds(records):
+    if records.evaluates_once or has_rounds(records):
         # All workers have one model, so the value of an earlier round is out of date.
         evaluations = [each for each in evaluations if each[0] == evaluations[-1][0]]
     return {worker: (step, name, records.measures[name][worker][step]) for step, name, worker in evaluations}
@@ -157,7 +157,8 @@ def summarise_metric(records: Records, name: str | None, worker: int) -> MetricS
     step = records.best_steps.get(worker)
     if step is None:
         step = (min if metrics.is_lower_better(name or "") else max)(finite, key=lambda item: item[1])[0]
-    return MetricSummary(finite[0][1], finite[-1][1], by_step.get(step), step)
+    last = None if records.is_replaced(name or "", max(by_step)) else finite[-1][1]
+    return MetricSummary(finite[0][1], last, by_step.get(step), step)
 
 
 def best(run: Run, name: str) -> EvaluationPoint | None:
@@ -206,6 +207,7 @@ def metric_caveats(records: Records) -> list[str]:
             notes.append(f"{display_name} leaves out up to {left_out:,} test cases of a worker, for which it is NaN")
 
     lines = records.details.get(metrics.UTILITY.key, {})
+    lines = {worker: one for worker, one in lines.items() if not records.is_replaced(metrics.UTILITY.key, one["step"])}
     values = {worker: value for worker, line in lines.items() if (value := as_finite(line.get("value"))) is not None}
     if values and (basis := utility_basis(lines[min(values, key=values.__getitem__)])):
         lowest = "lowest " if len(set(values.values())) > 1 else ""
@@ -278,7 +280,7 @@ def _total_at(run: Run, key: str, step: int) -> float | None:
 # --- progress and cost --------------------------------------------------------------------------------
 
 
-def steps(run: Run) -> int | None:
+def steps(run: Records) -> int | None:
     """The step that the furthest worker has reached."""
     return max((worker.step for worker in run.workers.values() if worker.step is not None), default=None)
 

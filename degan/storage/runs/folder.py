@@ -378,6 +378,7 @@ def _read_settings(run: Run) -> None:
         parsed = parse(text)
         run.plain = parsed if isinstance(parsed, dict) else {}
         run.experiment = build(run.plain, is_start=False)
+        run.evaluates_once = run.experiment.evaluates_once
     except UsageError:
         run.unreadable[SETTINGS] = 1
 

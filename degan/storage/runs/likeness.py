@@ -105,5 +105,13 @@ def of_run(records: Records, only: int | None = None) -> Likeness | None:
     return max(found)[1] if found else None
 
 
+def age_note(records: Records) -> str:
+    """A sentence if the training has continued after the newest figures; otherwise ""."""
+    reached = facts.steps(records) or 0
+    step = max((step for step, *_ in facts.newest_evaluations(records, metrics.DISTANCE).values()), default=reached)
+    unit = "round" if facts.has_rounds(records) else "step"
+    return f"These metrics are from {unit} {step:,}; {unit} {reached:,} is not evaluated." if step < reached else ""
+
+
 def _text(value: float, spec: str) -> str:
     return format(value, spec) if math.isfinite(value) else MISSING

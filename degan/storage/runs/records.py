@@ -259,7 +259,8 @@ class Records:
 
     `measures` holds metrics.jsonl: metric -> worker -> step -> value; `lists` the same for metrics whose value is a
     list, such as one number for each class. `details` has the newest line of each metric by worker, and `best_steps`
-    the round that each worker has chosen on validation data.
+    the round that each worker has chosen on validation data. If one worker `evaluates_once` for all, its values replace
+    those of a worker that did so before.
     """
 
     workers: dict[int, WorkerRecord] = field(default_factory=dict)
@@ -267,6 +268,11 @@ class Records:
     lists: dict[str, dict[int, dict[int, list[float | None]]]] = field(default_factory=dict)
     details: dict[str, dict[int, Line]] = field(default_factory=dict)
     best_steps: dict[int, int] = field(default_factory=dict)
+    evaluates_once: bool = False
+
+    def is_replaced(self, name: str, step: int) -> bool:
+        """Whether the workers' shared generator has a later value of a metric."""
+        return self.evaluates_once and any(step < max(steps) for steps in self.measures.get(name, {}).values())
 
     def add_metric(self, line: Line) -> bool:
         """Add a line of metrics.jsonl; False if the line has no step."""

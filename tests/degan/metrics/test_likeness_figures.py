@@ -83,7 +83,7 @@ def test_samples_and_real_images_are_compared_in_equal_numbers_with_one_referenc
 
 def test_the_second_reference_is_the_real_images_with_seeded_noise_and_is_cached():
     pixels = pixels_of(one_class(300), 1)
-    pixels[:, :, 0] = 0
+    pixels[::2, :, 0] = 0
     train, seen = source(one_class(300), 0, pixels), []
     network = SimpleNamespace(key="spy", features=lambda images: seen.append(images) or images.flatten(1))
     Likeness(network, train, None)

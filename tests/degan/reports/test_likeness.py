@@ -199,4 +199,23 @@ def test_real_images_with_noise_stand_beside_the_real_ones_and_are_no_metric(tmp
     assert facts.metric_names(run) == facts.metric_names(before)
     assert "0.90 real images with noise of 2.5 grey levels 132.0 0.44 0.60" in Page(run_page(run)).text
     assert "306.0 (real 34.0, with noise 132.0)" in table.line(WorkerRow(run.workers[1], 1000, run, "finished"))
-    assert "0.05 (0.90, with noise 0.60)" in compare_tables.runs_table(compare_data.read([run.folder]))[1][0]
+    _, rows = compare_tables.runs_table(compare_data.read([run.folder, make_run(tmp_path / "old")]))
+    assert any("0.05 (0.90, with noise 0.60)" in row for row in rows)
+
+
+@pytest.mark.parametrize("is_replaced", [True, False])
+def test_the_figures_of_a_dead_evaluator_are_not_shown_as_final(tmp_path, capsys, is_replaced):
+    folder = make_run(tmp_path / "run", "run.metrics=[dinov2]")
+    evaluations = [(0, 500, 777.0), (1, 1000, 222.0)] if is_replaced else [(0, 500, 777.0)]
+    lines = [
+        {"step": step, "worker": worker, "metric": f"{family}512_dinov2_fast", "value": value}
+        for worker, step, distance in evaluations
+        for family, value in {"fd": distance, "precision": 0.5, "recall": 0.5}.items()
+    ]
+    write_lines(folder / "metrics.jsonl", lines)
+    assert main(["status", str(folder)]) == 0
+
+    run = read_run(folder)
+    for text in (capsys.readouterr().out, Page(render_sections(run)["state"]).text):
+        assert ("222.0" in text, "777.0" not in text, "from step 500" not in text) == (is_replaced,) * 3
+    assert set(facts.last_value_range(run, "fd512_dinov2_fast")) == {evaluations[-1][2]}
