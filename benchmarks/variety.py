@@ -1,9 +1,11 @@
-"""Distance and recall of GAN recipes at equal CPU time, on one worker with one thread.
+"""Distance, recall, utility and copies of GAN recipes at equal time, on workers with one thread each.
 
-    python benchmarks/variety.py --data DIR images blood fastgan --minutes 2 --seeds 4 5 6
+    python benchmarks/variety.py --data DIR detail images blood fastgan --minutes 4 --seeds 4 5 6
 
-DIR has train/CLASS/*. A recipe is a bundled experiment with further settings, as `images+model.width=32`, or `fastgan`:
-the package lightweight-gan, on the CPU. Each measurement is a line of JSON, with its samples in `--out`.
+DIR has class folders. A recipe is a bundled experiment with further settings, as `detail+model.width=32`, or `fastgan`:
+the package lightweight-gan, on the CPU; `real` is the training set.
+`--machines` simulates four workers (`benchmarks/gan_team.py`). Each
+measurement is a line of JSON, with its samples in `--out`.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ import json
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from unittest import mock
 
@@ -24,20 +26,19 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import config
-from degan.assemble import program_of
-from degan.core.runtime.alone import AloneRunner
+from benchmarks.gan_team import MACHINES, Machines, Team
 from degan.data.base import Source
 from degan.data.shard import Shard
 from degan.datasets import load
+from degan.metrics import utility
 from degan.metrics.dinov2 import FAST_INPUT_SIDE, Dinov2
 from degan.metrics.dinov2_metrics import Likeness
+from degan.settings import Experiment
 from degan.storage.artifacts.image_grids import grid, save_png
-from degan.training import build, schedule
 from degan.utils.allocator import reuse_large_blocks
 
 SAMPLES, BATCH_SIZE = 512, 16
-# The schedule of the learning rates has this many positions, and follows the clock.
-POSITIONS = 10_000
+UTILITY_SAMPLES = 2000
 
 
 def repeat_for(seconds: float, step: Callable[[int, float], object]) -> int:
@@ -50,22 +51,26 @@ def repeat_for(seconds: float, step: Callable[[int, float], object]) -> int:
     return number
 
 
-def train_degan(recipe: str, common: list[str], train: Source, seconds: float, count: int) -> tuple[int, torch.Tensor]:
-    name, *more = recipe.split("+")
-    settings = config.load(name, [*common, f"run.steps={POSITIONS}", *more])
-    learner = build.on_cpu(settings, train)
-    shard = Shard(train, np.arange(len(train)), settings.seed, 0, settings.data.batch_size)
-    learner.adapt_to(shard)
-    runner = AloneRunner(program_of(settings), 0, learner)
-    runner.begin([], {}, None)
+def train_degan(
+    settings: Experiment, train: Source, test: Source, machines: Machines, seconds: float, points: int
+) -> Iterator[tuple[dict[str, float], torch.Tensor]]:
+    """Yield the state of a run and its samples at evenly spaced times; the last has the utility."""
+    team = Team(settings, train, machines)
+    learner = team.learners[0]
+    labels = torch.as_tensor(np.random.default_rng(settings.seed).choice(train.labels, UTILITY_SAMPLES))
+    latents = torch.randn(UTILITY_SAMPLES, learner.latent)
+    for point in range(1, points + 1):
+        team.train(seconds, point / points)
+        state = {"at_minutes": seconds / 60 * point / points, "steps": int(team.steps[0])}
+        samples = learner.sample(latents, labels if settings.conditional else None)
+        if point == points and settings.conditional:
+            state["utility"] = utility_of(samples, labels, test)
+        yield state, samples
 
-    def step(number: int, elapsed: float) -> None:
-        learner.scale_rates(schedule.share(settings.optimiser, 1 + int(POSITIONS * elapsed), POSITIONS))
-        runner.step(number, shard.next_batch, False)
 
-    steps = repeat_for(seconds, step)
-    labels = torch.as_tensor(np.random.default_rng(settings.seed).choice(train.labels, count))
-    return steps, learner.sample(torch.randn(count, learner.latent), labels if settings.conditional else None)
+def utility_of(samples: torch.Tensor, labels: utility.Labels, test: Source) -> float:
+    network = utility.train(samples, labels, len(test.classes))
+    return round(float((utility.predict(network, test.take(np.arange(len(test)))) == test.labels).mean()), 3)
 
 
 def train_fastgan(train: Source, seed: int, seconds: float, count: int) -> tuple[int, torch.Tensor]:
@@ -108,7 +113,10 @@ def main() -> None:
     parser.add_argument("--data", type=Path, required=True)
     parser.add_argument("--pixels", type=int, default=32)
     parser.add_argument("--samples", type=int, default=SAMPLES, help="that are measured")
-    parser.add_argument("--minutes", type=float, default=2)
+    parser.add_argument("--minutes", type=float, default=4)
+    parser.add_argument("--points", type=int, default=1, help="measurements in each run")
+    parser.add_argument("--machines", choices=MACHINES, default="one")
+    parser.add_argument("--channels", type=int, default=3)
     parser.add_argument("--seeds", type=int, nargs="+", default=[4, 5, 6])
     parser.add_argument("--out", type=Path, default=Path("runs/variety"))
     words = parser.parse_args()
@@ -116,27 +124,38 @@ def main() -> None:
     reuse_large_blocks()
     words.out.mkdir(parents=True, exist_ok=True)
 
+    machines, seconds = MACHINES[words.machines], 60 * words.minutes
     common = [
         f"data.root={words.data}",
+        f"data.channels={words.channels}",
         f"model.image_size={words.pixels}",
-        "mode.name=local",
+        f"peers={len(machines.speeds)}",
         "data.split={kind: iid}",
     ]
-    train = load(config.load("photos", common).data, words.pixels, "train")
+    train, test = (load(config.load("photos", common).data, words.pixels, part) for part in ("train", "test"))
     likeness = Likeness(Dinov2(torch.device("cpu"), FAST_INPUT_SIDE), train, None, count=words.samples)
 
     for seed, recipe in itertools.product(words.seeds, words.recipes):
         torch.manual_seed(seed)
-        if recipe == "fastgan":
-            steps, samples = train_fastgan(train, seed, 60 * words.minutes, words.samples)
+        name, *more = recipe.split("+")
+        if name == "fastgan":
+            steps, samples = train_fastgan(train, seed, seconds, words.samples)
+            results = [({"steps": steps}, samples)]
+        elif name == "real":
+            chosen = torch.randperm(len(train))[:UTILITY_SAMPLES].numpy()
+            results = [({"utility": utility_of(train.take(chosen), train.labels[chosen], test)}, train.take(chosen))]
         else:
-            steps, samples = train_degan(recipe, [*common, f"seed={seed}"], train, 60 * words.minutes, words.samples)
-        line = {"data": words.data.name, "recipe": recipe, "minutes": words.minutes, "seed": seed}
-        stem = "-".join(map(str, line.values()))
-        save_png(words.out / f"{stem}.png", grid(samples[:64], 8))
-        np.save(words.out / f"{stem}.npy", samples.numpy())
-        metrics = {name: round(value, 3) for name, value in likeness.measure([samples]).items()}
-        print(json.dumps(line | {"steps": steps} | metrics), flush=True)
+            settings = config.load(name, [*common, f"seed={seed}", *more])
+            results = train_degan(settings, train, test, machines, seconds, words.points)
+
+        line = {"data": words.data.name, "pixels": words.pixels, "recipe": recipe, "machines": words.machines}
+        line |= {"minutes": words.minutes, "seed": seed}
+        stem = "-".join(map(str, line.values()))[-200:]
+        for state, samples in results:
+            save_png(words.out / f"{stem}.png", grid(samples[:64], 8))
+            np.save(words.out / f"{stem}.npy", samples[: words.samples].numpy())
+            metrics = {name: round(value, 3) for name, value in likeness.measure([samples[: words.samples]]).items()}
+            print(json.dumps(line | state | metrics), flush=True)
 
 
 if __name__ == "__main__":

@@ -94,14 +94,15 @@ class ClassLatents(nn.Module):
     # Under Adam, scaling the weights scales their learning rate. Few sites update the rows of each class.
     GAIN = 30.0
 
-    def __init__(self, latent: int, classes: int) -> None:
+    def __init__(self, latent: int, classes: int, gain: float = GAIN) -> None:
         super().__init__()
+        self.gain = gain
         self.weight = nn.Parameter(torch.zeros(classes, latent * latent))
 
     def forward(self, latents: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
         latent = latents.shape[1]
         maps = F.embedding(labels, self.weight).unflatten(1, (latent, latent))
-        mapped: torch.Tensor = latents + self.GAIN / math.sqrt(latent) * (maps @ latents[:, :, None])[:, :, 0]
+        mapped: torch.Tensor = latents + self.gain / math.sqrt(latent) * (maps @ latents[:, :, None])[:, :, 0]
         return mapped
 
 

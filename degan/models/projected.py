@@ -37,6 +37,13 @@ PATCHES = 4
 PIXEL_SIDE = 32
 PIXEL_WIDTHS = (24, 48, 64)
 PIXEL_SHIFT = 2
+# The fine head: its channels, the side of the grid on which each class has embeddings, and their scale.
+FINE_WIDTHS = (16, 32, 32)
+FINE_GRID = 8
+FINE_GAIN = 0.25
+# With self-modulation: the scales, and so the learning rates, of its weights and of `ClassLatents`.
+MODULATION_GAIN = 0.5
+MODULATED_LATENT_GAIN = 4.0
 # Scales each class's initial feature maps and its pixel-head embedding, and thus their learning rate.
 ROW_GAIN = 3.0
 # The standard deviation of the initial gains of the noise. From zero they would grow too slowly for a short run.
@@ -49,13 +56,14 @@ class Norm(nn.Module):
     The class is not added to the latents, because there it would dominate them, and each class would collapse to one
     image.
 
-    Args:
-        class_gain: a factor on the gains and biases of the classes, and so under Adam on their learning rate.
+    With self-modulation (Chen et al., ICLR 2019; here linear) the latent adds its own gain and bias. Without it the
+    samples of a class share one tint, which a classifier then learns in place of the class.
     """
 
-    def __init__(self, width: int, class_gain: float) -> None:
+    def __init__(self, width: int, settings: Projected) -> None:
         super().__init__()
-        self.class_gain = class_gain
+        self.class_gain = settings.class_gain
+        self.of_latents = nn.Parameter(torch.zeros(settings.latent, 2 * width)) if settings.self_modulation else None
         self.batch = nn.BatchNorm2d(width)
         self.of_classes: nn.Parameter | None = None
 
@@ -63,10 +71,13 @@ class Norm(nn.Module):
         """Give each class a gain and a bias, initialised to the identity."""
         self.of_classes = nn.Parameter(torch.zeros(classes, 2 * self.batch.num_features))
 
-    def forward(self, maps: torch.Tensor, labels: torch.Tensor | None) -> torch.Tensor:
+    def forward(self, maps: torch.Tensor, latents: torch.Tensor, labels: torch.Tensor | None) -> torch.Tensor:
         maps = self.batch(maps)
+        terms = [] if self.of_latents is None else [MODULATION_GAIN * latents @ self.of_latents]
         if self.of_classes is not None and labels is not None:
-            gain, bias = (self.class_gain * F.embedding(labels, self.of_classes))[:, :, None, None].chunk(2, dim=1)
+            terms.append(self.class_gain * F.embedding(labels, self.of_classes))
+        if terms:
+            gain, bias = sum(terms[1:], terms[0])[:, :, None, None].chunk(2, dim=1)
             maps = maps * (1 + gain) + bias
         return F.leaky_relu(maps, 0.2, inplace=True)
 
@@ -93,6 +104,7 @@ class Generator(nn.Module):
         super().__init__()
         self.latent = settings.latent
         self.classes = 0
+        self._latent_gain = MODULATED_LATENT_GAIN if settings.self_modulation else ClassLatents.GAIN
         factors = WIDTHS[: settings.image_size.bit_length() - 2]
         widths = [max(settings.min_width, int(settings.width * factor)) for factor in factors]
         self.dense = nn.Linear(settings.latent, 16 * widths[0], bias=False)
@@ -100,7 +112,7 @@ class Generator(nn.Module):
             nn.Conv2d(before, after, 3, padding=1, bias=False)
             for before, after in zip(widths, widths[1:], strict=False)
         )
-        self.norms = nn.ModuleList(Norm(width, settings.class_gain) for width in widths)
+        self.norms = nn.ModuleList(Norm(width, settings) for width in widths)
         self.gates = nn.ModuleList(
             nn.Sequential(
                 nn.AvgPool2d(2**level), nn.Flatten(), nn.Linear(16 * coarse, fine), nn.SiLU(), nn.Linear(fine, fine)
@@ -112,7 +124,7 @@ class Generator(nn.Module):
         self.noises = nn.ModuleList(Noise(settings.latent, width, 8 << index) for index, width in enumerate(noisy))
         deep = widths[1:] if settings.depth == 2 else []
         self.second_convolutions = nn.ModuleList(nn.Conv2d(width, width, 3, padding=1, bias=False) for width in deep)
-        self.second_norms = nn.ModuleList(Norm(width, settings.class_gain) for width in deep)
+        self.second_norms = nn.ModuleList(Norm(width, settings) for width in deep)
         self.class_latents: ClassLatents | None = None
         self.class_maps: nn.Parameter | None = None
 
@@ -130,24 +142,26 @@ class Generator(nn.Module):
         one image. The gates are removed, because they recolour a whole image by its content.
         """
         self.gates = nn.ModuleList()
-        self.class_latents = ClassLatents(self.latent, self.classes)
+        self.class_latents = ClassLatents(self.latent, self.classes, self._latent_gain)
         self.class_maps = nn.Parameter(torch.zeros(self.classes, self.dense.out_features))
 
     def forward(self, latents: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
         if self.classes and labels is None:
             labels = cyclic_labels(len(latents), self.classes, latents.device)
         if self.class_latents is None or self.class_maps is None or labels is None:
-            first = self.dense(latents)
+            mapped = latents
+            first = self.dense(mapped)
         else:
-            first = self.dense(self.class_latents(latents, labels)) + ROW_GAIN * F.embedding(labels, self.class_maps)
+            mapped = self.class_latents(latents, labels)
+            first = self.dense(mapped) + ROW_GAIN * F.embedding(labels, self.class_maps)
         # Convolutions on a CPU are faster in channels-last format.
-        levels = [self.norms[0](first.unflatten(1, (4, 4, -1)).permute(0, 3, 1, 2), labels)]
+        levels = [self.norms[0](first.unflatten(1, (4, 4, -1)).permute(0, 3, 1, 2), mapped, labels)]
         for level, convolution in enumerate(self.convolutions, start=1):
-            maps = self.norms[level](self._enlarged(convolution, levels[-1]), labels)
+            maps = self.norms[level](self._enlarged(convolution, levels[-1]), mapped, labels)
             if self.noises:
                 maps = self.noises[level - 1](maps, latents)
             if self.second_convolutions:
-                maps = self.second_norms[level - 1](self.second_convolutions[level - 1](maps), labels)
+                maps = self.second_norms[level - 1](self.second_convolutions[level - 1](maps), mapped, labels)
             source = level - GATE_DISTANCE
             if 0 <= source < len(self.gates):
                 maps = maps * (2 * self.gates[source](levels[source]).sigmoid())[:, :, None, None]
@@ -222,6 +236,37 @@ class PixelHead(nn.Module):
         return logits + ROW_GAIN * (F.embedding(labels, self.directions) * features).sum(dim=1, keepdim=True)
 
 
+class FineHead(nn.Module):
+    """Images to the logits of their patches of 12 pixels, (batch, patches), judged by the finest detail.
+
+    The ResNet's stem has a stride of 4 and hardly sees that detail, so without this head longer training gains little.
+    Each class has an embedding for every region of the image, so the head also judges its colour and layout.
+    """
+
+    def __init__(self, channels: int) -> None:
+        super().__init__()
+        first, second, third = FINE_WIDTHS
+        self.layers = nn.ModuleList(
+            [nn.Conv2d(channels, first, 3, 1, 1), nn.Conv2d(first, second, 4, 2, 1), nn.Conv2d(second, third, 4, 2, 1)]
+        )
+        self.last = nn.Conv2d(third, 1, 1)
+        self.directions: nn.Parameter | None = None
+
+    def forward(self, images: torch.Tensor, labels: torch.Tensor | None) -> torch.Tensor:
+        detail = images - F.avg_pool2d(images, 3, 1, 1, count_include_pad=False)
+        # The asinh amplifies faint noise more than edges.
+        maps = (2 * (4 * detail).asinh() + 0.5 * amplify_chroma(images)).contiguous(memory_format=torch.channels_last)
+        for layer in self.layers:
+            maps = F.leaky_relu(layer(maps), 0.2, inplace=True)
+        logits = torch.flatten(self.last(maps), 1)
+        if self.directions is None:
+            return logits
+        if labels is None:
+            labels = cyclic_labels(len(maps), len(self.directions), maps.device)
+        regions = F.avg_pool2d(maps, maps.shape[2] // FINE_GRID).flatten(1)
+        return logits + FINE_GAIN * (F.embedding(labels, self.directions) * regions).sum(dim=1, keepdim=True)
+
+
 def _random_shift_and_flip(images: torch.Tensor) -> torch.Tensor:
     """Apply one random shift and flip to the batch, from torch's global generator; this slows overfitting."""
     top, left = torch.randint(2 * PIXEL_SHIFT + 1, (2,)).tolist()
@@ -240,8 +285,14 @@ class Discriminator(nn.Module):
         self.heads = nn.ModuleList(Head(side, settings.head_width) for side in self.projection.sides)
         self.pixel = PixelHead(channels) if settings.pixel_head else None
         self._pixel_weight = settings.pixel_head
-        pixels = math.prod(self._pixel_shape) if settings.pixel_head else 0
-        self._feature_count = pixels + sum(MAPS * side**2 for side in self.projection.sides)
+        self.fine = FineHead(channels) if settings.fine_head else None
+        self._image_shape = (channels, settings.image_size, settings.image_size)
+        # The values of `features` for the projected heads, the pixel head and the fine head.
+        self._feature_counts = [
+            sum(MAPS * side**2 for side in self.projection.sides),
+            math.prod(self._pixel_shape) if settings.pixel_head else 0,
+            math.prod(self._image_shape) if settings.fine_head else 0,
+        ]
 
     def make_conditional(self, classes: int) -> None:
         """Make the heads conditional; the class has no effect at initialisation."""
@@ -250,6 +301,8 @@ class Discriminator(nn.Module):
                 head.directions = nn.Parameter(torch.zeros(classes, self._width))
         if self.pixel is not None:
             self.pixel.directions = nn.Parameter(torch.zeros(classes, self.pixel.features))
+        if self.fine is not None:
+            self.fine.directions = nn.Parameter(torch.zeros(classes, FINE_WIDTHS[-1] * FINE_GRID**2))
 
     def features(self, images: torch.Tensor, are_cached: bool = False) -> torch.Tensor:
         """Return the heads' inputs (batch, values). They depend on no trained weight, so one pass per step suffices.
@@ -257,27 +310,32 @@ class Discriminator(nn.Module):
         Args:
             are_cached: whether to cache the features, for real images that recur.
         """
-        frozen = self.projection.cached_features(images) if are_cached else self.projection(images)
-        if self.pixel is None:
-            return frozen
-        small = images if images.shape[1:] == self._pixel_shape else F.adaptive_avg_pool2d(images, PIXEL_SIDE)
-        return torch.cat([frozen, small.flatten(1)], dim=1)
+        parts = [self.projection.cached_features(images) if are_cached else self.projection(images)]
+        if self.pixel is not None:
+            parts.append(images if images.shape[1:] == self._pixel_shape else F.adaptive_avg_pool2d(images, PIXEL_SIDE))
+        if self.fine is not None:
+            parts.append(images)
+        return torch.cat([part.flatten(1) for part in parts], dim=1)
 
     def forward(self, samples: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
-        are_features = samples.dim() == 2 and samples.shape[1] == self._feature_count
+        are_features = samples.dim() == 2 and samples.shape[1] == sum(self._feature_counts)
         features = samples if are_features else self.features(samples)
-        if self.pixel is None:
-            return self._patch_logits(features, labels)
-        pixels = math.prod(self._pixel_shape)
-        frozen, images = features.split([features.shape[1] - pixels, pixels], dim=1)
-        logits = self._patch_logits(frozen, labels)
-        # A loss is the mean over the columns, so their number is the pixel head's weight.
-        pixel_logits = self.pixel(images.unflatten(1, self._pixel_shape), labels)
-        return torch.cat([logits, pixel_logits.expand(-1, self._pixel_weight * logits.shape[1])], dim=1)
+        frozen, small, images = features.split(self._feature_counts, dim=1)
 
-    def _patch_logits(self, frozen: torch.Tensor, labels: torch.Tensor | None) -> torch.Tensor:
         scales = self.projection.maps(frozen)
-        return torch.cat([head(maps, labels) for head, maps in zip(self.heads, scales, strict=True)], dim=1)
+        weighted = [(1, torch.cat([head(maps, labels) for head, maps in zip(self.heads, scales, strict=True)], dim=1))]
+        if self.pixel is not None:
+            weighted.append((self._pixel_weight, self.pixel(small.unflatten(1, self._pixel_shape), labels)))
+        if self.fine is not None:
+            weighted.append((1, self.fine(images.unflatten(1, self._image_shape), labels)))
+        return _as_columns(weighted)
+
+
+def _as_columns(weighted: list[tuple[int, torch.Tensor]]) -> torch.Tensor:
+    """Repeat and join the logits of several heads, so that each has its weight in a mean over all columns."""
+    columns = math.lcm(*(logits.shape[1] for _, logits in weighted))
+    repeated = [logits[:, :, None].expand(-1, -1, weight * columns // logits.shape[1]) for weight, logits in weighted]
+    return torch.cat([logits.flatten(1) for logits in repeated], dim=1)
 
 
 class ProjectedDiscriminator(Discriminator):

@@ -43,9 +43,16 @@ WRITTEN: dict[Kind, Blocks] = {
         "optimiser": {"generator_lr": 0.001, "discriminator_lr": 0.001, "ema_decay": 0.99},
     },
     "photos": {
-        "model": {"name": "projected", "image_size": 32, "noise": True, "depth": 2},
+        "model": {
+            "name": "projected",
+            "image_size": 32,
+            "noise": True,
+            "depth": 2,
+            "fine_head": True,
+            "self_modulation": True,
+        },
         "loss": "hinge",
-        "optimiser": {"generator_lr": 0.003, "discriminator_lr": 0.002, "ema_decay": 0.99},
+        "optimiser": {"generator_lr": 0.0016, "discriminator_lr": 0.0011, "ema_decay": 0.99},
     },
 }
 WRITTEN_WITH_CLASSES: dict[Kind, Values] = {
@@ -84,10 +91,14 @@ IN_ANY_RUN: dict[Kind, list[Values]] = {
 }
 WITH_CLASSES: dict[Kind, list[Values]] = {
     "drawings": [RECONSTRUCTION, {"class_statistics": True}],
-    "photos": [{"model.class_gain": 10}, {"keep_local": ["discriminator"]}],
+    "photos": [{"model.class_gain": 10}],
 }
+LOCAL_DISCRIMINATOR: Values = {"keep_local": ["discriminator"]}
 # For photos at sites whose classes may differ. On random shards they only cost time.
 UNEQUAL_SITES: list[Values] = [{"class_statistics": True}, {"model.pixel_head": 2}]
+# With `model.fine_head` each head has half of the adversarial loss, so the reconstruction is halved too.
+FINE_RECONSTRUCTION: Values = {"regularisation.reconstruction": 7}
+FINE_RATES: dict[int, Values] = {1: {}, 32: {"optimiser.lr_scale": 1.5}}
 # The heads of a projected discriminator for large images, which see most of an image only from a later stage.
 SCALES = {128: 4, 256: 5}
 # A class is trained only in rounds in which one of its sites takes part. Longer rounds need more batches.
@@ -106,9 +117,14 @@ def written(kind: Kind, has_classes: bool, has_gpu: bool = False, has_few_images
     return copy.deepcopy(with_values(blocks, values))
 
 
-def for_workers(kind: Kind, workers: int, batch: int) -> Values:
+def has_fine_head(settings: Experiment) -> bool:
+    """Whether the run has the present recipe for photos. Files without the head keep the values of their release."""
+    return settings.recipe == "photos" and isinstance(settings.model, Projected) and settings.model.fine_head
+
+
+def for_workers(kind: Kind, workers: int, batch: int, is_fine: bool = False) -> Values:
     """The rates and the exchange for partial exchange with this batch at each worker; empty if it is too small."""
-    rates = [rates for total, rates in RATES[kind].items() if total <= workers * batch]
+    rates = [rates for total, rates in (FINE_RATES if is_fine else RATES[kind]).items() if total <= workers * batch]
     return rates[-1] | (FULL_EXCHANGE if workers > 1 else {}) | ALTERNATING if rates else {}
 
 
@@ -125,17 +141,24 @@ def _choices(kind: Kind, settings: Experiment) -> list[list[Values]]:
     if isinstance(settings.model, AnyOwn):
         return [[ALWAYS]]
 
-    choices = []
-    # The photo recipe for classes keeps its discriminators local, and was measured with the default exchange.
-    if type(mode) is PartialExchange and not (kind == "photos" and settings.conditional):
+    is_fine = has_fine_head(settings)
+    is_random = isinstance(settings.data.split, Iid)
+    # With classes, workers share the discriminator of photos only where that was measured to pay.
+    is_shared = is_fine and is_random and type(mode) is PartialExchange and mode.local_time_s is None
+    is_local = kind == "photos" and settings.conditional and not is_shared
+
+    choices = [[FINE_RECONSTRUCTION]] if is_fine else []
+    if type(mode) is PartialExchange and not is_local:
         # Workers that do not average their gradients in each step have the rates of one worker.
-        choices.append([for_workers(kind, settings.workers, batch), for_workers(kind, 1, batch)])
+        choices.append([for_workers(kind, workers, batch, is_fine) for workers in (settings.workers, 1)])
     choices += [[values] for values in IN_ANY_RUN[kind]]
     if isinstance(model := settings.model, Projected) and model.image_size in SCALES:
         choices.append([{"model.scales": SCALES[model.image_size], "model.min_width": model.width}])
     if settings.conditional:
         choices += [[values] for values in WITH_CLASSES[kind]]
-        if kind == "photos" and settings.workers > 1 and not isinstance(settings.data.split, Iid):
+        if is_local:
+            choices.append([LOCAL_DISCRIMINATOR])
+        if kind == "photos" and settings.workers > 1 and not is_random:
             choices += [[values] for values in UNEQUAL_SITES]
         if isinstance(mode, MultiDiscriminator):
             choices.append([{"mode.own_classes": True, "mode.batches": settings.workers}])
@@ -147,7 +170,7 @@ def _choices(kind: Kind, settings: Experiment) -> list[list[Values]]:
 def _all_keys() -> list[str]:
     """Every setting that a recipe may fit, in any mode."""
     tables = [table for kind in WRITTEN for table in (*RATES[kind].values(), *IN_ANY_RUN[kind], *WITH_CLASSES[kind])]
-    tables += [ALWAYS, FULL_EXCHANGE, ALTERNATING, ROUNDS_WITH_CLASSES, *UNEQUAL_SITES]
+    tables += [ALWAYS, FULL_EXCHANGE, ALTERNATING, ROUNDS_WITH_CLASSES, LOCAL_DISCRIMINATOR, *UNEQUAL_SITES]
     return sorted({"mode.own_classes", "mode.batches", "model.scales", "model.min_width"}.union(*tables))
 
 

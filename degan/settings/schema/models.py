@@ -83,10 +83,14 @@ class Projected(Settings, frozen=True, tag_field="name", tag="projected"):
     pixel_head: Added[Annotated[int, msgspec.Meta(ge=0, le=100)]] = 0
     """Weight of an extra head on the pixels, which sees colour and class. The other heads together have weight 1. 0
     disables it."""
+    fine_head: Added[bool] = False
+    """An extra head judges the finest detail, and the colour and layout of each class. It has weight 1."""
     class_gain: Added[Rate] = 1.0
     """The generator's gains and biases of each class learn this many times faster."""
     noise: Added[bool] = False
     """The generator adds noise to its feature maps, which varies the fine detail. The latent determines the noise."""
+    self_modulation: Added[bool] = False
+    """The latent scales and shifts the generator's feature maps, so that colours vary as in the real images."""
     min_width: Added[Width] = 8
     """The generator has at least this many feature maps at each resolution."""
     depth: Added[Literal[1, 2]] = 1

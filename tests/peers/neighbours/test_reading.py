@@ -33,7 +33,10 @@ class Reading:
         self.states.seek(1, (1,))
         self.posted: dict[int, PostedRound] = {}
         bus = {"look": lambda sought, timeout_s: self.posted, "leases": lambda server, peers: {}, **bus}
-        door, lease = SimpleNamespace(servers=((1,),), vacant=(), **bus), SimpleNamespace(heard=[1, 1], merge_heartbeats=list)
+        door, lease = (
+            SimpleNamespace(servers=((1,),), vacant=(), **bus),
+            SimpleNamespace(heard=[1, 1], merge_heartbeats=list),
+        )
         decoder = Decoder(layout(), BufferPool())
         more = door, 0, decoder, self.states, 0.0, {1: "a"}, self.lines.append
         self.reader = NeighbourReader(self.states, lease, Reachability(0, 10.0), [1], *more)
