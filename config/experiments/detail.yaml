@@ -8,4 +8,5 @@ model: {name: projected, noise: true, depth: 2, fine_head: true, self_modulation
 conditional: true
 loss: hinge
 optimiser: {generator_lr: 1.6e-3, discriminator_lr: 1.1e-3, ema_decay: 0.99}
+mode: {name: partial_exchange}
 run: {steps: 1500, snapshot_every: 250, evaluate_every: 1500, metrics: [utility, dinov2]}

@@ -174,7 +174,8 @@ def costs_of(settings: Experiment, source: Source, machine: Machine) -> Costs:
         features_s = machine.median_time_s(lambda: network.features(batch.samples)) / size
         evaluation_s += samples * features_s
         reals = LIKENESS_SAMPLES + dinov2_metrics.MAX_REFERENCE_IMAGES + dinov2_metrics.MAX_HELD_OUT_IMAGES
-        shared_s = features_s * min(len(source), reals)
+        noisy = min(len(source) // 3, LIKENESS_SAMPLES)
+        shared_s = features_s * (min(len(source), reals) + noisy)
     if settings.classifier is None and run.evaluate_every:
         metric_network = feature_classifier.Classifier(source.sample_shape, len(source.classes))
         cpu_samples = batch.samples.cpu()

@@ -37,7 +37,7 @@ UNUSED = (
     "torchvision",
 )
 # A few above the count. Import a new module where it is selected; raise this only if every worker needs it.
-MAX_MODULES = 395
+MAX_MODULES = 397
 
 
 def test_a_plain_worker_imports_no_feature_no_other_runner_and_no_reports(redis_url, tmp_path):

@@ -78,6 +78,29 @@ def test_the_short_cuts_of_the_recipe_compute_the_plain_step():
     assert logits.shape == (4, 36) and (logits[:, 12:] == discriminator.pixel(real, labels)).all()
 
 
+@pytest.mark.parametrize(("size", "channels", "pixel_head"), [(32, 3, 0), (64, 1, 2)])
+def test_the_fine_head_weighs_as_much_as_the_projected_heads_together(size, channels, pixel_head):
+    model = {"image_size": size, "fine_head": True, "pixel_head": pixel_head}
+    pair = pair_of(experiment(model, conditional=True), channels)
+    network, (images, labels) = pair.modules["discriminator"].eval(), batch_of(pair)
+    torch.nn.init.normal_(network.fine.directions[1])
+    changed = network.fine(images, labels) != network.fine(images, 0 * labels)
+    assert torch.equal(changed.any(dim=1), labels == 1)
+
+    maps = network.projection.maps(network.projection(images))
+    heads = [torch.cat([head(one, labels) for head, one in zip(network.heads, maps, strict=True)], dim=1)]
+    heads += [network.fine(images, labels)]
+    heads += [network.pixel(F.adaptive_avg_pool2d(images, 32), labels) for _ in range(pixel_head)]
+    expected = sum(F.softplus(logits).mean() for logits in heads) / len(heads)
+    torch.testing.assert_close(F.softplus(network(images, labels)).mean(), expected)
+
+
+def test_self_modulation_starts_as_the_identity():
+    plain, modulated = (pair_of(experiment({"self_modulation": on})).modules["generator"] for on in (False, True))
+    latents = torch.randn(3, 4)
+    torch.testing.assert_close(plain(latents), modulated(latents))
+
+
 def test_the_class_gain_is_a_factor_on_the_rows_of_the_classes():
     plain, gained = (
         pair_of(experiment({"class_gain": gain}, conditional=True)).modules["generator"] for gain in (1, 8)
@@ -134,7 +157,7 @@ def test_each_size_and_penalty_trains_both_networks(size, channels, more):
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [32, 256])
 def test_every_weight_of_the_large_networks_trains(size):
-    model = {"image_size": size, "noise": True, "min_width": 9, "depth": 2, "scales": 5}
+    model = {"image_size": size, "noise": True, "min_width": 9, "depth": 2, "scales": 5, "self_modulation": True}
     pair = pair_of(experiment(model, conditional=True))
     pair.gradients((0, pair.size), batch_of(pair))
     generator = pair.modules["generator"]

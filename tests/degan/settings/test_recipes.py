@@ -93,13 +93,42 @@ def test_overrides_that_the_file_takes_without_its_recipe_are_taken_and_win(tmp_
         assert settings.optimiser.lr_scale == 1 or "mode.name" not in values
 
 
-def test_the_photo_recipe_is_the_measured_experiment_and_follows_the_size_and_the_split(tmp_path):
-    file = write(tmp_path, "photos", has_classes=True)
-    fitted, measured = degan.settings.load(file), degan.settings.load(degan.settings.find_experiment("images"))
+def assert_trains_like(settings, bundled):
+    expected = degan.settings.load(degan.settings.find_experiment(bundled))
     for name in ("model", "regularisation", "optimiser", "mode", "loss", "class_statistics", "keep_local"):
-        assert getattr(fitted, name) == getattr(measured, name)
+        assert getattr(settings, name) == getattr(expected, name)
 
-    large = degan.settings.load(file, ["model.image_size=256", "model.width=32", "data.split={kind: own}"]).model
+
+def test_a_photo_file_of_0_4_0_keeps_its_fitted_values(tmp_path):
+    old = ["model.fine_head=false", "model.self_modulation=false"]
+    old += ["optimiser.generator_lr=0.003", "optimiser.discriminator_lr=0.002"]
+    assert_trains_like(degan.settings.load(write(tmp_path, "photos", has_classes=True), old), "images")
+
+
+@pytest.mark.parametrize(
+    ("override", "rate", "exchange", "is_local"),
+    [
+        ("peers=1", 1, "parameters", False),
+        ("peers=4", 1.5, "gradients", False),
+        ("data.split={kind: own}", 1, "parameters", True),
+        ("peers={relay: 'rediss://a:1', seats: 4}", 1, "parameters", True),
+    ],
+)
+def test_random_shards_of_photos_average_their_gradients_and_sites_keep_their_discriminators(
+    tmp_path, override, rate, exchange, is_local
+):
+    settings = degan.settings.load(write(tmp_path, "photos", has_classes=True), [override])
+    assert rule(settings) == (rate, exchange, "alternating") and bool(settings.keep_local) == is_local
+    assert settings.regularisation.reconstruction == 7
+
+
+def test_the_photo_recipe_is_the_measured_experiment_and_follows_the_size_and_the_split(tmp_path):
+    file = write(tmp_path, "photos", has_classes=True, peers=1)
+    assert_trains_like(degan.settings.load(file), "detail")
+
+    large = degan.settings.load(
+        file, ["peers=2", "model.image_size=256", "model.width=32", "data.split={kind: own}"]
+    ).model
     assert (large.scales, large.min_width, large.pixel_head) == (5, 32, 2)
 
 

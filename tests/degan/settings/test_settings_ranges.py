@@ -168,6 +168,8 @@ TABLE = {
     "model[projected].pixel_head": whole(0, 0, 100),
     "regularisation.warm_start": whole(0, 0),
     "model[projected].noise": switch(False),
+    "model[projected].fine_head": switch(False),
+    "model[projected].self_modulation": switch(False),
     "model[projected].min_width": whole(8, 1, 16384),
     "model[projected].depth": Row(1, (1, 2), (0, 3, "two", None)),
     "model[projected].scales": Row(3, (3, 4, 5), (2, 6, "four", None)),

@@ -27,9 +27,10 @@ BATCH, CLASSES, WORKER = 2, 2, 1
 MLP = {"name": "mlp", "hidden": 8, "image_size": 8}
 DCGAN = {"name": "dcgan", "width": 2}
 PROJECTED = {"name": "projected", "features": RANDOM, "width": 1, "min_width": 2, "head_width": 2}
+DETAIL = PROJECTED | {"fine_head": True, "self_modulation": True}
 SGD = {"algorithm": "sgd", "generator_lr": 0.3, "discriminator_lr": 0.1}
 OPTIONS = {
-    "model": [MLP, DCGAN, PROJECTED, PROJECTED | {"pixel_head": 1}],
+    "model": [MLP, DCGAN, PROJECTED, PROJECTED | {"pixel_head": 1}, DETAIL],
     "loss": ["non_saturating", "least_squares", "hinge", "wasserstein_gp"],
     "conditional": [False, True],
     "augment": [(), ("color", "translation", "cutout")],

@@ -311,6 +311,7 @@ ELSEWHERE |= {f"model[projected].{name}" for name in ("latent", "width", "head_w
 ELSEWHERE |= {
     f"model[projected].{name}" for name in ("pixel_head", "class_gain", "noise", "min_width", "depth", "scales")
 }
+ELSEWHERE |= {"model[projected].fine_head", "model[projected].self_modulation"}
 # In tests/degan/modes/test_unequal_classes.py.
 ELSEWHERE |= {"regularisation.reconstruction", "regularisation.warm_start"}
 # In tests/degan/training/test_optimisers.py and test_task.py.
