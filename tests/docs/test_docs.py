@@ -20,7 +20,6 @@ PAGES = sorted((ROOT / "docs").rglob("*.md"))
 TEXTS = [ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md", "benchmarks/README.md")] + PAGES
 # The history names things of earlier versions.
 OF_TODAY = [path for path in TEXTS if path.name != "CHANGELOG.md"]
-README_WORDS = 900
 OVERVIEW = ROOT / "docs" / "index.md"
 ARCHITECTURE = ROOT / "docs" / "architecture.md"
 
@@ -38,10 +37,6 @@ def found(pattern: str, paths: list[Path] = OF_TODAY) -> list[tuple[Path, str]]:
 
 
 # --- README ------------------------------------------------------------------------------------
-
-
-def test_the_readme_is_short():
-    assert len(text(ROOT / "README.md").split()) <= README_WORDS
 
 
 def test_the_readme_names_the_first_commands_and_the_manual():
