@@ -91,6 +91,7 @@ nav:
       - Settings: settings.md
       - Versions and installation: versions.md
       - Data reference: data-reference.md
+      - Script reference: script-reference.md
       - Run folder: run-folder.md
       - Outgoing messages: outgoing.md
       - Wire protocol: wire.md
