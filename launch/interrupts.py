@@ -10,8 +10,6 @@ from collections.abc import Callable, Iterable, Iterator
 
 
 class Interrupted(BaseException):
-    """The user has interrupted the launcher."""
-
     def __init__(self, number: int) -> None:
         super().__init__(f"interrupted by {signal.Signals(number).name}")
         self.exit_code = 128 + number

@@ -18,7 +18,6 @@ TORCH = ("torch", "torchvision")
 
 
 def version() -> str:
-    """The version of this degan."""
     return importlib.metadata.version("degan")
 
 

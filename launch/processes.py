@@ -241,7 +241,6 @@ def failure(action: str, code: int | None, lines: list[str], fix: str = "") -> U
 
     Args:
         action: what failed, for the beginning of the error.
-        code: the child's exit code.
         lines: the lines of its standard error.
         fix: what the user can do if the child gives no advice.
     """

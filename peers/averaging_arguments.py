@@ -115,7 +115,6 @@ def find_place(
 
 
 def to_float32(values: Any) -> np.ndarray:
-    """Return a float32 copy of the initial values."""
     try:
         array = np.array(values, np.float32)
     except (TypeError, ValueError, RuntimeError) as error:

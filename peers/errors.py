@@ -63,7 +63,6 @@ class DuplicateError(SetupError):
     """The worker number is in use.
 
     Args:
-        worker: the number.
         host, pid: the process that holds the number; the host is formatted by `peers.session.processes.this_host`.
     """
 

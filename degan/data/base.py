@@ -81,7 +81,6 @@ class Source(ABC):
 
     @property
     def is_image(self) -> bool:
-        """Whether the samples are images."""
         return len(self.sample_shape) == 3
 
     @abstractmethod

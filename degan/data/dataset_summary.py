@@ -122,7 +122,6 @@ class DatasetSummary(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.data}{where}: {counts}{classes}"
 
     def as_json(self) -> str:
-        """Serialise the summary as a JSON object."""
         optional = ("valid", "proposed", "most_lost", "in_folds")
         fields = {name: value for name, value in msgspec.structs.asdict(self).items() if value or name not in optional}
         del fields["contents"]

@@ -41,11 +41,9 @@ class Shard:
     sees a single sample.
 
     Args:
-        source: the data.
         indices: integers `(k,)`, the samples of `source` that this worker holds.
         seed: the experiment's seed, >= 0.
         worker: this worker's number, >= 0.
-        batch_size: samples in a batch.
 
     Attributes:
         reader: loads the batches for `next_batch`; None to read from the source directly.

@@ -92,7 +92,6 @@ def class_counts(labels: np.ndarray, parts: Sequence[np.ndarray], classes: int) 
     Args:
         labels: int64 `(n,)`, each below `classes`.
         parts: indices into `labels`, one array per worker.
-        classes: the number of classes.
     """
     return np.stack([np.bincount(labels[part], minlength=classes) for part in parts]).astype(np.int64)
 

@@ -142,7 +142,6 @@ class Evaluator:
 
     @lazy_property
     def classes(self) -> int:
-        """The number of classes in the dataset."""
         return len(self._test.classes)
 
     @device_memory.in_evaluation

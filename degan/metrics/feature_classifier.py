@@ -59,7 +59,6 @@ class Classifier(nn.Module):
 
     Args:
         sample_shape: `(C, H, W)` or `(values,)`; a side of more than 32 pixels is first averaged down to 32.
-        classes: number of classes.
     """
 
     def __init__(self, sample_shape: tuple[int, ...], classes: int) -> None:

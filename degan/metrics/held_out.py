@@ -20,7 +20,6 @@ def has_identical_shards(settings: Experiment) -> bool:
 
 
 def has_enough_test_samples(settings: Experiment, found: DatasetSummary) -> bool:
-    """Whether the data has enough test samples for any metric."""
     return sum(found.test) >= (2 if settings.classifier is None else 1)
 
 

@@ -30,10 +30,6 @@ class InceptionFeatures:
 
     Args:
         path: a state dict, saved by torch or as safetensors.
-        device: where the network runs.
-
-    Attributes:
-        sha256: the hash of the weights file.
 
     Raises:
         WeightsError: the file is missing, is unreadable, or has a different architecture.

@@ -31,7 +31,6 @@ class Features:
 
     @cached_property
     def gaussian(self) -> frechet.Gaussian:
-        """The Gaussian fitted to the values."""
         return frechet.fit(self.values)
 
 

@@ -81,8 +81,6 @@ class RowTree(NamedTuple):
 
 
 class ModuleCall(NamedTuple):
-    """One call of a module."""
-
     module: nn.Module
     inputs: RowTree
     outputs: RowTree

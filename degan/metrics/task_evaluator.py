@@ -94,7 +94,6 @@ class TaskEvaluator:
 
     @property
     def classes(self) -> int:
-        """The number of classes in the dataset."""
         return len(self.test.source.classes)
 
     @contextlib.contextmanager

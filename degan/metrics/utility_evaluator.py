@@ -60,8 +60,6 @@ class UtilityEvaluator:
 
     Args:
         digest: the digest of the dataset as it was read for training; "" if it is unknown.
-        valid: the validation set, if any.
-        device: the classifier's device.
     """
 
     def __init__(

@@ -59,7 +59,6 @@ class Cell:
         span: the width in columns.
         tip: the tooltip.
         after: a remark after the text.
-        css: its CSS classes.
     """
 
     text: str
@@ -82,7 +81,6 @@ class Table:
 
     Attributes:
         aside: a note below the table.
-        css: its CSS classes.
     """
 
     head: Row

@@ -150,13 +150,11 @@ def _check_name(source: ClassSource, name: str, others: Iterable[str]) -> None:
 
 
 def library_names() -> list[str]:
-    """The names of the built-in algorithms."""
     return sorted(file.stem for file in LIBRARY_DIR.glob(f"[!_]*{syntax_trees.SUFFIX}"))
 
 
 @functools.cache
 def library_settings(tag: str) -> type[ModeSettings]:
-    """The settings of a built-in algorithm."""
     file = LIBRARY_DIR / f"{tag}{syntax_trees.SUFFIX}"
     name = next(name for name in syntax_trees.names(file) if plain(name) == plain(tag))
     source = syntax_trees.find(file, name)

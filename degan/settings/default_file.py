@@ -31,7 +31,6 @@ def chosen_file(given: str | None, environment: Mapping[str, str]) -> str:
 
     Args:
         given: the file on the command line, or None.
-        environment: the process's environment.
 
     Raises:
         UsageError: none of the three exists, or the variable is empty.

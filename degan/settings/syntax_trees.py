@@ -34,7 +34,6 @@ class ClassSource(NamedTuple):
 
     @property
     def is_built_in(self) -> bool:
-        """Whether the class is built in."""
         return HOME / "degan" in self.file.parents
 
     def bases(self) -> Iterator[ClassSource | None]:

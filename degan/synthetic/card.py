@@ -54,7 +54,6 @@ class DatasetCard:
 
     Attributes:
         folders: the name of each class's folder.
-        suffix: the suffix of the image files.
         counts: by label, the number of images.
         is_filtered: whether near-copies were dropped.
         guarantee: the generator's privacy guarantee, possibly inherited from its training data.

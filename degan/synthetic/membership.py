@@ -35,7 +35,6 @@ class Membership:
         auroc: the chance that a training image is nearer to a sample than a held-out image; 0.5 is chance level.
         low, high: its 95% interval, by bootstrap over the patients.
         pairs: how many training patients were tested, and as many held-out ones.
-        samples: the number of generated samples.
     """
 
     auroc: float

@@ -126,5 +126,4 @@ def trace_call(read: Reader, saved: Saved) -> tuple[TracedCall, tuple[Input, ...
 
 
 def describe_input(name: str, tensor: torch.Tensor, of_batch: int | None = 0) -> Input:
-    """Describe a model input from an example batch."""
     return Input(name, str(tensor.dtype).removeprefix("torch."), tuple(tensor.shape[1:]), of_batch)

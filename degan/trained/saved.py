@@ -47,7 +47,6 @@ class Saved:
     """One model of a run.
 
     Attributes:
-        settings: the run's settings.
         worker, step: the worker of the checkpoint, and the last step before it.
         network: the generator's EMA, or the classifier; in evaluation mode, on the CPU.
         sample_shape: the shape of one sample: (C, H, W) or (2,); for ratings, (users, films).
@@ -97,7 +96,6 @@ class Saved:
 
     @property
     def latent(self) -> int:
-        """The size of the generator's latents."""
         return models.latent_of(self.network, self.settings.gan.latent)
 
     @classmethod
@@ -287,8 +285,6 @@ class Saved:
 
         Args:
             settings: the data's settings, which may differ from the run's.
-            sample_shape: the data's sample shape.
-            classes: the data's number of classes.
 
         Raises:
             UsageError: they differ; the message gives both values.

@@ -96,7 +96,6 @@ class AdversarialLearner(GradientLearner):
         raise NotImplementedError
 
     def _score(self, discriminator: Flat, samples: torch.Tensor, condition: Any) -> Any:
-        """A discriminator's outputs."""
         raise NotImplementedError
 
     def local_state(self) -> tuple[State, Counters]:

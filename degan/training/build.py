@@ -41,11 +41,8 @@ def build(
     """Build a GAN pair or a task's learner; the initial weights are the same on all workers.
 
     Args:
-        settings: the experiment.
         sample_shape: (channels, height, width), (2,) for points, (users, films) for ratings.
         classes: number of classes of the data; an unconditional GAN ignores it.
-        worker: this worker's number.
-        device: the device of the computations.
         log: logs the weights of `init_from` and the use of loss scaling.
         class_names: used to match the weights of `init_from` to the classes.
 

@@ -330,7 +330,6 @@ def _takes_rate(make: Callable[..., Any]) -> bool:
 
 
 def warn_overridden_settings(settings: Optimiser, make: Callable[..., Any]) -> None:
-    """Warn about the settings that the user's optimiser overrides."""
     names = ["algorithm", "betas", "weight_decay", "momentum", *([] if _takes_rate(make) else [LR_KEY])]
     if changed := [f"optimiser.{name}" for name in names if getattr(settings, name) != getattr(Optimiser(), name)]:
         user_code.warn(f"your optimiser overrides {', '.join(changed)}")

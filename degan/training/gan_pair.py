@@ -45,10 +45,8 @@ class GanPair(AdversarialLearner):
     depend on the worker as well).
 
     Args:
-        settings: the experiment.
         sample_shape: (channels, height, width) or (2,).
         worker: this worker's number; seeds the latents.
-        device: the device of the computations.
         classes: the number of classes in the data; used only by a conditional pair.
     """
 

@@ -34,7 +34,6 @@ class NonFiniteGuard:
 
     Args:
         learner: its running statistics are read, and restored after an unusable update.
-        log: called with each log message.
 
     Attributes:
         counts: the number of skipped updates by reason, for `dropped` in stats.jsonl.

@@ -71,7 +71,6 @@ class GradientLearner(SteppedLearner):
         average: a copy of the first network that becomes its EMA; None for no EMA. It is in evaluation mode only while
             it is observed, because layers may cache values from their weights when they enter that mode.
         optimiser: algorithm, betas and decay.
-        sample_shape: the shape of one sample.
         device: where the networks run.
         keep_local: patterns of the tensors that stay at this worker.
 
@@ -175,7 +174,6 @@ class GradientLearner(SteppedLearner):
 
     @property
     def modules(self) -> dict[str, nn.Module]:
-        """The networks by name."""
         if AVERAGE in self._flats:
             # Tensors without an EMA, such as a step count, take the first network's current values.
             self._flats[AVERAGE].copy_others(self._first)
@@ -305,7 +303,6 @@ class GradientLearner(SteppedLearner):
     # --- one step ---------------------------------------------------------------------------------
 
     def _networks_in(self, section: Section) -> list[str]:
-        """The names of the networks that a section covers."""
         if isinstance(section, NetworkSection):
             return [section.network]
         names = []

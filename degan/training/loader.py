@@ -120,7 +120,6 @@ class Loader:
 
     Args:
         source: the training set.
-        device: the device of the networks.
         generators: other random generators that the dataset may use, besides the ones that it holds.
     """
 

@@ -32,8 +32,6 @@ def discriminator_loss(name: str, real_logits: Logits, fake_logits: Logits) -> t
             `hinge`: mean max(0, 1 - real) + mean max(0, 1 + fake).
             `wasserstein_gp`: mean fake - mean real, without its penalty (`gradient_penalty`).
             `heuristic`: as `non_saturating`.
-        real_logits: the logits of real samples.
-        fake_logits: the logits of generated samples.
 
     Raises:
         ValueError: an unknown name.

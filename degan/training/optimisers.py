@@ -28,7 +28,6 @@ class Descent:
 
     Args:
         values: float32 (parameters,); its `.grad` is the gradient.
-        rate: the learning rate.
         weight_decay, momentum: as in `torch.optim.SGD`.
 
     Attributes:

@@ -202,7 +202,6 @@ class Learner:
 
     @property
     def modules(self) -> dict[str, nn.Module]:
-        """The networks by name."""
         return {}
 
     @property

@@ -103,12 +103,7 @@ def swap_states(generators: Sequence[Generator], states: Sequence[torch.Tensor] 
 
 
 class WorkerRandomState:
-    """A worker's own state of the global generators: the CPU's, and its GPU's if it has one.
-
-    Args:
-        seed: the seed of the initial state.
-        device: the device of the worker's networks.
-    """
+    """A worker's own state of the global generators: the CPU's, and its GPU's if it has one."""
 
     def __init__(self, seed: int, device: torch.device):
         self._generators = generators_of(device)

@@ -39,10 +39,7 @@ class TaskLearner(GradientLearner):
     """A network in training. Its initial weights are the same on every worker: they depend on the seed alone.
 
     Args:
-        settings: the experiment.
         sample_shape: (channels, height, width), (2,) for points, (users, films) for ratings, () for a raw dataset.
-        classes: number of classes.
-        device: the device of the computations.
 
     Attributes:
         custom: the user's functions.

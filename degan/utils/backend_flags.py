@@ -85,7 +85,6 @@ def passed_to_children() -> Iterator[None]:
 
 
 def apply_inherited() -> None:
-    """Apply the inherited flags, if any."""
     if VARIABLE not in os.environ:
         return
     flags = _flags()

@@ -50,7 +50,6 @@ def run_folder(given: str | None, name: str) -> Path:
 
     Args:
         given: the value of `--out`, or None.
-        name: the experiment's name.
 
     Raises:
         UsageError: no home folder is known for the path, or it is not valid UTF-8, which safetensors requires.

@@ -19,8 +19,6 @@ def worker_number(given: str | None, workers: int, environment: Mapping[str, str
 
     Args:
         given: the number on the command line, or None.
-        workers: number of workers of the experiment.
-        environment: the process's environment.
         host: the host name, whose trailing number (pod-3) is the last resort.
 
     Raises:

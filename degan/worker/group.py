@@ -41,8 +41,6 @@ class ThreadJob(NamedTuple):
 
 
 class WorkerThread:
-    """The thread of one worker."""
-
     def __init__(self, job: ThreadJob, signals: Signals):
         self._job = job
         self._signals = ThreadSignals(signals)

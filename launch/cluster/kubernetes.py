@@ -41,7 +41,6 @@ def run(
     """Write the manifests into a new file; returns the exit code.
 
     Args:
-        image: a container image with degan.
         mounts: `CLAIM:/PATH`, a persistent volume claim and its mount path; one at /runs keeps the run folders.
         gpus: the number of GPUs per worker.
         code: a file with custom networks and data.

@@ -52,7 +52,6 @@ class Parts:
         self._lock = threading.Lock()
 
     def put(self, changes: Mapping[str, Markup]) -> None:
-        """Store the parts that are new or changed."""
         with self._lock:
             self._version = max(self._version + 1, time.time_ns() // 1000)
             for name, html in changes.items():

@@ -32,7 +32,6 @@ class Message:
         self.output = output
 
     def write(self, data: bytes) -> int:
-        """Write a part of the message."""
         for start in range(0, len(data), MAX_FRAME_BYTES):
             frame = data[start : start + MAX_FRAME_BYTES]
             os.write(self.output, b"\ndegan:%d\n%s" % (len(frame), frame))

@@ -62,7 +62,6 @@ class SourceRun:
 
     @property
     def folder(self) -> Path:
-        """The run folder."""
         return self.run.folder
 
 
@@ -75,12 +74,6 @@ def command(runs: Sequence[str], out: str, no_checkpoints: bool, log: Log, real_
 
 def run(folders: Sequence[str], out: str, has_checkpoints: bool, log: Log) -> int:
     """Merge `folders` into the new run folder `out`, and write its report.
-
-    Args:
-        has_checkpoints: whether the checkpoints are copied too.
-
-    Returns:
-        The exit code: 0.
 
     Raises:
         UsageError: the folders belong to different runs, or `out` cannot be written. Nothing is written then.

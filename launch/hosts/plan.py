@@ -92,7 +92,6 @@ class HostsPlan:
 
     @property
     def resume_words(self) -> list[str]:
-        """The command that resumes the run."""
         return [*program(), "hosts", str(self.out), *self.options, "--resume"]
 
     def placed(self) -> tuple[HostsPlan, Placement]:

@@ -41,7 +41,6 @@ def run(file: str, out: str, days: int, hosts: str, log: Log) -> int:
     """Write all files, and log which host gets each.
 
     Args:
-        file: the experiment.
         out: the folder, which must not have secrets yet.
         days: how long the certificates are valid.
         hosts: `a,b,c` to replace the hosts in the experiment's `peers`; empty to keep them. A worker with the

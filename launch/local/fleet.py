@@ -23,8 +23,6 @@ from launch.local.starters import make_starter
 
 
 class WorkerProcess:
-    """One worker's process, its folder and its log."""
-
     # On hosts: whether it was added to a running run, and why the launcher has given it up.
     is_newcomer = False
     lost_because = ""
@@ -160,7 +158,6 @@ class Fleet(BaseFleet[WorkerProcess]):
         self.workers = workers
 
     def kill(self) -> None:
-        """Kill all of the launcher's workers now."""
         self._starter.close()
 
     def _stop(self, number: signal.Signals, grace_s: float, tick: Callable[[], bool]) -> list[WorkerProcess]:

@@ -96,7 +96,6 @@ class LocalPlan:
 
     @property
     def workers(self) -> int:
-        """Number of workers."""
         return self.experiment.places
 
     @property
@@ -144,13 +143,11 @@ class LocalPlan:
 
     @property
     def resume_command(self) -> str:
-        """The command that resumes the run."""
         out = str(self.out)
         return shlex.join([*program(), "local", out, "--out", out, *self.options, "--resume", "latest"])
 
 
 def needs_of(settings: Experiment) -> WorkerNeeds:
-    """What the workers of a run need from a launcher."""
     return launching.needs(settings) if settings.is_script else WorkerNeeds()
 
 
@@ -219,7 +216,6 @@ def make(
         overrides: `a.b=c`, as given to `--set`.
         bus: "auto" or one of `servers.KINDS`.
         port: the first server's port; None for any free ones.
-        resume: whether to resume the run in `out`.
         isolated: each worker loads the libraries and the data itself.
         per_process: how many workers run as threads of one process; None for one process each.
         code: a file with custom networks and data.

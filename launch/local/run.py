@@ -151,7 +151,6 @@ def _start(
 
 
 def log_start(log: Log, settings: Experiment, resume: bool, folder: Path) -> None:
-    """Log and record that the workers start."""
     workers = settings.places
     if settings.recipe:
         log.log(recipes.describe(settings))

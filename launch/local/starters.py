@@ -24,8 +24,6 @@ FORK_TIMEOUT_S = 60.0
 
 
 class Starter(Protocol):
-    """Starts the workers of a run."""
-
     def prepare(self, settings: Path, output: IO[bytes], errors: IO[bytes]) -> processes.Process:
         """Start preparing the data for all workers, and return a process that ends when that is done.
 
@@ -45,7 +43,6 @@ class Starter(Protocol):
 
 
 def make_starter(plan: LocalPlan) -> Starter:
-    """Create the starter that the plan requires."""
     return IsolatedStarter(plan) if plan.isolated or needs_of(plan.experiment).runs_alone else ForkStarter(plan)
 
 

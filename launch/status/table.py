@@ -333,7 +333,6 @@ def stage_suffix(row: WorkerRow) -> str:
 
 
 def column_widths(rows: Sequence[WorkerRow], columns: Sequence[Column]) -> dict[Column, int]:
-    """The width that each column needs."""
     return {
         column: max(column.width, *(len(text) for text in (*column.heading, *map(column.show, rows))))
         for column in columns

@@ -206,8 +206,6 @@ def make_launcher(where: str, hosts: str | None, options: str) -> RunLauncher:
 
 @dataclass
 class _RunningProcess:
-    """A running run: its process and its output file."""
-
     cell: GridPoint
     process: processes.Child
     output: Path

@@ -78,7 +78,6 @@ class Group:
     Args:
         bus: this worker's bus, which follows all others. Call the rendezvous's `claim` and `meet` before `start`.
         reduce: reduces the terms of a chunk; it must work coordinate by coordinate.
-        log: receives each log line.
         stream_slack: the slack of a stream, in which a joiner calls `download` after `start`; else None.
 
     Attributes:

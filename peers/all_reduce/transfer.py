@@ -83,8 +83,6 @@ class Term:
 
 
 class InvalidChunkError(Exception):
-    """A peer has written an invalid chunk."""
-
     def __init__(self, peer: int, cause: MessageError):
         super().__init__(str(cause))
         self.peer, self.cause = peer, cause

@@ -18,8 +18,6 @@ class Outage:
 
     Args:
         what: the server's name in the recovery message, such as "the Redis of worker 1".
-        log: receives each log line.
-        now: a monotonic clock, in seconds.
     """
 
     def __init__(self, what: str, log: Callable[[str], None], now: Callable[[], float] = time.monotonic):
@@ -55,7 +53,6 @@ class Outage:
         self._log(line + more)
 
     def record_success(self) -> None:
-        """Record a successful command."""
         if self._since is None:
             return
         with self._lock:

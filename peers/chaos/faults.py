@@ -254,7 +254,6 @@ def _is_size(word: str) -> bool:
 
 
 def _expand_random(item: str, workers: int | None) -> list[Fault]:
-    """Expand a `random` item."""
     syntax = "random:seed=N:every=STEPS:actions=A+B:until=STEP"
     options = dict(word.partition("=")[::2] for word in item.split(":")[1:])
     numbers = {name: options.get(name, "") for name in ("seed", "every", "until")}

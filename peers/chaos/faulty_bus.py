@@ -29,7 +29,6 @@ class FaultyBus:
     never for a message with a single entry. In an all-reduce it fires after the first mean that this worker owns.
 
     Args:
-        bus: the wrapped bus.
         plan: the faults at those hooks.
         act: called with each fault that is due.
     """

@@ -11,7 +11,6 @@ class Finding(NamedTuple):
     """The result of a check, with its fix.
 
     Attributes:
-        check: name of the check.
         state: `ok`, `warn` (training works, but needs attention) or `fail` (training will not work).
         seen: what was observed, as one printable line.
         fix: the command to run or the argument to change; empty if there is nothing to do.

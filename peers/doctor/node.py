@@ -29,7 +29,6 @@ class NodeRequirements:
 
     Attributes:
         url: as configured; `?socket=PATH` applies if the node is this host's.
-        run: name of the run.
         workers: the workers that write to this node.
         is_own: whether the node belongs to this host.
         needed_bytes: the payload bytes that the run may store on the node.
@@ -38,7 +37,6 @@ class NodeRequirements:
         is_dead: returns whether the process that wrote a lease is known to have exited.
         readers: how many workers of the run read this node.
         access: the credentials for the node, and the trusted CA.
-        run_key: the run key, or None.
         worker: the worker whose ACL user is used, if each has its own; None for the first of `workers`.
     """
 
@@ -197,5 +195,4 @@ class InspectedNode:
 
 
 def text(value: Any) -> str:
-    """Convert a reply value to str."""
     return printable(value) if isinstance(value, bytes) else str(value)

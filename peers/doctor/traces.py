@@ -49,7 +49,6 @@ def run(node: InspectedNode) -> list[Finding]:
 
 
 def _lease_finding(node: InspectedNode, lease: Lease) -> Finding:
-    """Build the finding for one lease on this node."""
     requirements = node.visit
     left_s = node.ask("PTTL", node.keys.lease(lease.worker)) / 1000
     silent_s = max(0.0, requirements.lease_s - left_s)

@@ -75,12 +75,9 @@ class Exchange:
         layout: the message layout that all workers share. If it allows several numbers of parts, the workers choose one
             automatically.
         initial: the initial vector of every worker, float32 (size,); used only by the parameter rule.
-        options: the rule, staleness bound, reduction and timeouts.
-        log: receives each log line.
 
     Attributes:
         roster: the peers; the main thread waits on it.
-        bound: the staleness bound.
         pending: for `own: lookahead`; else None.
         work: in a stream (`Options.outer`), that of the pass before the next `exchange`.
     """
@@ -137,7 +134,6 @@ class Exchange:
         from its own checkpoint, or from a helper's state.
 
         Args:
-            start: the result of the rendezvous.
             round: the last round of the loaded checkpoint; 0 for a fresh start.
             sizes: for a join, the sizes of the helper's vectors by name.
             load: for a join, called with the helper's vectors and values.

@@ -18,7 +18,6 @@ class Inbox(Mailbox):
     """See `peers.session.mailbox.Mailbox`.
 
     Args:
-        worker: this worker's number.
         proposals: receives the peers' proposals for the number of parts; None if that number is fixed.
         shrink: `peers.exchange.rule.ExchangeRule.shrink`.
 

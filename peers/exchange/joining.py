@@ -41,7 +41,6 @@ class HelperProgress:
     parts: dict[str, Any]
 
     def to_plain(self) -> dict[str, Any]:
-        """Serialise to plain values."""
         return {
             "round": self.round,
             "applied": self.applied,

@@ -102,7 +102,6 @@ class ExchangeLayout:
         return max(MIN_PAYLOAD_BYTES, *parts, *payload_sizes(self.state_size, CODECS["raw"]))
 
     def outbox(self, options: Options) -> OutboxSize:
-        """Compute the size of an outbox for these options."""
         min_rounds = options.keep_rounds if options.least_rounds is None else options.least_rounds
 
         def states(rounds: int) -> int:

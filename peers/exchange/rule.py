@@ -136,9 +136,7 @@ class ExchangeRule(ABC):
 
     Args:
         worker: this worker's number. Sums are in worker order, so that all workers get the same result.
-        layout: the message layout that all workers share.
         lag: the staleness bound in rounds; None for unbounded.
-        buffers: the buffer pool for outgoing parts.
 
     Attributes:
         counts: the contributions that could not be applied normally, by reason.

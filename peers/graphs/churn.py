@@ -13,7 +13,6 @@ class Churn:
     """The absences of all workers. A call costs time proportional to the steps since the last; not thread-safe.
 
     Args:
-        workers: the number of workers.
         rate: the fraction of steps in which a worker is absent, below 1.
         correlation: the probability of keeping the previous step's status, below 1.
         seed: the same on every worker.

@@ -25,7 +25,6 @@ class Edges:
     """The edges of a graph, ordered by reader and then by neighbour.
 
     Args:
-        workers: the number of workers.
         readers, neighbours: broadcastable int arrays with the i and j of each edge. Duplicates and self-loops are
             dropped.
 
@@ -274,6 +273,5 @@ def _permutation(count: int, rng: np.random.Generator) -> np.ndarray:
 
 
 def _from_adjacency_list(neighbours: Sequence[Sequence[int] | np.ndarray]) -> Edges:
-    """Convert an adjacency list to edges."""
     readers = np.repeat(np.arange(len(neighbours)), [len(some) for some in neighbours])
     return Edges(len(neighbours), readers, np.concatenate(neighbours))

@@ -68,7 +68,6 @@ class Graph:
     """The graph of the workers; made by `build`. Thread-safe.
 
     Args:
-        workers: the number of workers.
         draw: a pure function that returns the edges of a round.
         period: the number of rounds after which the edges repeat; None for never.
         is_directed: whether a worker may follow one that does not follow it.
@@ -124,7 +123,6 @@ class Graph:
         return self._first.of(self._check_worker(worker))
 
     def degree(self, worker: int, round: int = 0) -> int:
-        """The number of neighbours in a round."""
         return int(self._edges_at(round).degrees[self._check_worker(worker)])
 
     def weights(self, worker: int, round: int = 0, present: Collection[int] | None = None) -> dict[int, float]:

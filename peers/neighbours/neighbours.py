@@ -70,11 +70,7 @@ class Neighbours:
 
     Args:
         bus: this worker's bus. Call the rendezvous's `claim` and `meet` before `start`.
-        layout: the message layout that all workers share.
         graph: whom each worker reads in each round.
-        options: the staleness bound, update filter and timeouts.
-        lease: this worker's lease.
-        log: receives each log line.
 
     Attributes:
         roster: the neighbours; the main thread waits on it.
@@ -137,7 +133,6 @@ class Neighbours:
         neighbour. Otherwise it adopts that neighbour's state.
 
         Args:
-            start: the result of the rendezvous.
             round: the last round of the loaded checkpoint; 0 for a fresh start.
             sizes: for a join, the sizes of the helper's vectors by name.
             load: for a join, called with the helper's vectors and values.
@@ -164,7 +159,6 @@ class Neighbours:
         return self._round
 
     def _load_helper_state(self, start: Start, sizes: Mapping[str, int], load: Load | None) -> int:
-        """Load the helper's state, and return its round."""
         assert start.helper is not None and load is not None, "a join needs a helper and a load function"
 
         def ask(helper: int) -> None:

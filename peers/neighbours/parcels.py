@@ -47,7 +47,6 @@ class Parcels:
     """Publishes this worker's parcels, and fetches the peers'. Each parcel has a board, whose rounds are its versions.
 
     Args:
-        bus: this worker's bus.
         submit: queues a job for the sender thread.
         fingerprint: the fingerprint of the shared layout.
         sizes: the number of values of each vector, by parcel and by name.

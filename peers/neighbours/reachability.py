@@ -16,7 +16,6 @@ class Reachability:
     """One worker's view of which workers are reachable. Not thread-safe.
 
     Args:
-        worker: this worker's number.
         limit_s: the longest time that a reachable worker's heartbeat can stay unchanged.
     """
 
@@ -31,7 +30,6 @@ class Reachability:
 
         Args:
             heard: as in `peers.types.Lease`. A worker that has finished never counts as unreachable.
-            now_s: the monotonic time.
         """
         for worker, time_s in enumerate(heard):
             if time_s and self._heartbeats.get(worker, (0,))[0] != time_s:

@@ -80,10 +80,6 @@ class NoOrigin:
 class FullSharing:
     """Sends all weights. The base class of the other strategies; not thread-safe.
 
-    Args:
-        size: number of weights.
-        codec: the codec for the values.
-
     Attributes:
         kinds: the size and codec of each kind of vector that may be sent. A state contains one of these kinds.
         origin: used by the strategies that send some of the weights.
@@ -192,7 +188,6 @@ class WaveletSharing(TopKSharing):
     Args:
         fractions: the possible fractions of the coefficients to send, in (0, 1].
         seed: the seed of the draws, the same on every worker.
-        worker: this worker's number.
     """
 
     def __init__(self, size: int, codec: Codec, fractions: Sequence[float], seed: int, worker: int):
@@ -230,7 +225,6 @@ class RandomSharing(FullSharing):
     Args:
         fraction: the fraction of the weights to send, in (0, 1].
         seed: the same on every worker.
-        worker: this worker's number.
     """
 
     def __init__(self, size: int, codec: Codec, fraction: float, seed: int, worker: int):
@@ -291,7 +285,6 @@ class ChocoSharing(FullSharing):
     Args:
         fraction: the fraction of the weights to send, in (0, 1].
         step_size: gamma in the paper; a smaller fraction needs a smaller step size.
-        worker: this worker's number.
     """
 
     def __init__(self, size: int, codec: Codec, fraction: float, step_size: float, worker: int):

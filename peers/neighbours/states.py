@@ -56,7 +56,6 @@ class NeighbourMailbox(Mailbox):
     """The states of one worker's neighbours.
 
     Args:
-        worker: this worker's number.
         roster: the neighbours. A neighbour's clock is the latest round read from it, or -1.
         options: the staleness bound, and the rounds per step.
         lead: how many rounds an honest neighbour can be ahead of this worker.
@@ -140,7 +139,6 @@ class NeighbourMailbox(Mailbox):
         return peer.takes_part and peer.since < round and (self.is_behind or self._ahead.get(number, -1) <= round)
 
     def _is_usable(self, peer: Peer, round: int) -> bool:
-        """Whether a neighbour's latest state is usable in `round`."""
         if peer.clock < 0:
             return False
         return peer.takes_part if self._slack is None else peer.clock >= round - self._slack

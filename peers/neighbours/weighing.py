@@ -36,9 +36,7 @@ class StateMixer:
 
     Args:
         worker, graph: this worker's number, and the communication graph.
-        screen: the update filter.
         rounds_per_step: how many rounds belong to one step.
-        buffers: the buffer pool for sums.
     """
 
     def __init__(self, worker: int, graph: Graph, screen: UpdateFilter, rounds_per_step: int, buffers: BufferPool):

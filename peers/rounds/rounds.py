@@ -88,18 +88,14 @@ class LeaderRounds:
 
     Args:
         bus: this worker's bus. Call the rendezvous's `claim` and `meet` before `start`.
-        layout: the message layout that all workers share.
         leadership: chooses the leader.
-        deadline: the deadline estimator for gathers.
         options: the timeouts. This worker does not lead while fewer than `min_peers` peers are alive or have finished.
-        log: receives each log line.
 
     Attributes:
         roster: the peers; the main thread waits on it.
         messages: the peers' messages.
         session: publishes and sends.
         screen: the update filter for the answers; invalid messages are reported to it too.
-        buffers: the buffer pool for vectors.
     """
 
     def __init__(

@@ -36,7 +36,6 @@ class GradientRule:
     Args:
         own: immediate, delayed or lookahead.
         is_mean: whether a sum is divided by the number of its contributors.
-        buffers: the buffer pool for outgoing parts.
 
     Attributes:
         feedback: encodes the outgoing parts.

@@ -39,7 +39,6 @@ class Decoder:
 
     Args:
         layout: the layout that every message must fit.
-        buffers: the buffer pool for the arrays of messages.
     """
 
     def __init__(self, layout: Layout, buffers: BufferPool):

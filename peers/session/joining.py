@@ -190,7 +190,6 @@ class JoinStates:
     """The states that a worker posts for joining peers. A thread deletes each when its joiner no longer needs it.
 
     Args:
-        bus: this worker's bus.
         lease_s: how long a lease lasts.
     """
 

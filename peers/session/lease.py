@@ -38,12 +38,9 @@ class LeaseKeeper:
     """Claims, renews and releases the lease of one worker.
 
     Args:
-        bus: this worker's bus.
         lease_s: how long the lease lasts without renewal.
-        log: receives each log line.
         on_failure: called from the heartbeat thread when the lease is lost.
         workers: the number of workers; heartbeats relayed for higher numbers are ignored.
-        now: a monotonic clock, in seconds.
 
     Attributes:
         replaced: the lease of a dead predecessor, once `claim` has replaced it.

@@ -39,5 +39,4 @@ class PassClock:
         return max(0.0, length_s)
 
     def end(self, now_s: float) -> None:
-        """Note the end of a pass's training."""
         self._ended_s = now_s

@@ -47,7 +47,6 @@ class ServerReader:
         mailbox: receives the messages; its roster is updated from the leases.
         lease_s: how long a lease lasts.
         known: incarnations that are followed already (peer -> incarnation).
-        log: receives each log line.
 
     Attributes:
         poll_s: the interval between polls of the leases.

@@ -99,10 +99,8 @@ class Rendezvous:
     """Brings the workers together.
 
     Args:
-        bus: this worker's bus.
         agreed: the settings and versions that must be the same everywhere; plain values by path.
         options: the lease duration and the startup timeout.
-        log: receives each log line.
         on_failure: called from the heartbeat thread if the lease is lost.
         peer_info: plain values to publish for the peers.
         may_replay: whether missed entries can be read again, so that a restart need not be a join.
@@ -121,7 +119,6 @@ class Rendezvous:
         history: for workers that follow all others and share one model; it becomes that of the start. Call `attach`.
 
     Attributes:
-        lease: this worker's lease.
         heard: the workers known to be present, including those that are not direct peers.
         member_seen_at: when a peer was last present that has a model or may begin one, on the monotonic clock.
         awaits_links_until: until then, a node that does not answer postpones the timeout.

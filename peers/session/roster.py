@@ -42,7 +42,6 @@ class WaitTimer:
     Args:
         describe: returns a description of what is awaited.
         timeout_s: the longest allowed time without progress.
-        log: receives each log line.
         now: a monotonic clock, in seconds.
         progress: returns a value that changes with progress.
     """
@@ -89,10 +88,7 @@ class Roster:
     """The records of all peers, under one lock.
 
     Args:
-        numbers: the peers' numbers.
         options: the timeouts and `min_peers`.
-        log: receives each log line.
-        now: a monotonic clock, in seconds.
 
     Attributes:
         lock: held while a record is read or changed, and while `until` calls its two functions.

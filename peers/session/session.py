@@ -39,11 +39,7 @@ class Session:
 
     Args:
         bus: this worker's bus; the caller closes it.
-        layout: the layout that every message must fit.
         mailbox: receives the peers' messages; the main thread waits on its roster.
-        options: the timeouts.
-        log: receives each log line.
-        buffers: the buffer pool for the arrays of messages.
 
     Attributes:
         join_states: the states that this worker posts for joining peers.
@@ -193,7 +189,6 @@ class Session:
         """Return the cumulative bytes, seconds, retries, unused messages and violations, and the number of live peers.
 
         Args:
-            screen: the update filter.
             dropped: the caller's additional counts of unused messages, by reason.
         """
         return {

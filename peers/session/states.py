@@ -90,7 +90,6 @@ class Download:
         query: the latest complete round in this range is read.
         is_awaited: whether to read round `query.low` while it is being written.
         names: the vectors of the state; None for all of the layout.
-        buffers: the buffer pool for the vectors.
 
     Attributes:
         entries: the number of entries decoded so far.

@@ -29,7 +29,6 @@ class Schedule:
 
     Args:
         size: number of values in the vector.
-        parts: the number of parts of the vector.
         since: the round after which this schedule applies; its first part is sent in the next round.
     """
 
@@ -41,12 +40,10 @@ class Schedule:
 
     @property
     def whole(self) -> Slice:
-        """The slice that is the whole vector."""
         return Slice(0, self.size)
 
     @property
     def largest(self) -> Slice:
-        """The largest slice of all."""
         return max(self.slices, key=lambda piece: piece.size)
 
     def slice(self, round: int) -> Slice:

@@ -47,12 +47,10 @@ class UpdateFilter:
     """One worker's norm gate and violation counts. Only `note_invalid` is thread-safe.
 
     Args:
-        worker: this worker's number.
         factor: the largest accepted norm, as a multiple of the running median; 0 disables the gate.
         most_offences: the number of unforgiven violations that bans a sender; 0 for never.
         is_alike: whether all workers filter the same contributions, including their own. Otherwise each filters its
             peers' contributions on arrival.
-        log: receives each log line.
         gates_early: whether to gate from the other senders' norms alone before there is a running median; for runs with
             few, long rounds.
 

@@ -19,12 +19,7 @@ from peers.wire.layout import Layout
 
 
 class Assembler:
-    """Assembles the entries of one sender's stream, which must be fed in order. No I/O.
-
-    Args:
-        layout: the message layout that all workers share.
-        buffers: the buffer pool for the arrays of messages.
-    """
+    """Assembles the entries of one sender's stream, which must be fed in order. No I/O."""
 
     def __init__(self, layout: Layout, buffers: BufferPool | None = None):
         self._layout = layout

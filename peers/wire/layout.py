@@ -73,11 +73,9 @@ class WholeVectors:
         return whole.start == 0 and (0 <= whole.stop <= size if isinstance(size, AtMost) else whole.stop == size)
 
     def entries(self, kind: str) -> int:
-        """Return the number of entries in one message of this kind."""
         return len(payload_sizes(*self.kinds[kind]))
 
     def payload_bytes(self, kind: str) -> int:
-        """Return the payload size of one message of this kind."""
         return self._payloads[kind]
 
     @cached_property

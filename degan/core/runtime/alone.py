@@ -17,14 +17,7 @@ from peers.types import MembershipView
 
 
 class AloneRunner(Runner):
-    """See `degan.core.runtime.mode.Mode`.
-
-    Args:
-        program: the algorithm.
-        worker: this worker's number.
-        learner: the learner that is trained.
-        log: called with each log message.
-    """
+    """See `degan.core.runtime.mode.Mode`."""
 
     bus: Bus | None = None
 

@@ -27,7 +27,6 @@ class Context(NamedTuple):
         settings, worker, learner: the experiment, this worker's number, and its learner.
         facts: values other than settings on which all workers must agree (the classes of the data).
         peer_info: metadata about this worker that its peers need: `samples`, and their `histogram` over the classes.
-        log: called with each log line.
         outgoing: what this worker may send.
         may_take_over: whether to replace a live worker with this worker's number.
         checks_nodes: whether to check that each node can serve the run; a later incarnation waits for its node instead.

@@ -56,12 +56,10 @@ class Driver:
 
     Args:
         cls, settings: the algorithm class, and the experiment.
-        worker: this worker's number.
         training: this worker's local training; also an attribute.
         exchange: the interface to the other workers, for an `OnAll` or an `OnGraph`.
 
     Attributes:
-        algorithm: the algorithm object.
         seed: the seed of `Algorithm.random`.
     """
 
@@ -166,23 +164,19 @@ class Driver:
         return list(live) if self._sampler is None else self._sampler(live, self.algorithm.t)
 
     def set_cohort(self, cohort: list[int]) -> None:
-        """Set `OnRounds.cohort` for this round."""
         self._as(OnRounds).cohort = cohort
 
     def ask(self, shared: Vectors) -> Vectors:
-        """Call `OnRounds.ask`."""
         argument = unpack_integers(shared)
         with self._calling():
             asked = self._as(OnRounds).ask(argument)
         return shared if asked is argument else pack_integers(asked)
 
     def answer(self, asked: Vectors) -> Vectors:
-        """Call `OnRounds.answer`."""
         with self._calling():
             return pack_integers(self.training.writes.unwatched(self._as(OnRounds).answer(unpack_integers(asked))))
 
     def merge(self, shared: Vectors, answers: Received) -> Vectors:
-        """Call `OnRounds.merge`."""
         with self._calling():
             return pack_integers(self._as(OnRounds).merge(unpack_integers(shared), answers))
 
@@ -193,17 +187,14 @@ class Driver:
         return algorithm._is_in_place or type(algorithm).merge is OnRounds.merge
 
     def on_unmerged(self) -> None:
-        """Call `OnRounds.on_unmerged`."""
         with self._calling():
             self._as(OnRounds).on_unmerged()
 
     def give(self) -> Vectors:
-        """Call `OnEnd.give`."""
         with self._calling():
             return pack_integers(self._as(OnEnd).give())
 
     def finish(self, given: Received) -> None:
-        """Call `OnEnd.finish`."""
         with self._calling():
             self._as(OnEnd).finish(given)
 
@@ -272,8 +263,6 @@ class Driver:
 
 
 class SourceLine(NamedTuple):
-    """A line of user code."""
-
     file: str
     line: int | None
     text: str | None

@@ -41,7 +41,6 @@ class Gan:
     """The object behind `degan.algorithms.Algorithm.gan`.
 
     Args:
-        settings: the experiment.
         training: this worker's local training, with the learner and its guard.
         worker: this worker's number; also an attribute.
 

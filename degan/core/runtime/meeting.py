@@ -153,7 +153,6 @@ class Meeting(Generic[Pattern]):
 
     @property
     def lease(self) -> LeaseKeeper:
-        """This worker's lease."""
         return self.rendezvous.lease
 
     def meet(self, checkpoints: list[int], followed: dict[int, tuple[str, int]] | None = None) -> Start:

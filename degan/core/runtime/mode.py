@@ -107,11 +107,7 @@ class HasLeader(Protocol):
 
 
 class Runner(Mode):
-    """The base of the runners.
-
-    Attributes:
-        driver: calls the algorithm.
-    """
+    """The base of the runners."""
 
     is_shared = False
     ends_alike = False

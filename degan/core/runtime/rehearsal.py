@@ -195,7 +195,6 @@ def received_from_self(vectors: Vectors) -> Received:
 
 
 def copy_vectors(vectors: Vectors) -> dict[str, np.ndarray]:
-    """A copy of each vector."""
     return {name: vector.copy() for name, vector in vectors.items()}
 
 

@@ -30,8 +30,6 @@ from degan.utils.seeds import spawn_seed
 
 
 class Rivals:
-    """The rivals of one worker's pair."""
-
     def __init__(self, pair: GanPair):
         self._pair, self._settings, self._device = pair, pair.settings, pair.device
         self._own = {GENERATOR: pair.generator, DISCRIMINATOR: pair.discriminator}

@@ -49,8 +49,6 @@ class Training:
 
     Args:
         settings: the experiment; its mode has `updates` or `order`, and may have `local_steps`.
-        learner: the networks that are trained.
-        log: called with each log message.
         steps: local steps of one `train`; None for the configured number.
         allocate: returns memory that the runner reuses, for the vectors of a `zero_copy` algorithm.
 

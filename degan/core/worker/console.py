@@ -110,7 +110,6 @@ class Console(Log):
         is_quiet: no stages and no progress on standard error; log.txt has all lines.
         is_json: each line on standard error is a JSON object.
         stream: replaces standard error, for a worker that is a thread of its process.
-        now: a monotonic clock, in seconds.
     """
 
     def __init__(
@@ -226,7 +225,6 @@ def _state_of(record: logging.LogRecord) -> tuple[object, ...]:
 
 
 def _is_same_file(path: Path, stream: TextIO) -> bool:
-    """Whether a stream goes to a file."""
     try:
         return os.path.samestat(os.fstat(stream.fileno()), path.stat())
     except (OSError, ValueError, AttributeError):

@@ -62,7 +62,6 @@ class FaultInjector:
         self._computed_s: float | None = None
 
     def begin(self, step: int) -> None:
-        """Inject the faults at the beginning of a step."""
         if not self._plan.faults:
             return
         if self._computed_s is not None and self._factor > 1:

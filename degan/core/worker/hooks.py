@@ -45,7 +45,6 @@ class Site:
 
     @property
     def home(self) -> Path:
-        """The worker's folder."""
         return self.run / f"w{self.workload.worker}"
 
     def is_stopped(self) -> bool:

@@ -50,8 +50,6 @@ class Loop:
     """Runs one worker from its start, or a checkpoint, to the last step.
 
     Args:
-        mode: the training mode.
-        checkpoints: the worker's checkpoints.
         resume_from: steps of usable checkpoints; empty for a fresh start.
         before_step: called with the number of each step before it begins.
         report: called with the worker's progress after each step.

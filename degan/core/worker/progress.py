@@ -32,7 +32,6 @@ class StepReport(NamedTuple):
 
     Attributes:
         losses: the losses of this step; empty if the worker did not train in it.
-        live_peers: the number of live peers.
         line: the latest statistics record; empty if there is none yet.
         metrics: the newest value of each metric and baseline; a new dict after each evaluation.
     """
@@ -45,8 +44,6 @@ class StepReport(NamedTuple):
 
 
 class SymptomWatch:
-    """Checks one worker's records for symptoms."""
-
     def __init__(self, settings: Experiment):
         self._settings = settings
         self._worker = WorkerRecord(0)
@@ -74,13 +71,7 @@ class SymptomWatch:
 
 
 class WorkerProgress:
-    """Shows the progress of one incarnation of a worker, from `start` to `close`.
-
-    Args:
-        console: where the lines go.
-        settings: the experiment.
-        now: a monotonic clock, in seconds.
-    """
+    """Shows the progress of one incarnation of a worker, from `start` to `close`."""
 
     def __init__(self, console: Console, settings: Experiment, now: Callable[[], float] = time.monotonic):
         self._console = console

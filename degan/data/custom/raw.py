@@ -174,11 +174,7 @@ def first_items(given: Sequence[Any], count: int) -> list[Any]:
 
 
 def build_data_set(datasets: Sequence[Any], data: Data, valid: Any = None) -> DataSet:
-    """Build the `DataSet` from a training and a test dataset, or by holding out 10% of one. Raises UsageError.
-
-    Args:
-        valid: the validation set, if any.
-    """
+    """Build the `DataSet` from a training and a test dataset, or by holding out 10% of one. Raises UsageError."""
     if not len(datasets[0]):
         raise DataError("your dataset has no samples")
     splits_by_label = str(data.split.__struct_config__.tag) not in LABEL_FREE_SPLITS and _is_partitioned(data)

@@ -162,9 +162,6 @@ def _try_class_labels(
 def build_data_set(datasets: Sequence[Any], data: Data = _DEFAULT_SETTINGS, valid: Any = None) -> DataSet:
     """Scan a training and a test dataset, or a single dataset from which a seeded 10% is held out.
 
-    Args:
-        valid: the validation set, if any.
-
     Raises:
         UsageError: a sample or a label cannot be used.
     """

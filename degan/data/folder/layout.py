@@ -69,7 +69,6 @@ class FolderLayout:
 
     @property
     def is_first_release(self) -> bool:
-        """Whether the folder is read as the first release did."""
         return self.rules <= Rules.FIRST_LISTS
 
     @functools.cached_property

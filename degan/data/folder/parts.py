@@ -264,7 +264,6 @@ def _describe_holdout(parts: Assignment) -> str:
 
 
 def content_digest(record: ImageRecord, facts: Mapping[ImageFile, ImageMetadata]) -> str:
-    """Return the digest of a sample's content."""
     return facts[record.file].digest + (f".{record.frame}" if record.frame else "")
 
 

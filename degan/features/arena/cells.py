@@ -89,7 +89,6 @@ class ArenaCell(NamedTuple):
     rate: float = math.nan
 
     def path(self, folder: Path) -> Path:
-        """The file of the result."""
         inputs = repr((msgspec.to_builtins(self.settings), self.conditions, self.budget, self.points, self.sources))
         return folder / f"{self.settings.mode.algorithm}-{hashlib.sha256(inputs.encode()).hexdigest()[:16]}.json"
 

@@ -195,7 +195,6 @@ def _conditions_text(row: Standing, rival: Standing) -> str:
 
 
 def setting_text(value: Any) -> str:
-    """The value of a setting, formatted for display."""
     if isinstance(value, float):
         return f"{value:.6g}"
     return value if isinstance(value, str) else json.dumps(value)

@@ -97,12 +97,10 @@ class MachineTimeline:
         self.dead = math.inf, math.inf
 
     def add(self, change: TraceChange) -> None:
-        """Append the next change."""
         self._times_s.append(change.time_s)
         self._machines.append(self._machines[-1]._replace(**change.values))
 
     def at(self, time_s: float) -> SimulatedMachine:
-        """The machine at a time."""
         return self._machines[bisect.bisect_right(self._times_s, time_s) - 1]
 
     def is_up(self, time_s: float, progress: float) -> bool:

@@ -24,7 +24,6 @@ class Contestant(NamedTuple):
     """One algorithm with its settings.
 
     Attributes:
-        label: the name to display.
         code: as given to `--code`; None without a file.
         given: the keys within `mode` that the command line sets; they are not tuned.
     """
@@ -85,7 +84,6 @@ def parse_entries(words: Sequence[str], task: Path, overrides: Sequence[str]) ->
 
 
 def _files_by_algorithm(files: Sequence[str]) -> dict[str, str]:
-    """The file of each algorithm, by its name."""
     file_by_name: dict[str, str] = {}
     for file in files:
         names = code_option.algorithms_in(file)

@@ -44,7 +44,6 @@ HeldOutCases = tuple[Cases, Cases | None]
 
 
 def compute_metrics(learner: GradientLearner, evaluator: Evaluator | TaskEvaluator) -> list[Metric]:
-    """Compute the metrics of the networks in a learner."""
     return measure_utility(learner, evaluator, None) or learner.measure(evaluator.evaluate)
 
 

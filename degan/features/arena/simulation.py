@@ -45,7 +45,6 @@ class Simulator:
 
     Args:
         settings, source: the settings of any entry, and the training data.
-        valid: the validation set; None without one.
 
     Attributes:
         learner: a learner on the CPU, only for its sizes.

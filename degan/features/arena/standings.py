@@ -109,7 +109,6 @@ class Standings:
         return math.inf, math.inf
 
     def cost_text(self, cost: float, by: str) -> str:
-        """A cost, formatted for display."""
         if by in MEASURES:
             return value_text(self.metric, self.sign * cost) if math.isfinite(cost) else "failed"
         return AXES[by][1](cost) if math.isfinite(cost) else "never"

@@ -80,7 +80,6 @@ class Search:
         return []
 
     def tell(self, choice: TrialSettings, cost: float) -> None:
-        """Record the result of a trial."""
         self.costs[choice] = cost
         self.best = min(self.costs, key=self.costs.__getitem__)
 

@@ -40,7 +40,6 @@ def attack(evidence: Evidence) -> Iterator[AttackFinding]:
 
 
 def total(one: ObservedVector | None, other: ObservedVector) -> ObservedVector:
-    """The sum of two vectors."""
     if one is None:
         return other
     statistics = None if one.statistics is None or other.statistics is None else one.statistics + other.statistics
@@ -48,6 +47,5 @@ def total(one: ObservedVector | None, other: ObservedVector) -> ObservedVector:
 
 
 def scale_vector(one: ObservedVector, factor: float) -> ObservedVector:
-    """A vector times a number."""
     statistics = None if one.statistics is None else one.statistics * np.float32(factor)
     return one._replace(weights=one.weights * np.float32(factor), statistics=statistics)

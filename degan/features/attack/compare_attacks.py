@@ -55,7 +55,6 @@ def attacked(groups: Sequence[Group]) -> list[AttackedRun]:
 
 
 def attacks_table(rows: Sequence[AttackedRun]) -> tuple[list[str], list[list[str]]]:
-    """Return the table's header and rows."""
     metric = " or ".join({metric_label(row.metric): None for row in rows if row.metric}) or "metric"
     return ["run", "setting", metric, "attack AUC", "95% interval", "senders found"], [
         [

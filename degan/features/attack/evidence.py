@@ -64,7 +64,6 @@ class Evidence:
     """The recordings of a run, with its data.
 
     Args:
-        run: the run folder.
         overrides: settings of this machine, as `data.root=...`.
         seed: the seed for all random choices of the attacks.
 
@@ -232,7 +231,6 @@ def fit_scores(learner: GradientLearner, samples: Sequence[SampleSubset]) -> np.
 
 
 def _negative_losses(learner: GradientLearner, network: Any, samples: Sequence[SampleSubset]) -> np.ndarray:
-    """The negative custom loss of each sample."""
     assert learner.custom.loss is not None, "the caller has seen one"
     loss = loss_of(learner.settings, learner.custom.loss)
     is_raw = not learner.sample_shape

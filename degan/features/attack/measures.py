@@ -170,6 +170,5 @@ def swap_membership(trial: Trial, random: np.random.Generator) -> Trial:
 
 
 def filter_by_label(trial: Trial, label: int) -> Trial:
-    """The samples of one class."""
     mask = trial.labels == label
     return Trial(trial.sender, trial.scores[:, mask], *(values[mask] for values in trial[2:]))

@@ -113,11 +113,9 @@ class Mixture:
     """A mixture loaded from disk.
 
     Attributes:
-        settings: the run's settings.
         weights: the members' mixture weights, which sum to 1.
         networks: the generators, in evaluation mode on the CPU.
         origins: the cell, place and generation of each member.
-        sample_shape: the shape of one sample.
         score: the mixture's Frechet distance; NaN if it was not measured.
         cell: the cell that owns the mixture; None for an ensemble.
     """

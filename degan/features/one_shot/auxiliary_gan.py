@@ -25,9 +25,7 @@ class AuxiliaryGan:
     """Trains the auxiliary GAN.
 
     Args:
-        settings: the experiment.
         pair: the GAN.
-        log: called with each log message.
     """
 
     def __init__(self, settings: Experiment, pair: GanPair, log: Callable[[str], None]):

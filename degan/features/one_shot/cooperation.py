@@ -53,12 +53,9 @@ class Cooperation:
     """Shares the synthesis of batches with the other students.
 
     Args:
-        bus: the worker's bus.
         workers: the workers that have students, this one included.
         shape: the shape of a batch's pixels, (batch, channels, height, width).
-        classes: the number of classes.
         folder: stores the batches that were made but are not in the pool yet.
-        log: called with each log line.
     """
 
     def __init__(

@@ -40,9 +40,6 @@ class ImagePool:
 
     Args:
         folder: the worker's folder. The pool is in its subfolder `pool`; an existing pool is resumed.
-        batch_size: images in a batch.
-        shape: the shape of an image.
-        classes: number of classes.
 
     Raises:
         UsageError: the existing pool has a different batch size, image shape or number of classes.

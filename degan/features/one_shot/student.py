@@ -46,7 +46,6 @@ class Student:
     """A student in training.
 
     Args:
-        settings: the experiment.
         folder: the worker's folder. The student is in its subfolder `student`; a saved student is resumed.
         shape, classes: the shape of an image, and the number of classes.
         own: this worker's real images, if the student learns from them.
@@ -172,7 +171,6 @@ class Student:
 
     @torch.no_grad()
     def _held_out_accuracy(self, pool: ImagePool) -> float:
-        """The accuracy on the held-out images."""
         pool_indices, own = _split_indices(pool, self._own, is_held_out=True)
         parts: list[tuple[np.ndarray, Callable[[np.ndarray], tuple[torch.Tensor, torch.Tensor]]]] = [
             (pool_indices, pool.take)

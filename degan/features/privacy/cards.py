@@ -61,12 +61,10 @@ class Guarantee(msgspec.Struct, frozen=True):
 
     @property
     def statement(self) -> str:
-        """A statement of the epsilon and its meaning."""
         return protection.guarantee(self._settings, self.unit)
 
     @property
     def assumption(self) -> str:
-        """A statement of the guarantee's trust assumption."""
         return protection.assumption(self._settings)
 
     @property

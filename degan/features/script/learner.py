@@ -30,11 +30,7 @@ STATISTICS = f"{CLASSIFIER}.{BUFFERS}"
 
 
 class SharedWeights(Learner):
-    """The shared tensors of a script without its networks, as the organiser of a study has them.
-
-    Attributes:
-        layout, is_personal: as given.
-    """
+    """The shared tensors of a script without its networks, as the organiser of a study has them."""
 
     starts_alike = False
     losses = ()

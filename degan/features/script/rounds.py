@@ -324,8 +324,6 @@ class WorkerRounds(Rounds):
 
 
 class _Process:
-    """Holds the loop of this process."""
-
     loop: Rounds | None = None
 
 

@@ -293,8 +293,6 @@ class ScriptSite:
 
 
 class _Process:
-    """Holds the site of this process."""
-
     site: ScriptSite | None = None
 
 

@@ -356,7 +356,6 @@ class ScriptTensors:
     """The tensors of a script's networks, as they are when its loop begins.
 
     Args:
-        networks: also an attribute.
         keep_local: the patterns of the setting.
 
     Attributes:

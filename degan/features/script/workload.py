@@ -32,8 +32,6 @@ DATA_DIGEST = "script"
 
 
 class ScriptData(DatasetSummary, frozen=True):
-    """The dataset summary of a script."""
-
     def summary(self) -> str:
         return f"{sum(self.train):,} training samples, which the script reads{f' in {self.root}' if self.root else ''}"
 

@@ -75,7 +75,6 @@ class SecureAggregator(Aggregator):
         return MeansOnly(self._aggregation.settings, weights, dtypes, self._mean)
 
     def mean_counter_changes(self) -> np.ndarray:
-        """The mean change of each of the networks' counters."""
         assert self._total is not None, "close has found a result"
         return self._encoding.decode_counters(self._total)
 

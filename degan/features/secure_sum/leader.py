@@ -101,7 +101,6 @@ class SecureLeader(Leader):
         return Gathered(aggregator, {}, losses, is_unheard=not first_answers)
 
     def _call(self, step: int, cohort: list[int]) -> Attempt:
-        """Announce a new attempt."""
         attempt = Attempt.among(self._cards[worker] for worker in cohort)
         self._publish(step, attempt, is_open=False)
         return attempt

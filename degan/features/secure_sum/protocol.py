@@ -55,7 +55,6 @@ class SecureProtocol(RoundProtocol):
         self._noise = noise
 
     def encoding(self, learner: Learner, rehearsal: Rehearsal) -> FixedPoint:
-        """The encoding of the answers."""
         asked, counters = rehearsal.asked or rehearsal.given, len(buffer_counters(learner))
         return FixedPoint(self.settings.privacy, asked, rehearsal.answer, learner.sizes, counters)
 

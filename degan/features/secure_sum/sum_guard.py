@@ -29,7 +29,6 @@ class SumGuard:
 
     Args:
         run: the run folder, in which a site's service finds what its operator must approve.
-        warn: called with a warning.
 
     Raises:
         HeldError: in each method, if the operator must approve the contribution first.

@@ -22,6 +22,5 @@ def by_peer(given: object, size: int) -> dict[int, object]:
 
 
 def newest_line(run: Run, worker: int) -> Mapping[str, object]:
-    """A worker's newest statistics record."""
     record = run.workers.get(worker)
     return {} if record is None else record.line

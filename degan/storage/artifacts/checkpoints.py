@@ -110,7 +110,6 @@ class Checkpoints:
     Args:
         folder: usually RUN/wN/checkpoints.
         keep: how many of the newest checkpoints to keep.
-        log: called with a message for the user.
         keeps_best: whether to keep the best checkpoint as well.
         written: called with each file's path after it is written; may raise OSError, as a full disk does.
         hides_best: whether `intact_steps` omits a checkpoint that is kept only because it is the best. The other
@@ -137,7 +136,6 @@ class Checkpoints:
         self._unit = unit
 
     def path(self, step: int) -> Path:
-        """The folder of the checkpoint of a step."""
         return self.folder / f"{step:06d}"
 
     def save(self, checkpoint: Checkpoint, may_prune: bool = True) -> Path:

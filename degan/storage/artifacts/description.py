@@ -178,7 +178,6 @@ def _with_formats(description: Description) -> Description:
 
 
 def no_description_error(file: Path) -> UsageError:
-    """The error for a file without a description."""
     return UsageError(
         f"{file} does not describe its model: it comes from a checkpoint, an earlier degan or another program; "
         "name the run folder, or a file that `degan export` writes from it"

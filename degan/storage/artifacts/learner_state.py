@@ -44,7 +44,6 @@ def _moment_names(learner: Learner) -> list[str]:
 
 
 def counters(learner: Learner) -> Counters:
-    """All counters of a learner."""
     return learner.all_counters() | learner.local_state()[1]
 
 

@@ -93,7 +93,6 @@ class SampleStream:
 
     @property
     def suffix(self) -> str:
-        """The suffix of the image files."""
         return ".png" if self.units is None or (self.units.dtype, self.shape[0]) == ("uint16", 1) else ".tif"
 
     @property

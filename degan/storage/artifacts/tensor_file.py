@@ -31,7 +31,6 @@ def write_tensors(path: Path, tensors: Mapping[str, torch.Tensor], metadata: Map
 def file_blocks(
     tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str] | None = None
 ) -> Iterator[bytes | memoryview]:
-    """Yield the bytes of the file."""
     # The widest elements come first, so that every tensor is aligned.
     names = sorted(tensors, key=lambda name: (-tensors[name].element_size(), name))
     header: dict[str, object] = {"__metadata__": dict(metadata)} if metadata else {}

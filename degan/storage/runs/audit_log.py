@@ -46,7 +46,6 @@ class AuditLog:
 
     Args:
         path: the file; it is created with the first line.
-        incarnation: the worker's incarnation.
         today: returns the local date.
     """
 

@@ -89,7 +89,6 @@ class ActivityTracker:
         self.part = ""
 
     def update(self) -> None:
-        """Read the new events."""
         for lines in self._tail.batches():
             if lines := [line for line in lines if line.get("event") != "warning"]:
                 self._apply_record(lines[-1])

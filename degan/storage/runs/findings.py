@@ -24,9 +24,7 @@ class TprCounts(NamedTuple):
 
     Attributes:
         found: the members that were classified as members.
-        members: all members.
         alarms: the allowed false positives among the held-out samples.
-        held_out: all held-out samples.
     """
 
     found: int

@@ -214,7 +214,6 @@ class RunReader:
         """Read the run's current state. The next call mutates the records of the returned run.
 
         Args:
-            with_images: whether to read the images.
             is_ended: whether a truncated last line counts as unreadable; otherwise it may still be completed.
 
         Raises:

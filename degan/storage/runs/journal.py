@@ -18,8 +18,6 @@ class Journal:
 
     Args:
         run: the run folder.
-        worker: this worker's number.
-        log: called with a message for the user.
     """
 
     def __init__(self, run: Path, worker: int, log: Callable[[str], None]):

@@ -326,7 +326,6 @@ def asked(reads: Network | Literal["answers"], settings: Iterable[str]) -> list[
 
 
 def is_lower_better(name: str) -> bool:
-    """Whether the best value of a metric is the lowest."""
     return kind_of(name).better == "lower"
 
 

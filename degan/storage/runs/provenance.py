@@ -199,7 +199,6 @@ def of(
 
 
 def encode_mark(settings: Experiment, incarnation: str, provenance: Provenance) -> bytes:
-    """Serialise a mark."""
     fingerprint = fingerprint_of(degan.settings.between_workers(settings))
     return b"%b%b\n%b" % (fingerprint, incarnation.encode(), msgspec.json.encode(provenance))
 

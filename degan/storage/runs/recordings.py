@@ -46,7 +46,6 @@ class Recorder:
         home: the folder of the worker.
         every: the recording interval, in steps.
         rounds_per_step: exchanges per step, times averaging rounds per exchange.
-        log: called with a message for the user.
     """
 
     def __init__(self, home: Path, every: int, rounds_per_step: int, log: Callable[[str], None]):

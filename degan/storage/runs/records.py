@@ -326,7 +326,6 @@ def finite_values(value: object) -> dict[str, float]:
 
 
 def _add_sums(lines: list[Line], earlier: dict[str, Sum]) -> dict[str, Sum]:
-    """Add the values of `lines` to the earlier sums."""
     values = {key: [value for line in lines if (value := as_finite(line.get(key))) is not None] for key in SUMMED_KEYS}
     for line, key in itertools.product(lines, SUMMED_MAPS):
         for name, each in finite_values(line.get(key)).items():

@@ -26,8 +26,6 @@ class Authenticator:
 
     Args:
         run_key: 32 bytes; None disables encryption and MACs.
-        keys: the Redis keys of the run.
-        log: receives each log line.
 
     Attributes:
         refusals: counts the rejected leases, fields and entries.

@@ -83,7 +83,6 @@ class BoardCursor:
     """The read state of one board: the requested range, and the entries of the incomplete round.
 
     Args:
-        key: the Redis key.
         peer: the worker that writes it.
         sought: as in `peers.bus.interface.Bus.look`.
         authenticator: decrypts the entries, and counts the rejected ones.
@@ -206,7 +205,6 @@ class BoardReader:
     """Reads the boards on one server over a dedicated connection, which opens on first use.
 
     Args:
-        client: a connected client.
         name: the server's name, for error messages.
         busy, authenticator: as in `peers.bus.redis.client.OutboxReader`.
 

@@ -64,7 +64,6 @@ class RedisBus:
 
     Args:
         run: name of the run, part of every key.
-        worker: this worker's number.
         urls: each worker's Redis, in worker order; several workers may share one. A peer whose URL is empty has no
             lease until `locate` gives it one.
         incarnation: a unique ID of this incarnation of the worker.

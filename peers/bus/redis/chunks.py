@@ -42,7 +42,6 @@ Gathered = Generator[tuple[ChunkQuery, StreamEntry | None], None, None]
 
 
 def chunk_id(round: int, chunk: int) -> bytes:
-    """Return the stream ID of a chunk."""
     return b"%d-%d" % (round, chunk + 1)
 
 

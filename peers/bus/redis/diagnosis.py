@@ -356,7 +356,6 @@ def _describe(error: BaseException) -> str:
 
 
 def _exception_chain(error: BaseException) -> list[BaseException]:
-    """Return the error and its chain of causes."""
     chain: list[BaseException] = []
     current: BaseException | None = error
     while current is not None and current not in chain:

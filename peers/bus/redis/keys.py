@@ -29,8 +29,6 @@ KEY_TTL_S = 3600
 
 
 class Keys:
-    """The keys of one run."""
-
     def __init__(self, run: str):
         self.run = run
 

@@ -34,7 +34,6 @@ class Macs:
         self._base_hmac = hmac.new(run_key, _length_prefixed(name.encode()), "sha256")
 
     def with_mac(self, value: Buffer) -> bytes:
-        """Return the value prefixed with its MAC."""
         return b"".join((MAC_PREFIX, self._compute_mac(value), value))
 
     def verify_and_strip(self, value: bytes) -> bytes | None:

@@ -48,10 +48,7 @@ class MisplacedWorkers:
     """Searches one worker's nodes for misplaced workers.
 
     Args:
-        keys: the run's Redis keys.
-        worker, incarnation: this worker's number and incarnation.
         places: each worker's address, from `urls`.
-        run_key: the run key, or None.
     """
 
     def __init__(

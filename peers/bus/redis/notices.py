@@ -26,7 +26,6 @@ class Notices:
 
     Args:
         authenticator: decrypts the notices.
-        log: receives each log line.
         now: returns the Unix time.
     """
 

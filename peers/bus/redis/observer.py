@@ -53,7 +53,6 @@ class RunObserver:
     """Reads the status of all workers of a run.
 
     Args:
-        run: name of the run.
         urls: each worker's Redis, in worker order.
         access, run_key: as in `peers.bus.redis.bus.RedisBus`.
 
@@ -137,6 +136,5 @@ class RunObserver:
         return sorted(asked)
 
     def close(self) -> None:
-        """Close all connections."""
         for client in self._clients.values():
             disconnect(client)

@@ -27,10 +27,7 @@ class OwnLease:
     """Claims, renews and releases the lease; see `peers.bus.interface.Bus`.
 
     Args:
-        node: this worker's own node.
         writer: the writer whose keys are renewed with the lease.
-        keys: the run's Redis keys.
-        incarnation: this worker's incarnation.
         peers: the peers to which this worker may have direct streams.
         authenticator: encrypts and verifies leases and stop requests.
 

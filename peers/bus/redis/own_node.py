@@ -26,12 +26,10 @@ class OwnNode:
     """Runs commands on this worker's own node, with retries.
 
     Args:
-        client: a connected client.
         address: the server's address, for error messages.
         worker: this worker's number, for error messages.
         timeout_s: how long to retry an unreachable server.
         full_timeout_s: how long to retry a full server.
-        log: receives each log line.
 
     Attributes:
         retries: how many commands were retried.

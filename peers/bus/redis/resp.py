@@ -52,7 +52,6 @@ def command(*arguments: Buffer) -> bytes:
 
 
 def encode_bulks(*arguments: Buffer) -> bytes:
-    """Encode arguments as bulk strings."""
     return b"".join([b"$%d\r\n%b\r\n" % (len(argument), bytes(argument)) for argument in arguments])
 
 
@@ -214,7 +213,6 @@ class ReplyParser:
 
 
 def _has_no_views(buffer: bytearray) -> bool:
-    """Whether no view of a buffer is left."""
     try:
         last = buffer.pop()
     except BufferError:

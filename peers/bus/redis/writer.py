@@ -43,9 +43,6 @@ class Writer:
     """Writes under this worker's keys; see `peers.bus.interface.Bus`. Thread-safe.
 
     Args:
-        node: this worker's own node.
-        keys: the run's Redis keys.
-        incarnation: this worker's incarnation.
         authenticator: encrypts the entries.
 
     Attributes:

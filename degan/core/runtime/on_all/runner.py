@@ -286,7 +286,6 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         return self._exchange.exchange(gradient, lambda: self._is_last_step)
 
     def _agree(self, weights: np.ndarray) -> np.ndarray:
-        """The weights that the workers agree on."""
         if self._is_flushing:
             combined = self._exchange.finish(weights)
             return weights if combined is None else combined

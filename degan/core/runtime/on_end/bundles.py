@@ -108,8 +108,6 @@ class Bundles:
     """The bundles in the folder of one worker.
 
     Args:
-        context: this worker's context.
-        layout: the layout of a bundle.
         record: see `read_record`.
 
     Attributes:

@@ -39,7 +39,6 @@ class EndRunner(AloneRunner):
     """See `degan.core.runtime.mode.Mode`. A subclass may override `layout_of`, `restore` and `give`.
 
     Args:
-        context: this worker's context; also an attribute.
         bus: the bus to the others; None if no Redis answers and all bundles are here already.
         record: see `degan.core.runtime.on_end.bundles.read_record`.
 
@@ -90,7 +89,6 @@ class EndRunner(AloneRunner):
 
     @classmethod
     def layout_of(cls, settings: Experiment, learner: Learner, rehearsal: Rehearsal) -> BundleLayout:
-        """The layout of a bundle."""
         return BundleLayout(rehearsal.given, learner.sizes, (learner.size, learner.statistics().size))
 
     # --- beginning ----------------------------------------------------------------------------

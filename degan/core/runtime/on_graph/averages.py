@@ -101,10 +101,8 @@ class Averages:
     Args:
         settings: the experiment; its mode has the gossip settings.
         learner: only the sizes of its vectors are used.
-        graph: the communication graph of all workers.
         gap: its spectral gap; None if the edges change, or if the graph is too large to compute it.
         found: the names and sizes of the exchanged vectors, from the rehearsal.
-        worker: this worker's number.
         references: creates the boards for the references of a lossy codec; called by `begin`.
         attack: the function with which a byzantine worker corrupts its vectors; None for an honest worker.
         recorder: saves what the neighbours send; None to record nothing.

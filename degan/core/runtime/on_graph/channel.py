@@ -63,10 +63,8 @@ class Channel:
     """Sends and averages one vector.
 
     Args:
-        settings: the experiment.
         learner: the size of its model determines which vector has running statistics.
         name, size: the vector's name and size.
-        worker: this worker's number.
         attack: see `Release`.
 
     Attributes:

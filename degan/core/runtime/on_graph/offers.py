@@ -110,7 +110,6 @@ def parcel_sizes(learner: Learner, given: Mapping[str, int]) -> dict[str, dict[s
 
 
 def codecs_of(settings: Experiment, learner: Learner, parcels: Mapping[str, Mapping[str, int]]) -> dict[str, Codec]:
-    """The codec of each parcel."""
     return {name: codec_for(model_codec(settings, learner), sizes) for name, sizes in parcels.items()}
 
 
@@ -143,7 +142,6 @@ class Offers:
     Args:
         settings: the experiment; its mode has `slack` and `codec`.
         learner: only the sizes of its vectors are used.
-        graph: the communication graph of all workers.
         found: the names and sizes of the exchanged vectors, from the rehearsal.
         bus: the connection to the neighbours.
         attack: the function with which a byzantine worker corrupts its vectors; None for an honest worker.

@@ -71,7 +71,6 @@ class Release:
     Args:
         settings: the experiment; its mode has a `noise`.
         name: the vector's name.
-        worker: this worker's number.
         attack: the function with which a byzantine worker corrupts its vectors; None for an honest worker.
 
     Attributes:

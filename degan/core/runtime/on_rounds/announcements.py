@@ -67,7 +67,6 @@ class Announcements:
         return newest if newest and (newest[1].round > step or term_of(newest[1]) > self._state.own_term) else None
 
     def note_leader(self, sender: int, received: PeerMessage) -> None:
-        """Note that another worker leads this round."""
         self._state.follow(sender, received)
         self.note(received)
 

@@ -25,7 +25,6 @@ class Traffic:
     received_bytes: int = 0
 
     def add(self, sent_bytes: int = 0, received_bytes: int = 0) -> None:
-        """Count a transfer."""
         self.sent_bytes += sent_bytes
         self.received_bytes += received_bytes
 
@@ -37,7 +36,6 @@ class Link:
     Attributes:
         me: this worker's number.
         rehearsal: the vectors that the algorithm sends.
-        log: called with each log message.
         predicted: the traffic predicted from the layout; each component adds its own transfers.
     """
 

@@ -33,12 +33,7 @@ FETCH_ERRORS = (StalledError, BusError, MessageError)
 
 
 class ModelRecovery:
-    """Asks for the newest model, or provides it; main thread only.
-
-    Args:
-        rounds: the rounds with the peers.
-        log: called with each log message.
-    """
+    """Asks for the newest model, or provides it; main thread only."""
 
     def __init__(self, rounds: LeaderRounds, log: Callable[[str], None]):
         self._rounds, self._messages, self._log = rounds, rounds.messages, log
@@ -108,7 +103,6 @@ def join(
     """Find the round of the other workers.
 
     Args:
-        start: the result of the rendezvous.
         own: the round of this worker's newest checkpoint.
         catch_up: fetches the state that an announcement names; raises one of `FETCH_ERRORS`.
 

@@ -24,7 +24,6 @@ class Reminders:
         me: this worker's number.
         first_s: the time until the first reminder; infinite to send none.
         send: as `peers.session.session.Session.send`.
-        now: a monotonic clock, in seconds.
     """
 
     def __init__(self, me: int, first_s: float, send: Callable[..., None], now: Callable[[], float] = time.monotonic):

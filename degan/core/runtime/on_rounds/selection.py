@@ -294,7 +294,6 @@ class CohortPolicy:
     """Chooses a leader's cohorts and the weights of the answers. No I/O.
 
     Args:
-        settings: the experiment.
         peer_infos: metadata about each worker: `samples`, and `histogram` if it is shared.
 
     Attributes:

@@ -27,7 +27,6 @@ class Cores:
     """Sets this worker's number of compute threads. Must be used on the thread that computes.
 
     Args:
-        environment: the environment variables of this process.
         pool_threads: `bus.threads`; None for `default_pool_threads`.
     """
 

@@ -28,7 +28,6 @@ class LeaderlessWorker:
         return True
 
     def step(self, step: int) -> None:
-        """Run one step of the algorithm."""
         self.driver.step(step, self.worker.next_batch)
         self.training.end()
 

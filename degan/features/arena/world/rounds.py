@@ -119,7 +119,6 @@ class SimulatedRounds:
         self._swapped_names = swaps.vector_names(learner, settings, swapped) if swapped else []
 
     def run(self) -> None:
-        """Run all rounds."""
         world = self._world
         for step in range(1, world.settings.run.steps + 1):
             self._apply_outages(step)

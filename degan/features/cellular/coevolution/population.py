@@ -40,7 +40,6 @@ class Individual:
 
     Attributes:
         vectors: float32 by name: parameters, running statistics, and the optimiser's moments if they are known.
-        rate: the learning rate.
         origin: where and when the network was last trained.
         parent: the origin of the individual whose clone was trained; the same as `origin` at the start.
         counters: the step counts that belong to the moments.
@@ -125,7 +124,6 @@ def mutate_rate(rate: float, first: float, probability: float, alpha: float, ran
 
     Args:
         first: the initial learning rate from the settings.
-        probability: the probability of a mutation.
         alpha: the scale of the change.
     """
     change = random.normal(-first / 10, first)

@@ -69,7 +69,6 @@ def main(argv: list[str]) -> int:
 
 
 def _import_lipizzaner(arguments: argparse.Namespace) -> int:
-    """Import a Lipizzaner client's mixture as an ensemble."""
     default = _parser().get_default
     for name in ("size", "samples", "generations", "seed", "inception", "set"):
         if getattr(arguments, name) != default(name):

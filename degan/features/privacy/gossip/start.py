@@ -18,7 +18,6 @@ def log_guarantee(
     """Log what the noise of a run guarantees; returns the record for the report, None without gossip noise.
 
     Args:
-        log: called with one line for the user.
         wait_s: the time limit for the epsilons of pairs, which `degan privacy` computes otherwise.
         releases: the noised vectors per step, for an algorithm other than gossip.
     """

@@ -244,8 +244,6 @@ class Guard:
 
 
 class _Process:
-    """Holds the guard of this process."""
-
     guard: Guard | None = None
 
 

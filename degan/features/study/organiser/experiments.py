@@ -90,7 +90,6 @@ def ask_again(file: str, awaited: Mapping[int, Sequence[str]], log: Log) -> None
 
 
 def read_results(progress: ExperimentProgress, folder: Path) -> SubmittedExperiment:
-    """Read an experiment's results from its folder."""
     results = Results.of(read_run(folder, with_images=False))
     if results is None:
         raise UsageError(f"{folder} has no readable {SETTINGS} or {polled.FILE}; remove the folder and repeat")

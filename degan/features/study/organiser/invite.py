@@ -44,7 +44,6 @@ def invite(
         site: the name of its seat, or the number if the seats have no names.
         out: the invitation file; None for SITE.invite.
         study: the folder of the study; None for EXPERIMENT.study.
-        days: how long the invitation is valid.
         is_withdrawn: withdraw the invitation instead, which locks the site out.
         has_new_key: renew the run key as well, which voids all earlier invitations.
         code: the study's custom code; None for the code of the earlier invitations, if any.

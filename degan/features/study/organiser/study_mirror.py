@@ -30,7 +30,6 @@ SERVICE_STATE_LABELS = {
 
 
 def sites_of(look: Mapping[str, Any]) -> list[SiteRecord]:
-    """The sites in a study's snapshot."""
     return [
         SiteRecord(
             one["worker"],

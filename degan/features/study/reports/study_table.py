@@ -324,7 +324,6 @@ def _mean_cells(by_site: Mapping[str, Comparison]) -> dict[str, TableCell]:
 
 
 def escape_markdown(text: str) -> str:
-    """The text with Markdown's special characters escaped."""
     return re.sub(r"([\\`*_\[\]<>|&])", r"\\\1", printable(text))
 
 

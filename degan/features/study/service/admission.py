@@ -217,7 +217,6 @@ def _check_version(submission: Submission) -> None:
 
 
 def _major_minor(version: str | None) -> tuple[int, ...]:
-    """The major and minor version numbers."""
     return tuple(map(int, re.findall(r"\d+", version or "")[:2]))
 
 

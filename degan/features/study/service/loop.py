@@ -99,7 +99,6 @@ class Service:
 
     Args:
         service: its ID, by which it notices another service with the same invitation.
-        now: a monotonic clock, in seconds.
     """
 
     def __init__(

@@ -94,6 +94,5 @@ def _has_credential(name: str, value: str) -> bool:
 
 
 def _quote(word: str) -> str:
-    """Quote a word for a unit file."""
     escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("\n", "\\n")
     return word if word and all(char.isalnum() or char in "/._-=:," for char in word) else f'"{escaped}"'

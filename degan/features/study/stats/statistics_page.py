@@ -25,7 +25,6 @@ NO_DIFFERENCE = "No site differs clearly from the others."
 
 
 def page(statistics: Statistics) -> str:
-    """Render the statistics as an HTML page."""
     columns = statistics.columns
     differences = [one.text for one in site_differences.find(columns)]
     blocks: list[Block] = [
