@@ -577,7 +577,6 @@ class DatasetFactory:
         _split_loader(function)
 
     def _bind_root(self, root: str | None) -> Any:
-        """Return the function with its root argument bound."""
         if self.root is None or root is None:
             return self._source
         is_path = self.root.annotation in (Path, "Path", "pathlib.Path") or isinstance(self.root.default, Path)

@@ -37,5 +37,4 @@ def few(names: Sequence[str]) -> str:
 
 
 def error_line(error: Exception) -> str:
-    """Format a library's error as one printable line."""
     return shown(" ".join(str(error).split())) or type(error).__name__

@@ -16,7 +16,6 @@ ACCURACY = "accuracy"
 
 
 def primary_statistic(rows: Rows) -> tuple[str, Statistic]:
-    """Return the name and statistic of the primary metric, which ranks models."""
     return next(iter(rows.statistics.items()))
 
 

@@ -224,7 +224,6 @@ Pass = OutputsPass | BatchPass
 
 
 def nested_bytes(value: Any) -> int:
-    """Return the size in bytes of the tensors and arrays in a nested value."""
     return sum(one.nbytes for one in tree_leaves(value) if isinstance(one, np.ndarray) or is_dense(one))
 
 

@@ -91,7 +91,6 @@ class Table:
 
     @property
     def titles(self) -> list[str]:
-        """The column titles as plain text."""
         return [one if isinstance(one, str) else ", ".join(filter(None, (one.text, one.after))) for one in self.head]
 
 

@@ -36,7 +36,6 @@ SUPPORTED_SPLITS = Own | Iid | Classes | Dirichlet | Mixed | People
 
 
 def with_defaults(data: dict[str, Any]) -> dict[str, Any]:
-    """Add the defaults of the private recipe to an experiment file's blocks."""
     names = [key for key in ROUNDS if isinstance(data.get(key), dict) and data[key].get("name") == "private"]
     if not names:
         return data

@@ -241,7 +241,6 @@ class DatasetCard:
 
 
 def describe_copies(check: CopyCheck, is_filtered: bool) -> str:
-    """Describe the result of the copy check in one sentence."""
     flagged, checked = check.flagged.total(), check.checked.total()
     share = f"{flagged:,} of {checked:,} samples ({flagged / checked:.1%})"
     found = f"{share} are near-copies of training images"

@@ -124,7 +124,6 @@ class Group:
 
     @property
     def statistics_size(self) -> int:
-        """Number of values of the running statistics."""
         return sum(self._statistics_sizes)
 
     @functools.cached_property
@@ -357,7 +356,6 @@ class Flat(Group):
 
     @contextlib.contextmanager
     def frozen(self) -> Iterator[None]:
-        """A context in which the module is frozen."""
         self.freeze(True)
         try:
             yield

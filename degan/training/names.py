@@ -31,7 +31,6 @@ def is_moment(name: str) -> bool:
 
 
 def network_of(name: str) -> str:
-    """The network that a vector or a counter belongs to."""
     return name.partition(".")[0]
 
 

@@ -132,7 +132,6 @@ class Adam(Descent):
 
 
 def optimiser_of(settings: Optimiser, values: nn.Parameter, rate: float) -> Descent:
-    """Create a network's optimiser with the configured algorithm."""
     if settings.algorithm == "sgd":
         return Descent(values, rate, settings.decay, settings.momentum)
     return Adam(values, rate, settings.betas, settings.decay, is_decoupled=settings.algorithm == "adamw")

@@ -62,7 +62,6 @@ def _flags() -> dict[str, _Flag]:
 
 
 def current_flags() -> dict[str, Any]:
-    """Return this process's flag values by name."""
     result = {}
     for name, flag in _flags().items():
         # torch refuses to read a legacy TF32 flag after a newer one was set.

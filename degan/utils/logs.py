@@ -106,7 +106,6 @@ class PipeFormatter(logging.Formatter):
 
 
 def with_name(text: str, name: str) -> str:
-    """Prefix each line with a site's name, if there is one."""
     return "\n".join(f"{name}: {line}" for line in text.split("\n")) if name else text
 
 
@@ -216,7 +215,6 @@ class Log:
 
     @property
     def log_file(self) -> Path | None:
-        """The file to which the lines are appended."""
         return self._file.path
 
     def write(self, kind: Kind, text: str, **fields: object) -> None:

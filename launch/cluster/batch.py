@@ -112,7 +112,6 @@ def _exit_unfinished(number: int, frame: FrameType | None) -> None:
 
 
 def _exchange_addresses(rendezvous: Path, number: int, workers: int, url: str) -> list[str]:
-    """Publish this node's address, and wait for the others'."""
     write_atomically(rendezvous / str(number), url, mode=PRIVATE)
     files = [rendezvous / str(other) for other in range(workers)]
     if missing := _wait_for_files(files, ADDRESS_TIMEOUT_S):

@@ -102,8 +102,6 @@ class HostWorker(WorkerProcess):
 
 
 class HostFleet(BaseFleet[HostWorker]):
-    """All workers of a run, on their hosts."""
-
     def __init__(self, places: Sequence[Place], copy: RunCopy, log: Log) -> None:
         workers = [HostWorker(number, place, copy.run / f"w{number}") for place in places for number in place.workers]
         super().__init__(sorted(workers, key=lambda worker: worker.number))

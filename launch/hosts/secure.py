@@ -114,7 +114,6 @@ def _parse_hosts(
 
 
 def new_run_key() -> str:
-    """Generate the content of a run key's file."""
     return f"{secrets.token_hex(32)}\n"
 
 

@@ -24,7 +24,6 @@ def report(folder: Path, log: Log) -> None:
 
 
 def compare(folders: Sequence[Path], page: Path, log: Log) -> None:
-    """Write and log the comparison of the runs of a sweep."""
     log.write("stage", f"comparing {len(folders)} runs; Ctrl-C skips the comparison")
     why = _try_write(lambda: compare_page.write_comparison(folders, page), log)
     retry_hint = "the same command with --resume tries again"

@@ -49,7 +49,6 @@ def lane_of(operation: Operation) -> int:
 
 
 def board_of(kind: str, operation: Operation) -> str:
-    """The name of the board for the terms or the means of an operation."""
     return f"{kind}s.{lane_of(operation)}"
 
 

@@ -195,7 +195,6 @@ def _refused_reads(node: InspectedNode) -> dict[str, str]:
 
 
 def _permissions_finding(node: InspectedNode) -> Finding:
-    """Build the finding from the refused commands."""
     prefix = f"degan:{node.visit.run}:{node.visit.writer}:"
     denied = []
     for name, why in node.refused.items():
@@ -358,7 +357,6 @@ def clock(node: InspectedNode) -> Finding:
 
 
 def round_trip(node: InspectedNode) -> Finding:
-    """Measure the round-trip time with PINGs."""
     times_s: list[float] = []
     while len(times_s) < PINGS and sum(times_s) < MAX_PINGS_S:
         began = time.perf_counter()

@@ -185,7 +185,6 @@ class GradientMessages(ExchangeRule):
             POOL.map_slices(partial(_add_overlap, values=values, items=terms, share=scale), values.size)
 
     def _filter_contributions(self, items: list[PeerMessage]) -> list[PeerMessage]:
-        """Return the items that the update filter accepts, in the same order."""
         accepted: dict[tuple[int, Slice], set[int]] = {}
         for key in dict.fromkeys((item.round, item.slice) for item in items):
             group = [item for item in items if (item.round, item.slice) == key]

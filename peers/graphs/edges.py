@@ -50,7 +50,6 @@ class Edges:
 
     @cached_property
     def reversed(self) -> Edges:
-        """The same edges with their direction reversed."""
         return Edges(self.workers, self.neighbours, self.readers)
 
     def to_undirected(self) -> Edges:

@@ -123,7 +123,6 @@ class Parcels:
         self._on_fetched()
 
     def has_pending(self) -> bool:
-        """Whether any fetch is still pending."""
         return bool(self._pending)
 
     def found(self) -> dict[ParcelVersion, Parcel | None]:

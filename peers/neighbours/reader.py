@@ -159,7 +159,6 @@ class NeighbourReader(ServerReader):
 
 
 def _is_goodbye(posted: PostedRound) -> bool:
-    """Whether the newest round of a board is a goodbye."""
     try:
         return decode_header((posted.entries or [])[0].header).k == "goodbye"
     except (IndexError, ValueError, msgspec.MsgspecError):

@@ -244,7 +244,6 @@ class NeighbourMailbox(Mailbox):
             self.roster.touch()
 
     def wake(self) -> None:
-        """Wake the idle reader threads."""
         with self.roster.lock:
             self._queries_changed.notify_all()
 

@@ -100,7 +100,6 @@ class RoundMailbox(Mailbox):
             self.take(kind, round)
 
     def note_answer(self, kind: str, round: int, at_s: float) -> None:
-        """Record the arrival time of an answer."""
         with self.roster.lock:
             if (kind, round) in self._opened_at:
                 self._deadline.note(at_s - self._opened_at[kind, round])

@@ -509,7 +509,6 @@ def _announcement_order(announcement: PeerMessage) -> tuple[int, bool]:
 
 
 def kept_entries(layout: RoundLayout, vectors: int = KEPT_VECTORS) -> int:
-    """How many entries a stream keeps."""
     entries = max((layout.entries(kind) for kind in layout.kinds), default=1)
     return vectors * entries + KEPT_MAPS if vectors > 1 else max(entries + MAPS_AFTER_VECTOR, KEPT_MAPS)
 

@@ -161,7 +161,6 @@ class LeaseKeeper:
         return self._lease.heard
 
     def is_on_this_host(self, lease: Lease) -> bool:
-        """Whether another lease was written on this host."""
         return is_same_host(lease.host, self._lease.host)
 
     # --- the fields of the lease --------------------------------------------------------------

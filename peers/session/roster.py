@@ -409,7 +409,6 @@ class Roster:
 
     @property
     def wait_s(self) -> float:
-        """Seconds that the main thread has waited for the peers."""
         return self.waiting.total_s
 
     def check(self) -> None:

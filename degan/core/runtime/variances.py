@@ -39,7 +39,6 @@ class Variances:
         self._is_due = self._has_logged = self.is_last_step = False
 
     def note_load(self) -> None:
-        """Note that new values were loaded into the networks."""
         self._is_due = True
 
     @functools.cached_property

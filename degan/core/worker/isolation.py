@@ -61,7 +61,6 @@ class Isolation:
 
     @property
     def may_prune(self) -> bool:
-        """Whether old checkpoints may be deleted."""
         return self._since is None or not self._keeps_all
 
     def note(self, step: int, company: MembershipView, now_s: float) -> None:

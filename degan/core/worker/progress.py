@@ -52,7 +52,6 @@ class SymptomWatch:
         self._reported: set[str] = set()
 
     def add(self, report: StepReport) -> None:
-        """Add a new statistics record, or new metrics."""
         if report.line.get("step") != self._worker.step:
             self._worker.add(report.line)
         if report.metrics is not self._metrics:
@@ -62,7 +61,6 @@ class SymptomWatch:
                 self._records.add_metric({"step": report.step, "worker": 0, "metric": name, "value": value})
 
     def new_symptoms(self) -> list[symptoms.Symptom]:
-        """The symptoms that no earlier call has returned."""
         new = [
             symptom for symptom in symptoms.detect(self._records, self._settings) if symptom.what not in self._reported
         ]

@@ -137,7 +137,6 @@ def read_extremes(path: Path, file: ImageFile, metadata: ImageMetadata) -> tuple
 
 
 def unreadable_error(path: Path, error: Exception) -> DataError:
-    """Build the error for an image that cannot be opened or decoded."""
     if isinstance(error, DataError):
         return error
     if isinstance(error, OSError) and error.errno is not None:

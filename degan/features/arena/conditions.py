@@ -89,8 +89,6 @@ class Conditions(NamedTuple):
 
 
 class MachineTimeline:
-    """The machine of one worker over a whole run."""
-
     def __init__(self, machine: SimulatedMachine):
         self._times_s, self._machines = [0.0], [machine]
         # The fractions of the run between which the worker is dead.

@@ -78,7 +78,6 @@ def _guarantee(settings: Experiment, unit: str, is_per_image: bool) -> str:
 
 
 def assumption(settings: Experiment) -> str:
-    """State the trust assumption of the guarantee."""
     colluders = settings.privacy.colluders
     if colluders is None:
         return (

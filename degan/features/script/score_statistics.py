@@ -356,7 +356,6 @@ def _evaluate(function: _Function, rows: Any, count: int) -> dict[str, PerCase |
 
 
 def _to_float64(name: str, value: Any) -> np.ndarray:
-    """Convert a value of any shape to a float64 array."""
     if isinstance(value, torch.Tensor):
         return np.array(to_host(value.detach(), torch.float64).numpy())
     if isinstance(value, list | tuple) and value:

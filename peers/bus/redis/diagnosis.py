@@ -75,7 +75,6 @@ class Cause(NamedTuple):
     code: str = "unreachable"
 
     def with_wording(self) -> Cause:
-        """Return this cause with its fix template filled in with the application's wording."""
         return self._replace(fix=fix_for(self.code, self.fix))
 
 

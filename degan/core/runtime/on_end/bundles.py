@@ -87,7 +87,6 @@ class BundleLayout:
         self.weights = {part: size for part, size in self.sizes.items() if part not in self.rest}
 
     def split(self, vectors: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:
-        """Split an algorithm's vectors into their parts."""
         result: dict[str, np.ndarray] = {}
         for name, parts in self.parts.items():
             result |= split(vectors[name], parts, parts)

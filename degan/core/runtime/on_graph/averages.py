@@ -204,12 +204,10 @@ class Averages:
         }
 
     def _post_to(self, reader: int, vectors: dict[str, VectorParts]) -> None:
-        """Post the full vectors for a single neighbour."""
         offers = [self._channels[name].offer_to(reader, self.round, parts) for name, parts in vectors.items()]
         self._states.post(self.round, *_joined(offers), to=reader)
 
     def _average(self, step: int, index: int, own: dict[str, VectorParts]) -> Received:
-        """Run the averaging rounds of one exchange."""
         previous = own
         weight = 1.0
         for iteration in range(self._mode.averaging_rounds):

@@ -114,7 +114,6 @@ class Release:
         return noisy
 
     def _clip_and_attack(self, values: np.ndarray) -> np.ndarray:
-        """Clip the vector's change, and apply any attack to it."""
         if not self._clip and not self._attack:
             return values
         change = values.copy() if self.known is None else values - self.known

@@ -189,7 +189,6 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
             raise UsageError("mode.share.kind: wavelet needs PyWavelets; pip install 'degan[gossip]'")
 
     def new_transport(self, recorder: Recorder | None) -> GraphTransport:
-        """Create the transport for the kind of exchange that the algorithm uses."""
         settings, learner, graph, rehearsal = self._settings, self._learner, self.graph, self.rehearsal
         if rehearsal.is_offered:
             offers.check(settings)

@@ -216,7 +216,6 @@ class Leader:
         return awaited._replace(senders=senders, incarnations=roster.incarnations())
 
     def _choose(self, live: list[int]) -> list[int]:
-        """Let the algorithm choose the cohort from the live workers."""
         chosen = set(self._driver.choose(live, self._cohort.sample))
         cohort = [worker for worker in live if worker in chosen]
         if not cohort:

@@ -78,7 +78,6 @@ class LeaderState:
         self.step = step
 
     def note_joined(self, step: int) -> None:
-        """Note that this worker has joined the others after a round."""
         self.step = self.joined_at = step
 
     def note_pause(self, now_s: float) -> None:

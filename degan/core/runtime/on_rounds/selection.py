@@ -320,7 +320,6 @@ class CohortPolicy:
         return self._peer_infos.get(worker, {})
 
     def sample(self, live: list[int], step: int) -> list[int]:
-        """Sample a cohort from the live workers, as the settings specify."""
         target = self._mode.cohort or cohort_size(self._mode.fraction, max(1, len(live)))
         size = min(target, len(live))
         if self._mode.sampling == "uniform":
@@ -374,7 +373,6 @@ class Cohort(CohortPolicy):
         self._senders: dict[int, str] = {}
 
     def note(self, start: Start) -> None:
-        """Note the peer info from the rendezvous."""
         for peer, peer_info in start.peer_infos.items():
             self._peer_infos[peer] = valid_peer_info(peer_info)
             self._senders[peer] = start.incarnations.get(peer, "")

@@ -262,7 +262,6 @@ class SimulatedRounds:
         return message.values
 
     def _swap(self, step: int, cohort: list[int]) -> None:
-        """Swap networks among the members of the cohort."""
         world = self._world
         sent = []
         for source, target in derangement(world.settings.seed, step, cohort).items():
