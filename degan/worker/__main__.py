@@ -8,9 +8,11 @@ import os
 import platform
 import sys
 import traceback
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import degan.settings
 from degan.core.worker import failures
@@ -19,12 +21,15 @@ from degan.core.worker.isolation import IsolatedError
 from degan.core.worker.process.origin import OWN_PROCESS, ProcessContext
 from degan.core.worker.process.signals import Signals, ThreadSignals
 from degan.errors import UsageError
-from degan.settings import code_option, default_file, project_copy
+from degan.settings import Experiment, code_option, default_file, project_copy
 from degan.settings.peers_wording import degan_wording
 from degan.storage.runs import events, next_command
 from degan.utils.console import ISOLATED, USAGE_ERROR, Parser, open_streams
 from degan.utils.paths import run_folder
 from degan.utils.rank import size_warnings, worker_number
+
+if TYPE_CHECKING:
+    from degan.core.worker.incarnation import Incarnation
 
 RESUME_JOINED = "to resume, run the same command with the worker number {} and --resume latest"
 
@@ -88,9 +93,7 @@ def main(argv: list[str], origin: ProcessContext = OWN_PROCESS) -> int:
             return 1
 
 
-def _load_settings(
-    file: str | None, arguments: argparse.Namespace, more: Sequence[str] = ()
-) -> degan.settings.Experiment:
+def _load_settings(file: str | None, arguments: argparse.Namespace, more: Sequence[str] = ()) -> Experiment:
     resumed = partial(run_folder, arguments.out) if arguments.resume else None
     version = degan.settings.version_for(file, arguments.set, arguments.code, resumed)
     return degan.settings.load(version, [*arguments.set, *more], code=arguments.code, resumed=resumed)
@@ -100,6 +103,13 @@ def _run(
     arguments: argparse.Namespace, console: Console, origin: ProcessContext, signals: Signals | ThreadSignals
 ) -> int:
     """Run the worker's incarnations; returns the exit code. Raises as `Incarnation.live`."""
+    _check_join_options(arguments)
+    settings, number, out = _identify(arguments, console, origin)
+    worker = _Worker(arguments, console, origin, signals, settings, number, out)
+    return _run_script(worker) if code_option.is_script(arguments.code) else _train(worker)
+
+
+def _check_join_options(arguments: argparse.Namespace) -> None:
     if arguments.redis is not None and arguments.join is None:
         raise UsageError("--redis: only a worker that joins names its Redis so; add --join URL, or list it in `peers`")
     if arguments.resume and arguments.join is not None and arguments.number is None:
@@ -108,13 +118,17 @@ def _run(
         raise UsageError(
             "--dry-run: --join would spend a worker number; check the settings as worker 0, without --join"
         )
+
+
+def _identify(arguments: argparse.Namespace, console: Console, origin: ProcessContext) -> tuple[Experiment, int, Path]:
+    """Find the worker's settings, number and run folder, and begin its log."""
     file = degan.settings.file_for(arguments.config, os.environ, arguments.code)
     settings = origin.settings or _load_settings(file, arguments)
-    is_script = code_option.is_script(arguments.code)
-    if is_script:
+    if code_option.is_script(arguments.code):
         from degan.features.script import starting
 
         starting.check_number(arguments.number)
+
     out = run_folder(arguments.out, settings.name)
     if arguments.join is None:
         number, source = worker_number(arguments.number, settings.places, os.environ, platform.node())
@@ -123,6 +137,7 @@ def _run(
 
         load = partial(_load_settings, file, arguments)
         settings, number = join(load, arguments.number, arguments.join, arguments.redis, out, console.log)
+
     console.set_worker(number, settings.seats)
     # User code may change the working folder.
     console.adopt((out.absolute() if arguments.code else out) / f"w{number}")
@@ -136,64 +151,111 @@ def _run(
         from degan.settings import recipes
 
         console.log(recipes.describe(settings))
-    for line in [] if is_script else size_warnings(settings.places, os.environ):
-        console.warn(line)
+    return settings, number, out
 
-    start = Path.cwd()
-    if arguments.code and (entered := project_copy.enter(code_option.parse_option(arguments.code)[0], out, settings)):
-        out = start / out
-        arguments.code, settings = code_option.with_file(arguments.code, entered[0]), entered[1]
-        console.log(f"the {'script' if is_script else 'code'} works in {Path.cwd()}, a copy of its project")
-    startup_lock = starting.lock(out / f"w{number}") if is_script else None
-    # Torch takes seconds to load; a mistyped key is reported before that.
-    console.write("stage", "starting: importing torch")
-    from degan import user_code
-    from degan.assemble import assemble
-    from degan.core.worker.incarnation import Incarnation
-    from degan.training.device import current_for_code, fallback_warning
-    from degan.utils import backend_flags
 
-    if is_script:
-        from degan.features.script import gpus
+@dataclass
+class _Worker:
+    """The steps of a start that degan's own loop and a script share."""
 
-        gpus.put_own_first(settings.local_rank(number), settings.script.ranks)
-    # A script chooses its device itself.
-    with current_for_code("cpu" if is_script else settings.device, settings.local_rank(number)):
-        if origin.settings is None:
-            user_code.use(arguments.code)
-    if not is_script and (warning := fallback_warning(settings.device)):
-        console.warn_launcher(f"warning: {warning}")
-    if origin.settings is None and not is_script:
-        user_code.check_used(settings)
-    backend_flags.apply_inherited()
-    settings = settings.of_run(out / f"w{number}").at_site(number)
-    incarnation = Incarnation(
-        settings, number, assemble, out, signals, console, origin, arguments.resume, arguments.takeover
-    )
-    if is_script:
-        from degan.features.script import environment, run
+    arguments: argparse.Namespace
+    console: Console
+    origin: ProcessContext
+    signals: Signals | ThreadSignals
+    settings: Experiment
+    number: int
+    out: Path
 
-        script, _ = code_option.parse_option(arguments.code)
-        command = [script, *environment.site_arguments(settings, arguments.script_words)]
-        if startup_lock is None:
-            return run.follow(incarnation, command)
-        code = run.run(incarnation, command, startup_lock, arguments.dry_run)
-    elif arguments.dry_run:
+    @property
+    def home(self) -> Path:
+        return self.out / f"w{self.number}"
+
+    def enter_project(self, noun: str) -> None:
+        """Move into a copy of the user's project, if it needs one, and keep all paths valid."""
+        start, code = Path.cwd(), self.arguments.code
+        if code and (entered := project_copy.enter(code_option.parse_option(code)[0], self.out, self.settings)):
+            file, self.settings = entered
+            self.out = start / self.out
+            self.arguments.code = code_option.with_file(code, file)
+            self.console.log(f"the {noun} works in {Path.cwd()}, a copy of its project")
+
+    def first_incarnation(self, load_code: Callable[[_Worker], None]) -> Incarnation:
+        # Torch takes seconds to load; a mistyped key is reported before that.
+        self.console.write("stage", "starting: importing torch")
+        from degan.assemble import assemble
+        from degan.core.worker.incarnation import Incarnation
+        from degan.utils import backend_flags
+
+        load_code(self)
+        backend_flags.apply_inherited()
+        self.settings = self.settings.of_run(self.home).at_site(self.number)
+        resume, takeover = self.arguments.resume, self.arguments.takeover
+        return Incarnation(
+            self.settings, self.number, assemble, self.out, self.signals, self.console, self.origin, resume, takeover
+        )
+
+    def conclude(self, exit_code: int) -> int:
+        """Suggest the next command. A launcher, `degan join` and `degan.train` do that themselves."""
+        if exit_code == 0 and not (self.console.is_launched or self.origin.is_thread or self.settings.security.study):
+            end = events.worker_end_event(self.home)
+            if end is not None and end.name == "stopped":
+                hint = next_command.after_stop(self.origin.command_line)
+                self.console.log(hint if self.arguments.join is None else RESUME_JOINED.format(self.number))
+            elif line := next_command.after_finish(self.out, self.settings, self.arguments.code):
+                self.console.log(line)
+        return exit_code
+
+
+def _train(worker: _Worker) -> int:
+    for line in size_warnings(worker.settings.places, os.environ):
+        worker.console.warn(line)
+
+    worker.enter_project("code")
+    incarnation = worker.first_incarnation(_load_code)
+    if worker.arguments.dry_run:
         incarnation.dry_run()
-    else:
-        code = incarnation.run()
-    if arguments.dry_run:
         return 0
+    return worker.conclude(incarnation.run())
 
-    # A launcher, `degan join` and `degan.train` print the closing advice themselves.
-    if code == 0 and not (console.is_launched or origin.is_thread or settings.security.study):
-        end = events.worker_end_event(out / f"w{number}")
-        if end is not None and end.name == "stopped":
-            hint = next_command.after_stop(origin.command_line)
-            console.log(hint if arguments.join is None else RESUME_JOINED.format(number))
-        elif line := next_command.after_finish(out, settings, arguments.code):
-            console.log(line)
-    return code
+
+def _load_code(worker: _Worker) -> None:
+    from degan import user_code
+    from degan.training.device import current_for_code, fallback_warning
+
+    is_loaded = worker.origin.settings is not None
+    with current_for_code(worker.settings.device, worker.settings.local_rank(worker.number)):
+        if not is_loaded:
+            user_code.use(worker.arguments.code)
+    if warning := fallback_warning(worker.settings.device):
+        worker.console.warn_launcher(f"warning: {warning}")
+    if not is_loaded:
+        user_code.check_used(worker.settings)
+
+
+def _run_script(worker: _Worker) -> int:
+    from degan.features.script import starting
+
+    worker.enter_project("script")
+    startup_lock = starting.lock(worker.home)
+    incarnation = worker.first_incarnation(_load_script)
+    from degan.features.script import environment, run
+
+    script, _ = code_option.parse_option(worker.arguments.code)
+    command = [script, *environment.site_arguments(worker.settings, worker.arguments.script_words)]
+    if startup_lock is None:
+        return run.follow(incarnation, command)
+    exit_code = run.run(incarnation, command, startup_lock, worker.arguments.dry_run)
+    return 0 if worker.arguments.dry_run else worker.conclude(exit_code)
+
+
+def _load_script(worker: _Worker) -> None:
+    """A script chooses its device itself, so the worker only orders the GPUs."""
+    from degan import user_code
+    from degan.features.script import gpus
+
+    gpus.put_own_first(worker.settings.local_rank(worker.number), worker.settings.script.ranks)
+    if worker.origin.settings is None:
+        user_code.use(worker.arguments.code)
 
 
 if __name__ == "__main__":
