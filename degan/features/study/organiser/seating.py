@@ -8,8 +8,8 @@ attributed by the finish mark in their slot: the record that a site publishes wh
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from degan.settings import Experiment
 from degan.storage.runs import provenance
@@ -25,64 +25,76 @@ class SeatRecords(NamedTuple):
         provenance: None if the seat has published no record that identifies its experiment.
     """
 
-    sight: NodeStatus
+    status: NodeStatus
     provenance: Provenance | None
 
 
 def by_seat(settings: Experiment, statuses: Sequence[NodeStatus]) -> list[SeatRecords]:
     """The records of each current seat, given one `NodeStatus` for each slot."""
-    marks = provenance.read_marks(settings, {slot: status.mark for slot, status in enumerate(statuses) if status.mark})
-    mark_origins = {slot: mark.provenance for slot, mark in marks.items() if mark.provenance}
-    origins = {"mark": mark_origins, "report": dict[int, Provenance](), "news": dict[int, Provenance]()}
-    for slot, status in enumerate(statuses):
-        for kind, record in (("report", status.report), ("news", status.news)):
-            if record and (origin := convert_or_none(record.get("provenance"), Provenance) or mark_origins.get(slot)):
-                origins[kind][slot] = origin
+    relay = _Relay(settings, statuses)
+    return [relay.records_of(number, seat) for number, seat in enumerate(provenance.seats_of(settings))]
 
-    current = provenance.of(settings, 0)
-    slots = {kind: _best_slots(settings, current, by_kind) for kind, by_kind in origins.items()}
-    seated = []
-    for number, (seat, status) in enumerate(zip(provenance.seats_of(settings), statuses, strict=True)):
-        by_kind = {kind: slots[kind][seat] for kind in origins if seat in slots[kind]}
-        best = max((_match_rank(current, origins[kind][slot]) for kind, slot in by_kind.items()), default=None)
-        by_kind = {kind: slot for kind, slot in by_kind.items() if _match_rank(current, origins[kind][slot]) == best}
-        origin = next((origins[kind][slot] for kind, slot in by_kind.items()), None)
 
-        lease = status.lease
-        is_signed = lease is not None and status.news.get("incarnation") == lease.incarnation
-        holder = origins["news"].get(number) if is_signed else None
+class _Relay:
+    """The records in all slots. `_marks`, `_reports` and `_news` have the known provenances by slot."""
+
+    def __init__(self, settings: Experiment, statuses: Sequence[NodeStatus]) -> None:
+        self._settings = settings
+        self._statuses = statuses
+        self._current = provenance.of(settings, 0)
+
+        marks = provenance.read_marks(settings, {slot: one.mark for slot, one in enumerate(statuses) if one.mark})
+        self._marks = {slot: mark.provenance for slot, mark in marks.items() if mark.provenance}
+        # A mismatching mark of degan 0.2.0 shows that the study has changed since the records were written.
+        self._has_changed = len(self._marks) < len(marks)
+        self._reports = self._provenances(status.report for status in statuses)
+        self._news = self._provenances(status.news for status in statuses)
+
+    def records_of(self, number: int, seat: str) -> SeatRecords:
+        slot = self._statuses[number]
+        records, origin = self._closest_records(seat)
+
+        lease = slot.lease
+        is_news_live = lease is not None and slot.news.get("incarnation") == lease.incarnation
+        holder = self._news.get(number) if is_news_live else None
         if holder is not None and holder.seat != seat:
             lease = None
-        elif lease is not None and best != _match_rank(current, holder or current):
+        elif lease is not None and (origin is None or self._rank(origin) != self._rank(holder or self._current)):
             # The site has reconnected, and its earlier records belong to another experiment.
-            by_kind = {"news": number} if holder else {}
+            records = NodeStatus(news=slot.news if holder else {})
             origin = holder
 
-        report = statuses[by_kind["report"]].report if "report" in by_kind else {}
-        live = statuses[by_kind["news"]].news if "news" in by_kind else {}
-        # A mismatching mark of degan 0.2.0 shows that the study has changed since these records were written.
-        is_unnamed = number not in marks and len(mark_origins) == len(marks)
-        if is_unnamed:
-            report = report or ({} if number in origins["report"] or origin else status.report)
-        if is_unnamed or lease is not None:
-            live = live or ({} if number in origins["news"] else status.news)
-        mark = statuses[by_kind["mark"]].mark if "mark" in by_kind else b""
-        seated.append(
-            SeatRecords(dataclasses.replace(status, lease=lease, news=live, report=report, mark=mark), origin)
-        )
-    return seated
+        # A record without a provenance belongs to the seat of its slot, unless a mark casts doubt on that.
+        trusts_slot = number not in self._marks and not self._has_changed
+        report, news = records.report, records.news
+        if trusts_slot and origin is None and number not in self._reports:
+            report = slot.report
+        if (trusts_slot or lease is not None) and number not in self._news:
+            news = news or slot.news
+        return SeatRecords(dataclasses.replace(slot, lease=lease, news=news, report=report, mark=records.mark), origin)
 
+    def _closest_records(self, seat: str) -> SeatRecords:
+        """The seat's records, from any slots, of the experiment that is closest to the current one."""
+        kinds = self._marks, self._reports, self._news
+        best = max((self._rank(one) for kind in kinds for one in kind.values() if one.seat == seat), default=None)
 
-def _match_rank(current: Provenance, origin: Provenance) -> tuple[bool, bool]:
-    """How closely a record matches the current experiment; higher is closer."""
-    return origin.is_of(current), origin.is_of(current) and origin.terms == current.terms
+        def find(origins: Mapping[int, Provenance]) -> SeatRecords:
+            closest = {slot: one for slot, one in origins.items() if one.seat == seat and self._rank(one) == best}
+            slot = provenance.slots_by_seat(self._settings, closest).get(seat)
+            return SeatRecords(NodeStatus(), None) if slot is None else SeatRecords(self._statuses[slot], origins[slot])
 
+        mark, report, news = map(find, kinds)
+        status = NodeStatus(mark=mark.status.mark, report=report.status.report, news=news.status.news)
+        return SeatRecords(status, mark.provenance or report.provenance or news.provenance)
 
-def _best_slots(settings: Experiment, current: Provenance, origins: Mapping[int, Provenance]) -> dict[str, int]:
-    """For each seat, the slot of the record that matches the current experiment best."""
-    slots: dict[str, int] = {}
-    for rank in sorted({_match_rank(current, one) for one in origins.values()}):
-        slots |= provenance.slots_by_seat(
-            settings, {slot: one for slot, one in origins.items() if _match_rank(current, one) == rank}
-        )
-    return slots
+    def _provenances(self, records: Iterable[Mapping[str, Any]]) -> dict[int, Provenance]:
+        return {
+            slot: origin
+            for slot, record in enumerate(records)
+            if record and (origin := convert_or_none(record.get("provenance"), Provenance) or self._marks.get(slot))
+        }
+
+    def _rank(self, origin: Provenance) -> tuple[bool, bool]:
+        """How closely a record matches the current experiment; higher is closer."""
+        is_current = origin.is_of(self._current)
+        return is_current, is_current and origin.terms == self._current.terms
