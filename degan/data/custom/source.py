@@ -165,87 +165,44 @@ def build_data_set(datasets: Sequence[Any], data: Data = _DEFAULT_SETTINGS, vali
     Raises:
         UsageError: a sample or a label cannot be used.
     """
-    ranges = Ranges()
-    discarded = Discarded()
+    is_single = len(datasets) == 1
+    ranges, discarded, left_out = Ranges(), Discarded(), LeftOut()
     patients = patients_of([*datasets, *([] if valid is None else [valid])], data.group_by)
-    item_options = data.size, data.channels, data.label_column
-    train_items, test_items = (_Items(one, numbers, *item_options) for one, numbers in part_indices(datasets, patients))
-    check_column(datasets[0], data.label_column)
-    # Random augmentation, and hence the set of duplicates, is then the same at every worker.
-    with user_code.fixed_seed():
-        train = _scan(train_items, ranges, discarded)
-        test = (
-            _scan(test_items, ranges, discarded)
-            if len(test_items.numbers)
-            else _ScannedPart(test_items, train.shape, [], [], b"")
-        )
-    shape = common(train.shape, test.shape)
-    if shape is None:
-        raise DataError(
-            f"your dataset's test samples are {format_shape(test.shape)}, but the training samples are "
-            f"{format_shape(train.shape)}; give all samples the same shape"
-        )
+    train, test = _scan_parts(datasets, patients, data, ranges, discarded)
+    shape = _sample_shape(train, test, data.channels)
+    needs_test = bool(test.labels) and not isinstance(data.split, Own)
 
-    shape = (data.channels, *shape[1:]) if data.channels else shape
-
-    names = max((class_names_of(one, data.label_column) for one in datasets), key=len)
     past = division.past_of(data)
-    before = past.own
-    # A run without a history must keep its original labels to resume.
-    is_unrecorded = before is None and past.version != Rules.CURRENT
-    classes, labels = agree(names, [part.labels if is_unrecorded else _renumber(names, part) for part in (train, test)])
-    local_classes = classes
-    mapped = None
-    left_out = LeftOut()
-    warnings = [*_value_warnings(ranges, shape, data), *discarded.warnings()]
-    if data.classes or data.label_map:
-        counts = dict(zip(classes, np.bincount(np.concatenate(labels), minlength=len(classes)).tolist(), strict=True))
-        mapped = class_map(data, counts, are_indices=not names and isinstance(train.labels[0].value, int))
-        (train, labels[0]), (test, labels[1]) = (
-            _map_classes(part, [classes[label] for label in part_labels], mapped, left_out)
-            for part, part_labels in zip((train, test), labels, strict=True)
-        )
-        classes, warnings = mapped.classes, warnings + mapped.warnings
+    classes, labels = _find_classes(datasets, train, test, data, past)
+    train, labels[0] = classes.apply(train, labels[0], left_out)
+    test, labels[1] = classes.apply(test, labels[1], left_out)
+    warnings = [*_value_warnings(ranges, shape, data), *discarded.warnings(), *classes.warnings]
 
     item_patients = None if patients is None else patients[0]
-    (train, test), labels, split_warnings = _assign_parts(train, test, labels, len(datasets) == 1, item_patients, past)
-    if not len(labels[0]) or len(test_items.numbers) and not len(labels[1]) and not isinstance(data.split, Own):
+    (train, test), labels, split_warnings = _assign_parts(train, test, labels, is_single, item_patients, past)
+    if not len(labels[0]) or needs_test and not len(labels[1]):
         raise DataError(
             "data.classes: one part of your dataset has no samples of these classes; map more labels, or add samples"
         )
 
-    scales = ranges.scales(data.window, isinstance(data.split, Own) and bool(data.classes or data.channels))
-    scales |= {UNSCALED: Scale(*data.window)} if data.window and UNSCALED in ranges else {}
-    scales |= before.scales if before and not data.window else {}
-    sources = {
-        "train": CustomSource(train, labels[0], classes, shape, scales),
-        "test": CustomSource(test, labels[1], classes, shape, scales),
-    }
+    scales = _scales(ranges, data, past)
+    source_of = functools.partial(CustomSource, classes=classes.names, sample_shape=shape, scales=scales)
+    sources = {"train": source_of(train, labels[0]), "test": source_of(test, labels[1])}
     if valid is not None:
         try:
-            scanned, valid_labels = _scan_valid(_Items(valid, np.arange(len(valid)), *item_options), local_classes)
-            if mapped is not None:
-                scanned, valid_labels = _map_classes(
-                    scanned, [local_classes[label] for label in valid_labels], mapped, left_out
-                )
-            sources["valid"] = CustomSource(scanned, valid_labels, classes, shape, scales)
-            for number in range(len(valid_labels)):
-                sources["valid"].take([number])
+            sources["valid"] = _read_once(source_of(*_scan_valid(valid, data, classes, left_out)))
         except UsageError as error:
             # The weights do not depend on the validation set, so a problem with it is only a warning.
-            sources.pop("valid", None)
             warnings.append(f"the validation part is not used: {str(error).splitlines()[0]}")
-    warnings += set_groups([(source, source.numbers) for source in sources.values()], patients, len(datasets) == 1)
+    warnings += set_groups([(source, source.numbers) for source in sources.values()], patients, is_single)
 
-    contents = [*train.contents, *test.contents]
-    is_test = [False] * len(train.contents) + [True] * len(test.contents)
-    entries = list(map(SampleRecord, contents, contents, np.concatenate(labels).tolist(), is_test))
     digest = sha256_of(labels)[:DIGEST_DIGITS]
-    record = past.record(digest, entries, classes=classes, channels=shape[0], scales=scales)
-    record, changes = history.update_history(before, record)
+    entries = [*train.records(labels[0], is_test=False), *test.records(labels[1], is_test=True)]
+    record = past.record(digest, entries, classes=classes.names, channels=shape[0], scales=scales)
+    record, changes = history.update_history(past.own, record)
     return DataSet(
         read=lambda part: sources[part],
-        parts="your own" if len(datasets) == 2 else "a seeded tenth is held out for testing",
+        parts="a seeded tenth is held out for testing" if is_single else "your own",
         values="; ".join(_rules(ranges, scales)),
         scales=scales,
         left_out=left_out,
@@ -253,41 +210,108 @@ def build_data_set(datasets: Sequence[Any], data: Data = _DEFAULT_SETTINGS, vali
             *warnings,
             *(split_warnings if train.digest != test.digest else []),
             *([UNUSED_WINDOW] if data.window and not scales else []),
-            *_part_warnings(train, test, np.concatenate(labels), () if data.classes else classes),
+            *_part_warnings(train, test, np.concatenate(labels), () if data.classes else classes.names),
         ],
         # Samples may be randomly augmented, so the digest covers only the labels.
         content=lambda: labels,
         history=record,
         changes=changes,
         valid=sources.get("valid") or None,
-        is_test_given=len(datasets) == 2,
+        is_test_given=not is_single,
     )
 
 
-def _scan_valid(items: _Items, classes: Sequence[str]) -> tuple[_ScannedPart, np.ndarray]:
+def _scan_parts(
+    datasets: Sequence[Any], patients: list[np.ndarray] | None, data: Data, ranges: Ranges, discarded: Discarded
+) -> tuple[_ScannedPart, _ScannedPart]:
+    train_items, test_items = (_Items(one, numbers, data) for one, numbers in part_indices(datasets, patients))
+    check_column(datasets[0], data.label_column)
+    # Random augmentation, and hence the set of duplicates, is then the same at every worker.
+    with user_code.fixed_seed():
+        train = _scan(train_items, ranges, discarded)
+        if not len(test_items.numbers):
+            return train, _ScannedPart(test_items, train.shape, [], [], b"")
+        return train, _scan(test_items, ranges, discarded)
+
+
+def _sample_shape(train: _ScannedPart, test: _ScannedPart, channels: int | None) -> tuple[int, ...]:
+    shape = common(train.shape, test.shape)
+    if shape is None:
+        raise DataError(
+            f"your dataset's test samples are {format_shape(test.shape)}, but the training samples are "
+            f"{format_shape(train.shape)}; give all samples the same shape"
+        )
+    return (channels, *shape[1:]) if channels else shape
+
+
+def _scales(ranges: Ranges, data: Data, past: Past) -> dict[str, Scale]:
+    """A declared window has priority over the scales of the run's earlier starts, and these over inferred ones."""
+    scales = ranges.scales(data.window, isinstance(data.split, Own) and bool(data.classes or data.channels))
+    if data.window and UNSCALED in ranges:
+        scales[UNSCALED] = Scale(*data.window)
+    if past.own and not data.window:
+        scales |= past.own.scales
+    return scales
+
+
+def _scan_valid(dataset: Any, data: Data, classes: _Classes, left_out: LeftOut) -> tuple[_ScannedPart, np.ndarray]:
     """Scan a validation set, and map its labels to the other splits' classes. Raises UsageError on a mismatch."""
     with user_code.fixed_seed():
-        scanned = _scan(items, Ranges(), Discarded())
-    valid_classes = class_names_of(items.dataset, items.label_column)
-    if not set(valid_classes) <= set(classes):
+        scanned = _scan(_Items(dataset, np.arange(len(dataset)), data), Ranges(), Discarded())
+    valid_classes = class_names_of(dataset, data.label_column)
+    if not set(valid_classes) <= set(classes.local):
         raise DataError(f"its classes are {', '.join(valid_classes)}; give all parts the same ones")
-    return scanned, agree(classes, [_renumber(classes, scanned)])[1][0]
+    _, (labels,) = agree(classes.local, [_renumber(classes.local, scanned)])
+    return classes.apply(scanned, labels, left_out)
 
 
-def _map_classes(
-    part: _ScannedPart, names: list[str], mapped: ClassMap, left_out: LeftOut
-) -> tuple[_ScannedPart, np.ndarray]:
-    """Return the samples of a split that map to a class, and their labels."""
-    for name, number in zip(names, part.items.numbers.tolist(), strict=True):
-        if name in mapped.reasons:
-            left_out.add(mapped.reasons[name], f"sample {number}")
-    kept = [position for position, name in enumerate(names) if name in mapped.numbers]
-    return part.at(kept), np.array([mapped.numbers[names[position]] for position in kept], dtype=np.int64)
+def _read_once(source: CustomSource) -> CustomSource:
+    """Raises UsageError now, instead of during training, if a sample does not fit the source's shape or scales."""
+    for number in range(len(source)):
+        source.take([number])
+    return source
+
+
+@dataclass(frozen=True)
+class _Classes:
+    """The dataset's own classes (`local`), and the run's (`names`); they differ only if the settings map them."""
+
+    local: tuple[str, ...]
+    names: tuple[str, ...]
+    mapped: ClassMap | None = None
+    warnings: Sequence[str] = ()
+
+    def apply(self, part: _ScannedPart, labels: np.ndarray, left_out: LeftOut) -> tuple[_ScannedPart, np.ndarray]:
+        """Return the samples of a split that map to a class of the run, and their new labels."""
+        if self.mapped is None:
+            return part, labels
+        names = [self.local[label] for label in labels]
+        for name, number in zip(names, part.items.numbers.tolist(), strict=True):
+            if name in self.mapped.reasons:
+                left_out.add(self.mapped.reasons[name], f"sample {number}")
+        kept = [position for position, name in enumerate(names) if name in self.mapped.numbers]
+        return part.at(kept), np.array([self.mapped.numbers[names[position]] for position in kept], dtype=np.int64)
+
+
+def _find_classes(
+    datasets: Sequence[Any], train: _ScannedPart, test: _ScannedPart, data: Data, past: Past
+) -> tuple[_Classes, list[np.ndarray]]:
+    """Return the classes, and both splits' labels as indices of the local ones."""
+    names = max((class_names_of(one, data.label_column) for one in datasets), key=len)
+    # A run without a history must keep its original labels to resume.
+    is_unrecorded = past.own is None and past.version != Rules.CURRENT
+    local, labels = agree(names, [part.labels if is_unrecorded else _renumber(names, part) for part in (train, test)])
+    if not (data.classes or data.label_map):
+        return _Classes(local, local), labels
+
+    counts = dict(zip(local, np.bincount(np.concatenate(labels), minlength=len(local)).tolist(), strict=True))
+    mapped = class_map(data, counts, are_indices=not names and isinstance(train.labels[0].value, int))
+    return _Classes(local, mapped.classes, mapped, mapped.warnings), labels
 
 
 def _renumber(names: Sequence[str], part: _ScannedPart) -> list[Label]:
     """Renumber a split's labels by the classes of all splits, since its dataset may list fewer. Raises DataError."""
-    new_labels = renumbering(class_names_of(part.items.dataset, part.items.label_column), names)
+    new_labels = renumbering(class_names_of(part.items.dataset, part.items.data.label_column), names)
     return [
         Label(new_labels[one.value]) if isinstance(one.value, int) and one.value in new_labels else one
         for one in part.labels
@@ -323,28 +347,26 @@ def _assign_parts(
 
 @dataclass(frozen=True)
 class _Items:
-    """One split: a dataset, the indices of the split's items, and their declared size and channels."""
+    """One split: a dataset, the indices of the split's items, and the settings by which they are read."""
 
     dataset: Any
     numbers: np.ndarray
-    size: int | None = None
-    channels: int | None = None
-    label_column: str | None = None
+    data: Data
 
     def read(self, number: int, discarded: Discarded | None = None) -> tuple[ParsedSample, Any]:
         """Return a sample and its unparsed label, and count its losses. Raises UsageError if it is unusable."""
         item = user_code.call(f"dataset for sample {number}", self.dataset.__getitem__, number)
         try:
-            raw_sample, label = split_item(item, self.label_column)
+            raw_sample, label = split_item(item, self.data.label_column)
             given = read(raw_sample)
-            sample = given.crop_and_convert(self.size, self.channels)
+            sample = given.crop_and_convert(self.data.size, self.data.channels)
         except (TypeError, ValueError, RuntimeError, OSError, UsageError) as error:
             raise _sample_error(number, f"cannot be used: {' '.join(str(error).split())}") from None
         if sample.kind not in EIGHT_BITS and not np.isfinite(np.asarray(sample.values)).all():
             raise _sample_error(number, "has values that are not finite")
         if discarded is not None:
-            cropped_size = (given.shape[2], given.shape[1]) if self.size else None
-            discarded.add(f"sample {number}", cropped_size, given.losses(self.channels))
+            cropped_size = (given.shape[2], given.shape[1]) if self.data.size else None
+            discarded.add(f"sample {number}", cropped_size, given.losses(self.data.channels))
         return sample, label
 
 
@@ -363,6 +385,10 @@ class _ScannedPart:
     labels: list[Label]
     contents: list[str]
     digest: bytes
+
+    def records(self, labels: np.ndarray, is_test: bool) -> list[SampleRecord]:
+        pairs = zip(self.contents, labels.tolist(), strict=True)
+        return [SampleRecord(content, content, label, is_test) for content, label in pairs]
 
     def at(self, places: list[int]) -> _ScannedPart:
         """Return the subset at these positions."""
