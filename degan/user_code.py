@@ -472,11 +472,6 @@ def keep(mode: ModeSettings, folder: Path) -> None:
         write_atomically(folder / name, text)
 
 
-def callback() -> Callable[[Any], Any] | None:
-    """Return the user's `at_sync` function, or None."""
-    return _Process.code.parts.get("at_sync")
-
-
 @contextlib.contextmanager
 def fixed_seed() -> Iterator[None]:
     """A context in which all global random generators start from a fixed seed; their states are restored afterwards."""

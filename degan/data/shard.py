@@ -55,23 +55,18 @@ class Shard:
     def __init__(self, source: Source, indices: np.ndarray, seed: int, worker: int, batch_size: int) -> None:
         if not len(indices):
             raise DataError(f"worker {worker} holds no samples; use fewer workers, or another data.split")
-        self._source = source
+        self.source = source
         self._indices = np.array(indices, dtype=np.int64)
         self._seed = seed
         self._worker = worker
         self._batch_size = batch_size
         self._epoch, self._batch = 0, 0
-        self._order, self._batches_per_epoch = self._permutation(0), max(1, len(self._indices) // batch_size)
+        self._order, self.batches_per_epoch = self._permutation(0), max(1, len(self._indices) // batch_size)
         self.reader: BatchReader | None = None
 
     def __len__(self) -> int:
         """How many samples this worker holds."""
         return len(self._indices)
-
-    @property
-    def source(self) -> Source:
-        """The dataset that this shard is a subset of."""
-        return self._source
 
     @property
     def indices(self) -> np.ndarray:
@@ -81,17 +76,12 @@ class Shard:
     @property
     def labels(self) -> np.ndarray:
         """The labels of this worker's samples, int64 `(len(self),)`, in the order of `take`."""
-        return np.asarray(self._source.labels[self._indices])
+        return np.asarray(self.source.labels[self._indices])
 
     @property
     def groups(self) -> np.ndarray:
         """Each sample's group, in the order of `labels`: equal only for the samples of one patient or volume."""
-        return self._indices if self._source.groups is None else np.asarray(self._source.groups[self._indices])
-
-    @property
-    def batches_per_epoch(self) -> int:
-        """The number of full batches in one epoch; at least 1."""
-        return self._batches_per_epoch
+        return self._indices if self.source.groups is None else np.asarray(self.source.groups[self._indices])
 
     @property
     def epoch(self) -> int:
@@ -101,7 +91,7 @@ class Shard:
     @property
     def drawn(self) -> int:
         """The total number of samples drawn, across all epochs."""
-        return (self._epoch * self._batches_per_epoch + self._batch) * self._batch_size
+        return (self._epoch * self.batches_per_epoch + self._batch) * self._batch_size
 
     @property
     def wait_s(self) -> float:
@@ -115,13 +105,13 @@ class Shard:
 
     def next_batch(self) -> Batch:
         """Return the next samples, float32 `(batch, *sample_shape)` in [-1, 1], and their labels, int64 `(batch,)`."""
-        if self._batch == self._batches_per_epoch:
+        if self._batch == self.batches_per_epoch:
             self._epoch, self._batch = self._epoch + 1, 0
             self._order = self._permutation(self._epoch)
         start = self._batch * self._batch_size
         indices = self._order[start : start + self._batch_size]
-        number = self._epoch * self._batches_per_epoch + self._batch
-        batch = self._source.batch(indices) if self.reader is None else self.reader.batch(self, number, indices)
+        number = self._epoch * self.batches_per_epoch + self._batch
+        batch = self.source.batch(indices) if self.reader is None else self.reader.batch(self, number, indices)
         self._batch += 1
         return batch
 
@@ -139,11 +129,11 @@ class Shard:
 
     def take(self, numbers: np.ndarray) -> Batch:
         """Return the samples at these indices in `range(len(self))`, without changing the position."""
-        return self._source.batch(self._indices[numbers])
+        return self.source.batch(self._indices[numbers])
 
     def rewound(self) -> Shard:
         """Return a new shard with the same samples and reader, positioned before its first batch."""
-        shard = Shard(self._source, self._indices, self._seed, self._worker, self._batch_size)
+        shard = Shard(self.source, self._indices, self._seed, self._worker, self._batch_size)
         shard.reader = self.reader
         return shard
 

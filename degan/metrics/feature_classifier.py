@@ -166,7 +166,7 @@ def train_classifier(train: Source) -> Classifier:
             optimiser.zero_grad(set_to_none=True)
             loss.backward()
             optimiser.step()
-    return _freeze(classifier)
+    return classifier.eval().requires_grad_(False)
 
 
 def _training_length(train: Source) -> tuple[int, int]:
@@ -217,10 +217,6 @@ def _isolated_torch_state() -> Iterator[None]:
             torch.set_num_threads(threads)
 
 
-def _freeze(classifier: Classifier) -> Classifier:
-    return classifier.eval().requires_grad_(False)
-
-
 # --- the cache ----------------------------------------------------------------------------------
 
 
@@ -262,4 +258,4 @@ def _read(path: Path, train: Source) -> Classifier | None:
     except Exception as error:  # retraining replaces any damaged file
         log.warning("%s is damaged (%s); training the classifier again", path, " ".join(str(error).split()))
         return None
-    return _freeze(classifier)
+    return classifier.eval().requires_grad_(False)

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.reports.page import write_page
 from degan.reports.pages.run_page import run_page
 from degan.reports.text import many
@@ -43,7 +43,7 @@ from degan.storage.runs.folder import (
 from degan.storage.runs.lines import parse, read_lines, read_object
 from degan.storage.runs.model_names import PER_WORKER
 from degan.storage.runs.records import as_count
-from degan.utils.atomic import temporary_path
+from degan.utils.atomic import atomic_folder
 from degan.utils.console import format_os_error
 from degan.utils.logs import EVENTS, LOG, Log, add_timestamps
 from degan.utils.paths import expand
@@ -84,19 +84,14 @@ def run(folders: Sequence[str], out: str, has_checkpoints: bool, log: Log) -> in
     for source in all_sources[1:]:
         _check_same_run(all_sources[0], source)
     chosen = _choose_sources(all_sources)
-    resolved = target.resolve()
-    temporary = temporary_path(resolved)
     try:
-        temporary.mkdir(parents=True)
-        _merge_into(temporary, all_sources, chosen, has_checkpoints)
-        merged = read_run(temporary)
-        merged.folder = target
-        write_page(temporary / "report.html", run_page(merged))
-        os.replace(temporary, resolved)
+        with atomic_folder(target.resolve()) as temporary:
+            _merge_into(temporary, all_sources, chosen, has_checkpoints)
+            merged = read_run(temporary)
+            merged.folder = target
+            write_page(temporary / "report.html", run_page(merged))
     except OSError as error:
         raise UsageError(f"cannot collect into {target}: {format_os_error(error)}") from None
-    finally:
-        shutil.rmtree(temporary, ignore_errors=True)
     for line in [*_summary(merged, chosen), *_absent(merged, chosen), *_unreadable_notes(all_sources)]:
         log.show(line)
     log.show(f"report: {target / 'report.html'}")
@@ -125,11 +120,9 @@ def _check_target(target: Path, all_sources: Sequence[SourceRun]) -> None:
     for source in all_sources:
         if source.folder.resolve() in target.resolve().parents:
             raise UsageError(f"--out {target} is inside {source.folder}; choose a folder outside")
-    try:
+    with os_errors(f"cannot read {target}", "choose another --out"):
         if os.path.lexists(target) and (not target.is_dir() or any(target.iterdir())):
             raise UsageError(f"--out {target} exists already; choose a new folder")
-    except OSError as error:
-        raise UsageError(f"cannot read {target}: {error.strerror or error}; choose another --out") from None
 
 
 def _check_same_run(first: SourceRun, other: SourceRun) -> None:
@@ -278,14 +271,8 @@ def _merge_metrics(all_sources: Sequence[SourceRun], chosen: Mapping[int, Source
             lines.append((as_count(line.get("step")) or 0, json.dumps(line)))
     streams = []
     for number, by_source in by_worker.items():
-        chosen_index = next(
-            (
-                index
-                for index, source in enumerate(all_sources)
-                if source is chosen.get(number if number is not None else -1)
-            ),
-            -1,
-        )
+        preferred = None if number is None else chosen.get(number)
+        chosen_index = next((index for index, source in enumerate(all_sources) if source is preferred), -1)
         streams.append(by_source.get(chosen_index) or max(by_source.values(), key=len))
     return [text for _, text in heapq.merge(*streams, key=lambda pair: pair[0])]
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import degan.settings
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.features.script import launching
 from degan.settings import Experiment, code_option, newcomers, script
 from degan.storage.runs import lock
@@ -275,10 +275,8 @@ def _check_processes(isolated: bool, per_process: int | None) -> bool:
 def check_folder(folder: Path, experiment: Experiment, resume: bool) -> None:
     """Refuse a folder in which a worker is running, or that does not match `resume`. Raises UsageError."""
     _check_none_running(folder)
-    try:
+    with os_errors(f"cannot read {folder}", "choose another --out"):
         holds_run = (folder / SETTINGS).exists()
-    except OSError as error:
-        raise UsageError(f"cannot read {folder}: {error.strerror or error}; choose another --out") from None
     if not resume:
         check_no_run(folder, "--resume latest")
         return

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import IO, Any
 
 import degan.settings
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.features.script.files import summary
 from degan.settings import Experiment, recipes, relative_paths
 from degan.settings.script import with_steps
@@ -129,7 +129,7 @@ def _start(
     command_line: list[str],
 ) -> None:
     folder.open()
-    try:
+    with os_errors(f"cannot write to {folder.path}"):
         folder.track(EVENTS)
         log.log_to(folder.track(LOG))
         log.note(shlex.join(command_line))
@@ -140,8 +140,6 @@ def _start(
             folder.write(relative_paths.FILE, paths)
         redis = {"kind": plan.program.kind, "path": plan.program.path, "version": servers.version, "urls": urls}
         folder.write(ENVIRONMENT, environment.describe(command_line, redis))
-    except OSError as error:
-        raise UsageError(f"cannot write to {folder.path}: {error.strerror or error}") from None
     needs = needs_of(plan.experiment)
     if not needs.why_unchecked:
         _prepare_data(plan, fleet, log, interrupts)

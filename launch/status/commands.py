@@ -229,11 +229,7 @@ def stop(target: str, log: Log, numbers: Sequence[int] = ()) -> int:
 
 def _signal_local_worker(folder: Path) -> bool:
     """Signal a worker on this machine, which notifies the others; False if there is none."""
-    pids = [pid for home in sorted(folder.glob("w[0-9]*")) if (pid := _pid(home)) is not None]
+    pids = [pid for home in sorted(folder.glob("w[0-9]*")) if (pid := holder(home / "pid")) is not None]
     if pids:
         processes.signal_pid(pids[0], signal.SIGUSR2)
     return bool(pids)
-
-
-def _pid(home: Path) -> int | None:
-    return holder(home / "pid")

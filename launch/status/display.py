@@ -14,6 +14,7 @@ from rich.text import Text
 
 from degan.utils.console import redirect_to_devnull
 from degan.utils.durations import duration
+from degan.utils.grouping import grouped
 from degan.utils.pacing import MAX_INTERVAL_S, Pacer
 from launch.output import Output
 from launch.status import table
@@ -194,10 +195,7 @@ class LiveDisplay:
         """The stages, table.remarks and symptoms below the table."""
         rows = self._board.rows
         # Stages go below the table, because one worker's text would shift the columns of all rows.
-        stages: dict[str, list[str]] = {}
-        for row in rows:
-            if row.stage:
-                stages.setdefault(table.stage_suffix(row), []).append(table.WORKER.show(row))
+        stages = grouped((table.stage_suffix(row), table.WORKER.show(row)) for row in rows if row.stage)
         notes = [
             Text(f"{table.first_few(workers)}{stage}", "dim", overflow="ellipsis", no_wrap=True)
             for stage, workers in list(stages.items())[:MAX_STAGES]

@@ -31,12 +31,13 @@ from degan.errors import UsageError
 from degan.features.study.organiser import seating, study_folder
 from degan.features.study.records import sites
 from degan.features.study.records.site_details import ByClass, History
-from degan.features.study.records.sites import SiteRecord, SiteReport, parse_report
+from degan.features.study.records.sites import SiteRecord, SiteReport
 from degan.settings import default_file
 from degan.settings.credentials import access_of, first_with_secrets
 from degan.settings.peers_wording import degan_wording
 from degan.storage.runs import polled, provenance
 from degan.storage.runs.provenance import Provenance
+from degan.utils.structs import convert_or_none
 from peers.bus.redis.observer import NodeStatus, RunObserver
 from peers.bus.redis.tls import Access
 from peers.errors import BusError, SetupError
@@ -171,17 +172,9 @@ def _site_record(
     else:
         step = max(step, report.step if report else 0)
         state = "finished" if step >= steps else "gone" if status.news or status.report else "missing"
-    history = _newer(report.history if report else None, parse_detail(status.news.get("history"), History))
-    by_class = _newer(report.by_class if report else None, parse_detail(status.news.get("by_class"), ByClass))
+    history = _newer(report.history if report else None, convert_or_none(status.news.get("history"), History))
+    by_class = _newer(report.by_class if report else None, convert_or_none(status.news.get("by_class"), ByClass))
     return SiteRecord(worker, name, state, step, report, origin, history, by_class)
-
-
-def parse_detail(record: object, kind: type[_Detail]) -> _Detail | None:
-    """Validate a record from another machine; None if it is missing or malformed."""
-    try:
-        return msgspec.convert(record, kind)
-    except msgspec.ValidationError:
-        return None
 
 
 def _newer(reported: _Detail | None, live: _Detail | None) -> _Detail | None:
@@ -190,7 +183,7 @@ def _newer(reported: _Detail | None, live: _Detail | None) -> _Detail | None:
 
 
 def _report(settings: degan.settings.Experiment, status: NodeStatus) -> SiteReport | None:
-    report = parse_report(status.report)
+    report = convert_or_none(status.report, SiteReport)
     return msgspec.structs.replace(report, verdict=None) if report and not settings.run.share_verdict else report
 
 

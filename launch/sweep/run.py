@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import degan.settings
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.reports.pages import compare_data, cross_validation
 from degan.reports.text import byte_size, or_dash, word
 from degan.settings import code_option, yaml_text
@@ -228,13 +228,11 @@ def run(sweep: Sweep, log: Log) -> int:
 
 
 def _run_missing(sweep: Sweep, log: Log) -> int:
-    try:
+    with os_errors(f"cannot write to {sweep.out}"):
         sweep.out.mkdir(parents=True, exist_ok=True)
         # Atomic, so that a sweep that is killed now can be resumed.
         write_atomically(sweep.out / SETTINGS, degan.settings.dump(sweep.base))
         write_atomically(sweep.out / SOURCE, yaml_text.dump(sweep.source))
-    except OSError as error:
-        raise UsageError(f"cannot write to {sweep.out}: {error.strerror or error}") from None
     log.log_to(sweep.out / LOG)
     finished = sweep.finished
     waiting = deque(point for point in sweep.cells if point.name not in finished)

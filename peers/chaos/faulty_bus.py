@@ -68,7 +68,7 @@ class FaultyBus:
     def _inject_around(self, write: Callable[[Entries], None], entries: Entries) -> None:
         rest = iter(entries)
         first = list(itertools.islice(rest, 1))
-        step = _header_round(first[0][0]) if first else 0
+        step = int(msgpack.unpackb(first[0][0])["r"]) if first else 0
         self._fire_hook(step, "before_publish")
         second = list(itertools.islice(rest, 1))
         between = self._plan.due(step, "between_chunks") if second else []
@@ -83,10 +83,6 @@ class FaultyBus:
     def _fire_hook(self, step: int, hook: str) -> None:
         for fault in self._plan.due(step, hook):
             self._act(fault)
-
-
-def _header_round(header: bytes) -> int:
-    return int(msgpack.unpackb(header)["r"])
 
 
 def inject(fault: Fault) -> None:

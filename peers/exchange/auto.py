@@ -50,7 +50,8 @@ class AutoParts:
         self._lock = threading.Lock()
         # Round -> worker -> proposal.
         self._proposals: dict[int, dict[int, int]] = {}
-        self._proposal = INITIAL_PARTS
+        # The best number of parts for this worker, according to the measurements so far.
+        self.proposal = INITIAL_PARTS
         # The arguments of the last `measure` call: the compute, run-queue, read and publish times, and the clock.
         self._previous_totals = (0.0, 0.0, 0.0, 0.0, 0.0)
         # Since the last decision. Per step: the compute time and the wall time. In total: the link's busy time, and the
@@ -92,29 +93,24 @@ class AutoParts:
         fewer = max(1, schedule.parts // 2)
         is_cpu_saturated = self._queued_s > MAX_QUEUED_FRACTION * sum(self._computed_s)
         if link_load > 1:
-            self._proposal = _round_up_parts(schedule.parts * link_load)
+            self.proposal = _round_up_parts(schedule.parts * link_load)
         elif self._is_slower():
-            self._proposal = _round_up_parts(2 * schedule.parts)
+            self.proposal = _round_up_parts(2 * schedule.parts)
         elif is_cpu_saturated:
-            self._proposal = schedule.parts
+            self.proposal = schedule.parts
         elif (
             link_load * HALVING_HEADROOM * schedule.parts <= fewer
             and self._backoffs.get(fewer, (0, 0))[0] <= self._steps
         ):
-            self._proposal = fewer
+            self.proposal = fewer
         else:
-            self._proposal = schedule.parts
+            self.proposal = schedule.parts
 
     def _is_slower(self) -> bool:
         """Whether steps are slower than before the last halving, regardless of the link's load."""
         if self._step_before_halving_s is None or len(self._step_times_s) < FIRST_DECISION_STEPS:
             return False
         return statistics.median(self._step_times_s) > MAX_SLOWDOWN * self._step_before_halving_s
-
-    @property
-    def proposal(self) -> int:
-        """The best number of parts for this worker, according to the measurements so far."""
-        return self._proposal
 
     def note(self, worker: int, round: int, proposal: float) -> None:
         """Record a worker's proposal from a round's header, rounded up to one of `PART_COUNTS`."""

@@ -75,7 +75,7 @@ class ValidationBoard:
 
     def judge(self, step: int, choice: BestRoundChoice, score: ValidationScore | None) -> BestRoundChoice:
         """Update the choice with the metrics of `step`; unchanged if nobody has validation data. Raises BusError."""
-        if self._posted is None and (self._settings.splits_one_dataset or not self._has_anybody_posted()):
+        if self._posted is None and (self._settings.splits_one_dataset or not any(self._read_all(self._peers()))):
             return choice
 
         mine = ValidationPost(step, choice, [score] if score else [], frozenset([self._bus.worker]))
@@ -107,9 +107,6 @@ class ValidationBoard:
         if self._posted is not None:
             with contextlib.suppress(BusError):
                 self._board.keep(POST_TTL_S)
-
-    def _has_anybody_posted(self) -> bool:
-        return any(self._read_all(self._peers()))
 
     def _merge_posts(self, mine: ValidationPost) -> ValidationPost:
         """This worker's post merged with those of its peers."""

@@ -82,7 +82,7 @@ class Isolation:
             self.must_stop = self._stops and now_s - self._since_s >= self._timeout_s
         elif self._since is not None:
             self._stretches.append((self._since, self._step))
-            who = f"worker {_join_numbers(company.live)} is back" if company.live else "the others have finished"
+            who = f"worker {', '.join(map(str, company.live))} is back" if company.live else "the others have finished"
             self._log(f"{who}; trained alone from {self._unit} {self._since} to {self._step}")
             self._since = None
             self.must_stop = False
@@ -119,14 +119,10 @@ class Isolation:
 
     def _describe_lost(self) -> str:
         several = len(self._lost) > 1
-        return f"worker{'s' if several else ''} {_join_numbers(self._lost)} {'are' if several else 'is'}"
+        return f"worker{'s' if several else ''} {', '.join(map(str, self._lost))} {'are' if several else 'is'}"
 
     def _plan(self) -> str:
         if self._stops:
             what = "stopping" if self._mode == "stop" else "saving, and waiting for the others,"
             return f"{what} in {self._timeout_s:g} s unless a worker comes back (bus.on_isolation: {self._mode})"
         return "continuing alone (bus.on_isolation: go_on)"
-
-
-def _join_numbers(workers: tuple[int, ...]) -> str:
-    return ", ".join(map(str, workers))

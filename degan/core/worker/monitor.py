@@ -218,7 +218,7 @@ class Monitor:
                     with self._evaluating():
                         self._write_metrics(step, self._workload.measure_snapshot())
 
-        if (at_sync := user_code.callback()) is not None:
+        if (at_sync := user_code.optional_part("at_sync")) is not None:
             worker = self._workload.worker
             with self._workload.learner.lent(spawn_seed(self._settings.seed, "at_sync", worker, step)) as networks:
                 if isinstance(self._settings.classifier, OwnTask):

@@ -15,7 +15,7 @@ from typing import Any
 import safetensors
 import safetensors.torch
 
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.training import state_tree
 from degan.utils.atomic import atomic_folder, restore_backups
 
@@ -45,14 +45,12 @@ class Accountants:
         if self._folder is None:
             return
         data = safetensors.torch.save(state_tree.flatten([one.state_dict() for one in self._accountants]))
-        try:
-            with atomic_folder(self._folder, may_replace=True, is_durable=True) as folder:
-                (folder / FILE).write_bytes(data)
-        except OSError as error:
-            raise UsageError(
-                f"cannot write {self._folder}: {error.strerror or error}; an update is sent only after the privacy "
-                "accountant is saved, so free some space and resume"
-            ) from None
+        fix = "an update is sent only after the privacy accountant is saved, so free some space and resume"
+        with (
+            os_errors(f"cannot write {self._folder}", fix),
+            atomic_folder(self._folder, may_replace=True, is_durable=True) as folder,
+        ):
+            (folder / FILE).write_bytes(data)
 
     def read(self) -> list[Any] | None:
         """Read the state saved with the latest update; None if there is none. Raises UsageError if unreadable."""

@@ -19,7 +19,7 @@ from degan.reports.figures import needs_log_scale
 from degan.reports.page import render_page, write_page
 from degan.reports.pages import compare_data, cross_validation
 from degan.reports.pages.compare_data import ComparedRun, Group, by_data
-from degan.reports.pages.compare_tables import groups_table, has_repeats, runs_table, settings_table
+from degan.reports.pages.compare_tables import groups_table, runs_table, settings_table
 from degan.reports.sections.samples import has_private_reals
 from degan.reports.text import byte_size, count, finite, many, metric_label, or_dash, short, word
 from degan.storage.runs import facts, images, metrics
@@ -251,7 +251,7 @@ def _runs(entries: Sequence[ComparedRun], styles: Mapping[str, int]) -> Iterator
 
 
 def _groups(groups: Sequence[Group]) -> Iterator[Block]:
-    if not has_repeats(groups):
+    if not any(len(group.entries) > 1 for group in groups):
         return
     head, rows = groups_table(groups)
     yield Heading("Results across seeds")

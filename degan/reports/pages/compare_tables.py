@@ -181,11 +181,6 @@ def _format_spread(spread: tuple[float, float, float] | None, text: Callable[[fl
     return middle if low == high else f"{middle} ({low} to {high})"
 
 
-def has_repeats(groups: Sequence[Group]) -> bool:
-    """Whether any configuration was run more than once."""
-    return any(len(group.entries) > 1 for group in groups)
-
-
 def settings_table(entries: Sequence[ComparedRun]) -> tuple[TextTable, dict[str, list[tuple[str, str]]]]:
     """Return the table of differing settings (one column per run), and each mode's exclusive settings.
 

@@ -86,7 +86,7 @@ def combine(runs: Sequence[FoldRun]) -> CrossValidation:
     by_fold = _by_fold(runs)
     folds = runs[0].settings.data.folds or 0
     missing = [fold for fold in range(folds) if fold not in by_fold]
-    notes = [f"no result for data.fold {_format_folds(missing)} (of {folds} folds)"] if missing else []
+    notes = [f"no result for data.fold {', '.join(map(str, missing))} (of {folds} folds)"] if missing else []
 
     fold_values: dict[tuple[str, str], dict[int, _FoldValue]] = {}
     for fold, run in sorted(by_fold.items()):
@@ -99,7 +99,7 @@ def combine(runs: Sequence[FoldRun]) -> CrossValidation:
         cases = sum(one.cases for one in per_fold.values())
         pooled = {one.pooled for one in per_fold.values()} - {None}
         if missing_folds := [fold for fold in sorted(by_fold) if fold not in per_fold]:
-            notes.append(f"{site} has no {metric} in fold {_format_folds(missing_folds)}")
+            notes.append(f"{site} has no {metric} in fold {', '.join(map(str, missing_folds))}")
         is_complete = len(per_fold) == folds
         if len(pooled) > 1:
             notes.append(f"the data of {site} changed between the folds, so they overlap; repeat them on the same data")
@@ -167,7 +167,3 @@ def _fold_values(run: FoldRun) -> Iterator[tuple[str, str, _FoldValue]]:
                     f"{overall.metric or 'accuracy'} {suffix}",
                     _FoldValue(value, overall.samples, overall.better, None, overall.doubt if suffix == "gain" else ""),
                 )
-
-
-def _format_folds(folds: Sequence[int]) -> str:
-    return ", ".join(map(str, folds))

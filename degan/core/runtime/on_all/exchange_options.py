@@ -79,7 +79,7 @@ def margin_warning(options: Options, default_lease_s: float) -> str:
     )
 
 
-def options_of(settings: Experiment, layout: ExchangeLayout, learner: Learner | None = None) -> Options:
+def options_of(settings: Experiment, layout: ExchangeLayout) -> Options:
     mode = settings.mode_as(PartialExchange)
     run = settings.run
     round_bytes = sum(payload_sizes(layout.largest.size, layout.codec))

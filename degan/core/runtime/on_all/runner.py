@@ -98,7 +98,7 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         if self._mode.slack is None and self._mode.exchange == "parameters" and self._mode.codec != "raw":
             agreed |= AGREED
         self._layout = layout_of(settings, learner, fingerprint(agreed))
-        self._options = options_of(settings, self._layout, learner)
+        self._options = options_of(settings, self._layout)
         log(self._describe())
         self._training = Training(settings, learner, log)
         self._clock = None
@@ -320,7 +320,7 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
             for every in (self._settings.checkpoint_every, run.evaluate_every, run.snapshot_every)
         )
         is_last = step == run.steps or self.is_stopping(step)
-        is_only_saved = bool(is_saved) and not any(is_shown) and user_code.callback() is None
+        is_only_saved = bool(is_saved) and not any(is_shown) and user_code.optional_part("at_sync") is None
         return not is_last and (is_only_saved or self._settings.evaluates_apart)
 
     def finish(self) -> None:

@@ -11,7 +11,7 @@ import msgspec
 
 from degan.features.study.records import sites
 from degan.features.study.records.site_details import ByClass, History
-from degan.features.study.records.sites import SiteRecord, parse_report
+from degan.features.study.records.sites import SiteRecord, SiteReport
 from degan.settings import Experiment
 from degan.storage.runs import provenance
 from degan.storage.runs.folder import METRICS, STATS
@@ -36,7 +36,7 @@ def sites_of(look: Mapping[str, Any]) -> list[SiteRecord]:
             one["site"],
             one["state"],
             one["step"],
-            parse_report(one["report"] or {}),
+            convert_or_none(one["report"] or {}, SiteReport),
             convert_or_none(one["provenance"], provenance.Provenance),
             convert_or_none(one["history"], History),
             convert_or_none(one["by_class"], ByClass),

@@ -166,11 +166,6 @@ def is_mixed_by_organiser(settings: Experiment) -> bool:
     return settings.mode.algorithm == "Mixture" and not settings.mode.is_own
 
 
-def parse_report(plain: dict[str, Any]) -> SiteReport | None:
-    """Validate a report from another machine; None if it is empty or malformed."""
-    return convert_or_none(plain, SiteReport)
-
-
 def read(folder: Path) -> Study | None:
     """The study in an organiser's folder; None for any other folder."""
     return convert_or_none(read_object(folder / FILE), Study)

@@ -25,6 +25,7 @@ from degan.storage.runs import metrics
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.outgoing import MessageKind, Outgoing, WithNoise, in_order
 from degan.storage.runs.provenance import BEST
+from degan.utils.grouping import grouped
 
 # Short descriptions of outgoing message kinds, keyed by `kind.name`. Other kinds use `Outgoing.words`.
 SUMMARIES = {
@@ -234,10 +235,7 @@ def _disclosure(results: Results) -> Iterator[str]:
         "Besides control messages, the settings allowed a site to send the following to the other sites and the "
         f"organiser: {'; '.join(contents)}."
     )
-    optional: dict[str, list[str]] = {}
-    for name, senders in received.items():
-        if senders:
-            optional.setdefault(_subject(senders, results), []).append(SUMMARIES[name])
+    optional = grouped((_subject(senders, results), SUMMARIES[name]) for name, senders in received.items() if senders)
     yield from (f"{who} also sent {'; '.join(what)}." for who, what in optional.items())
     yield closing_lines(outgoing)[-1].replace("this site", "a site")
     if any(name.endswith(".py") for name in results.study.digests):
