@@ -9,7 +9,6 @@ from launch.local.servers import KINDS
 
 
 def split_hosts(text: str) -> list[str]:
-    """The hosts of `--hosts a,b,c`."""
     return [host.strip() for host in text.split(",")] if text else []
 
 

@@ -61,8 +61,6 @@ class Lifetime(enum.Enum):
 
 
 class CommandResult(NamedTuple):
-    """The exit code of a command, its standard output and its standard error."""
-
     code: int
     output: str
     errors: str

@@ -166,7 +166,6 @@ class RoundQuery(NamedTuple):
     """A request for a round on a peer's board.
 
     Attributes:
-        incarnation: the peer's incarnation.
         low, high: the latest complete round from `low` to `high` is returned; `high` None means no upper bound.
         board: the name of the board; empty for the board that every peer reads.
     """
@@ -224,11 +223,7 @@ class Cursor:
 
     @classmethod
     def from_plain(cls, plain: list[Any]) -> Cursor:
-        """The inverse of `to_plain`.
-
-        Raises:
-            ValueError, TypeError: `plain` is invalid.
-        """
+        """The inverse of `to_plain`. Raises ValueError, TypeError."""
         incarnation, round, sequence = plain
         return cls(str(incarnation), int(round), int(sequence))
 
@@ -245,7 +240,6 @@ class PeerMessage:
 
     Attributes:
         kind, round: as in the message's header.
-        sender: the worker that published it.
         incarnation: the sender's incarnation; empty for this worker's own message.
         slice: the piece of the vector that the values cover.
         values: float32 (slice.size,) for the kinds that carry a vector, else empty.

@@ -22,7 +22,6 @@ class Format(NamedTuple):
     """The format of one file or array.
 
     Attributes:
-        kind: the kind of its values.
         header_range: the linear range that its header gives to all frames; None if there is none.
         has_window: whether its header has a display window or a VOI LUT.
         is_inverted: whether it is MONOCHROME1.

@@ -61,7 +61,6 @@ def warn_of_id_columns(columns: Mapping[str, Sequence[str]], labels: Sequence[in
 
     Args:
         columns: each sample's value, by column header; "" for a missing value.
-        labels: each sample's label.
     """
     repeating = []
     pure = {}

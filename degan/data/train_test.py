@@ -152,7 +152,6 @@ class Assignment:
 
     @property
     def entries(self) -> list[SampleRecord]:
-        """The entries of the run's new history."""
         return list(map(SampleRecord, self.samples.names, self.samples.contents, self.samples.labels, self.is_test))
 
     @property

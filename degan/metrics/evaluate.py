@@ -73,7 +73,6 @@ class Evaluator:
         settings: the experiment's settings; `data`, `model.image_size`, `run.evaluate_samples` and `run.metrics` are
             read.
         inception: a weights file for the `fid{n}_inception` metrics (see `degan.metrics.inception`).
-        device: where the feature networks run.
         train: the dataset's training set, if the caller has loaded it; otherwise loaded when needed.
         valid: the validation set, on which the primary metrics are also computed.
 

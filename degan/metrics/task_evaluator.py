@@ -188,7 +188,6 @@ class TaskEvaluator:
 
 
 def _details(statistic: Statistic, cases: Cases) -> dict[str, Any]:
-    """Return the case counts and caveats of a metric."""
     details: dict[str, Any] = dict(cases.counts)
     if isinstance(statistic, PerCase) and statistic.left_out:
         details["left_out"] = statistic.left_out

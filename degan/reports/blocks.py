@@ -43,8 +43,6 @@ class Code:
 
 @dataclass(frozen=True)
 class Files:
-    """Links to files beside the page."""
-
     names: Sequence[str]
 
 
@@ -57,7 +55,6 @@ class Cell:
         before: an earlier value, shown with an arrow to the text.
         share: the intensity of the background colour, 0 to 1.
         span: the width in columns.
-        tip: the tooltip.
         after: a remark after the text.
     """
 

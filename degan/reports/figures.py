@@ -28,7 +28,6 @@ DEFAULT_LABELS = Labels()
 
 
 def series_of(run: Run, key: str) -> Series:
-    """The series of one statistics key, for each worker that has it."""
     return {index: samples for index, worker in run.workers.items() if (samples := worker.series(key))}
 
 

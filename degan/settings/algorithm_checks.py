@@ -86,7 +86,6 @@ def check_base(one: ClassSource) -> None:
 
 
 def _self_attributes(source: ClassSource) -> Iterator[ast.Attribute]:
-    """The accesses to attributes of `self` in the methods of a class."""
     for method in source.node.body:
         if isinstance(method, ast.FunctionDef) and method.args.args and not method.decorator_list:
             yield from _attributes(method.args.args[0].arg, method.body)
@@ -115,7 +114,6 @@ def _names_read(node: ast.AST) -> Iterator[str]:
 
 
 def _names_bound(node: ast.AST) -> Iterator[str]:
-    """The names that a node binds."""
     match node:
         case ast.Name(id=name, ctx=ast.Store()) | ast.Attribute(attr=name, ctx=ast.Store()):
             yield name

@@ -133,11 +133,7 @@ def check_algorithm(settings: Experiment) -> None:
 
 
 def check(settings: Experiment) -> None:
-    """Refuse the settings that would have no effect on a script.
-
-    Raises:
-        SettingsError: names the key.
-    """
+    """Refuse the settings that would have no effect on a script. Raises SettingsError."""
     if not settings.is_script:
         if settings.script != Script():
             raise SettingsError("script: belongs to a run of your own script; add --script FILE, or leave it out")

@@ -37,7 +37,6 @@ class Secrets:
     """The content of a worker's folder; None for a missing file.
 
     Attributes:
-        user: name of the Redis user.
         ca, certificate, key: paths.
         run_key: 32 bytes.
     """

@@ -155,7 +155,6 @@ def choices_hint(value: Any, known: Iterable[Any]) -> str:
 
 
 def structs_of(kind: Any) -> list[type[msgspec.Struct]]:
-    """The structs of a type, which may be a union."""
     return [
         member for member in _union_members(kind) if isinstance(member, type) and issubclass(member, msgspec.Struct)
     ]

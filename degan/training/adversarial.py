@@ -92,7 +92,6 @@ class AdversarialLearner(GradientLearner):
         self._pending: tuple[Sequence[Batch], torch.Tensor] | None = None
 
     def _make_samples(self, batch: Batch) -> Samples:
-        """Run the generator for a batch."""
         raise NotImplementedError
 
     def _score(self, discriminator: Flat, samples: torch.Tensor, condition: Any) -> Any:
@@ -337,7 +336,6 @@ class AdversarialLearner(GradientLearner):
         return own | super().random_state()
 
     def load_random_state(self, state: State) -> None:
-        """The inverse of `random_state`."""
         super().load_random_state(state)
         self._latent_rng.set_state(state["latents"])
         mixing = state["mixing"]

@@ -37,7 +37,6 @@ class Encoder:
     """The encoder of one worker.
 
     Args:
-        shard: the worker's training images.
         sample_shape: (channels, height, width).
         classes: the number of classes of a conditional GAN; 1 for an unconditional GAN.
     """

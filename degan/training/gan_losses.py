@@ -113,8 +113,6 @@ class GanBatch:
 
 
 class GanLosses(NamedTuple):
-    """The two losses of a run."""
-
     generator: Callable[[GanBatch], torch.Tensor]
     discriminator: Callable[[GanBatch], torch.Tensor]
 

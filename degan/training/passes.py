@@ -28,7 +28,6 @@ class Passes:
 
     Attributes:
         dtype: the autocast dtype; None without mixed precision.
-        is_scaled: whether losses are scaled.
 
     Raises:
         UsageError: the device does not support the precision.

@@ -108,7 +108,6 @@ class Learner:
     carried: Carried | None = None
 
     def wrap(self, wrapper: Callable[[Any], None]) -> None:
-        """Let a function wrap the methods of this learner."""
         wrapper(self)
 
     # --- the shared tensors -----------------------------------------------------------------------
@@ -153,7 +152,6 @@ class Learner:
         raise NotImplementedError
 
     def load_parameters(self, section: Section, values: np.ndarray) -> None:
-        """The inverse of `parameters`."""
         raise NotImplementedError
 
     def device_tensors(self) -> tuple[torch.Tensor, torch.Tensor] | None:
@@ -169,7 +167,6 @@ class Learner:
         raise NotImplementedError
 
     def load_statistics(self, values: np.ndarray | torch.Tensor) -> None:
-        """The inverse of `statistics`."""
         raise NotImplementedError
 
     def view(self, name: str) -> np.ndarray:
@@ -305,11 +302,9 @@ class SteppedLearner(Learner):
         raise NotImplementedError
 
     def set_rate(self, network: str, rate: float) -> None:
-        """Set the learning rate of a network's next steps."""
         raise NotImplementedError
 
     def reset_optimisers(self) -> None:
-        """Reset the optimisers to their state before the first step."""
         raise NotImplementedError
 
     def measure(self, evaluate: Callable[[Callable[[Any], torch.Tensor]], Metrics]) -> Metrics:

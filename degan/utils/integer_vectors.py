@@ -21,7 +21,6 @@ Named = TypeVar("Named", bound=Mapping[str, np.ndarray])
 
 
 def holds_integers(name: str) -> bool:
-    """Whether the vector of this name carries integers."""
     return ":" in name and NAME.fullmatch(name) is not None
 
 

@@ -30,7 +30,6 @@ class ThreadJob(NamedTuple):
     """One worker of a group.
 
     Attributes:
-        log: the path of its log file.
         work: called with its signals and its standard error; returns the exit code.
         report_exit: called with the exit code as soon as the worker has ended.
     """

@@ -26,8 +26,6 @@ MIN_PYTHON = (3, 10)
 
 
 class Message:
-    """A file-like writer for one framed message."""
-
     def __init__(self, output: int) -> None:
         self.output = output
 
@@ -43,7 +41,6 @@ class Message:
 
 
 def write_message(output: int, **words: object) -> None:
-    """Write a JSON object as one message."""
     message = Message(output)
     message.write(json.dumps(words).encode())
     message.end()

@@ -21,7 +21,6 @@ class Authority:
 
     Args:
         name: the CA's common name.
-        days: how long its certificates are valid.
         now: the start of the validity period, with a time zone.
 
     Attributes:

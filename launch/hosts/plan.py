@@ -64,7 +64,6 @@ class HostsPlan:
 
     @property
     def notes(self) -> list[str]:
-        """Advice on the plan, a line each."""
         share_of = self.experiment.bus.share_of
         guests = [f"w{number}" for number, host in enumerate(self.hosts) if not host.has_redis and share_of(number)]
         if not guests or not self.experiment.mode.traits.all_reduces:

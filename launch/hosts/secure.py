@@ -42,7 +42,6 @@ def run(file: str, out: str, days: int, hosts: str, log: Log) -> int:
 
     Args:
         out: the folder, which must not have secrets yet.
-        days: how long the certificates are valid.
         hosts: `a,b,c` to replace the hosts in the experiment's `peers`; empty to keep them. A worker with the
             entry `c redis=a` runs on c, and publishes on the Redis of a.
 

@@ -59,7 +59,6 @@ class PlannedWorker(NamedTuple):
 
 
 def format_plan(tasks: Sequence[PlannedWorker]) -> str:
-    """Format a plan as a table."""
     rows = [("worker", "host", "Redis", "command"), *((f"w{one.worker}", *one[1:]) for one in tasks)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)][:-1]
     return "\n".join("  ".join([*map(str.ljust, row, widths), row[-1]]) for row in rows)
@@ -116,7 +115,6 @@ class LocalPlan:
 
     @property
     def code_args(self) -> list[str]:
-        """The option that passes the user's code to the subprocesses."""
         return code_option.to_args(self.code)
 
     def worker_args(self, number: int, resume: bool) -> list[str]:
@@ -290,13 +288,10 @@ def check_folder(folder: Path, experiment: Experiment, resume: bool) -> None:
 
 
 def check_no_run(folder: Path, option: str) -> None:
-    """Refuse a folder with files that a new run would overwrite, or mix with its output.
+    """Refuse a folder with files that a new run would overwrite, or mix with its output. Raises UsageError.
 
     Args:
         option: the option that resumes a run, for the message.
-
-    Raises:
-        UsageError: names the first such file.
     """
     if (folder / SETTINGS).exists():
         raise UsageError(f"{folder} already holds a run; choose another --out, or resume it: {option}")

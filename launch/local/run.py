@@ -55,9 +55,6 @@ def command(
 def run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
     """Start the run, watch it, and log how it ended. No started process is left running.
 
-    Args:
-        command_line: the command that the user typed, for the record.
-
     Returns:
         The exit code: 0, the failed worker's, 3 if a worker ended without its peers, 1 if a worker died, or 128 + n
         after signal n.
@@ -211,7 +208,6 @@ def conclude(
     """Log the summary, the report and the next command, then the isolated workers and the error; returns the exit code.
 
     Args:
-        resume_command: the command that resumes the run.
         report: writes and logs the report.
         code: the run's `--code`.
         file_lines: the warnings on a script's files.

@@ -25,18 +25,10 @@ FORK_TIMEOUT_S = 60.0
 
 class Starter(Protocol):
     def prepare(self, settings: Path, output: IO[bytes], errors: IO[bytes]) -> processes.Process:
-        """Start preparing the data for all workers, and return a process that ends when that is done.
-
-        Args:
-            settings: the experiment file of the run.
-        """
+        """Start preparing the data for all workers, and return a process that ends when that is done."""
 
     def start(self, groups: Sequence[Sequence[WorkerCall]]) -> Sequence[processes.Process]:
-        """Start a process for each group of workers; returns the process of each worker.
-
-        Raises:
-            OSError, UsageError: no process could be started.
-        """
+        """Start a process for each group of workers; returns the process of each worker. Raises OSError, UsageError."""
 
     def close(self) -> None:
         """Kill every started process that is still running. Idempotent."""

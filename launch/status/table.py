@@ -51,7 +51,6 @@ class Column:
 
     @property
     def heading(self) -> list[str]:
-        """The lines of the title in a table."""
         return textwrap.wrap(self.title, TITLE_WIDTH, break_long_words=False)
 
 
@@ -127,7 +126,6 @@ MEASURED_ONCE, HAS_VERDICT = "measured once", "has a verdict"
 
 
 def _stats_column(title: str, key: str, text: Callable[[float], str], spare: int = 0) -> Column:
-    """The column of one key of the workers' statistics."""
     return Column(title, lambda row: format_or_dash(row.record.newest(key), text), needs=key, spare=spare, width=5)
 
 

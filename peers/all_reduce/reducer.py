@@ -60,7 +60,6 @@ class Result:
 
     @property
     def weights(self) -> dict[int, float]:
-        """The weight of each worker that has contributed."""
         return {worker: vote.weight for worker, vote in self.votes.items() if vote.weight}
 
 

@@ -24,7 +24,6 @@ class Bus(Protocol):
     """One worker's access to the streams. Thread-safe.
 
     Attributes:
-        worker, incarnation: this worker's number and incarnation.
         may_take_over: whether the user asked to replace a live worker that has the same number.
         servers: for each followed server, the peers that write to it.
         vacant: the peers that have no node until `locate` gives them one. Each has its own entry in `servers`.
@@ -209,13 +208,10 @@ class Bus(Protocol):
         """
 
     def leave_report(self, report: bytes, seconds: float, may_replace: bool = True) -> None:
-        """Write a report for external observers that outlives this incarnation. Needs no lease.
+        """Write a report for external observers that outlives this incarnation. Needs no lease. Raises as `publish`.
 
         Args:
             may_replace: whether it replaces an earlier report of this worker.
-
-        Raises:
-            BusError: as in `publish`.
         """
 
     def leave_mark(self, name: str, content: bytes, seconds: float) -> None:
@@ -231,11 +227,7 @@ class Bus(Protocol):
         """Return a peer's latest incarnation, even if it has exited, or "". Raises the same errors as `receive`."""
 
     def clear(self, board: str = "") -> None:
-        """Delete a board that no peer needs any more. The next `post` creates it again.
-
-        Raises:
-            BusError: as in `publish`.
-        """
+        """Delete a board that no peer needs any more. The next `post` creates it again. Raises as `publish`."""
 
     def follow(self, peer: int, incarnation: str, after: int = 0) -> None:
         """Read this incarnation of the peer, starting after entry `after`. Replaces an earlier `follow`."""

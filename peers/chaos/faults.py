@@ -63,7 +63,6 @@ class Fault:
 
     Attributes:
         is_redis: whether the fault is for the Redis of the worker's node, not for the worker.
-        number: the worker's number.
         step: None for a fault that applies from the start.
         hook: one of `HOOKS`, or empty for the beginning of the step.
         action: one of `WORKER_ACTIONS` or `REDIS_ACTIONS`.
@@ -100,11 +99,7 @@ class Fault:
 
 
 class FaultPlan:
-    """The faults of one worker or one Redis. A fault is due once or, if it has no step, in every step.
-
-    Args:
-        faults: faults that all target the same worker or Redis.
-    """
+    """The faults of one worker or one Redis. A fault is due once or, if it has no step, in every step."""
 
     def __init__(self, faults: Iterable[Fault]):
         self.faults = tuple(faults)

@@ -75,7 +75,6 @@ def packets(node: InspectedNode) -> Finding:
 
 
 def version(node: InspectedNode) -> Finding:
-    """Check the server's product and version."""
     try:
         info = node.info()
         name = "valkey" if "valkey_version" in info else str(info.get("server_name", "redis"))
@@ -340,7 +339,6 @@ def persistence(node: InspectedNode) -> Finding:
 
 
 def clock(node: InspectedNode) -> Finding:
-    """Measure the offset of the node's clock from this host's."""
     samples = []
     for _ in range(CLOCK_SAMPLES):
         before = time.time()

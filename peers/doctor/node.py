@@ -74,12 +74,10 @@ class InspectedNode:
     """Queries one server, and caches the results that later checks need.
 
     Args:
-        client: connected to the server.
         visit: the node, and what the run requires of it.
 
     Attributes:
         gone: why the server stopped responding; empty while it responds.
-        keys: names of the run's keys.
         probes: the keys that test write permission, by Redis type.
         refused: the error for each refused command; set by the checks `reading` and `writing`.
         leases: the leases of the node's own workers; set by the check `run`.
@@ -181,7 +179,6 @@ class InspectedNode:
 
     @functools.cached_property
     def user(self) -> str:
-        """The name of the ACL user."""
         try:
             return text(self.ask("ACL WHOAMI"))
         except NotReportedError:

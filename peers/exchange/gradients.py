@@ -94,7 +94,6 @@ class GradientMessages(ExchangeRule):
     def _yield_then_record_norm(
         self, outgoing: OutgoingPart, entries: Iterable[tuple[bytes, Buffer]]
     ) -> Iterator[tuple[bytes, Buffer]]:
-        """Yield the entries, and then record the part's norm."""
         yield from entries
         self._keep(outgoing, outgoing.values[:0], norm(outgoing.values))
 

@@ -46,7 +46,6 @@ class OutgoingPart:
 
     Attributes:
         is_whole: whether the values are raw weights, although other rounds send differences.
-        owner: the owner of the array.
         complete: waits for the copy from a `Remote`. `values` and `extras` are valid only after `encode` has called it.
     """
 
@@ -195,9 +194,6 @@ class ExchangeRule(ABC):
             values: float32 (size,); changed in place.
             items: the peers' contributions, in worker and round order. The rule may modify them.
             sharers: how many peers count in a mean.
-
-        Returns:
-            `values`.
         """
 
     def reschedule(self, schedule: Schedule) -> None:

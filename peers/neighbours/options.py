@@ -16,7 +16,6 @@ class Options(options.Options):
     Attributes:
         slack: how many rounds old a neighbour's state may be; None for no bound.
         lead: how many rounds ahead a neighbour may be; None to derive it from the slack and the graph's diameter.
-        rounds_per_step: the number of averaging rounds per step.
         is_direct: whether each neighbour is sent a different state.
     """
 

@@ -28,8 +28,6 @@ MAX_THREADS = 8
 
 
 class ParcelVersion(NamedTuple):
-    """Identifies one version of a peer's parcel."""
-
     peer: int
     name: str
     incarnation: str
@@ -48,9 +46,7 @@ class Parcels:
 
     Args:
         submit: queues a job for the sender thread.
-        fingerprint: the fingerprint of the shared layout.
         sizes: the number of values of each vector, by parcel and by name.
-        codecs: the codec of each parcel.
         kept: how many versions of a parcel stay readable.
         touch: called when a fetch completes.
     """

@@ -36,7 +36,6 @@ class NeighbourState(NamedTuple):
     """A neighbour's state of one round.
 
     Attributes:
-        incarnation: the neighbour's incarnation.
         vectors: float32 vectors by name; read-only.
         extras: scalars sent with them.
     """
@@ -144,7 +143,6 @@ class NeighbourMailbox(Mailbox):
         return peer.takes_part if self._slack is None else peer.clock >= round - self._slack
 
     def _may_prefetch(self, number: int) -> bool:
-        """Whether the neighbour's state of the next round may be prefetched."""
         is_read = self.roster.peers[number].clock == self._round
         return is_read and number in self._next and number not in self._prefetched and not self.is_behind
 

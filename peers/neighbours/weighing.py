@@ -32,12 +32,7 @@ class AcceptedStates(NamedTuple):
 
 
 class StateMixer:
-    """Filters and averages the states for one worker.
-
-    Args:
-        worker, graph: this worker's number, and the communication graph.
-        rounds_per_step: how many rounds belong to one step.
-    """
+    """Filters and averages the states for one worker."""
 
     def __init__(self, worker: int, graph: Graph, screen: UpdateFilter, rounds_per_step: int, buffers: BufferPool):
         self._me = worker

@@ -21,7 +21,6 @@ class AdaptiveDeadline:
     """Estimates the deadline from answer times. Not thread-safe.
 
     Args:
-        floor_s, ceiling_s: bounds of the deadline.
         took_s: earlier answer times from a checkpoint, oldest first.
     """
 

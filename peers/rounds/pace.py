@@ -44,7 +44,6 @@ class ReadPace:
             self._report_reading()
 
     def note(self, read_bytes: int) -> None:
-        """Record one read of the download."""
         began_s, self._read_s = self._read_s, self._now()
         if read_bytes >= MIN_TRANSFER_BYTES:
             self._first_bytes_s = min(self._first_bytes_s, self._read_s, began_s + MAX_BLOCK_S)

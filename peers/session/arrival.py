@@ -43,7 +43,6 @@ class Arrival:
         return Side(members, history.identity, history.work, is_young=is_young, may_replay=may_replay)
 
     def note(self, leases: Mapping[int, Lease]) -> None:
-        """Record a poll."""
         shown = {peer: lease.side for peer, lease in leases.items()} | {self._worker: self.side()}
         self._sides = {worker: side for worker, side in shown.items() if side} if all(shown.values()) else {}
         self.broken_link = ""

@@ -35,11 +35,7 @@ class _AssemblyState:
 
 
 class Decoder:
-    """Assembles the entries of all peers. Threads may call it concurrently for different senders.
-
-    Args:
-        layout: the layout that every message must fit.
-    """
+    """Assembles the entries of all peers. Threads may call it concurrently for different senders."""
 
     def __init__(self, layout: Layout, buffers: BufferPool):
         self._layout = layout

@@ -187,11 +187,7 @@ def _is_training(lease: Lease | None, incarnation: str) -> bool:
 
 
 class JoinStates:
-    """The states that a worker posts for joining peers. A thread deletes each when its joiner no longer needs it.
-
-    Args:
-        lease_s: how long a lease lasts.
-    """
+    """The states that a worker posts for joining peers. A thread deletes each when its joiner no longer needs it."""
 
     def __init__(self, bus: Bus, lease_s: float):
         self._bus = bus

@@ -38,7 +38,6 @@ class LeaseKeeper:
     """Claims, renews and releases the lease of one worker.
 
     Args:
-        lease_s: how long the lease lasts without renewal.
         on_failure: called from the heartbeat thread when the lease is lost.
         workers: the number of workers; heartbeats relayed for higher numbers are ignored.
 
@@ -85,14 +84,11 @@ class LeaseKeeper:
         self._heartbeat_thread = threading.Thread(target=self._heartbeat_loop, name="degan-heartbeat", daemon=True)
 
     def claim(self, hello: bytes, common: Sequence[int] = ()) -> None:
-        """Acquire the lease, and start the heartbeat.
+        """Acquire the lease, and start the heartbeat. Raises DuplicateError.
 
         Args:
             hello: this worker's settings and peer info, readable for as long as the lease.
             common: the checkpoint steps from which this worker could start.
-
-        Raises:
-            DuplicateError: the number is in use.
         """
         self._hello = hello
         self._lease = msgspec.structs.replace(self._lease, common=sorted(common))

@@ -43,9 +43,7 @@ class ServerReader:
 
     Args:
         bus, server: the bus, and the number of the server to read.
-        decoder: assembles entries into messages.
         mailbox: receives the messages; its roster is updated from the leases.
-        lease_s: how long a lease lasts.
         known: incarnations that are followed already (peer -> incarnation).
 
     Attributes:
@@ -92,9 +90,6 @@ class ServerReader:
 
     def serve(self, timeout_s: float) -> bool:
         """Run one iteration: poll the leases if that is due, and then read.
-
-        Args:
-            timeout_s: how long to wait for something to read.
 
         Returns:
             False if the server does not respond; the next iteration should wait for `RETRY_DELAY_S`.
@@ -257,7 +252,6 @@ class ReaderThreads:
     """One worker's reader threads, one per server.
 
     Args:
-        readers: one for each server.
         fail: called with an error that ends a thread.
         is_vacant: whether a server has no address yet. It gets its thread when it has one.
     """

@@ -32,7 +32,6 @@ class References:
 
     Args:
         submit: queues a job for the sender thread.
-        fingerprint: the fingerprint of the shared layout.
 
     Attributes:
         sent_bytes, received_bytes: the payloads so far.

@@ -100,7 +100,6 @@ class Rendezvous:
 
     Args:
         agreed: the settings and versions that must be the same everywhere; plain values by path.
-        options: the lease duration and the startup timeout.
         on_failure: called from the heartbeat thread if the lease is lost.
         peer_info: plain values to publish for the peers.
         may_replay: whether missed entries can be read again, so that a restart need not be a join.
@@ -182,11 +181,7 @@ class Rendezvous:
         self.heard: frozenset[int] = frozenset()
 
     def claim(self, checkpoints: list[int]) -> None:
-        """Claim this worker's number, and publish its experiment and checkpoints.
-
-        Raises:
-            DuplicateError: the number is in use.
-        """
+        """Claim this worker's number, and publish its experiment and checkpoints. Raises DuplicateError."""
         hello = {"agreed": self._agreed, "checkpoints": checkpoints, "peer_info": self._peer_info}
         if self._also_agreed is not None:
             hello["also_agreed"] = self._also_agreed

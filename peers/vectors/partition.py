@@ -13,11 +13,7 @@ from peers.types import Slice
 
 
 def balanced(whole: Slice, parts: int) -> list[Slice]:
-    """Split `whole` into `parts` slices whose sizes differ by at most one element.
-
-    Raises:
-        ValueError: `parts` is less than 1.
-    """
+    """Split `whole` into `parts` slices whose sizes differ by at most one element. Raises ValueError."""
     if parts < 1:
         raise ValueError(f"parts must be at least 1, not {parts}")
     edges = [whole.start + whole.size * k // parts for k in range(parts + 1)]
@@ -28,7 +24,6 @@ class Schedule:
     """The slice of each round, counted from 1. Immutable.
 
     Args:
-        size: number of values in the vector.
         since: the round after which this schedule applies; its first part is sent in the next round.
     """
 

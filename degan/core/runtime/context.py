@@ -24,7 +24,6 @@ class Context(NamedTuple):
     """The arguments of `degan.core.runtime.mode.Runner.open`.
 
     Attributes:
-        settings, worker, learner: the experiment, this worker's number, and its learner.
         facts: values other than settings on which all workers must agree (the classes of the data).
         peer_info: metadata about this worker that its peers need: `samples`, and their `histogram` over the classes.
         outgoing: what this worker may send.
@@ -34,7 +33,6 @@ class Context(NamedTuple):
         deployment: the rules for meeting the peers; filled in by `degan.assemble.build`.
         home: this worker's folder within the run folder, if it has one.
         evaluator: computes metrics on the test set.
-        shard: this worker's samples.
         is_leaving: whether this worker has been asked to stop.
         check_cancelled: called while this worker waits for its peers to start; raises to end the wait.
         tell: called with the mode's current stage after the last step, for the progress line.

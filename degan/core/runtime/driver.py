@@ -55,7 +55,6 @@ class Driver:
     could not be reached, even if the method has caught that.
 
     Args:
-        cls, settings: the algorithm class, and the experiment.
         training: this worker's local training; also an attribute.
         exchange: the interface to the other workers, for an `OnAll` or an `OnGraph`.
 
@@ -269,7 +268,6 @@ class SourceLine(NamedTuple):
 
 
 def innermost_user_line(frames: traceback.StackSummary) -> SourceLine | None:
-    """The innermost line of user code, or None."""
     user_frames = [frame for frame in frames if is_user_code(frame.filename)]
     if not user_frames:
         return None

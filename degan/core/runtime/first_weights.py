@@ -21,11 +21,7 @@ from peers.session.states import POLL_S, state_layout
 
 
 class InitialWeights:
-    """Posts or fetches the initial weights of one worker.
-
-    Args:
-        fingerprint: the run's fingerprint.
-    """
+    """Posts or fetches the initial weights of one worker."""
 
     def __init__(self, bus: Bus, learner: Learner, fingerprint: bytes):
         self._bus, self._learner = bus, learner

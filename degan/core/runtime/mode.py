@@ -48,7 +48,6 @@ class Mode(Protocol):
         Args:
             checkpoints: the steps of usable checkpoints, newest last; empty for a fresh start.
             saved: the mode's values (from `state`) in the newest of these checkpoints.
-            load: see `Load`.
         """
 
     def step(self, step: int, next_batch: Callable[[], Batch], is_sync_point: bool) -> dict[str, float]:

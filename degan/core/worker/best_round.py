@@ -33,11 +33,7 @@ class BestRound:
     """Tracks the best round for one worker. Not thread-safe.
 
     Args:
-        home: the worker's folder.
         is_stopped: whether the user has asked this worker to leave.
-
-    Attributes:
-        choice: the latest choice of the best round.
     """
 
     def __init__(

@@ -75,15 +75,11 @@ def _write_reals(workload: Workload, path: Path, is_start: bool) -> None:
 
 
 def shards_json(workload: Workload) -> str:
-    """The class counts of all workers' shards, for the report."""
     return json.dumps({"classes": list(workload.classes), "counts": workload.counts})
 
 
 def environment_json(settings: Experiment, worker: int, command_line: Sequence[str], device: str | None = None) -> str:
     """The text of environment.json; the launcher's records have the same keys.
-
-    Args:
-        command_line: the command that started this worker.
 
     The Redis version is null if no server answers: the local mode needs none.
     """

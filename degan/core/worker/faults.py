@@ -29,11 +29,7 @@ GRADIENT_METHODS = ("gradients", "feedback", "discriminator_gradient")
 
 
 def parse(environment: Mapping[str, str], settings: Experiment) -> Faults:
-    """Parse the faults in `DEGAN_FAULTS`; empty if the variable is not set.
-
-    Raises:
-        UsageError: they are invalid; the message quotes the bad item.
-    """
+    """Parse the faults in `DEGAN_FAULTS`; empty if the variable is not set. Raises UsageError."""
     try:
         return Faults.parse(environment.get(ENV_VARIABLE, ""), settings.max_places)
     except SetupError as error:
@@ -44,7 +40,6 @@ class FaultInjector:
     """Injects a worker's faults: at the beginning of a step, before received data is applied, and during a save.
 
     Args:
-        plan: the faults of this worker.
         act: called with a fault that acts on the process.
         now_s: this thread's CPU time in seconds.
     """
@@ -97,7 +92,6 @@ class FaultInjector:
             self._is_torn = False
 
     def hold(self, learner: object, settings: Experiment) -> None:
-        """Wrap the learner's methods with the fault injector."""
         is_parameters = not settings.mode.traits.exchanges_gradients
         for name in LOAD_METHODS if is_parameters else ("apply",):
             if hasattr(learner, name):

@@ -27,7 +27,6 @@ class Site:
     """One incarnation of a worker, as its parts see it.
 
     Attributes:
-        run: the run folder.
         resume: `latest`, or the folder of a checkpoint; None for a fresh start.
         may_take_over: whether to replace a worker of this number that still runs.
         is_first: whether this is the first incarnation of its process.

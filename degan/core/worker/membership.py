@@ -48,9 +48,6 @@ ANY_PEER = Quorum("no other worker is here", "one (bus.on_isolation: wait)", may
 class Membership:
     """Waits for peers, and records in which steps the worker took part (`attendance`). Not thread-safe.
 
-    Args:
-        home: the worker's folder.
-
     Attributes:
         final_record: for a worker that trains no more, the packed leader's record of its finished run.
     """

@@ -20,9 +20,6 @@ def rehearse(
 ) -> None:
     """Run a few steps of the algorithm without peers, and print what it does.
 
-    Args:
-        dry_run: see `degan.core.worker.plan.Plan`.
-
     Raises:
         UsageError: the algorithm fails, or does not fit its settings.
     """

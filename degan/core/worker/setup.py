@@ -69,7 +69,6 @@ class LoadedData(NamedTuple):
     """The loaded dataset.
 
     Attributes:
-        found: the dataset's summary.
         source: the training set; the test set for a worker that only tests.
         generators: the process's random generators, if it has run user code.
         history, changes, valid: see `degan.data.data_set.DataSet`.

@@ -56,7 +56,6 @@ class Trackers:
     """All trackers of a worker.
 
     Args:
-        run: the run folder.
         step: training continues after this step.
     """
 

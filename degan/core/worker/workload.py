@@ -47,7 +47,6 @@ class Workload(ABC):
 
     Attributes:
         outgoing: what the worker may send of it.
-        found: the dataset's summary.
         counts: each worker's samples per class; empty for a worker whose data is on another host.
         facts: values other than settings on which all workers must agree.
         origin: what the worker inherits from its process.

@@ -32,7 +32,6 @@ class ParsedSample(NamedTuple):
     """A sample before scaling.
 
     Attributes:
-        kind: the kind of its values.
         values: an upright PIL image, or an array: (values,), (channels, height, width), or with `is_last` (height,
             width, channels).
         is_last: whether the channels come last.

@@ -64,7 +64,6 @@ class AssignedSamples(NamedTuple):
         return self.select(self.records, is_test)
 
     def select(self, column: Sequence[T], is_test: bool) -> list[T]:
-        """Return the values of one split."""
         return [value for value, part in zip(column, self.assignment.is_test, strict=True) if part == is_test]
 
     def groups(self, is_test: bool, joins_copies: bool = True) -> list[int]:
@@ -152,8 +151,6 @@ def _validation_records(
 
 @dataclass(frozen=True)
 class PartAssigner:
-    """Splits the files of a folder."""
-
     labelled: LabelledFiles
     layout: FolderLayout
     patients: PatientResolver

@@ -120,7 +120,6 @@ class Folder:
         return [folder for folder in self.folders if folder.has_images]
 
     def all_images(self) -> list[ImageFile]:
-        """Return all images in and below this folder."""
         return [file for folder in self.walk() for file in folder.files]
 
     def remove(self, files: Collection[ImageFile]) -> None:
@@ -151,7 +150,6 @@ def read_tree(
     """List a folder recursively. Entries that are not images are counted in `left_out`.
 
     Args:
-        exclude: patterns of the files and folders that are not read.
         path: the folder's path, relative to `root`.
         ancestor_ids: device and inode of the folders that contain this one.
         failed: called with the path and error of an unreadable entry; without it, the error is raised.

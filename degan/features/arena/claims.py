@@ -49,7 +49,6 @@ class Claim(NamedTuple):
         outcome: `HOLDS`, `FAILS` or `OPEN`.
         sentence: the finding, with its numbers.
         terms: the budget, the work that both sides have done, and the settings in which they differ.
-        rival: the rival's label.
     """
 
     outcome: str

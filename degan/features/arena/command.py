@@ -26,8 +26,6 @@ CELLS = "cells"
 
 
 def _bounded_number(kind: Callable[[str], float], low: float, high: float, expected: str) -> Callable[[str], float]:
-    """An argparse type for a number within bounds."""
-
     def read(text: str) -> float:
         try:
             if low <= kind(text) <= high:

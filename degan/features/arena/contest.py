@@ -70,7 +70,6 @@ class Contest:
     """Runs the cells of several entries on one task.
 
     Args:
-        budget: the budget of each run.
         points: how often a run is measured; None for the default.
         words: the command line, from which a new process builds the same contest.
 
@@ -322,7 +321,6 @@ class Contest:
         return results
 
     def _run_jobs(self, jobs: list[Job], parallel: int, log: Log) -> Iterator[Job]:
-        """Do the jobs, and yield each when it is done."""
         # Several processes would compete for one GPU's memory.
         if parallel == 1 or not jobs or self._simulator.device.type != "cpu":
             for job in jobs:

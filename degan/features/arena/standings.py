@@ -37,7 +37,6 @@ def tuning_cost(result: CellResult, measure: str) -> float:
 
 
 def value_text(metric: str, value: float) -> str:
-    """A value of a metric, formatted for display."""
     return text.metric_value(metric, value) if math.isfinite(value) else text.DASH
 
 

@@ -70,11 +70,7 @@ def attacks_table(rows: Sequence[AttackedRun]) -> tuple[list[str], list[list[str
 
 
 def attacks_figure(rows: Sequence[AttackedRun], styles: Mapping[str, int]) -> Figure | None:
-    """A scatter plot with one point per run; None if no attacked run has a metric.
-
-    Args:
-        styles: the line style of each run.
-    """
+    """A scatter plot with one point per run; None if no attacked run has a metric."""
     measured = [row for row in rows if row.value is not None and math.isfinite(row.value)]
     if not measured:
         return None

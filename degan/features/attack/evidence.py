@@ -68,7 +68,6 @@ class Evidence:
         seed: the seed for all random choices of the attacks.
 
     Attributes:
-        settings: the run's settings.
         train, test: the training and test sets; `test` was held out.
         shards: for each worker the indices of its samples in `train`.
 
@@ -102,13 +101,11 @@ class Evidence:
         return build.of_source(self.settings, self.train, 0, torch.device("cpu"))
 
     def random(self, *purpose: str | int) -> np.random.Generator:
-        """A random generator for one purpose."""
         return np.random.default_rng(spawn_seed(self.seed, "attack", *purpose))
 
     # --- vectors ------------------------------------------------------------------------------
 
     def step_of(self, round: int) -> int:
-        """The step to which a round belongs."""
         # The files of earlier versions lack the step; then a step had one exchange.
         return self._steps[round] or -(-round // getattr(self.settings.mode, "averaging_rounds", 1))
 

@@ -58,8 +58,6 @@ class MixtureMember(NamedTuple):
 
 
 class _MemberEntry(msgspec.Struct):
-    """A member in `mixture.yaml`."""
-
     file: str
     weight: float
     cell: int
@@ -74,8 +72,6 @@ class _MixtureScore(msgspec.Struct, kw_only=True):
 
 
 class _MixtureFile(_MixtureScore, kw_only=True):
-    """All of `mixture.yaml`."""
-
     cell: int | None = None
     sample_shape: tuple[int, ...]
     members: list[_MemberEntry]
@@ -130,11 +126,7 @@ class Mixture:
 
     @classmethod
     def load(cls, run: Path, cell: int | None = None) -> Mixture:
-        """Load the mixture of an ensemble or of a cell; by default the cell with the best score.
-
-        Raises:
-            UsageError: there is no mixture, or it cannot be read.
-        """
+        """Load the mixture of an ensemble or of a cell; by default the cell with the best score. Raises UsageError."""
         settings = load_settings(run)
         is_ensemble = cell is None and (run / FILE).is_file()
         folder = run if is_ensemble else run / f"w{best_cell(run) if cell is None else cell}"

@@ -273,7 +273,6 @@ def _image_type(dataset: Any, sop_class: str) -> str:
 
 
 def _image_type_terms(dataset: Any) -> list[str]:
-    """Return the values of ImageType."""
     terms = dataset.get("ImageType") or ()
     return [str(term).strip().upper() for term in ([terms] if isinstance(terms, str) else terms)]
 

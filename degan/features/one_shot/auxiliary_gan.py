@@ -22,11 +22,7 @@ RANDOM_PREFIX = "random."
 
 
 class AuxiliaryGan:
-    """Trains the auxiliary GAN.
-
-    Args:
-        pair: the GAN.
-    """
+    """Trains the auxiliary GAN."""
 
     def __init__(self, settings: Experiment, pair: GanPair, log: Callable[[str], None]):
         self._optimiser, self._steps, self._pair = settings.optimiser, settings.run.steps, pair

@@ -47,7 +47,6 @@ class Student:
 
     Args:
         folder: the worker's folder. The student is in its subfolder `student`; a saved student is resumed.
-        shape, classes: the shape of an image, and the number of classes.
         own: this worker's real images, if the student learns from them.
 
     Attributes:

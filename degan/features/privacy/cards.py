@@ -95,7 +95,6 @@ class Guarantee(msgspec.Struct, frozen=True):
         yield protection.NOT_REVIEWED
 
     def model_paragraphs(self, is_inherited: bool) -> list[str]:
-        """The guarantee of a model, for its card."""
         if not is_inherited:
             return [f"{self.statement} {self.assumption}", protection.NOT_REVIEWED]
         promise = f"{INHERITED} {self.statement} {self.assumption}"
@@ -121,7 +120,6 @@ def inherited_guarantee(
     """Return the guarantee that a model inherits from its training data; None if the data has none or is absent.
 
     Args:
-        run: the run folder.
         data: the run's data settings, perhaps with another root.
         data_digest: the digest of the training data, from the model's checkpoint.
         note: receives the reason if the dataset has changed, or the run may have learnt from other data.

@@ -45,7 +45,6 @@ def _variable() -> str:
 
 
 def warnings(networks: Iterable[nn.Module]) -> list[str]:
-    """Warnings about the devices that a script has chosen for its networks."""
     devices = {one.device for network in networks for one in network.parameters()}
     if all(one.type == "cpu" for one in devices):
         cause = device_backend.why_unusable()

@@ -29,11 +29,7 @@ ERRORS = "rank-*.error"
 
 
 def run_rank(home: Path, command: Sequence[str]) -> int:
-    """Run the script as a rank other than 0; returns the exit code. Raises UsageError: the script's error.
-
-    Args:
-        home: the worker's folder.
-    """
+    """Run the script as a rank other than 0; returns the exit code. Raises UsageError: the script's error."""
     rank = os.environ["RANK"]
     path = home.absolute() / ERRORS.replace("*", rank)
     guard.install(home)

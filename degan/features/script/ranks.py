@@ -32,9 +32,6 @@ def rank() -> int:
 class Ranks:
     """All ranks call each method, in the same order.
 
-    Attributes:
-        rank, count: this process's rank, and how many there are.
-
     Raises:
         UsageError: several ranks run, and the script has made no process group.
     """

@@ -65,11 +65,7 @@ class Arguments(NamedTuple):
 
 
 class WorkerRounds(Rounds):
-    """The loop of a script that runs in a worker, on any rank.
-
-    Raises:
-        UsageError: the networks or `keep` cannot be used.
-    """
+    """The loop of a script that runs in a worker, on any rank. Raises UsageError."""
 
     def __init__(self, arguments: Arguments, call: RoundsCall):
         self.site = site.current()

@@ -58,7 +58,6 @@ class ScriptOrigin(msgspec.Struct, frozen=True):
 
 
 def is_from_script(path: Path) -> bool:
-    """Whether a run folder or an exported file comes from a script's run."""
     if (path / FILE).is_file():
         return load_settings(path).is_script
     with contextlib.suppress(OSError, SafetensorError), safe_open(path, "pt") as file:

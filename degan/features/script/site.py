@@ -89,7 +89,6 @@ class ScriptSite:
         is_dry: whether the worker only checks the script's networks.
 
     Attributes:
-        settings, worker, console: the worker's settings, number and log.
         home, deployment: the worker's folder, and its rules for meeting the peers.
         folder, began_s: where the script was started, and when (seconds since 1970).
         step: the step of the current pass, or of the final model.

@@ -30,9 +30,6 @@ class SecureMember(Member):
 
     Args:
         parts: with `SecureVectors`.
-
-    Attributes:
-        masker: holds this worker's update.
     """
 
     _shared: SecureVectors

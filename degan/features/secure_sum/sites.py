@@ -44,7 +44,6 @@ class Sites:
     """The cards in the hellos of one worker's peers. Only the main thread calls it, except for `are_too_few`.
 
     Attributes:
-        keyring: this worker's keys.
         noise: by worker, the `SharedNoise.noise_identity` in its newest hello, if it has one.
     """
 

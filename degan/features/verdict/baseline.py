@@ -53,7 +53,6 @@ class _OnShard:
 
     Attributes:
         settings: the experiment, with this worker's data settings.
-        home: the worker's folder.
         step: the training step of the evaluated model.
         shard: the worker's shard, at the position that its training has reached.
         progress: called often with the completed fraction; may raise to cancel.
@@ -247,7 +246,6 @@ class Task(_OnShard):
         self.progress(1.0)
 
     def _compare(self, alone: Rows, together: Rows) -> Verdict:
-        """Compute the verdict from the ranking metric."""
         if comparison.primary_statistic(alone)[0] == comparison.ACCURACY and alone.answers and together.answers:
             return self._compare_accuracy(alone.answers.is_right[None], together.answers.is_right[None], alone.cases)
         result = comparison.compare(alone, together, self._tick, self._comparisons)

@@ -87,7 +87,6 @@ def notes(verdicts: Verdicts) -> list[str]:
 
 
 def for_terminal(verdicts: Verdicts) -> str:
-    """Format the verdicts, followed by the advice, for the terminal."""
     table: list[tuple[str, ...]] = [(*HEAD, "difference", verdict_text.INTERVAL, "")]
     for row in advice_rows(dict(list(verdicts.items())[: verdict_text.MAX_WORKERS])):
         comparison = row.comparison

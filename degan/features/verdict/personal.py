@@ -108,7 +108,6 @@ def without_evidence(why: str) -> Personal:
 
 
 def with_test(record: Personal, alone: Rows, joint: Rows, chosen: Rows, tick: Callable[[], None]) -> Personal:
-    """Add to a choice the models' results on the test cases."""
     of_joint = comparison.compare(alone, joint, tick)
     gain = of_joint if chosen is joint else comparison.compare(alone, chosen, tick)
     gains = [None if isinstance(one, str) else one for one in (gain, of_joint)]

@@ -129,7 +129,6 @@ def points(difference: float) -> str:
 
 
 def word(comparison: Comparison) -> str:
-    """The name of the metric."""
     return comparison.metric or "accuracy"
 
 
@@ -290,5 +289,4 @@ def _classes(number: int) -> str:
 
 
 def for_card(each: Comparison, escape: Callable[[str], str]) -> str:
-    """One comparison as a sentence of a model card."""
     return f"Training together was {WORDS[each.outcome]}: {escape(word(each))} {_format_comparison(each)}."

@@ -84,8 +84,6 @@ def _real_data_baseline(entry: ComparedRun) -> str:
 
 
 def _metric_columns(kind: metrics.MetricKind) -> list[tuple[str, Callable[[ComparedRun], str]]]:
-    """The columns for the runs whose metric is of this kind."""
-
     def column(title: str, value_of: Callable[[ComparedRun], float | None]) -> tuple[str, Callable[[ComparedRun], str]]:
         return title, lambda entry: or_dash(
             value_of(entry) if metrics.kind_of(entry.metric or "") == kind else None, finite

@@ -162,7 +162,6 @@ def format_mean_sd(one: CombinedMetric) -> str:
 
 
 def format_value(metric: str, value: float) -> str:
-    """Format a metric's value in a row of `CrossValidation`."""
     is_share = metrics.kind_of(_base_metric(metric)).unit == "share"
     if metric.endswith(GAIN):
         return verdict_text.points(value) if is_share else f"{value:+.3g}"

@@ -128,7 +128,6 @@ def _has_not_trained(site: SiteRecord) -> bool:
 
 
 def _reported(site: SiteRecord) -> dict[str, Any]:
-    """The evidence in a site's report."""
     report = site.report
     lines = report.metrics.values() if report else ()
     tested = (line for line in lines if not metrics.is_validation(metrics.name_from_record(line)))

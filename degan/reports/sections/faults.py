@@ -96,7 +96,6 @@ def _events(run: Run) -> Table | None:
 
 
 def _worker_faults(worker: WorkerRecord, labels: Labels) -> Iterator[str]:
-    """The faults in a worker's own records."""
     name = labels.name(worker.number)
     for left, back in worker.restarts:
         yield f"{name} restarted: from {labels.step} {left:,} back to {back:,}."

@@ -47,5 +47,4 @@ def _warnings(run: Run) -> list[str]:
 
 
 def log(run: Run) -> list[Block]:
-    """The end of the launcher's log."""
     return [Fold("The end of the log", [Code("\n".join(run.log))])] if run.log else []

@@ -209,11 +209,7 @@ class Checkpoints:
         self._remove([later for later in self.steps() if later > step])
 
     def steps(self) -> list[int]:
-        """Steps of all checkpoints, damaged ones included; oldest first.
-
-        Raises:
-            UsageError: the folder may not be read.
-        """
+        """Steps of all checkpoints, damaged ones included; oldest first. Raises UsageError."""
         try:
             names = os.listdir(self.folder)
         except (FileNotFoundError, NotADirectoryError):
@@ -346,7 +342,6 @@ def check_same_experiment(checkpoint: Checkpoint, agreed: dict[str, Any], where:
 
 
 def data_identity(found: DatasetSummary) -> dict[str, Any]:
-    """The checkpoint values that identify the training data."""
     return {"data_digest": found.digest, "data_summary": found.summary()}
 
 
@@ -362,7 +357,6 @@ def check_same_data(
     """Refuse a checkpoint of other data: one curve would mix two datasets. Data that has only grown is accepted.
 
     Args:
-        step, values: the checkpoint's step and values.
         log: called if the checkpoint is too old to identify its data, or if the data has grown.
         history, changes: as in `degan.data.data_set.DataSet`.
         unit: `Experiment.unit`, for messages.

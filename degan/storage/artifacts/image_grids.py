@@ -42,7 +42,6 @@ def to_uint8(samples: torch.Tensor | np.ndarray) -> np.ndarray:
 
 
 def is_drawable(shape: Sequence[int]) -> bool:
-    """Whether `grid` can draw samples of this shape."""
     return len(shape) == 3 and shape[0] in (1, 3) or tuple(shape) == (2,)
 
 

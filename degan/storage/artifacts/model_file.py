@@ -136,9 +136,6 @@ def import_runtime() -> Any:
 class OnnxNetwork(nn.Module):
     """An ONNX file as a network from CPU tensors to a CPU tensor, without parameters and gradients.
 
-    Args:
-        device: the device on which ONNX Runtime runs.
-
     Raises:
         UsageError: the file is not a degan export or is damaged, or ONNX Runtime does not support the device.
     """

@@ -68,7 +68,6 @@ class SampleStream:
 
     @property
     def are_images(self) -> bool:
-        """Whether the samples are images, and not points."""
         return len(self.shape) == 3
 
     @property
@@ -305,7 +304,6 @@ def _max_grid_samples(tiles: int) -> int:
 
 
 def _undo_moves(temporary: Path, path: Path, names: Iterable[str]) -> None:
-    """Undo the moves from the folder `temporary` to `path`."""
     for name in names:
         if not (temporary / name).exists():
             os.replace(path / name, temporary / name)

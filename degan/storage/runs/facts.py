@@ -149,7 +149,6 @@ class MetricSummary(NamedTuple):
 
 
 def summarise_metric(records: Records, name: str | None, worker: int) -> MetricSummary:
-    """The values of a metric that one worker measured."""
     by_step = records.measures.get(name or "", {}).get(worker, {})
     finite = [(step, value) for step, value in sorted(by_step.items()) if value is not None]
     if not finite:

@@ -13,11 +13,7 @@ SPARE_LINES = 10
 
 
 class RecordFeed:
-    """Keeps `records` in sync with the log files. If a file is replaced, its records are rebuilt.
-
-    Args:
-        metrics: the reader of the run's metrics.jsonl.
-    """
+    """Keeps `records` in sync with the log files. If a file is replaced, its records are rebuilt."""
 
     def __init__(self, metrics: Tail) -> None:
         self.records = Records()
@@ -25,7 +21,6 @@ class RecordFeed:
         self._metrics = metrics
 
     def follow(self, worker: int, stats: Tail) -> None:
-        """Start following a worker's stats.jsonl."""
         self.stats[worker] = stats
         self.records.workers[worker] = WorkerRecord(worker)
 

@@ -37,7 +37,6 @@ class AttackFinding(msgspec.Struct, frozen=True, omit_defaults=True):
     """One measure of one attack.
 
     Attributes:
-        attack: the kind of the attack.
         case: the variant of the attack; "" if there is only one.
         measure: `auc`, `tpr_at_fpr_0.01`, `top_5` and the like.
         value: null for a curve.
@@ -90,11 +89,7 @@ def as_line(finding: AttackFinding) -> str:
 
 
 def write_findings(run: Path, kind: str, findings: Iterable[AttackFinding]) -> None:
-    """Replace the findings of one kind of attack, and keep those of the other kinds.
-
-    Raises:
-        OSError: the file cannot be written.
-    """
+    """Replace the findings of one kind of attack, and keep those of the other kinds. Raises OSError."""
     by_kind: dict[str, list[AttackFinding]] = {}
     for finding in read_findings(run)[0]:
         by_kind.setdefault(finding.attack, []).append(finding)

@@ -166,7 +166,6 @@ class Run(Records):
 
     @property
     def planned_steps(self) -> int | None:
-        """How many steps the run should have."""
         steps = self.experiment.run.steps if self.experiment else self._raw_run_setting("steps")
         return choice.last_step(self.folder, steps) if steps and self._raw_run_setting("patience") else steps
 
@@ -328,11 +327,7 @@ def log_tail(folder: Path, lines: int = MAX_LOG_LINES) -> list[str]:
 
 
 def check_single_run(folder: Path) -> None:
-    """Refuse a folder that contains several runs instead of being one.
-
-    Raises:
-        UsageError: the message shows how to name the runs in the folder.
-    """
+    """Refuse a folder that contains several runs instead of being one. Raises UsageError."""
     try:
         inside = sorted(path.parent for path in folder.glob(f"*/{SETTINGS}"))
     except OSError:

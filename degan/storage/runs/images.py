@@ -23,7 +23,6 @@ class RunImage(NamedTuple):
 
     @property
     def is_reals(self) -> bool:
-        """Whether the image shows real samples."""
         return self.name == "reals"
 
     @property

@@ -14,11 +14,7 @@ from degan.utils.logs import append_json, for_json
 
 
 class Journal:
-    """Appends to the run folder. Each record is a single write, so several workers may share a file.
-
-    Args:
-        run: the run folder.
-    """
+    """Appends to the run folder. Each record is a single write, so several workers may share a file."""
 
     def __init__(self, run: Path, worker: int, log: Callable[[str], None]):
         self.folder = run / f"w{worker}"

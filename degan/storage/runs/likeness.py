@@ -24,8 +24,6 @@ class Figure(NamedTuple):
 
 
 class Likeness(NamedTuple):
-    """The figures of one evaluation."""
-
     distance: Figure
     precision: Figure
     recall: Figure

@@ -28,11 +28,7 @@ def parse(data: bytes) -> tuple[list[Line], int]:
 
 
 def read_lines(path: Path) -> list[Line]:
-    """Read all objects of a JSON Lines file.
-
-    Raises:
-        OSError: the file cannot be read.
-    """
+    """Read all objects of a JSON Lines file. Raises OSError."""
     return parse(path.read_bytes())[0]
 
 

@@ -59,8 +59,6 @@ WEIGHTS_KEY = "weights"
 
 
 class Model(msgspec.Struct, frozen=True):
-    """A model by its step and the digest of its weights."""
-
     step: Count
     weights: str
 
@@ -159,14 +157,12 @@ def stored_in(run: Path, fallback: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def experiment_digest(settings: Experiment) -> str:
-    """The digest of `Provenance.experiment`."""
     agreed = digested(degan.settings.between_workers(settings))
     relevant = {key: value for key, value in agreed.items() if key not in FREE}
     return digest_of([relevant, settings.security.inputs])
 
 
 def digest_of(plain: Any) -> str:
-    """A short digest of plain values."""
     return hashlib.sha256(json.dumps(plain, sort_keys=True).encode()).hexdigest()[:16]
 
 
@@ -295,7 +291,6 @@ class Vote(NamedTuple):
         return statistics.mode(model.step for model, _ in named) if named else None
 
     def accepts(self, settings: Experiment, weights: str) -> bool:
-        """Whether these weights are acceptable as the result."""
         if self.agreed is not None:
             return weights == self.agreed[0].weights
         return not self.seats or not has_one_model(settings) and any(weights == one.weights for one, _ in self.seats)

@@ -43,7 +43,6 @@ class Recorder:
     """Writes the recordings of one worker. A failed write (a full disk) is logged once, and training continues.
 
     Args:
-        home: the folder of the worker.
         every: the recording interval, in steps.
         rounds_per_step: exchanges per step, times averaging rounds per exchange.
     """
@@ -144,11 +143,7 @@ class Recording(NamedTuple):
         return UsageError(f"{self.path} is not a recording: {error}; remove this file")
 
     def read(self) -> dict[int, tuple[np.ndarray, np.ndarray | None]]:
-        """Read each sender's weights, float32 (size,), and running statistics, if any.
-
-        Raises:
-            UsageError: the file is damaged.
-        """
+        """Read each sender's weights, float32 (size,), and running statistics, if any. Raises UsageError."""
         try:
             arrays = load_file(self.path)
             if self.path.parent.name == BUNDLES:

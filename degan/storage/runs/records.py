@@ -61,8 +61,6 @@ class CounterIncrease(NamedTuple):
 
 
 class Sum(NamedTuple):
-    """The sum of a value over a number of lines."""
-
     total: float = 0.0
     lines: int = 0
 

@@ -47,14 +47,12 @@ class Symptom(NamedTuple):
 
     @property
     def sentence(self) -> str:
-        """The symptom as a sentence that names the workers."""
         others = len(self.workers) - 1
         where = (self.seat or f"worker {self.workers[0]}") + (f" and {others} more" if others else "")
         return f"{self.what} on {where} ({self.evidence}): {self.advice}."
 
     @property
     def log_sentence(self) -> str:
-        """The symptom as a sentence for the affected worker's log."""
         return f"{self.what} ({self.evidence}): {self.advice}."
 
 

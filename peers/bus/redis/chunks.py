@@ -90,8 +90,6 @@ class ChunkReader:
 
 
 class _Route(NamedTuple):
-    """One of the connections to a node."""
-
     node: Node
     number: int
 

@@ -552,6 +552,5 @@ class OutboxReader:
         self.client.connection_pool.disconnect()
 
     def close(self) -> None:
-        """Close every connection and the client."""
         self.rest()
         disconnect(self.client)

@@ -25,7 +25,6 @@ class Macs:
 
     Args:
         run_key: 32 bytes that only the run's workers know.
-        name: the Redis key.
     """
 
     def __init__(self, run_key: bytes, name: str):

@@ -25,7 +25,6 @@ class Notices:
     """Logs each problem once.
 
     Args:
-        authenticator: decrypts the notices.
         now: returns the Unix time.
     """
 

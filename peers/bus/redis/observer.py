@@ -50,14 +50,11 @@ class NodeStatus:
 
 
 class RunObserver:
-    """Reads the status of all workers of a run.
+    """Reads the status of all workers of a run. Raises SetupError.
 
     Args:
         urls: each worker's Redis, in worker order.
         access, run_key: as in `peers.bus.redis.bus.RedisBus`.
-
-    Raises:
-        SetupError: a URL or `access` is invalid.
     """
 
     def __init__(self, run: str, urls: Sequence[str], access: Access | None = None, run_key: bytes | None = None):

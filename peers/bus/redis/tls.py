@@ -121,11 +121,7 @@ class Access:
         return self.password is not None and not RedisUrl.of(url).has_login
 
     def options(self, url: str) -> dict[str, Any]:
-        """Return the keyword arguments for redis-py, in addition to the URL.
-
-        Raises:
-            SetupError: a file or an option of the URL cannot be used.
-        """
+        """Return the keyword arguments for redis-py, in addition to the URL. Raises SetupError."""
         login = {} if self.password is None else {"username": self.user, "password": self.password}
         if not url.startswith("rediss:"):
             return login

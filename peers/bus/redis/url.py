@@ -44,7 +44,6 @@ class RedisUrl:
 
     Attributes:
         place: the address as the other workers see it.
-        is_tls: whether it begins with rediss.
         has_login: whether it has a user or a password.
         far: the URL through which the other workers connect, without the `socket` option.
         near: the URL through which the node's own worker connects: the Unix socket if there is one, else `far`.
@@ -85,11 +84,7 @@ class RedisUrl:
     @staticmethod
     @functools.cache
     def of(url: str) -> RedisUrl:
-        """Parse a URL.
-
-        Raises:
-            UnreachableError: the URL is invalid.
-        """
+        """Parse a URL. Raises UnreachableError."""
         # Drop the fragment, which is the name of a seat.
         url = url.partition("#")[0]
         try:

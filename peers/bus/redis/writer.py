@@ -42,9 +42,6 @@ NumberedEntry = tuple[bytes, int, bytes, Buffer, int]
 class Writer:
     """Writes under this worker's keys; see `peers.bus.interface.Bus`. Thread-safe.
 
-    Args:
-        authenticator: encrypts the entries.
-
     Attributes:
         traffic: counts the headers and payloads, including states.
         busy: entered from the first byte sent to the last reply.
@@ -177,8 +174,6 @@ class Writer:
                 self._node.with_retries(lambda: self._node.client.delete(key), "delete a board")
 
     def _append_next(self, key: str, entries: Iterable[tuple[bytes, Buffer]]) -> None:
-        """Append entries with the next numbers of a stream."""
-
         def stamped() -> Iterator[NumberedEntry]:
             for header, payload in entries:
                 number = self._sequences[key] = self._sequences[key] + 1

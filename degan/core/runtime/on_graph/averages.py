@@ -295,7 +295,6 @@ class Averages:
         return Received(accepted.weights, self._ages(accepted), vectors, mean)
 
     def _record(self, recorder: Recorder, accepted: AcceptedStates, read: dict[int, dict[str, np.ndarray]]) -> None:
-        """Record the neighbours' models."""
         statistics = {peer: self._channels[MODEL].statistics_of(state) for peer, state in accepted.states.items()}
         recorder.write(
             self.round,

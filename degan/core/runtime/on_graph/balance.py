@@ -43,7 +43,6 @@ class Balance:
     Nothing is sent or checkpointed until the algorithm asks for a flow.
 
     Args:
-        mode, graph, worker: the settings, the graph of all workers, and this worker's number.
         exchanges: the number of exchanges per step.
     """
 
@@ -72,7 +71,6 @@ class Balance:
         return self
 
     def state(self) -> dict[str, np.ndarray]:
-        """The arrays for a checkpoint."""
         return {STATE_KEY: np.array([*self._repairs, self._has_fault, *sorted(self._missing)])} if self._is_used else {}
 
     # --- the boards ---------------------------------------------------------------------------

@@ -143,7 +143,6 @@ class Offers:
         settings: the experiment; its mode has `slack` and `codec`.
         learner: only the sizes of its vectors are used.
         found: the names and sizes of the exchanged vectors, from the rehearsal.
-        bus: the connection to the neighbours.
         attack: the function with which a byzantine worker corrupts its vectors; None for an honest worker.
         check: called with a neighbour's `details`; raises ValueError to reject them.
         is_alone: whether this worker stays connected to its neighbours, but exchanges no vectors.

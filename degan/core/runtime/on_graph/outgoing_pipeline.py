@@ -70,7 +70,6 @@ class Release:
 
     Args:
         settings: the experiment; its mode has a `noise`.
-        name: the vector's name.
         attack: the function with which a byzantine worker corrupts its vectors; None for an honest worker.
 
     Attributes:

@@ -31,7 +31,6 @@ class LeaderState:
     """The state of the run as one worker knows it.
 
     Args:
-        me: this worker's number.
         leadership: holds the election term (as in Raft).
         deadline: holds the response times.
         choices: holds the state of balanced sampling.
@@ -109,7 +108,6 @@ class LeaderState:
             self._deadline.set_fallback(deadline_s)
 
     def adopt_attendance(self, fields: Mapping[str, Any]) -> None:
-        """Adopt the record in an announcement or a checkpoint, if it has one."""
         if isinstance(packed := fields.get(leader_record.KEY), str) and len(packed) <= leader_record.MAX_PACKED_BYTES:
             self.attendance = packed
 
@@ -163,7 +161,6 @@ class LeaderState:
         return {"left_out": workers} if workers else {}
 
     def note_asked(self, cohort: list[int]) -> None:
-        """Note that this worker waits for the answers of a cohort."""
         self.asked = len(cohort)
 
     def note_gathered(self, answered: int, left_out: list[int], is_void: bool) -> None:
@@ -191,7 +188,6 @@ class LeaderState:
     # --- statistics and checkpoints -----------------------------------------------------------
 
     def stats(self) -> dict[str, Any]:
-        """The keys and values for stats.jsonl."""
         return {
             "round": self.step,
             "leader": self.leader,
@@ -201,7 +197,6 @@ class LeaderState:
         }
 
     def to_plain(self) -> dict[str, Any]:
-        """The values for a checkpoint."""
         return {
             "void_rounds": self.void_rounds,
             "answers_s": self._deadline.to_plain(),

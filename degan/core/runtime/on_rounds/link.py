@@ -34,7 +34,6 @@ class Link:
     """One worker's link to the others.
 
     Attributes:
-        me: this worker's number.
         rehearsal: the vectors that the algorithm sends.
         predicted: the traffic predicted from the layout; each component adds its own transfers.
     """

@@ -21,7 +21,6 @@ class Reminders:
     """Schedules the reminders during one wait for an announcement.
 
     Args:
-        me: this worker's number.
         first_s: the time until the first reminder; infinite to send none.
         send: as `peers.session.session.Session.send`.
     """

@@ -84,11 +84,7 @@ from peers.types import PeerMessage
 
 
 class RoundsRunner(PeerRunner[LeaderRounds]):
-    """See `degan.core.runtime.mode.Mode`.
-
-    Args:
-        protocol: the algorithm, and how its answers travel.
-    """
+    """See `degan.core.runtime.mode.Mode`."""
 
     # At a sync point all workers hold the same model.
     is_shared = True

@@ -26,7 +26,6 @@ from peers.vectors.buffers import BufferPool
 
 
 def play(world: World) -> None:
-    """Train the workers of an `OnAll`."""
     check_exchange(world.settings, world.learner, world.rehearsed)
     replicas: list[Replica] = []
     for worker in world.workers:
@@ -184,7 +183,6 @@ class Replica(LeaderlessWorker, AllExchange):
         clock.sleep_until(clock.now_s)
 
     def _wait_for_round(self, round: int) -> None:
-        """Wait until this round of each live peer has arrived."""
         arrivals_s = [self.world.clock.now_s]
         for peer in self._peers:
             while peer._round < round and self.world.await_peer(peer.worker):

@@ -27,7 +27,6 @@ def play(world: World) -> None:
 
 
 def play_on_end(world: World) -> None:
-    """Train the workers of an `OnEnd`."""
     bundles = SimulatedBundles(world)
     run(world, [BundleWorker(world, worker, bundles) for worker in world.workers])
 
@@ -76,8 +75,6 @@ class SimulatedBundles:
 
 
 class BundleWorker(LeaderlessWorker):
-    """A worker of an `OnEnd`."""
-
     def __init__(self, world: World, worker: SimulatedWorker, bundles: SimulatedBundles):
         super().__init__(world, worker)
         self._bundles = bundles

@@ -32,7 +32,6 @@ from peers.wire.layout import payload_sizes
 
 
 def play(world: World) -> None:
-    """Train the workers of an `OnGraph`."""
     if world.rehearsed.is_offered:
         offers.check(world.settings)
     graph = graph_of(world.settings)

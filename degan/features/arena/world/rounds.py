@@ -40,7 +40,6 @@ from peers.wire.layout import payload_sizes
 
 
 def play(world: World) -> None:
-    """Train the workers of an `OnRounds`."""
     world.clock.start(SimulatedRounds(world).run)
     world.clock.run()
 
@@ -71,7 +70,6 @@ class SimulatedMember:
         self.shared.receipts.settle(leader.shared.receipts.fields())
 
     def begin(self, step: int) -> None:
-        """Begin this worker's part in a round."""
         self._world.begin_step(self.worker, step)
         self.driver.begin(step, self.worker.next_batch)
 
@@ -84,8 +82,6 @@ class SimulatedMember:
 
 
 class SimulatedRounds:
-    """All rounds of a run."""
-
     def __init__(self, world: World):
         settings, learner, protocol = world.settings, world.learner, world.program
         assert isinstance(protocol, RoundProtocol), "the algorithm is an OnRounds"

@@ -45,7 +45,6 @@ class GeneratorPool:
     """All generators in the mixtures of a run's cells; neighbours have some in common.
 
     Args:
-        run: the run folder.
         overrides: setting overrides, such as `data.root=...`.
         inception: a weights file, for Inception's features.
         samples: the number of samples per generator; None for as many as in the run.

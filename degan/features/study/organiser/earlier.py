@@ -51,7 +51,6 @@ def _result_settings(agreed: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def models_in(folder: Path) -> list[Path]:
-    """The checkpoints in the organiser's folder."""
     return sorted(folder.glob("w0/checkpoints/[0-9]*"))
 
 

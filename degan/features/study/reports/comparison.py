@@ -131,8 +131,6 @@ def number_ranges(numbers: Sequence[int]) -> str:
 
 
 class StudyComparison:
-    """The tables and the page of a study's experiments."""
-
     def __init__(self, name: str, experiments: Sequence[SubmittedExperiment]) -> None:
         self._name = name
         self._count = len(experiments)

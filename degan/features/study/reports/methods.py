@@ -43,7 +43,6 @@ SUMMARIES = {
 
 
 def paragraphs(results: Results) -> dict[str, str]:
-    """The paragraphs by their titles."""
     parts = {
         "Training": [*_participants(results), *_training(results)],
         "Evaluation": _evaluation(results),

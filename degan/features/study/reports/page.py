@@ -20,7 +20,6 @@ PROSE_COLUMNS = ("settings", "data", "remark")
 
 
 def site_table(results: Results) -> list[Block]:
-    """The state and the results of each site."""
     table = results.table
     states = Counter(site.state for site in results.study.sites)
     title = "Sites: " + ", ".join(f"{number} {state}" for state, number in states.most_common())

@@ -128,11 +128,7 @@ class Cellular(ModeSettings, frozen=True, tag="cellular"):
         return Traits(evolves=True)
 
     def check(self, experiment: Experiment) -> None:
-        """Refuse settings that do not fit together.
-
-        Raises:
-            SettingsError: names the key.
-        """
+        """Refuse settings that do not fit together. Raises SettingsError."""
         if experiment.classifier is not None:
             raise SettingsError("mode.name: cellular evolves GANs; give a model instead of a classifier")
         width, height = self.shape(experiment.workers)

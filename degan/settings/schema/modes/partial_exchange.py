@@ -91,11 +91,7 @@ class PartialExchange(ModeSettings, frozen=True, tag="partial_exchange"):
         return self.looks_ahead and self.updates == "alternating"
 
     def check(self, experiment: Experiment) -> None:
-        """Refuse settings that do not fit together.
-
-        Raises:
-            SettingsError: names the key.
-        """
+        """Refuse settings that do not fit together. Raises SettingsError."""
         check_updates(self.updates, experiment)
         if self.traits.streams:
             self._check_stream()
