@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import quote
 
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.utils.sweeper import removed_if_killed
 from launch import processes
 from launch.hosts import nodes
@@ -135,28 +135,20 @@ def _find_kind(kind: str) -> Program | None:
 
 
 def check_ports(first_port: int, count: int) -> None:
-    """Refuse ports `first_port` to `base + count - 1` unless all are free. Raises UsageError."""
+    """Refuse ports `first_port` to `first_port + count - 1` unless all are free. Raises UsageError."""
     if not 1 <= first_port <= 65536 - count:
         raise UsageError(f"--port {first_port}: expected {count} ports between 1 and 65535")
     for port in range(first_port, first_port + count):
-        try:
-            _bind(port).close()
-        except OSError as error:
-            reason = error.strerror or error
-            raise UsageError(
-                f"--port {first_port}: port {port} cannot be used: {reason}; choose another --port"
-            ) from None
+        with os_errors(f"--port {first_port}: port {port} cannot be used", "choose another --port"):
+            _probe_port(port)
 
 
-def _bind(port: int) -> socket.socket:
-    listener = socket.socket()
-    try:
+def _probe_port(port: int) -> int:
+    """Bind a port for a moment, and return it; 0 picks a free one."""
+    with socket.socket() as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.bind((HOST, port))
-    except OSError:
-        listener.close()
-        raise
-    return listener
+        return int(listener.getsockname()[1])
 
 
 class SocketFolder:
@@ -203,11 +195,7 @@ class Server:
 
     def _start(self) -> None:
         self._log_start = self.log.stat().st_size if self.log.exists() else 0
-        if self._fixed_port is None:
-            with contextlib.closing(_bind(0)) as listener:
-                self.port = listener.getsockname()[1]
-        else:
-            self.port = self._fixed_port
+        self.port = _probe_port(0) if self._fixed_port is None else self._fixed_port
         with open(self.log, "ab") as log:
             command = self.program.command(self.port, self.folder, self._unix_socket)
             # Python 3.10 has no PYTHONSAFEPATH, and would import a launch.py from the current folder instead.

@@ -92,11 +92,6 @@ class Fault:
         """The factor of `slow`."""
         return float(self.arguments[0])
 
-    @property
-    def size_bytes(self) -> int:
-        """The memory limit of `full`."""
-        return int(self.arguments[0])
-
 
 class FaultPlan:
     """The faults of one worker or one Redis. A fault is due once or, if it has no step, in every step."""

@@ -364,7 +364,7 @@ class Fleet:
             case "back":
                 self._do(str(fault), lambda: node.limit(0) if node.is_up else node.start())
                 return
-        actions = {"stop": node.freeze, "full": lambda: node.limit(fault.size_bytes)}
+        actions = {"stop": node.freeze, "full": lambda: node.limit(int(fault.arguments[0]))}
         self._do(str(fault), actions.get(fault.action, lambda: node.end(number)))
         if fault.seconds is not None or fault.action == "restart":
             self._later.append((time.monotonic() + (fault.seconds or 0.0), f"{fault} is over", back))

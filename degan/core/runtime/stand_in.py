@@ -7,7 +7,6 @@ from typing import Any, cast
 
 import numpy as np
 import torch
-from torch import nn
 
 from degan.data.base import Batch
 from degan.settings.schema.experiment import Experiment
@@ -34,10 +33,6 @@ class StandIn(SteppedLearner):
         self.samples, self._layers = learner.samples, learner.layers
         self.own_pass = None if learner.own_pass is None else lambda seconds: ({}, 1)
         self.drawn = 0
-
-    @property
-    def trained_modules(self) -> dict[str, nn.Module]:
-        return {}
 
     @property
     def layers(self) -> dict[str, tuple[int, ...]]:
@@ -93,9 +88,6 @@ class StandIn(SteppedLearner):
 
     def restore(self, snapshot: np.ndarray | torch.Tensor) -> None:
         pass
-
-    def local_gradients(self) -> list[torch.Tensor]:
-        return []
 
     def state(self, names: Iterable[str] | None = None) -> tuple[Vectors, Counters]:
         return {name: np.full(self.sizes[name], CONSTANT) for name in names or self.sizes}, {}

@@ -246,7 +246,7 @@ def test_the_choice_of_a_server(tmp_path, monkeypatch):
 
 def test_all_ports_must_be_free(monkeypatch):
     bound = []
-    monkeypatch.setattr(servers, "_bind", lambda port: bound.append(port) or socket.socket())
+    monkeypatch.setattr(servers, "_probe_port", bound.append)
     servers.check_ports(7000, 3)
     assert bound == [7000, 7001, 7002]
     servers.check_ports(65535, 1)

@@ -58,7 +58,7 @@ def test_an_item_and_back(item):
 def test_the_parts_of_an_item():
     one, two, three = Faults.parse("w2@step20.after_publish:stop:8s, redis1@step3:full:1000:2s, w3:slow:10").faults
     assert (one.is_redis, one.number, one.step, one.hook, one.action) == (False, 2, 20, "after_publish", "stop")
-    assert one.seconds == 8.0 and two.size_bytes == 1000 and two.seconds == 2.0
+    assert one.seconds == 8.0 and two.arguments[0] == "1000" and two.seconds == 2.0
     assert three.factor == 10.0 and three.seconds is None and three.step is None
 
 
