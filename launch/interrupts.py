@@ -53,7 +53,6 @@ class Interrupts(contextlib.ExitStack):
 
     @property
     def count(self) -> int:
-        """How many signals have arrived."""
         return len(self._received)
 
     @property

@@ -75,7 +75,6 @@ class Answers:
         return int(self.scores.shape[1])
 
     def at(self, places: np.ndarray) -> Answers:
-        """Return the predictions at these indices."""
         return Answers(self.labels[places], self.predicted[places], self.is_right[places], self.scores[places])
 
 
@@ -130,7 +129,6 @@ def cover(sets: FeatureSets) -> float:
 
 
 def accuracy(answers: Answers) -> float:
-    """The fraction of correct predictions."""
     return float(answers.is_right.mean())
 
 

@@ -47,7 +47,6 @@ def run(
     Args:
         mounts: `/HOST/PATH:/PATH`, folders of the host for the workers to read.
         gpus: the number of GPUs per worker.
-        code: a file with custom networks and data.
 
     Raises:
         UsageError: a value is invalid, or the folder already exists.

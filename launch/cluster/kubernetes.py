@@ -43,7 +43,6 @@ def run(
     Args:
         mounts: `CLAIM:/PATH`, a persistent volume claim and its mount path; one at /runs keeps the run folders.
         gpus: the number of GPUs per worker.
-        code: a file with custom networks and data.
 
     Raises:
         UsageError: the name is invalid for a Kubernetes object, a value is invalid, or the file already exists.

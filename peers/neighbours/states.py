@@ -37,7 +37,6 @@ class NeighbourState(NamedTuple):
 
     Attributes:
         vectors: float32 vectors by name; read-only.
-        extras: scalars sent with them.
     """
 
     round: int

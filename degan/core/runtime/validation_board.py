@@ -49,11 +49,7 @@ class ValidationPost(msgspec.Struct, frozen=True):
 
 
 class ValidationBoard:
-    """One worker's side of the exchange. Not thread-safe.
-
-    Args:
-        is_stopped: whether the user has asked this worker to leave.
-    """
+    """One worker's side of the exchange. Not thread-safe."""
 
     def __init__(self, bus: Bus, settings: Experiment, log: Callable[[str], None], is_stopped: Callable[[], bool]):
         self._bus = bus

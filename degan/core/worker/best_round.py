@@ -30,11 +30,7 @@ from peers.bus.interface import Bus
 
 
 class BestRound:
-    """Tracks the best round for one worker. Not thread-safe.
-
-    Args:
-        is_stopped: whether the user has asked this worker to leave.
-    """
+    """Tracks the best round for one worker. Not thread-safe."""
 
     def __init__(
         self,

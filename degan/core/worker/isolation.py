@@ -87,9 +87,6 @@ class Isolation:
     def end(self, is_requested: bool) -> None:
         """At the end of the run, log the steps that were trained alone.
 
-        Args:
-            is_requested: whether the user has requested the stop.
-
         Raises:
             IsolatedError: the worker is alone, and no stop was requested.
         """

@@ -44,11 +44,7 @@ class RecordFeed:
             tail.offset = start
 
     def update(self, is_ended: bool = False) -> None:
-        """Read the new lines.
-
-        Args:
-            is_ended: see `Tail.batches`.
-        """
+        """Read the new lines."""
         for number, tail in self.stats.items():
             self._read_stats(number, tail, is_ended)
             if not (worker := self.records.workers[number]).is_exact:

@@ -65,7 +65,6 @@ class RoundLimits(NamedTuple):
     """Size limits for one round of a board.
 
     Attributes:
-        entries: the number of entries.
         entry_bytes: the payload of one entry.
     """
 
