@@ -60,10 +60,14 @@ class PeerRunner(Runner, Generic[Pattern]):
     meeting: Meeting[Pattern]
 
     def __init__(self, context: Context, bus: Bus):
-        self.context, self.bus = context, bus
+        self.context, self._bus = context, bus
         self._settings, self._learner, self._log = context.settings, context.learner, context.log
         self.carry = Carry(context.settings, context.learner)
         self.attack = context.attack or injected_attack(bus, context.log)
+
+    @property
+    def bus(self) -> Bus:
+        return self._bus
 
     def watch_divergence(self, reduce: str = "mean") -> Growth:
         """Leave out a worker that diverges, unless the aggregation is robust. An attacker does not measure itself."""
