@@ -87,7 +87,7 @@ MUTANTS = (
     ),
     Mutant(
         "a failure leaves the temporary folder",
-        "launch/hosts/collect.py",
+        "degan/utils/atomic.py",
         "        shutil.rmtree(temporary, ignore_errors=True)\n",
         "        pass\n",
         COLLECT + "test_a_failure_leaves_nothing",
