@@ -458,11 +458,7 @@ def algorithm(mode: ModeSettings) -> type:
 
 
 def keep(mode: ModeSettings, folder: Path) -> None:
-    """Copy the source of a custom algorithm into a run folder, for provenance.
-
-    Raises:
-        UsageError, OSError: a file cannot be read or written.
-    """
+    """Copy the source of a custom algorithm into a run folder, for provenance. Raises UsageError, OSError."""
     file, text, _ = locate_class(algorithm(mode))
     file = Path(_Process.code.name) if _Process.code.name else file
     # A notebook cell has no file.
@@ -470,11 +466,6 @@ def keep(mode: ModeSettings, folder: Path) -> None:
     folder.mkdir(exist_ok=True)
     for name, text in files.items():
         write_atomically(folder / name, text)
-
-
-def callback() -> Callable[[Any], Any] | None:
-    """Return the user's `at_sync` function, or None."""
-    return _Process.code.parts.get("at_sync")
 
 
 @contextlib.contextmanager
@@ -577,7 +568,6 @@ class DatasetFactory:
         _split_loader(function)
 
     def _bind_root(self, root: str | None) -> Any:
-        """Return the function with its root argument bound."""
         if self.root is None or root is None:
             return self._source
         is_path = self.root.annotation in (Path, "Path", "pathlib.Path") or isinstance(self.root.default, Path)

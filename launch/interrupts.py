@@ -10,8 +10,6 @@ from collections.abc import Callable, Iterable, Iterator
 
 
 class Interrupted(BaseException):
-    """The user has interrupted the launcher."""
-
     def __init__(self, number: int) -> None:
         super().__init__(f"interrupted by {signal.Signals(number).name}")
         self.exit_code = 128 + number
@@ -55,7 +53,6 @@ class Interrupts(contextlib.ExitStack):
 
     @property
     def count(self) -> int:
-        """How many signals have arrived."""
         return len(self._received)
 
     @property
@@ -69,11 +66,7 @@ class Interrupts(contextlib.ExitStack):
         return 128 + self._received[0]
 
     def check(self) -> None:
-        """Abort the launch if a signal has arrived.
-
-        Raises:
-            Interrupted: a signal has arrived.
-        """
+        """Abort the launch if a signal has arrived. Raises Interrupted."""
         if self._received:
             raise Interrupted(self._received[0])
 

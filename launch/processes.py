@@ -61,8 +61,6 @@ class Lifetime(enum.Enum):
 
 
 class CommandResult(NamedTuple):
-    """The exit code of a command, its standard output and its standard error."""
-
     code: int
     output: str
     errors: str
@@ -241,7 +239,6 @@ def failure(action: str, code: int | None, lines: list[str], fix: str = "") -> U
 
     Args:
         action: what failed, for the beginning of the error.
-        code: the child's exit code.
         lines: the lines of its standard error.
         fix: what the user can do if the child gives no advice.
     """

@@ -37,8 +37,6 @@ def split(
     Args:
         kind: `settings.data.split`.
         labels: int64 `(n,)`, >= 0.
-        workers: the number of workers, >= 1.
-        seed: the experiment's seed, >= 0.
         people: int64 `(n,)`, the writer or user of each sample; used only by the split `people`.
 
     Returns:
@@ -92,7 +90,6 @@ def class_counts(labels: np.ndarray, parts: Sequence[np.ndarray], classes: int) 
     Args:
         labels: int64 `(n,)`, each below `classes`.
         parts: indices into `labels`, one array per worker.
-        classes: the number of classes.
     """
     return np.stack([np.bincount(labels[part], minlength=classes) for part in parts]).astype(np.int64)
 

@@ -73,7 +73,6 @@ class Evaluator:
         settings: the experiment's settings; `data`, `model.image_size`, `run.evaluate_samples` and `run.metrics` are
             read.
         inception: a weights file for the `fid{n}_inception` metrics (see `degan.metrics.inception`).
-        device: where the feature networks run.
         train: the dataset's training set, if the caller has loaded it; otherwise loaded when needed.
         valid: the validation set, on which the primary metrics are also computed.
 
@@ -142,7 +141,6 @@ class Evaluator:
 
     @lazy_property
     def classes(self) -> int:
-        """The number of classes in the dataset."""
         return len(self._test.classes)
 
     @device_memory.in_evaluation

@@ -94,7 +94,6 @@ class TaskEvaluator:
 
     @property
     def classes(self) -> int:
-        """The number of classes in the dataset."""
         return len(self.test.source.classes)
 
     @contextlib.contextmanager
@@ -189,7 +188,6 @@ class TaskEvaluator:
 
 
 def _details(statistic: Statistic, cases: Cases) -> dict[str, Any]:
-    """Return the case counts and caveats of a metric."""
     details: dict[str, Any] = dict(cases.counts)
     if isinstance(statistic, PerCase) and statistic.left_out:
         details["left_out"] = statistic.left_out

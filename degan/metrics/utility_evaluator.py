@@ -60,8 +60,6 @@ class UtilityEvaluator:
 
     Args:
         digest: the digest of the dataset as it was read for training; "" if it is unknown.
-        valid: the validation set, if any.
-        device: the classifier's device.
     """
 
     def __init__(
@@ -106,7 +104,6 @@ class UtilityEvaluator:
         return [overall, by_class, *real_metrics]
 
     def alone(self, shard: Shard, seed: int) -> nn.Module:
-        """Return the classifier trained on the shard alone."""
         by_seed = self._alone.setdefault(shard, {})
         if seed not in by_seed:
             by_seed[seed] = self._trained(self._read(shard), seed)

@@ -43,8 +43,6 @@ class Code:
 
 @dataclass(frozen=True)
 class Files:
-    """Links to files beside the page."""
-
     names: Sequence[str]
 
 
@@ -57,9 +55,7 @@ class Cell:
         before: an earlier value, shown with an arrow to the text.
         share: the intensity of the background colour, 0 to 1.
         span: the width in columns.
-        tip: the tooltip.
         after: a remark after the text.
-        css: its CSS classes.
     """
 
     text: str
@@ -82,7 +78,6 @@ class Table:
 
     Attributes:
         aside: a note below the table.
-        css: its CSS classes.
     """
 
     head: Row
@@ -93,7 +88,6 @@ class Table:
 
     @property
     def titles(self) -> list[str]:
-        """The column titles as plain text."""
         return [one if isinstance(one, str) else ", ".join(filter(None, (one.text, one.after))) for one in self.head]
 
 

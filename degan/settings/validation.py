@@ -155,7 +155,6 @@ def choices_hint(value: Any, known: Iterable[Any]) -> str:
 
 
 def structs_of(kind: Any) -> list[type[msgspec.Struct]]:
-    """The structs of a type, which may be a union."""
     return [
         member for member in _union_members(kind) if isinstance(member, type) and issubclass(member, msgspec.Struct)
     ]
@@ -243,7 +242,6 @@ def reword_error(message: str, data: Any, struct: type[msgspec.Struct]) -> str:
 
     Args:
         data: the values that were converted; the message quotes the one that does not fit.
-        struct: what they were converted to.
     """
     problem, _, where = message.partition(" - at ")
     path = where.strip("`").removeprefix("$").lstrip(".")

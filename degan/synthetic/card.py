@@ -54,7 +54,6 @@ class DatasetCard:
 
     Attributes:
         folders: the name of each class's folder.
-        suffix: the suffix of the image files.
         counts: by label, the number of images.
         is_filtered: whether near-copies were dropped.
         guarantee: the generator's privacy guarantee, possibly inherited from its training data.
@@ -242,7 +241,6 @@ class DatasetCard:
 
 
 def describe_copies(check: CopyCheck, is_filtered: bool) -> str:
-    """Describe the result of the copy check in one sentence."""
     flagged, checked = check.flagged.total(), check.checked.total()
     share = f"{flagged:,} of {checked:,} samples ({flagged / checked:.1%})"
     found = f"{share} are near-copies of training images"

@@ -124,7 +124,6 @@ class Group:
 
     @property
     def statistics_size(self) -> int:
-        """Number of values of the running statistics."""
         return sum(self._statistics_sizes)
 
     @functools.cached_property
@@ -141,7 +140,6 @@ class Group:
 
     @torch.no_grad()
     def load_statistics(self, values: torch.Tensor) -> None:
-        """The inverse of `statistics`."""
         buffers = []
         for owner, key in self.buffers.values():
             buffer = _buffer(owner, key)
@@ -357,7 +355,6 @@ class Flat(Group):
 
     @contextlib.contextmanager
     def frozen(self) -> Iterator[None]:
-        """A context in which the module is frozen."""
         self.freeze(True)
         try:
             yield

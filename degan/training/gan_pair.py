@@ -45,10 +45,8 @@ class GanPair(AdversarialLearner):
     depend on the worker as well).
 
     Args:
-        settings: the experiment.
         sample_shape: (channels, height, width) or (2,).
         worker: this worker's number; seeds the latents.
-        device: the device of the computations.
         classes: the number of classes in the data; used only by a conditional pair.
     """
 
@@ -233,7 +231,6 @@ class GanPair(AdversarialLearner):
 
     @torch.no_grad()
     def mix(self, generators: Sequence[dict[str, np.ndarray]], weights: Sequence[float]) -> None:
-        """Sample from a mixture of EMA generators from now on; each is given as its vectors by name."""
         own = self.state(generators[0])[0]
         members = []
         for vectors in generators:

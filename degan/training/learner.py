@@ -67,12 +67,9 @@ class GradientLearner(SteppedLearner):
 
     Args:
         networks: the trained networks by name, in the order of the vector.
-        rates: each network's learning rate.
         average: a copy of the first network that becomes its EMA; None for no EMA. It is in evaluation mode only while
             it is observed, because layers may cache values from their weights when they enter that mode.
         optimiser: algorithm, betas and decay.
-        sample_shape: the shape of one sample.
-        device: where the networks run.
         keep_local: patterns of the tensors that stay at this worker.
 
     Attributes:
@@ -151,13 +148,11 @@ class GradientLearner(SteppedLearner):
         }
 
     def scale_rates(self, share: float) -> None:
-        """Scale the configured learning rates by this factor from now on."""
         self._lr_factor = share
         for name, optimiser in self._optimisers.items():
             optimiser.rate = share * self._rates[network_of(name)]
 
     def set_rate(self, network: str, rate: float) -> None:
-        """Set the learning rate of a network's next steps."""
         self._optimisers[network].rate = rate
         if local := self._optimisers.get(f"{network}.{LOCAL}"):
             local.rate = rate
@@ -175,7 +170,6 @@ class GradientLearner(SteppedLearner):
 
     @property
     def modules(self) -> dict[str, nn.Module]:
-        """The networks by name."""
         if AVERAGE in self._flats:
             # Tensors without an EMA, such as a step count, take the first network's current values.
             self._flats[AVERAGE].copy_others(self._first)
@@ -183,7 +177,6 @@ class GradientLearner(SteppedLearner):
 
     @property
     def trained_modules(self) -> dict[str, nn.Module]:
-        """The networks by name, without the EMA."""
         return {name: flat.module for name, flat in self._trained.items()}
 
     @property
@@ -197,7 +190,6 @@ class GradientLearner(SteppedLearner):
 
     @property
     def is_personal(self) -> bool:
-        """Whether the run's main network has local tensors, so that it differs between workers."""
         return not self._first.local.is_empty
 
     @contextlib.contextmanager
@@ -238,7 +230,6 @@ class GradientLearner(SteppedLearner):
 
     @property
     def facts(self) -> dict[str, Any]:
-        """Values other than settings on which all workers must agree."""
         return {"model (number of values)": self.size, "model (sample shape)": list(self.sample_shape)}
 
     def untrained_metadata(self) -> dict[str, Any]:
@@ -270,7 +261,6 @@ class GradientLearner(SteppedLearner):
 
     @property
     def shapes(self) -> list[tuple[int, ...]]:
-        """The shapes of the tensors of the vector, in its order."""
         return [shape for flat in self._trained.values() for shape in flat.shapes]
 
     @property
@@ -284,7 +274,6 @@ class GradientLearner(SteppedLearner):
 
     @property
     def rate(self) -> float:
-        """The current learning rate of the first network."""
         return next(iter(self._optimisers.values())).lr
 
     @functools.cached_property
@@ -305,7 +294,6 @@ class GradientLearner(SteppedLearner):
     # --- one step ---------------------------------------------------------------------------------
 
     def _networks_in(self, section: Section) -> list[str]:
-        """The names of the networks that a section covers."""
         if isinstance(section, NetworkSection):
             return [section.network]
         names = []
@@ -320,7 +308,6 @@ class GradientLearner(SteppedLearner):
         """The gradient of a section at the current parameters, and the losses by name.
 
         Args:
-            section: one of `sections`.
             batch: samples float32 (batch, *sample_shape) in [-1, 1] and labels int64 (batch,), on any device. None for
                 a section that uses the previous section's fakes.
 
@@ -353,7 +340,6 @@ class GradientLearner(SteppedLearner):
         return self._views[section]
 
     def device_tensors(self) -> tuple[torch.Tensor, torch.Tensor] | None:
-        """The weights and the gradient themselves, float32 (size,) each, if on an accelerator; else None."""
         return None if self._is_on_cpu else (self._values, self._gradient)
 
     def apply(self, section: Section, gradient: np.ndarray | torch.Tensor) -> None:
@@ -396,11 +382,9 @@ class GradientLearner(SteppedLearner):
             self._flats[AVERAGE].local.ema_update(flat.local, 1 - self._decay(self._local_ema_steps))
 
     def local_gradients(self) -> list[torch.Tensor]:
-        """The gradients of the local parameters that the next `apply` would use."""
         return [flat.local.gradient for flat in self._trained.values() if flat.local.size and flat.has_gradient]
 
     def parameters(self, section: Section) -> np.ndarray:
-        """The weights of a section, float32 (section's size,); on the CPU the weights themselves, not a copy."""
         return to_numpy(self._values[section[0] : section[1]])
 
     def load_parameters(self, section: Section, values: np.ndarray) -> None:
@@ -427,7 +411,6 @@ class GradientLearner(SteppedLearner):
         return min(self._optimiser.ema_decay, (1 + step) / (10 + step))
 
     def reset_optimisers(self) -> None:
-        """Reset the optimisers to their state before the first step."""
         self._optimisers = self._make_optimisers()
 
     # --- running statistics -----------------------------------------------------------------------
@@ -437,7 +420,6 @@ class GradientLearner(SteppedLearner):
         return to_numpy(self._statistics_of(self._flats.values()))
 
     def load_statistics(self, values: np.ndarray | torch.Tensor) -> None:
-        """The inverse of `statistics`."""
         _load_statistics(list(self._flats.values()), values)
         self._refit_singular_vectors()
 
@@ -475,7 +457,6 @@ class GradientLearner(SteppedLearner):
     # --- the state --------------------------------------------------------------------------------
 
     def state(self, names: Iterable[str] | None = None) -> tuple[Vectors, Counters]:
-        """Copies of the named vectors (without names: all), and the counters of their networks."""
         names = list(self.sizes if names is None else names)
         vectors = {name: self._read(name) for name in names}
         networks = {network_of(name) for name in names}
@@ -517,7 +498,6 @@ class GradientLearner(SteppedLearner):
         return to_numpy(self._optimisers[network].read(part) if part else self._flats[network].values)
 
     def _write(self, name: str, values: torch.Tensor) -> None:
-        """The inverse of `_read`."""
         network, _, part = name.partition(".")
         if part == BUFFERS:
             self._flats[network].load_statistics(values)
@@ -569,7 +549,6 @@ class GradientLearner(SteppedLearner):
         return moments, counters | ({LOCAL_EMA_STEPS: self._local_ema_steps} if has_average else {})
 
     def load_local_state(self, moments: State, counters: Counters) -> None:
-        """The inverse of `local_state`. Raises KeyError: a tensor or a counter is missing."""
         for name, optimiser in self._local_optimisers.items():
             optimiser.steps = int(counters[name])
             for moment, vector in optimiser.moments.items():

@@ -28,7 +28,6 @@ class Descent:
 
     Args:
         values: float32 (parameters,); its `.grad` is the gradient.
-        rate: the learning rate.
         weight_decay, momentum: as in `torch.optim.SGD`.
 
     Attributes:
@@ -59,7 +58,6 @@ class Descent:
         return self.moments[moment]
 
     def write(self, moment: str, values: torch.Tensor) -> None:
-        """The inverse of `read`."""
         copy_into(self.moments[moment], values)
 
     @property
@@ -133,7 +131,6 @@ class Adam(Descent):
 
 
 def optimiser_of(settings: Optimiser, values: nn.Parameter, rate: float) -> Descent:
-    """Create a network's optimiser with the configured algorithm."""
     if settings.algorithm == "sgd":
         return Descent(values, rate, settings.decay, settings.momentum)
     return Adam(values, rate, settings.betas, settings.decay, is_decoupled=settings.algorithm == "adamw")

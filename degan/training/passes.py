@@ -28,7 +28,6 @@ class Passes:
 
     Attributes:
         dtype: the autocast dtype; None without mixed precision.
-        is_scaled: whether losses are scaled.
 
     Raises:
         UsageError: the device does not support the precision.
@@ -67,7 +66,6 @@ class Passes:
         Args:
             name: the name of the loss scale to use.
             gradients: the tensors into which the pass accumulates.
-            run: runs the pass.
         """
         if self._is_plain:
             run(loss)

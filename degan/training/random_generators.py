@@ -78,11 +78,7 @@ def generators_of(device: torch.device) -> list[Generator]:
 
 @contextlib.contextmanager
 def seeded(seed: int, device: torch.device = CPU) -> Iterator[None]:
-    """A context in which the generators are seeded; their states are restored afterwards.
-
-    Args:
-        device: the device of the networks that draw random numbers.
-    """
+    """A context in which the generators are seeded; their states are restored afterwards."""
     generators = generators_of(device)
     with _LOCK:
         before = swap_states(generators)
@@ -103,12 +99,7 @@ def swap_states(generators: Sequence[Generator], states: Sequence[torch.Tensor] 
 
 
 class WorkerRandomState:
-    """A worker's own state of the global generators: the CPU's, and its GPU's if it has one.
-
-    Args:
-        seed: the seed of the initial state.
-        device: the device of the worker's networks.
-    """
+    """A worker's own state of the global generators: the CPU's, and its GPU's if it has one."""
 
     def __init__(self, seed: int, device: torch.device):
         self._generators = generators_of(device)

@@ -30,7 +30,6 @@ class ThreadJob(NamedTuple):
     """One worker of a group.
 
     Attributes:
-        log: the path of its log file.
         work: called with its signals and its standard error; returns the exit code.
         report_exit: called with the exit code as soon as the worker has ended.
     """
@@ -41,8 +40,6 @@ class ThreadJob(NamedTuple):
 
 
 class WorkerThread:
-    """The thread of one worker."""
-
     def __init__(self, job: ThreadJob, signals: Signals):
         self._job = job
         self._signals = ThreadSignals(signals)

@@ -26,13 +26,10 @@ MIN_PYTHON = (3, 10)
 
 
 class Message:
-    """A file-like writer for one framed message."""
-
     def __init__(self, output: int) -> None:
         self.output = output
 
     def write(self, data: bytes) -> int:
-        """Write a part of the message."""
         for start in range(0, len(data), MAX_FRAME_BYTES):
             frame = data[start : start + MAX_FRAME_BYTES]
             os.write(self.output, b"\ndegan:%d\n%s" % (len(frame), frame))
@@ -44,7 +41,6 @@ class Message:
 
 
 def write_message(output: int, **words: object) -> None:
-    """Write a JSON object as one message."""
     message = Message(output)
     message.write(json.dumps(words).encode())
     message.end()

@@ -84,7 +84,6 @@ class HostWorker(WorkerProcess):
 
     @property
     def adopted_pid(self) -> int | None:
-        """The pid of a worker that was restarted by hand after it exited."""
         # After exit code FIX (a usage error), the pid may belong to an unrelated process that blocked the worker.
         return self.pid if self.code not in (None, USAGE_ERROR) else None
 
@@ -102,8 +101,6 @@ class HostWorker(WorkerProcess):
 
 
 class HostFleet(BaseFleet[HostWorker]):
-    """All workers of a run, on their hosts."""
-
     def __init__(self, places: Sequence[Place], copy: RunCopy, log: Log) -> None:
         workers = [HostWorker(number, place, copy.run / f"w{number}") for place in places for number in place.workers]
         super().__init__(sorted(workers, key=lambda worker: worker.number))

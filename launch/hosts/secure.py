@@ -41,9 +41,7 @@ def run(file: str, out: str, days: int, hosts: str, log: Log) -> int:
     """Write all files, and log which host gets each.
 
     Args:
-        file: the experiment.
         out: the folder, which must not have secrets yet.
-        days: how long the certificates are valid.
         hosts: `a,b,c` to replace the hosts in the experiment's `peers`; empty to keep them. A worker with the
             entry `c redis=a` runs on c, and publishes on the Redis of a.
 
@@ -115,7 +113,6 @@ def _parse_hosts(
 
 
 def new_run_key() -> str:
-    """Generate the content of a run key's file."""
     return f"{secrets.token_hex(32)}\n"
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import degan.settings
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.features.script import launching
 from degan.settings import Experiment, code_option, newcomers, script
 from degan.storage.runs import lock
@@ -59,7 +59,6 @@ class PlannedWorker(NamedTuple):
 
 
 def format_plan(tasks: Sequence[PlannedWorker]) -> str:
-    """Format a plan as a table."""
     rows = [("worker", "host", "Redis", "command"), *((f"w{one.worker}", *one[1:]) for one in tasks)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)][:-1]
     return "\n".join("  ".join([*map(str.ljust, row, widths), row[-1]]) for row in rows)
@@ -96,7 +95,6 @@ class LocalPlan:
 
     @property
     def workers(self) -> int:
-        """Number of workers."""
         return self.experiment.places
 
     @property
@@ -105,7 +103,6 @@ class LocalPlan:
         return 1 if self.one_server else len(self.groups)
 
     def settings_with_urls(self, urls: list[str]) -> Experiment:
-        """The settings of the run with its servers' URLs, one for each worker."""
         peers = [urls[number // self.per_process % len(urls)] for number in range(self.workers)]
         # These servers are local to this machine, and have no ACL users.
         return degan.settings.changed(self.experiment, peers=peers, security={})
@@ -118,7 +115,6 @@ class LocalPlan:
 
     @property
     def code_args(self) -> list[str]:
-        """The option that passes the user's code to the subprocesses."""
         return code_option.to_args(self.code)
 
     def worker_args(self, number: int, resume: bool) -> list[str]:
@@ -144,13 +140,11 @@ class LocalPlan:
 
     @property
     def resume_command(self) -> str:
-        """The command that resumes the run."""
         out = str(self.out)
         return shlex.join([*program(), "local", out, "--out", out, *self.options, "--resume", "latest"])
 
 
 def needs_of(settings: Experiment) -> WorkerNeeds:
-    """What the workers of a run need from a launcher."""
     return launching.needs(settings) if settings.is_script else WorkerNeeds()
 
 
@@ -219,10 +213,8 @@ def make(
         overrides: `a.b=c`, as given to `--set`.
         bus: "auto" or one of `servers.KINDS`.
         port: the first server's port; None for any free ones.
-        resume: whether to resume the run in `out`.
         isolated: each worker loads the libraries and the data itself.
         per_process: how many workers run as threads of one process; None for one process each.
-        code: a file with custom networks and data.
 
     Raises:
         UsageError: one line with the error and its fix.
@@ -280,10 +272,8 @@ def _check_processes(isolated: bool, per_process: int | None) -> bool:
 def check_folder(folder: Path, experiment: Experiment, resume: bool) -> None:
     """Refuse a folder in which a worker is running, or that does not match `resume`. Raises UsageError."""
     _check_none_running(folder)
-    try:
+    with os_errors(f"cannot read {folder}", "choose another --out"):
         holds_run = (folder / SETTINGS).exists()
-    except OSError as error:
-        raise UsageError(f"cannot read {folder}: {error.strerror or error}; choose another --out") from None
     if not resume:
         check_no_run(folder, "--resume latest")
         return
@@ -297,13 +287,10 @@ def check_folder(folder: Path, experiment: Experiment, resume: bool) -> None:
 
 
 def check_no_run(folder: Path, option: str) -> None:
-    """Refuse a folder with files that a new run would overwrite, or mix with its output.
+    """Refuse a folder with files that a new run would overwrite, or mix with its output. Raises UsageError.
 
     Args:
         option: the option that resumes a run, for the message.
-
-    Raises:
-        UsageError: names the first such file.
     """
     if (folder / SETTINGS).exists():
         raise UsageError(f"{folder} already holds a run; choose another --out, or resume it: {option}")

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import IO, Any
 
 import degan.settings
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.features.script.files import summary
 from degan.settings import Experiment, recipes, relative_paths
 from degan.settings.script import with_steps
@@ -54,9 +54,6 @@ def command(
 
 def run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
     """Start the run, watch it, and log how it ended. No started process is left running.
-
-    Args:
-        command_line: the command that the user typed, for the record.
 
     Returns:
         The exit code: 0, the failed worker's, 3 if a worker ended without its peers, 1 if a worker died, or 128 + n
@@ -129,7 +126,7 @@ def _start(
     command_line: list[str],
 ) -> None:
     folder.open()
-    try:
+    with os_errors(f"cannot write to {folder.path}"):
         folder.track(EVENTS)
         log.log_to(folder.track(LOG))
         log.note(shlex.join(command_line))
@@ -140,8 +137,6 @@ def _start(
             folder.write(relative_paths.FILE, paths)
         redis = {"kind": plan.program.kind, "path": plan.program.path, "version": servers.version, "urls": urls}
         folder.write(ENVIRONMENT, environment.describe(command_line, redis))
-    except OSError as error:
-        raise UsageError(f"cannot write to {folder.path}: {error.strerror or error}") from None
     needs = needs_of(plan.experiment)
     if not needs.why_unchecked:
         _prepare_data(plan, fleet, log, interrupts)
@@ -151,7 +146,6 @@ def _start(
 
 
 def log_start(log: Log, settings: Experiment, resume: bool, folder: Path) -> None:
-    """Log and record that the workers start."""
     workers = settings.places
     if settings.recipe:
         log.log(recipes.describe(settings))
@@ -214,7 +208,6 @@ def conclude(
     """Log the summary, the report and the next command, then the isolated workers and the error; returns the exit code.
 
     Args:
-        resume_command: the command that resumes the run.
         report: writes and logs the report.
         code: the run's `--code`.
         file_lines: the warnings on a script's files.

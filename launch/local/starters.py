@@ -24,28 +24,17 @@ FORK_TIMEOUT_S = 60.0
 
 
 class Starter(Protocol):
-    """Starts the workers of a run."""
-
     def prepare(self, settings: Path, output: IO[bytes], errors: IO[bytes]) -> processes.Process:
-        """Start preparing the data for all workers, and return a process that ends when that is done.
-
-        Args:
-            settings: the experiment file of the run.
-        """
+        """Start preparing the data for all workers, and return a process that ends when that is done."""
 
     def start(self, groups: Sequence[Sequence[WorkerCall]]) -> Sequence[processes.Process]:
-        """Start a process for each group of workers; returns the process of each worker.
-
-        Raises:
-            OSError, UsageError: no process could be started.
-        """
+        """Start a process for each group of workers; returns the process of each worker. Raises OSError, UsageError."""
 
     def close(self) -> None:
         """Kill every started process that is still running. Idempotent."""
 
 
 def make_starter(plan: LocalPlan) -> Starter:
-    """Create the starter that the plan requires."""
     return IsolatedStarter(plan) if plan.isolated or needs_of(plan.experiment).runs_alone else ForkStarter(plan)
 
 

@@ -49,7 +49,6 @@ def lane_of(operation: Operation) -> int:
 
 
 def board_of(kind: str, operation: Operation) -> str:
-    """The name of the board for the terms or the means of an operation."""
     return f"{kind}s.{lane_of(operation)}"
 
 
@@ -101,7 +100,6 @@ class Plan:
 
     @cached_property
     def chunk_bytes(self) -> int:
-        """The largest size of one chunk."""
         return max((chunk.codec.encoded_bytes(chunk.span.size) for chunk in self.chunks), default=0)
 
     @property

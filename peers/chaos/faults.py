@@ -63,7 +63,6 @@ class Fault:
 
     Attributes:
         is_redis: whether the fault is for the Redis of the worker's node, not for the worker.
-        number: the worker's number.
         step: None for a fault that applies from the start.
         hook: one of `HOOKS`, or empty for the beginning of the step.
         action: one of `WORKER_ACTIONS` or `REDIS_ACTIONS`.
@@ -93,18 +92,9 @@ class Fault:
         """The factor of `slow`."""
         return float(self.arguments[0])
 
-    @property
-    def size_bytes(self) -> int:
-        """The memory limit of `full`."""
-        return int(self.arguments[0])
-
 
 class FaultPlan:
-    """The faults of one worker or one Redis. A fault is due once or, if it has no step, in every step.
-
-    Args:
-        faults: faults that all target the same worker or Redis.
-    """
+    """The faults of one worker or one Redis. A fault is due once or, if it has no step, in every step."""
 
     def __init__(self, faults: Iterable[Fault]):
         self.faults = tuple(faults)
@@ -143,7 +133,6 @@ class Faults:
         """Parse a script.
 
         Args:
-            text: items separated by commas.
             workers: the number of workers, used to validate worker numbers and to expand `random`.
 
         Raises:
@@ -254,7 +243,6 @@ def _is_size(word: str) -> bool:
 
 
 def _expand_random(item: str, workers: int | None) -> list[Fault]:
-    """Expand a `random` item."""
     syntax = "random:seed=N:every=STEPS:actions=A+B:until=STEP"
     options = dict(word.partition("=")[::2] for word in item.split(":")[1:])
     numbers = {name: options.get(name, "") for name in ("seed", "every", "until")}

@@ -75,7 +75,6 @@ def packets(node: InspectedNode) -> Finding:
 
 
 def version(node: InspectedNode) -> Finding:
-    """Check the server's product and version."""
     try:
         info = node.info()
         name = "valkey" if "valkey_version" in info else str(info.get("server_name", "redis"))
@@ -195,7 +194,6 @@ def _refused_reads(node: InspectedNode) -> dict[str, str]:
 
 
 def _permissions_finding(node: InspectedNode) -> Finding:
-    """Build the finding from the refused commands."""
     prefix = f"degan:{node.visit.run}:{node.visit.writer}:"
     denied = []
     for name, why in node.refused.items():
@@ -341,7 +339,6 @@ def persistence(node: InspectedNode) -> Finding:
 
 
 def clock(node: InspectedNode) -> Finding:
-    """Measure the offset of the node's clock from this host's."""
     samples = []
     for _ in range(CLOCK_SAMPLES):
         before = time.time()
@@ -358,7 +355,6 @@ def clock(node: InspectedNode) -> Finding:
 
 
 def round_trip(node: InspectedNode) -> Finding:
-    """Measure the round-trip time with PINGs."""
     times_s: list[float] = []
     while len(times_s) < PINGS and sum(times_s) < MAX_PINGS_S:
         began = time.perf_counter()

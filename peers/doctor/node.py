@@ -29,7 +29,6 @@ class NodeRequirements:
 
     Attributes:
         url: as configured; `?socket=PATH` applies if the node is this host's.
-        run: name of the run.
         workers: the workers that write to this node.
         is_own: whether the node belongs to this host.
         needed_bytes: the payload bytes that the run may store on the node.
@@ -38,7 +37,6 @@ class NodeRequirements:
         is_dead: returns whether the process that wrote a lease is known to have exited.
         readers: how many workers of the run read this node.
         access: the credentials for the node, and the trusted CA.
-        run_key: the run key, or None.
         worker: the worker whose ACL user is used, if each has its own; None for the first of `workers`.
     """
 
@@ -76,12 +74,10 @@ class InspectedNode:
     """Queries one server, and caches the results that later checks need.
 
     Args:
-        client: connected to the server.
         visit: the node, and what the run requires of it.
 
     Attributes:
         gone: why the server stopped responding; empty while it responds.
-        keys: names of the run's keys.
         probes: the keys that test write permission, by Redis type.
         refused: the error for each refused command; set by the checks `reading` and `writing`.
         leases: the leases of the node's own workers; set by the check `run`.
@@ -183,7 +179,6 @@ class InspectedNode:
 
     @functools.cached_property
     def user(self) -> str:
-        """The name of the ACL user."""
         try:
             return text(self.ask("ACL WHOAMI"))
         except NotReportedError:
@@ -197,5 +192,4 @@ class InspectedNode:
 
 
 def text(value: Any) -> str:
-    """Convert a reply value to str."""
     return printable(value) if isinstance(value, bytes) else str(value)

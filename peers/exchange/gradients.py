@@ -94,7 +94,6 @@ class GradientMessages(ExchangeRule):
     def _yield_then_record_norm(
         self, outgoing: OutgoingPart, entries: Iterable[tuple[bytes, Buffer]]
     ) -> Iterator[tuple[bytes, Buffer]]:
-        """Yield the entries, and then record the part's norm."""
         yield from entries
         self._keep(outgoing, outgoing.values[:0], norm(outgoing.values))
 
@@ -185,7 +184,6 @@ class GradientMessages(ExchangeRule):
             POOL.map_slices(partial(_add_overlap, values=values, items=terms, share=scale), values.size)
 
     def _filter_contributions(self, items: list[PeerMessage]) -> list[PeerMessage]:
-        """Return the items that the update filter accepts, in the same order."""
         accepted: dict[tuple[int, Slice], set[int]] = {}
         for key in dict.fromkeys((item.round, item.slice) for item in items):
             group = [item for item in items if (item.round, item.slice) == key]

@@ -46,7 +46,6 @@ class OutgoingPart:
 
     Attributes:
         is_whole: whether the values are raw weights, although other rounds send differences.
-        owner: the owner of the array.
         complete: waits for the copy from a `Remote`. `values` and `extras` are valid only after `encode` has called it.
     """
 
@@ -136,9 +135,7 @@ class ExchangeRule(ABC):
 
     Args:
         worker: this worker's number. Sums are in worker order, so that all workers get the same result.
-        layout: the message layout that all workers share.
         lag: the staleness bound in rounds; None for unbounded.
-        buffers: the buffer pool for outgoing parts.
 
     Attributes:
         counts: the contributions that could not be applied normally, by reason.
@@ -197,9 +194,6 @@ class ExchangeRule(ABC):
             values: float32 (size,); changed in place.
             items: the peers' contributions, in worker and round order. The rule may modify them.
             sharers: how many peers count in a mean.
-
-        Returns:
-            `values`.
         """
 
     def reschedule(self, schedule: Schedule) -> None:

@@ -28,8 +28,6 @@ MAX_THREADS = 8
 
 
 class ParcelVersion(NamedTuple):
-    """Identifies one version of a peer's parcel."""
-
     peer: int
     name: str
     incarnation: str
@@ -47,11 +45,8 @@ class Parcels:
     """Publishes this worker's parcels, and fetches the peers'. Each parcel has a board, whose rounds are its versions.
 
     Args:
-        bus: this worker's bus.
         submit: queues a job for the sender thread.
-        fingerprint: the fingerprint of the shared layout.
         sizes: the number of values of each vector, by parcel and by name.
-        codecs: the codec of each parcel.
         kept: how many versions of a parcel stay readable.
         touch: called when a fetch completes.
     """
@@ -84,7 +79,6 @@ class Parcels:
 
         Args:
             vectors: float32 vectors by name. The caller must not modify them afterwards.
-            scalars: sent with them.
         """
         written = self._written[name]
         written.append(version)
@@ -124,7 +118,6 @@ class Parcels:
         self._on_fetched()
 
     def has_pending(self) -> bool:
-        """Whether any fetch is still pending."""
         return bool(self._pending)
 
     def found(self) -> dict[ParcelVersion, Parcel | None]:

@@ -36,9 +36,7 @@ class NeighbourState(NamedTuple):
     """A neighbour's state of one round.
 
     Attributes:
-        incarnation: the neighbour's incarnation.
         vectors: float32 vectors by name; read-only.
-        extras: scalars sent with them.
     """
 
     round: int
@@ -56,7 +54,6 @@ class NeighbourMailbox(Mailbox):
     """The states of one worker's neighbours.
 
     Args:
-        worker: this worker's number.
         roster: the neighbours. A neighbour's clock is the latest round read from it, or -1.
         options: the staleness bound, and the rounds per step.
         lead: how many rounds an honest neighbour can be ahead of this worker.
@@ -140,13 +137,11 @@ class NeighbourMailbox(Mailbox):
         return peer.takes_part and peer.since < round and (self.is_behind or self._ahead.get(number, -1) <= round)
 
     def _is_usable(self, peer: Peer, round: int) -> bool:
-        """Whether a neighbour's latest state is usable in `round`."""
         if peer.clock < 0:
             return False
         return peer.takes_part if self._slack is None else peer.clock >= round - self._slack
 
     def _may_prefetch(self, number: int) -> bool:
-        """Whether the neighbour's state of the next round may be prefetched."""
         is_read = self.roster.peers[number].clock == self._round
         return is_read and number in self._next and number not in self._prefetched and not self.is_behind
 
@@ -246,7 +241,6 @@ class NeighbourMailbox(Mailbox):
             self.roster.touch()
 
     def wake(self) -> None:
-        """Wake the idle reader threads."""
         with self.roster.lock:
             self._queries_changed.notify_all()
 

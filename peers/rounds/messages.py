@@ -27,7 +27,6 @@ class RoundMailbox(Mailbox):
 
     Args:
         deadline: receives the answer times.
-        now: a monotonic clock, in seconds.
 
     Attributes:
         arrivals: the number of messages kept so far, which lets a caller detect new ones.
@@ -82,7 +81,6 @@ class RoundMailbox(Mailbox):
         return [message for message in candidates if message.at_s >= at_s]
 
     def open_round(self, kind: str, round: int) -> None:
-        """Start accepting and timing the answers of this kind and round."""
         with self.roster.lock:
             self._opened_at[kind, round] = self._now()
             # A leader may repeat a round.
@@ -101,7 +99,6 @@ class RoundMailbox(Mailbox):
             self.take(kind, round)
 
     def note_answer(self, kind: str, round: int, at_s: float) -> None:
-        """Record the arrival time of an answer."""
         with self.roster.lock:
             if (kind, round) in self._opened_at:
                 self._deadline.note(at_s - self._opened_at[kind, round])

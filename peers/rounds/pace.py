@@ -22,7 +22,6 @@ class ReadPace:
     Args:
         report: called with the round of the state and one of the reports.
         interval_s: the least time between two `READING` of one download.
-        now: a monotonic clock, in seconds.
     """
 
     def __init__(
@@ -45,7 +44,6 @@ class ReadPace:
             self._report_reading()
 
     def note(self, read_bytes: int) -> None:
-        """Record one read of the download."""
         began_s, self._read_s = self._read_s, self._now()
         if read_bytes >= MIN_TRANSFER_BYTES:
             self._first_bytes_s = min(self._first_bytes_s, self._read_s, began_s + MAX_BLOCK_S)

@@ -63,7 +63,6 @@ class AwaitedAnswers(NamedTuple):
 
     Attributes:
         senders: the workers that were asked, excluding this one.
-        timeout_s: the time until the deadline.
         incarnations: the incarnation in which each sender was asked, if known. A sender that has restarted since will
             not answer.
         least, grace_s: the deadline is extended by `grace_s` while there are fewer than `least` answers. The wait ends
@@ -88,18 +87,11 @@ class LeaderRounds:
 
     Args:
         bus: this worker's bus. Call the rendezvous's `claim` and `meet` before `start`.
-        layout: the message layout that all workers share.
-        leadership: chooses the leader.
-        deadline: the deadline estimator for gathers.
         options: the timeouts. This worker does not lead while fewer than `min_peers` peers are alive or have finished.
-        log: receives each log line.
 
     Attributes:
         roster: the peers; the main thread waits on it.
-        messages: the peers' messages.
-        session: publishes and sends.
         screen: the update filter for the answers; invalid messages are reported to it too.
-        buffers: the buffer pool for vectors.
     """
 
     def __init__(
@@ -181,7 +173,6 @@ class LeaderRounds:
             board, round, kept: as in `peers.bus.interface.Bus.post`.
             vectors: float32 vectors by name, as in the layout's `states`. The sender thread reads them later, as in
                 `Session.publish`.
-            extras: scalars to send with them.
             readers: how many peers will read it.
         """
 
@@ -513,7 +504,6 @@ def _announcement_order(announcement: PeerMessage) -> tuple[int, bool]:
 
 
 def kept_entries(layout: RoundLayout, vectors: int = KEPT_VECTORS) -> int:
-    """How many entries a stream keeps."""
     entries = max((layout.entries(kind) for kind in layout.kinds), default=1)
     return vectors * entries + KEPT_MAPS if vectors > 1 else max(entries + MAPS_AFTER_VECTOR, KEPT_MAPS)
 

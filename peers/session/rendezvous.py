@@ -99,10 +99,7 @@ class Rendezvous:
     """Brings the workers together.
 
     Args:
-        bus: this worker's bus.
         agreed: the settings and versions that must be the same everywhere; plain values by path.
-        options: the lease duration and the startup timeout.
-        log: receives each log line.
         on_failure: called from the heartbeat thread if the lease is lost.
         peer_info: plain values to publish for the peers.
         may_replay: whether missed entries can be read again, so that a restart need not be a join.
@@ -121,7 +118,6 @@ class Rendezvous:
         history: for workers that follow all others and share one model; it becomes that of the start. Call `attach`.
 
     Attributes:
-        lease: this worker's lease.
         heard: the workers known to be present, including those that are not direct peers.
         member_seen_at: when a peer was last present that has a model or may begin one, on the monotonic clock.
         awaits_links_until: until then, a node that does not answer postpones the timeout.
@@ -185,11 +181,7 @@ class Rendezvous:
         self.heard: frozenset[int] = frozenset()
 
     def claim(self, checkpoints: list[int]) -> None:
-        """Claim this worker's number, and publish its experiment and checkpoints.
-
-        Raises:
-            DuplicateError: the number is in use.
-        """
+        """Claim this worker's number, and publish its experiment and checkpoints. Raises DuplicateError."""
         hello = {"agreed": self._agreed, "checkpoints": checkpoints, "peer_info": self._peer_info}
         if self._also_agreed is not None:
             hello["also_agreed"] = self._also_agreed

@@ -42,7 +42,6 @@ class WaitTimer:
     Args:
         describe: returns a description of what is awaited.
         timeout_s: the longest allowed time without progress.
-        log: receives each log line.
         now: a monotonic clock, in seconds.
         progress: returns a value that changes with progress.
     """
@@ -65,11 +64,7 @@ class WaitTimer:
         self._next_line_s = LOG_AFTER_S
 
     def tick(self) -> float:
-        """Log a line if one is due, and return the seconds until the next line or the timeout.
-
-        Raises:
-            StalledError: the timeout has expired.
-        """
+        """Log a line if one is due, and return the seconds until the next line or the timeout. Raises StalledError."""
         now_s = self._now()
         if (latest := self._progress()) != self._latest:
             self._latest = latest
@@ -87,12 +82,6 @@ class WaitTimer:
 
 class Roster:
     """The records of all peers, under one lock.
-
-    Args:
-        numbers: the peers' numbers.
-        options: the timeouts and `min_peers`.
-        log: receives each log line.
-        now: a monotonic clock, in seconds.
 
     Attributes:
         lock: held while a record is read or changed, and while `until` calls its two functions.
@@ -413,7 +402,6 @@ class Roster:
 
     @property
     def wait_s(self) -> float:
-        """Seconds that the main thread has waited for the peers."""
         return self.waiting.total_s
 
     def check(self) -> None:

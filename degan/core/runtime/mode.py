@@ -48,7 +48,6 @@ class Mode(Protocol):
         Args:
             checkpoints: the steps of usable checkpoints, newest last; empty for a fresh start.
             saved: the mode's values (from `state`) in the newest of these checkpoints.
-            load: see `Load`.
         """
 
     def step(self, step: int, next_batch: Callable[[], Batch], is_sync_point: bool) -> dict[str, float]:
@@ -107,11 +106,7 @@ class HasLeader(Protocol):
 
 
 class Runner(Mode):
-    """The base of the runners.
-
-    Attributes:
-        driver: calls the algorithm.
-    """
+    """The base of the runners."""
 
     is_shared = False
     ends_alike = False

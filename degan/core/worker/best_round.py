@@ -30,15 +30,7 @@ from peers.bus.interface import Bus
 
 
 class BestRound:
-    """Tracks the best round for one worker. Not thread-safe.
-
-    Args:
-        home: the worker's folder.
-        is_stopped: whether the user has asked this worker to leave.
-
-    Attributes:
-        choice: the latest choice of the best round.
-    """
+    """Tracks the best round for one worker. Not thread-safe."""
 
     def __init__(
         self,

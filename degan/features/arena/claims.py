@@ -49,7 +49,6 @@ class Claim(NamedTuple):
         outcome: `HOLDS`, `FAILS` or `OPEN`.
         sentence: the finding, with its numbers.
         terms: the budget, the work that both sides have done, and the settings in which they differ.
-        rival: the rival's label.
     """
 
     outcome: str
@@ -195,7 +194,6 @@ def _conditions_text(row: Standing, rival: Standing) -> str:
 
 
 def setting_text(value: Any) -> str:
-    """The value of a setting, formatted for display."""
     if isinstance(value, float):
         return f"{value:.6g}"
     return value if isinstance(value, str) else json.dumps(value)

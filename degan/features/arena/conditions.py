@@ -89,20 +89,16 @@ class Conditions(NamedTuple):
 
 
 class MachineTimeline:
-    """The machine of one worker over a whole run."""
-
     def __init__(self, machine: SimulatedMachine):
         self._times_s, self._machines = [0.0], [machine]
         # The fractions of the run between which the worker is dead.
         self.dead = math.inf, math.inf
 
     def add(self, change: TraceChange) -> None:
-        """Append the next change."""
         self._times_s.append(change.time_s)
         self._machines.append(self._machines[-1]._replace(**change.values))
 
     def at(self, time_s: float) -> SimulatedMachine:
-        """The machine at a time."""
         return self._machines[bisect.bisect_right(self._times_s, time_s) - 1]
 
     def is_up(self, time_s: float, progress: float) -> bool:

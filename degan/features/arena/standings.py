@@ -37,7 +37,6 @@ def tuning_cost(result: CellResult, measure: str) -> float:
 
 
 def value_text(metric: str, value: float) -> str:
-    """A value of a metric, formatted for display."""
     return text.metric_value(metric, value) if math.isfinite(value) else text.DASH
 
 
@@ -109,7 +108,6 @@ class Standings:
         return math.inf, math.inf
 
     def cost_text(self, cost: float, by: str) -> str:
-        """A cost, formatted for display."""
         if by in MEASURES:
             return value_text(self.metric, self.sign * cost) if math.isfinite(cost) else "failed"
         return AXES[by][1](cost) if math.isfinite(cost) else "never"

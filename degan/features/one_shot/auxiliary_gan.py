@@ -22,13 +22,7 @@ RANDOM_PREFIX = "random."
 
 
 class AuxiliaryGan:
-    """Trains the auxiliary GAN.
-
-    Args:
-        settings: the experiment.
-        pair: the GAN.
-        log: called with each log message.
-    """
+    """Trains the auxiliary GAN."""
 
     def __init__(self, settings: Experiment, pair: GanPair, log: Callable[[str], None]):
         self._optimiser, self._steps, self._pair = settings.optimiser, settings.run.steps, pair

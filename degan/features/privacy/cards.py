@@ -61,12 +61,10 @@ class Guarantee(msgspec.Struct, frozen=True):
 
     @property
     def statement(self) -> str:
-        """A statement of the epsilon and its meaning."""
         return protection.guarantee(self._settings, self.unit)
 
     @property
     def assumption(self) -> str:
-        """A statement of the guarantee's trust assumption."""
         return protection.assumption(self._settings)
 
     @property
@@ -97,7 +95,6 @@ class Guarantee(msgspec.Struct, frozen=True):
         yield protection.NOT_REVIEWED
 
     def model_paragraphs(self, is_inherited: bool) -> list[str]:
-        """The guarantee of a model, for its card."""
         if not is_inherited:
             return [f"{self.statement} {self.assumption}", protection.NOT_REVIEWED]
         promise = f"{INHERITED} {self.statement} {self.assumption}"
@@ -123,7 +120,6 @@ def inherited_guarantee(
     """Return the guarantee that a model inherits from its training data; None if the data has none or is absent.
 
     Args:
-        run: the run folder.
         data: the run's data settings, perhaps with another root.
         data_digest: the digest of the training data, from the model's checkpoint.
         note: receives the reason if the dataset has changed, or the run may have learnt from other data.

@@ -65,11 +65,7 @@ class Arguments(NamedTuple):
 
 
 class WorkerRounds(Rounds):
-    """The loop of a script that runs in a worker, on any rank.
-
-    Raises:
-        UsageError: the networks or `keep` cannot be used.
-    """
+    """The loop of a script that runs in a worker, on any rank. Raises UsageError."""
 
     def __init__(self, arguments: Arguments, call: RoundsCall):
         self.site = site.current()
@@ -324,8 +320,6 @@ class WorkerRounds(Rounds):
 
 
 class _Process:
-    """Holds the loop of this process."""
-
     loop: Rounds | None = None
 
 

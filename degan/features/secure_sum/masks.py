@@ -106,12 +106,9 @@ class Keyring:
     """The keys of one process of a site. Its X25519 key is never saved.
 
     Args:
-        weight: the weight of this site's answers.
-        log: called with each log message.
         before_mask: called with a cohort's weights by seat before its masks are made; raises UsageError to refuse it.
 
     Attributes:
-        card: this process's card.
         seats: the seat names, in worker order.
         least: the minimum number of sites in a sum.
     """

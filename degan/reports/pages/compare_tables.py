@@ -84,8 +84,6 @@ def _real_data_baseline(entry: ComparedRun) -> str:
 
 
 def _metric_columns(kind: metrics.MetricKind) -> list[tuple[str, Callable[[ComparedRun], str]]]:
-    """The columns for the runs whose metric is of this kind."""
-
     def column(title: str, value_of: Callable[[ComparedRun], float | None]) -> tuple[str, Callable[[ComparedRun], str]]:
         return title, lambda entry: or_dash(
             value_of(entry) if metrics.kind_of(entry.metric or "") == kind else None, finite
@@ -179,11 +177,6 @@ def _format_spread(spread: tuple[float, float, float] | None, text: Callable[[fl
         return DASH
     middle, low, high = map(text, spread)
     return middle if low == high else f"{middle} ({low} to {high})"
-
-
-def has_repeats(groups: Sequence[Group]) -> bool:
-    """Whether any configuration was run more than once."""
-    return any(len(group.entries) > 1 for group in groups)
 
 
 def settings_table(entries: Sequence[ComparedRun]) -> tuple[TextTable, dict[str, list[tuple[str, str]]]]:

@@ -110,7 +110,6 @@ class Checkpoints:
     Args:
         folder: usually RUN/wN/checkpoints.
         keep: how many of the newest checkpoints to keep.
-        log: called with a message for the user.
         keeps_best: whether to keep the best checkpoint as well.
         written: called with each file's path after it is written; may raise OSError, as a full disk does.
         hides_best: whether `intact_steps` omits a checkpoint that is kept only because it is the best. The other
@@ -137,7 +136,6 @@ class Checkpoints:
         self._unit = unit
 
     def path(self, step: int) -> Path:
-        """The folder of the checkpoint of a step."""
         return self.folder / f"{step:06d}"
 
     def save(self, checkpoint: Checkpoint, may_prune: bool = True) -> Path:
@@ -211,11 +209,7 @@ class Checkpoints:
         self._remove([later for later in self.steps() if later > step])
 
     def steps(self) -> list[int]:
-        """Steps of all checkpoints, damaged ones included; oldest first.
-
-        Raises:
-            UsageError: the folder may not be read.
-        """
+        """Steps of all checkpoints, damaged ones included; oldest first. Raises UsageError."""
         try:
             names = os.listdir(self.folder)
         except (FileNotFoundError, NotADirectoryError):
@@ -348,7 +342,6 @@ def check_same_experiment(checkpoint: Checkpoint, agreed: dict[str, Any], where:
 
 
 def data_identity(found: DatasetSummary) -> dict[str, Any]:
-    """The checkpoint values that identify the training data."""
     return {"data_digest": found.digest, "data_summary": found.summary()}
 
 
@@ -364,7 +357,6 @@ def check_same_data(
     """Refuse a checkpoint of other data: one curve would mix two datasets. Data that has only grown is accepted.
 
     Args:
-        step, values: the checkpoint's step and values.
         log: called if the checkpoint is too old to identify its data, or if the data has grown.
         history, changes: as in `degan.data.data_set.DataSet`.
         unit: `Experiment.unit`, for messages.

@@ -88,7 +88,6 @@ class Run(Records):
         attacks: the findings of privacy attacks on the run.
         privacy: the content of privacy.json, which states what the noise guarantees.
         students: the final results of each student of a one-shot run.
-        verdicts, confusions: each worker's verdict and confusion matrix.
         polled: None unless the records were polled from other machines.
         files: the names of the files with the run's settings and records.
         log: the last lines of the launcher's log.
@@ -166,7 +165,6 @@ class Run(Records):
 
     @property
     def planned_steps(self) -> int | None:
-        """How many steps the run should have."""
         steps = self.experiment.run.steps if self.experiment else self._raw_run_setting("steps")
         return choice.last_step(self.folder, steps) if steps and self._raw_run_setting("patience") else steps
 
@@ -214,7 +212,6 @@ class RunReader:
         """Read the run's current state. The next call mutates the records of the returned run.
 
         Args:
-            with_images: whether to read the images.
             is_ended: whether a truncated last line counts as unreadable; otherwise it may still be completed.
 
         Raises:
@@ -329,11 +326,7 @@ def log_tail(folder: Path, lines: int = MAX_LOG_LINES) -> list[str]:
 
 
 def check_single_run(folder: Path) -> None:
-    """Refuse a folder that contains several runs instead of being one.
-
-    Raises:
-        UsageError: the message shows how to name the runs in the folder.
-    """
+    """Refuse a folder that contains several runs instead of being one. Raises UsageError."""
     try:
         inside = sorted(path.parent for path in folder.glob(f"*/{SETTINGS}"))
     except OSError:

@@ -43,10 +43,8 @@ class Recorder:
     """Writes the recordings of one worker. A failed write (a full disk) is logged once, and training continues.
 
     Args:
-        home: the folder of the worker.
         every: the recording interval, in steps.
         rounds_per_step: exchanges per step, times averaging rounds per exchange.
-        log: called with a message for the user.
     """
 
     def __init__(self, home: Path, every: int, rounds_per_step: int, log: Callable[[str], None]):
@@ -145,11 +143,7 @@ class Recording(NamedTuple):
         return UsageError(f"{self.path} is not a recording: {error}; remove this file")
 
     def read(self) -> dict[int, tuple[np.ndarray, np.ndarray | None]]:
-        """Read each sender's weights, float32 (size,), and running statistics, if any.
-
-        Raises:
-            UsageError: the file is damaged.
-        """
+        """Read each sender's weights, float32 (size,), and running statistics, if any. Raises UsageError."""
         try:
             arrays = load_file(self.path)
             if self.path.parent.name == BUNDLES:

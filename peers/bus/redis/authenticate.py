@@ -26,8 +26,6 @@ class Authenticator:
 
     Args:
         run_key: 32 bytes; None disables encryption and MACs.
-        keys: the Redis keys of the run.
-        log: receives each log line.
 
     Attributes:
         refusals: counts the rejected leases, fields and entries.
@@ -112,11 +110,7 @@ class Authenticator:
         return cipher.open_field("", value)
 
     def open_fields(self, peer: int, key: str, fields: dict[str, Any]) -> dict[str, bytes]:
-        """Decrypt fields of a peer's state hash.
-
-        Raises:
-            MessageError: a field fails authentication.
-        """
+        """Decrypt fields of a peer's state hash. Raises MessageError."""
         cipher = self.cipher(key)
         if cipher is None:
             return fields

@@ -65,7 +65,6 @@ class RoundLimits(NamedTuple):
     """Size limits for one round of a board.
 
     Attributes:
-        entries: the number of entries.
         entry_bytes: the payload of one entry.
     """
 
@@ -83,7 +82,6 @@ class BoardCursor:
     """The read state of one board: the requested range, and the entries of the incomplete round.
 
     Args:
-        key: the Redis key.
         peer: the worker that writes it.
         sought: as in `peers.bus.interface.Bus.look`.
         authenticator: decrypts the entries, and counts the rejected ones.
@@ -206,7 +204,6 @@ class BoardReader:
     """Reads the boards on one server over a dedicated connection, which opens on first use.
 
     Args:
-        client: a connected client.
         name: the server's name, for error messages.
         busy, authenticator: as in `peers.bus.redis.client.OutboxReader`.
 
@@ -314,7 +311,6 @@ class BoardReader:
                 board.begin(round)
 
     def _send_xread(self, link: Connection, limits: RoundLimits, timeout_s: float) -> None:
-        """Send an XREAD that blocks for up to `timeout_s`."""
         # A large reply ends with the round, because entries of the next one would be discarded.
         left = 1 + limits.entries - max(len(board.entries or ()) for board in self._cursors.values())
         fitting = self._size.limit_bytes // (len(self._cursors) * limits.entry_bytes)

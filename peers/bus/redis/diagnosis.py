@@ -75,7 +75,6 @@ class Cause(NamedTuple):
     code: str = "unreachable"
 
     def with_wording(self) -> Cause:
-        """Return this cause with its fix template filled in with the application's wording."""
         return self._replace(fix=fix_for(self.code, self.fix))
 
 
@@ -356,7 +355,6 @@ def _describe(error: BaseException) -> str:
 
 
 def _exception_chain(error: BaseException) -> list[BaseException]:
-    """Return the error and its chain of causes."""
     chain: list[BaseException] = []
     current: BaseException | None = error
     while current is not None and current not in chain:

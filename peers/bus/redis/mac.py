@@ -25,7 +25,6 @@ class Macs:
 
     Args:
         run_key: 32 bytes that only the run's workers know.
-        name: the Redis key.
     """
 
     def __init__(self, run_key: bytes, name: str):
@@ -34,7 +33,6 @@ class Macs:
         self._base_hmac = hmac.new(run_key, _length_prefixed(name.encode()), "sha256")
 
     def with_mac(self, value: Buffer) -> bytes:
-        """Return the value prefixed with its MAC."""
         return b"".join((MAC_PREFIX, self._compute_mac(value), value))
 
     def verify_and_strip(self, value: bytes) -> bytes | None:
@@ -53,11 +51,7 @@ class Macs:
 
 
 def describe_key_mismatch(has_key: bool, value: Buffer) -> str:
-    """Describe the run key mismatch with a worker whose lease `value` failed authentication.
-
-    Args:
-        has_key: whether this worker has a run key.
-    """
+    """Describe the run key mismatch with a worker whose lease `value` failed authentication."""
     if not has_key:
         return "it has a run key and this worker has none"
     return (

@@ -25,8 +25,6 @@ class Notices:
     """Logs each problem once.
 
     Args:
-        authenticator: decrypts the notices.
-        log: receives each log line.
         now: returns the Unix time.
     """
 

@@ -101,10 +101,8 @@ class Averages:
     Args:
         settings: the experiment; its mode has the gossip settings.
         learner: only the sizes of its vectors are used.
-        graph: the communication graph of all workers.
         gap: its spectral gap; None if the edges change, or if the graph is too large to compute it.
         found: the names and sizes of the exchanged vectors, from the rehearsal.
-        worker: this worker's number.
         references: creates the boards for the references of a lossy codec; called by `begin`.
         attack: the function with which a byzantine worker corrupts its vectors; None for an honest worker.
         recorder: saves what the neighbours send; None to record nothing.
@@ -206,12 +204,10 @@ class Averages:
         }
 
     def _post_to(self, reader: int, vectors: dict[str, VectorParts]) -> None:
-        """Post the full vectors for a single neighbour."""
         offers = [self._channels[name].offer_to(reader, self.round, parts) for name, parts in vectors.items()]
         self._states.post(self.round, *_joined(offers), to=reader)
 
     def _average(self, step: int, index: int, own: dict[str, VectorParts]) -> Received:
-        """Run the averaging rounds of one exchange."""
         previous = own
         weight = 1.0
         for iteration in range(self._mode.averaging_rounds):
@@ -299,7 +295,6 @@ class Averages:
         return Received(accepted.weights, self._ages(accepted), vectors, mean)
 
     def _record(self, recorder: Recorder, accepted: AcceptedStates, read: dict[int, dict[str, np.ndarray]]) -> None:
-        """Record the neighbours' models."""
         statistics = {peer: self._channels[MODEL].statistics_of(state) for peer, state in accepted.states.items()}
         recorder.write(
             self.round,

@@ -70,8 +70,6 @@ class Release:
 
     Args:
         settings: the experiment; its mode has a `noise`.
-        name: the vector's name.
-        worker: this worker's number.
         attack: the function with which a byzantine worker corrupts its vectors; None for an honest worker.
 
     Attributes:
@@ -115,7 +113,6 @@ class Release:
         return noisy
 
     def _clip_and_attack(self, values: np.ndarray) -> np.ndarray:
-        """Clip the vector's change, and apply any attack to it."""
         if not self._clip and not self._attack:
             return values
         change = values.copy() if self.known is None else values - self.known

@@ -109,7 +109,6 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
     """See `Mode`. A subclass may override `new_transport`, `describe`, `restore` and `after_step`.
 
     Args:
-        graph: the communication graph of all workers; also an attribute.
         rehearsal: the vectors that the algorithm sends; None to rehearse here. Also an attribute.
         recorder: saves what the neighbours send; None to record nothing.
 
@@ -189,7 +188,6 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
             raise UsageError("mode.share.kind: wavelet needs PyWavelets; pip install 'degan[gossip]'")
 
     def new_transport(self, recorder: Recorder | None) -> GraphTransport:
-        """Create the transport for the kind of exchange that the algorithm uses."""
         settings, learner, graph, rehearsal = self._settings, self._learner, self.graph, self.rehearsal
         if rehearsal.is_offered:
             offers.check(settings)

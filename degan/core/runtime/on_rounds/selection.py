@@ -63,11 +63,7 @@ class BalancedState:
 
     @classmethod
     def from_plain(cls, plain: object) -> BalancedState:
-        """The inverse of `to_plain`.
-
-        Raises:
-            ValueError: the value is not of that form.
-        """
+        """The inverse of `to_plain`. Raises ValueError."""
         if not isinstance(plain, dict) or plain.keys() != {"counts", "turns"}:
             raise ValueError("the state of balanced sampling is a mapping of counts and turns")
         for key, minimum in (("counts", 0), ("turns", -1)):
@@ -106,11 +102,6 @@ def uniform(live: Sequence[int], size: int, seed: int, round: int) -> list[int]:
     Args:
         live: worker numbers, each once, in any order.
         size: how many, 1 to `len(live)`.
-        seed: the experiment's seed, >= 0.
-        round: the round's number, >= 0.
-
-    Raises:
-        ValueError: a worker is listed twice, or `size` does not fit.
     """
     workers = _sort_workers(live, size)
     if size == len(workers):
@@ -142,9 +133,6 @@ def balanced(
 
     Returns:
         The cohort in worker order, and the state for the next round.
-
-    Raises:
-        ValueError: a worker is listed twice, `size` does not fit, a histogram is missing or of another length.
     """
     workers = _sort_workers(live, size)
     rows = _stack_histograms(workers, histograms)
@@ -213,9 +201,6 @@ def weights(
 
     Returns:
         The weight of each worker that answered, in worker order.
-
-    Raises:
-        ValueError: no worker answered, or a histogram is missing.
     """
     if not len(answered):
         raise ValueError("nobody answered, so there is nothing to weigh")
@@ -294,7 +279,6 @@ class CohortPolicy:
     """Chooses a leader's cohorts and the weights of the answers. No I/O.
 
     Args:
-        settings: the experiment.
         peer_infos: metadata about each worker: `samples`, and `histogram` if it is shared.
 
     Attributes:
@@ -321,7 +305,6 @@ class CohortPolicy:
         return self._peer_infos.get(worker, {})
 
     def sample(self, live: list[int], step: int) -> list[int]:
-        """Sample a cohort from the live workers, as the settings specify."""
         target = self._mode.cohort or cohort_size(self._mode.fraction, max(1, len(live)))
         size = min(target, len(live))
         if self._mode.sampling == "uniform":
@@ -375,7 +358,6 @@ class Cohort(CohortPolicy):
         self._senders: dict[int, str] = {}
 
     def note(self, start: Start) -> None:
-        """Note the peer info from the rendezvous."""
         for peer, peer_info in start.peer_infos.items():
             self._peer_infos[peer] = valid_peer_info(peer_info)
             self._senders[peer] = start.incarnations.get(peer, "")

@@ -46,12 +46,7 @@ def derangement(seed: int, round: int, workers: Collection[int]) -> dict[int, in
     depend on the order of `workers`, so every worker computes the same by itself.
 
     Args:
-        seed: the experiment's seed, >= 0.
-        round: the round's number, >= 0.
         workers: the workers' numbers, each once, in any order.
-
-    Raises:
-        ValueError: a worker is listed twice.
     """
     senders = np.array(sorted(workers), dtype=np.int64)
     if np.unique(senders).size < senders.size:
@@ -193,7 +188,6 @@ class Swaps:
         """Join at a round: begin with the network of a live worker, or with this worker's if none comes.
 
         Args:
-            patience_s: the timeout.
             but: workers that do not train.
         """
         random = np.random.default_rng(spawn_seed(self._seed, "join", self._me, round))
@@ -241,16 +235,13 @@ class Swaps:
                 self._send(sender, step - 1, {"token": float(token)})
 
     def stats(self) -> dict[str, Any]:
-        """The keys and values for stats.jsonl."""
         givers = {str(worker): count for worker, count in sorted(self.givers.items())}
         return {"swaps": self.done, "swaps_missed": self.missed, "swapped_from": givers} if self.network else {}
 
     def to_plain(self) -> dict[str, Any]:
-        """The values for a checkpoint."""
         return {"swaps": self.done, "swaps_missed": self.missed} if self.network else {}
 
     def load_plain(self, values: Mapping[str, Any]) -> None:
-        """The inverse of `to_plain`."""
         self.done, self.missed = int(values.get("swaps", 0)), int(values.get("swaps_missed", 0))
 
     # --- both ---------------------------------------------------------------------------------

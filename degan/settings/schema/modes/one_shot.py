@@ -173,7 +173,6 @@ class OneShot(AtTheEnd, frozen=True, tag="one_shot"):
 
     @property
     def has_generators(self) -> bool:
-        """Whether each worker trains a GAN in addition to its teacher."""
         return isinstance(self.by, Generators) or self.by.start == "generator"
 
     def gathers(self, worker: int) -> bool:
@@ -185,11 +184,7 @@ class OneShot(AtTheEnd, frozen=True, tag="one_shot"):
         return Traits(exchanges_at_end=True, distils=True)
 
     def check(self, experiment: Experiment) -> None:
-        """Refuse settings that do not fit together.
-
-        Raises:
-            SettingsError: names the key.
-        """
+        """Refuse settings that do not fit together. Raises SettingsError."""
         network = experiment.classifier
         if network is None:
             raise SettingsError("mode.name: one_shot distils classifiers; give a classifier instead of a model")
