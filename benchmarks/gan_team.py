@@ -16,6 +16,7 @@ import torch
 
 from benchmarks.streaming_quality.simulation import Setting, Stream
 from degan.cli.link_settings import steps_per_pass, training_share
+from degan.core.runtime.final_average import most_central
 from degan.data.base import Source
 from degan.data.shard import Shard
 from degan.data.sharding import split
@@ -78,10 +79,11 @@ class Team:
             share = training_share(mode, [link], len(self.learners), self._whole[1], step_s) if link else 1.0
             self._elapsed_s += pass_s / share
 
-        # As at the end of a real run, the first learner gets the mean of all EMAs.
+        # As at the end of a real run, the first learner gets the mean statistics and the most central EMA.
         first = self.learners[0]
         first.load_statistics(np.mean([learner.statistics() for learner in self.learners], axis=0))
-        first.ema.values.data.copy_(torch.stack([learner.ema.values.data for learner in self.learners]).mean(dim=0))
+        emas = {worker: learner.ema.values.data.numpy() for worker, learner in enumerate(self.learners)}
+        emas[0][:] = emas[most_central(emas)]
 
     def _timed(self, worker: int, work: Callable[..., object], *args: object) -> Any:
         began_s = time.process_time()

@@ -211,7 +211,7 @@ def run(
             raise UsageError(f"--root {root}: there is no such folder; name the folder with the images")
         may_mix = isinstance(mode, DefaultValue) and (len(peers) if isinstance(peers, list) else peers) > 1
         site_data = {"root": root, **({"split": {"kind": "own"}} if hosts else {}), **data_overrides}
-        recipe_args = [may_mix, minutes, classify, None, kind]
+        recipe_args = [may_mix, minutes, classify, None, kind, settings.workers if hosts else 1]
         recipe = _choose_recipe(site_data, 1 if hosts else workers, mode, recipe_args, log, one_thread=not hosts)
         mode = mode if recipe["mode"] == mode else recipe["mode"]
         blocks, lines, guessed = recipe["blocks"], recipe["lines"], recipe["proposed"]
@@ -223,8 +223,8 @@ def run(
             log.warn(f"warning: cannot fetch {RESNET}; the file has the recipe for drawings, which needs no weights")
             blocks = _recipe_blocks("drawings", data_overrides)
         text = experiment_text(name, data, root, mode, peers, blocks, classify)
-        length, timing = _estimate_run_length(text, 1 if hosts else workers, minutes, log)
-        blocks["run"] = blocks.get("run", {}) | length
+        chosen, timing = _estimate_run_length(text, 1 if hosts else workers, minutes, log)
+        blocks = recipes.with_values(blocks, chosen)
     elif not path.exists():
         if root is not None and not root_exists and not hosts:
             log.warn(f"warning: there is no {root} yet; put the data there before the run, or set data.download")
@@ -351,7 +351,7 @@ def _parse_data_overrides(overrides: Sequence[str]) -> dict[str, Any]:
 def _estimate_run_length(text: str, workers: int, minutes: float | None, log: Log) -> tuple[dict[str, Any], Timing]:
     """Time a run of at most `minutes` on this machine, and print the expected duration.
 
-    Returns the `run` settings, and what was timed.
+    Returns the chosen settings by their dotted names, and what was timed.
     """
     command = [sys.executable, "-m", "degan.cli.new_duration", text, str(workers), json.dumps(minutes)]
     one_thread = isinstance(degan.settings.parse(text)["peers"], int)
@@ -361,7 +361,8 @@ def _estimate_run_length(text: str, workers: int, minutes: float | None, log: Lo
         return {}, Timing()
     plan = json.loads(result.output)
     log.show(plan["line"])
-    return dict(plan["run"]), Timing(plan["values"], plan["batch_s"])
+    length = {f"run.{key}": value for key, value in plan["run"].items()}
+    return length | plan["chosen"], Timing(plan["values"], plan["batch_s"])
 
 
 def _report_no_estimate(why: str, minutes: float | None, log: Log) -> None:

@@ -38,7 +38,7 @@ def check_route(
             raise SetupError(f"`{'weight' if weight != 1 else 'reduce'}` needs route='all_reduce'; add that")
         return
 
-    what = "a stream" if is_stream else "route='all_reduce'"
+    what = "a streaming exchange" if is_stream else "route='all_reduce'"
     if graph != "complete":
         raise SetupError(f"{what} averages all workers, but `graph` is {graph!r}; remove one of them")
     if not isinstance(slack, int) or slack < 0:
@@ -66,7 +66,7 @@ def streaming_of(size: int, parts: Any, outer_lr: Any, outer_momentum: Any, seco
 
 def check_work(work: Any, weight: float, streaming: Streaming | None) -> None:
     if streaming is None:
-        raise SetupError("`work` needs a stream; pass `parts` to Averaging, or leave it out")
+        raise SetupError("`work` needs a streaming exchange; pass `parts` to Averaging, or leave it out")
     if not isinstance(work, numbers.Real) or not 0 <= float(work) * weight <= MAX_WEIGHT / MAX_PARTS:
         raise SetupError(f"`work` must be a number of at least 0, but is {work!r}")
 

@@ -76,7 +76,8 @@ def recommend(
     _, whole_s = route_and_time(values * VALUE_BYTES["float16"])
     times = f"a mean of the whole model takes {whole_s:.2g} s, and a step {step_s:.2g} s"
     if whole_s <= step_s:
-        return Advice({}, f"{times}, so workers can exchange in every step")
+        best = "; a GAN gains most from averaged gradients, as degan new sets them on random shards" if is_gan else ""
+        return Advice({}, f"{times}, so workers can exchange in every step{best}")
 
     recipe = RECIPES[is_gan]
     route, part_s = route_and_time(values * VALUE_BYTES.get(recipe["codec"], 1) / recipe["parts"])
@@ -88,6 +89,8 @@ def recommend(
         death = f"stops the others for up to a lease, which slack: {slack} would avoid at a cost in quality"
         slack = SLACK
     reason = f"{times}; in parts, it arrives every {parts * pass_s / step_s:,.0f} steps, and a dead worker {death}"
+    if is_gan:
+        reason += "; on such links a GAN learns more slowly than on one machine, so use them for data that cannot move"
     return Advice(recipe | {"slack": slack, "local_time_s": pass_s, "route": route}, reason)
 
 

@@ -27,12 +27,12 @@ from degan.metrics.dinov2 import FAST_INPUT_SIDE, Dinov2
 from degan.metrics.utility_evaluator import MIN_SAMPLES
 from degan.models import pretrained
 from degan.models.backbone import PretrainedNetwork
+from degan.settings import recipes
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Pretrained
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.one_shot import OneShot
-from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.storage.runs.environment import usable_cores
 from degan.storage.runs.metrics import LIKENESS_SAMPLES
 from degan.training import build
@@ -114,7 +114,7 @@ class Costs(NamedTuple):
 
 
 class DurationPlan(NamedTuple):
-    """The `run` settings for a duration, each worker's batches, a line that states the estimate, and the `Costs`."""
+    """The `run` settings for a duration, each worker's batches, the estimate as a line, and other `chosen` settings."""
 
     run: dict[str, Any]
     batches: int
@@ -122,6 +122,7 @@ class DurationPlan(NamedTuple):
     line: str
     values: int = 0
     batch_s: float = 0.0
+    chosen: recipes.Values = {}
 
 
 def image_s(settings: Pretrained, machine: Machine) -> float:
@@ -149,8 +150,7 @@ def costs_of(settings: Experiment, source: Source, machine: Machine) -> Costs:
     shard = Shard(source, np.arange(size) % len(source), 0, 0, size)
     learner.adapt_to(shard)
     batch = shard.next_batch()
-    is_trial = isinstance(settings.mode, PartialExchange) and settings.mode.alternates_by_trial
-    (section,) = learner.sections(ALTERNATING_BY_TRIAL if is_trial else "simultaneous")
+    (section,) = learner.sections(ALTERNATING_BY_TRIAL if recipes.is_team(settings) else "simultaneous")
 
     def step() -> None:
         gradient, losses = learner.gradients(section, batch)
@@ -225,13 +225,30 @@ def plan_run(
     return DurationPlan(length, steps * batches, seconds, line, costs.values, costs.batch_s)
 
 
-def plan_experiment(settings: Experiment, workers: int, minutes: float | None) -> DurationPlan:
+def plan_budget(
+    experiment: recipes.Blocks, source: Source, machine: Machine, minutes: float, most_steps: int | None = None
+) -> DurationPlan:
+    """Like `plan_run`; for photos on CPUs it also chooses the generator's width."""
+    settings = degan.settings.build(experiment, False)
+    plan = plan_run(settings, costs_of(settings, source, machine), machine, minutes, most_steps)
+    images = plan.batches * settings.data.batch_size * (settings.workers if recipes.is_team(settings) else 1)
+    if not recipes.has_fine_head(settings) or machine.has_gpu or images < recipes.MIN_IMAGES_FOR_WIDE:
+        return plan
+
+    chosen = {"model.width": recipes.WIDE}
+    settings = degan.settings.build(recipes.with_values(experiment, chosen), False)
+    plan = plan_run(settings, costs_of(settings, source, machine), machine, minutes, most_steps)
+    return plan._replace(chosen=chosen, line=f"the time suffices for model.width: {recipes.WIDE}\n{plan.line}")
+
+
+def plan_experiment(experiment: recipes.Blocks, workers: int, minutes: float | None) -> DurationPlan:
     """Plan a run of `workers` on this machine; without `minutes`, it has at most `run.steps` steps.
 
     Raises:
         UsageError: the data cannot be read, or does not fit the networks.
     """
     machine = Machine.for_workers(workers)
+    settings = degan.settings.build(experiment)
     data_set = dataset(settings.data)
     source = data_set.read("train")
     if isinstance(settings.classifier, Pretrained):
@@ -239,9 +256,9 @@ def plan_experiment(settings: Experiment, workers: int, minutes: float | None) -
         return plan_pretrained(image_s(settings.classifier, machine), len(source), held_out, machine)
     why = why_missing(pretrained.DINOV2) if "dinov2" in settings.run.metrics else ""
     if why:
-        settings = msgspec.structs.replace(settings, run=msgspec.structs.replace(settings.run, metrics=()))
-    costs = costs_of(settings, source.resized(settings.image_size), machine)
-    plan = plan_run(settings, costs, machine, minutes or MINUTES, None if minutes else settings.run.steps)
+        experiment = recipes.with_values(experiment, {"run.metrics": []})
+    most_steps = None if minutes else settings.run.steps
+    plan = plan_budget(experiment, source.resized(settings.image_size), machine, minutes or MINUTES, most_steps)
     return plan._replace(run=plan.run | {"metrics": []}, line=f"{why}; {NO_DINOV2}\n{plan.line}") if why else plan
 
 
@@ -256,7 +273,7 @@ def why_missing(weights: str) -> str:
 
 def _print_plan() -> int:
     text, workers, minutes = sys.argv[1:]
-    plan = plan_experiment(degan.settings.build(degan.settings.parse(text)), int(workers), json.loads(minutes))
+    plan = plan_experiment(degan.settings.parse(text), int(workers), json.loads(minutes))
     print(json.dumps(plan._asdict()))
     return 0
 

@@ -47,13 +47,6 @@ FEW_IMAGES = 1000
 MIN_IMAGES_PER_CLASS = 5
 # With fewer images of a class at each site, the mixture of lone generators did better than joint training.
 FEW_IMAGES_PER_SITE = 20
-# The observed quality of generated photos, by the number of batches.
-PHOTO_QUALITY = {0: "colours and rough shapes", 1000: "barely recognisable objects", 3000: "recognisable objects"}
-CONDITIONAL_QUALITY = {
-    0: "blurred images with the colours of their class",
-    300: "distinguishable classes",
-    1500: "sharp images of each class",
-}
 # Smaller images are enlarged: the backbone halves them five times.
 CLASSIFIER_SIZES = 64, 96, 128, 160, 224
 # With more classes than this, their names are not written into the experiment file.
@@ -62,6 +55,7 @@ MAX_DECLARED_CLASSES = 100
 # class at four sites and epsilon 1 give 60, and there the classifier loses 11 points.
 MIN_SIGNAL = {"classifier": 60, "generator": 120}
 
+# The observed quality of generated drawings, by the number of batches.
 DRAWING_QUALITY = {
     0: "colours and blobs",
     1000: "barely recognisable shapes",
@@ -140,6 +134,7 @@ def recipe(
     classify: bool = False,
     epsilon: float | None = None,
     kind: Kind | None = None,
+    hosts: int = 1,
 ) -> dict[str, Any]:
     """Choose the `mode` and settings (`blocks`) for a run of about `minutes`, with `lines` and `warnings` to show.
 
@@ -150,6 +145,7 @@ def recipe(
         given: the settings of the data, with its root.
         may_mix: whether the mode `mixture` may replace `mode`.
         kind: the GAN's recipe; None to choose it by the images.
+        hosts: how many machines like this one train together, each with `workers`.
 
     Raises:
         UsageError: a run would stop, because the images cannot be read, or do not fit the workers or the networks.
@@ -204,7 +200,7 @@ def recipe(
     # On random shards a verdict has nothing to find, and it costs six trainings of a classifier at each worker.
     if "utility" in blocks["run"]["metrics"] and not isinstance(folder.split, Iid):
         blocks["run"]["baseline"] = True
-    result = _plan_gan(base, blocks, summary, machine, mode, may_mix, minutes)
+    result = _plan_gan(base | {"peers": hosts * workers}, blocks, summary, machine, mode, may_mix, minutes)
     return result | {"warnings": warnings, "proposed": proposed}
 
 
@@ -295,21 +291,20 @@ def _plan_gan(
     is_mixed = may_mix and blocks["conditional"] and not is_drawn and are_sites_small(summary, machine.workers)
     mode = "mixture" if is_mixed else mode
     data = blocks["data"] | base["data"]
-    settings = degan.settings.build(base | blocks | {"data": data, "mode": {"name": mode}}, False)
+    experiment = base | blocks | {"data": data, "mode": {"name": mode}}
+    settings = degan.settings.build(experiment, False)
+    if not machine.has_gpu:
+        blocks["data"] |= recipes.team_batch(settings)
+        experiment["data"] = blocks["data"] | base["data"]
     source = load(settings.data, settings.image_size, "train")
     check_fit(settings, source)
 
-    costs = new_duration.costs_of(settings, source, machine)
-    plan = new_duration.plan_run(settings, costs, machine, minutes)
+    plan = new_duration.plan_budget(experiment, source, machine, minutes)
+    blocks = recipes.with_values(blocks, plan.chosen)
     blocks["run"] = plan.run | blocks["run"]
 
     size = settings.image_size
-    what, stages = (
-        ("drawings, for a DCGAN", DRAWING_QUALITY) if is_drawn else ("photos, for a projected GAN", PHOTO_QUALITY)
-    )
-    if settings.regularisation.reconstruction and settings.conditional and not is_drawn:
-        stages = CONDITIONAL_QUALITY
-    reached = max(batches for batches in stages if batches <= plan.batches)
+    what = "drawings, for a DCGAN" if is_drawn else "photos, for a projected GAN"
     lines = [
         f"{summary.summary()}: {what} of {size} x {size} pixels, for {machine}",
         *([TRAINS_IN_GREY] if data["channels"] == 1 != summary.channels else []),
@@ -320,13 +315,19 @@ def _plan_gan(
             else []
         ),
         plan.line,
-        "the first image comes after about a minute; expect:",
-        f"  at the end ({plan.batches:,} batches): {stages[reached]}",
+        "the first image comes after about a minute",
+        *(_expected_drawings(plan) if is_drawn else []),
     ]
-    for batches in (batches for batches in stages if batches > reached):
-        minutes = (plan.seconds + (batches - plan.batches) * costs.batch_s) / 60
-        lines.append(f"  after {batches:,} batches (about --minutes {math.ceil(minutes)}): {stages[batches]}")
-    return {"mode": mode, "blocks": blocks, "lines": lines, "values": costs.values, "batch_s": costs.batch_s}
+    return {"mode": mode, "blocks": blocks, "lines": lines, "values": plan.values, "batch_s": plan.batch_s}
+
+
+def _expected_drawings(plan: new_duration.DurationPlan) -> list[str]:
+    reached = max(batches for batches in DRAWING_QUALITY if batches <= plan.batches)
+    lines = [f"expect at the end ({plan.batches:,} batches): {DRAWING_QUALITY[reached]}"]
+    for batches in (batches for batches in DRAWING_QUALITY if batches > reached):
+        minutes = (plan.seconds + (batches - plan.batches) * plan.batch_s) / 60
+        lines.append(f"  after {batches:,} batches (about --minutes {math.ceil(minutes)}): {DRAWING_QUALITY[batches]}")
+    return lines
 
 
 def _print_recipe() -> int:

@@ -1,22 +1,15 @@
 """What `degan new` says about a recipe and the number of workers. It loads no torch, so the launcher can use it.
 
-All figures are from `python -m benchmarks.speed_up` (docs/results.md), whose workers train with `recipes.for_workers`.
+The figures are from `benchmarks.speed_up` for drawings, and `benchmarks/variety.py` for photos (docs/results.md).
 """
 
 from __future__ import annotations
 
 from degan.settings import Experiment, recipes
-from degan.settings.schema.experiment import Kind
-from degan.settings.schema.modes.partial_exchange import PartialExchange
 
-# The median steps to the target quality, as a share of the best single worker's, by the number of workers.
-STEPS: dict[Kind, dict[int, float]] = {
-    "drawings": {2: 0.7, 4: 0.5, 8: 0.4, 16: 0.3},
-    "photos": {2: 0.9, 4: 0.7, 8: 0.6, 16: 0.4},
-}
-DATASETS: dict[Kind, str] = {"drawings": "MNIST without classes", "photos": "CIFAR-10"}
-# A smaller saving is within the range of the seeds.
-MIN_SAVING = 0.15
+# Drawings: the median steps to the target quality, as a share of the best single worker's, by the number of workers.
+STEPS = {2: 0.7, 4: 0.5, 8: 0.4, 16: 0.3}
+NEAR_PHOTOS = "on blood cells, four workers with a core each and a fast link nearly matched one worker in half its time"
 
 
 def plan_lines(settings: Experiment) -> list[str]:
@@ -33,18 +26,17 @@ def plan_lines(settings: Experiment) -> list[str]:
     lines += [recipes.describe(settings), "each run fits these again, to its own mode, workers and batch"]
     if settings.workers == 1 or settings.mode.traits.trains_alone:
         return lines
-    if isinstance(settings.mode, PartialExchange) and settings.mode.alternates_by_trial:
-        return lines + _gain_lines(kind, settings.workers)
-    return [*lines, "the workers pool what their data teaches; whether they also finish sooner was not measured"]
+    if recipes.is_team(settings):
+        gain = NEAR_PHOTOS if kind == "photos" else _gain_of_drawings(settings.workers)
+        return [*lines, gain, "each step exchanges the whole gradient; on a slow network set mode.codec: rank32"]
+    if kind == "drawings":
+        return [*lines, "the workers pool what their data teaches; whether they also finish sooner was not measured"]
+    sooner = (
+        "to finish sooner, use partial_exchange on near hosts that each have all data, with data.split: {kind: iid}"
+    )
+    return [*lines, "these settings are for data that cannot move; do not expect them to beat one machine", sooner]
 
 
-def _gain_lines(kind: Kind, workers: int) -> list[str]:
-    shares = STEPS[kind]
-    measured = max((count for count in shares if count <= workers), default=min(shares))
-    enough = min(count for count, share in shares.items() if (1 - MIN_SAVING) * share < min(shares.values()))
-    found = f"on {DATASETS[kind]}, {measured} workers took {shares[measured]:.1f} of one worker's steps to a quality"
-    if min(shares.values()) > 1 - MIN_SAVING:
-        lines = [f"more workers do not train this GAN sooner: {found}; use them for data that cannot be pooled"]
-    else:
-        lines = [found + (f"; more than {enough} helped little" if enough < max(shares) else "")]
-    return [*lines, "each step exchanges the whole gradient; on a slow network set mode.codec: rank32"]
+def _gain_of_drawings(workers: int) -> str:
+    count = max(count for count in STEPS if count <= workers)
+    return f"on MNIST without classes, {count} workers took {STEPS[count]:.1f} of one worker's steps to a quality"

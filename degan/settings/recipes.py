@@ -61,9 +61,14 @@ WRITTEN_WITH_CLASSES: dict[Kind, Values] = {
 }
 WRITTEN_WITH_GPU: dict[Kind, Values] = {"drawings": {}, "photos": {"model.width": 64}}
 WRITTEN_WITH_FEW_IMAGES: Values = {"regularisation.augment": ["translation"]}
+# On random shards of photos, smaller batches at each worker give more steps in the same time.
+TEAM_WORKERS, TEAM_BATCH = 4, 8
+# A wider generator learns more in a step, but its step takes half as long again. It is chosen if the time would
+# suffice to train the narrow one on this many images; benchmarks/README.md has the runs behind this estimate.
+WIDE, MIN_IMAGES_FOR_WIDE = 32, 100_000
 # The sizes that `degan new` may choose, and those at which a recipe was measured.
 SIZES: dict[Kind, tuple[int, ...]] = {"drawings": (32, 64), "photos": (32, 64, 128, 256)}
-MEASURED_SIZES: dict[Kind, tuple[int, ...]] = {"drawings": (32,), "photos": (32, 64, 128)}
+MEASURED_SIZES: dict[Kind, tuple[int, ...]] = {"drawings": (32,), "photos": (32, 64)}
 
 # --- what is fitted to each run ---------------------------------------------------------------------
 
@@ -122,6 +127,17 @@ def has_fine_head(settings: Experiment) -> bool:
     return settings.recipe == "photos" and isinstance(settings.model, Projected) and settings.model.fine_head
 
 
+def is_team(settings: Experiment) -> bool:
+    """Whether the workers average their gradients in each step, and so train like one with all their batches."""
+    return isinstance(settings.mode, PartialExchange) and settings.mode.alternates_by_trial
+
+
+def team_batch(settings: Experiment) -> Values:
+    """The setting of `data` for a team that trains on photos; empty if the batch size stays."""
+    is_large = has_fine_head(settings) and is_team(settings) and settings.workers >= TEAM_WORKERS
+    return {"batch_size": min(TEAM_BATCH, settings.data.batch_size)} if is_large else {}
+
+
 def for_workers(kind: Kind, workers: int, batch: int, is_fine: bool = False) -> Values:
     """The rates and the exchange for partial exchange with this batch at each worker; empty if it is too small."""
     rates = [rates for total, rates in (FINE_RATES if is_fine else RATES[kind]).items() if total <= workers * batch]
@@ -143,8 +159,10 @@ def _choices(kind: Kind, settings: Experiment) -> list[list[Values]]:
 
     is_fine = has_fine_head(settings)
     is_random = isinstance(settings.data.split, Iid)
+    urls = settings.peers if isinstance(settings.peers, list) else []
+    has_relay = bool(settings.seats) or len(set(urls)) == 1 < len(urls)
     # With classes, workers share the discriminator of photos only where that was measured to pay.
-    is_shared = is_fine and is_random and type(mode) is PartialExchange and mode.local_time_s is None
+    is_shared = is_fine and is_random and type(mode) is PartialExchange and not (mode.local_time_s or has_relay)
     is_local = kind == "photos" and settings.conditional and not is_shared
 
     choices = [[FINE_RECONSTRUCTION]] if is_fine else []

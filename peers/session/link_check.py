@@ -49,7 +49,7 @@ def check_link(bus: Bus, start: Start, part_bytes: int, pass_s: float, share: fl
         least_s = round_bytes / bytes_s / MAX_SLOWDOWN
         if least_s > pass_s and _is_faster(bus, helper, least_s):
             raise SetupError(
-                f"this worker's link to worker {helper} carries {8e-6 * bytes_s:,.2f} Mbit/s, but the stream needs "
+                f"this worker's link to worker {helper} carries {8e-6 * bytes_s:,.2f} Mbit/s, but the exchange needs "
                 f"{8e-6 * round_bytes / pass_s:,.2f}, so all would wait for it; use a faster link, or a run with "
                 "longer passes, more parts or a smaller codec"
             )

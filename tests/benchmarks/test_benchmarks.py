@@ -59,8 +59,9 @@ def test_the_speed_up_tables_and_the_plan_of_degan_new_are_those_of_the_runs():
     store = Store(ROOT / "benchmarks" / "results" / "speed-up.jsonl")
     for name, task in TASKS.items():
         assert tables.grid(store, name) in (ROOT / "benchmarks" / "README.md").read_text(encoding="utf-8")
-        for workers, share in new_workers.STEPS[task.kind].items():
-            assert round(tables.share(store, name, "equal", workers), 1) == share
+        if task.kind == "drawings":
+            for workers, share in new_workers.STEPS.items():
+                assert round(tables.share(store, name, "equal", workers), 1) == share
     for table in (tables.final_quality, tables.rule, tables.ablations):
         assert table(store) in (ROOT / "benchmarks" / "README.md").read_text(encoding="utf-8")
     assert tables.shares(store, list(TASKS)) in (ROOT / "docs" / "results.md").read_text(encoding="utf-8")

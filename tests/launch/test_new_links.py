@@ -68,7 +68,7 @@ def test_a_secure_sum_keeps_its_leader():
 )
 def test_the_file_has_the_route_with_a_comment(words, is_written, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("launch.new._estimate_run_length", lambda *words: ({"steps": 7}, Timing(LARGE, 1.0)))
+    monkeypatch.setattr("launch.new._estimate_run_length", lambda *words: ({"run.steps": 7}, Timing(LARGE, 1.0)))
     assert main(["new", *words]) == 0
     assert config.load(FILE).mode.traits.all_reduces == is_written
     written = [line for line in (tmp_path / FILE).read_text().splitlines() if line.startswith("  route:")]
@@ -90,7 +90,8 @@ def new(tmp_path, monkeypatch, capsys):
     """
     monkeypatch.chdir(tmp_path)
     length = {"steps": 30_000, "snapshot_every": 3000, "evaluate_every": 15_000}
-    monkeypatch.setattr("launch.new._estimate_run_length", lambda *words: (length, Timing(100_000, 0.02)))
+    chosen = {f"run.{key}": value for key, value in length.items()}
+    monkeypatch.setattr("launch.new._estimate_run_length", lambda *words: (chosen, Timing(100_000, 0.02)))
 
     def run(link, *words):
         answer = ({"b to a": link}, []) if link else ({}, ["b: Permission denied"])

@@ -73,10 +73,15 @@ def take_over(folder: Path, worker: int, log: Callable[[str], None]) -> None:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signum)
         deadline = time.monotonic() + TAKEOVER_TIMEOUT_S
-        while (holder(folder / "pid") == pid or is_locked(folder / "pid")) and time.monotonic() < deadline:
+        while _is_held(folder, pid) and time.monotonic() < deadline:
             time.sleep(POLL_S)
     if folder.exists():
         lock(folder, worker).close()
+
+
+def _is_held(folder: Path, pid: int) -> bool:
+    # A dying process shows no open files shortly before its locks are released.
+    return holder(folder / "pid") == pid or is_locked(folder / "pid")
 
 
 def _remove_if_unused(folder: Path, log: Log) -> None:

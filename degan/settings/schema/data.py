@@ -138,7 +138,7 @@ class Data(Settings, frozen=True):
     num_workers: Private[Annotated[int, msgspec.Meta(ge=0, le=256)] | None] = None
     """Processes of each worker that read training batches ahead, as in a `DataLoader`; 0 for none. Every value gives
     the same batches and random augmentations, also after a resume. Without a value the worker reads, and a dataset
-    draws from the worker's own random streams."""
+    draws from the worker's own random generators."""
     prefetch_factor: Private[Annotated[int, msgspec.Meta(ge=1, le=256)] | None] = None
     """Batches that each of these processes reads ahead. Without a value: 2."""
     classes: Added[tuple[Text | int, ...]] = ()

@@ -62,7 +62,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
     name: Name
     """Name of the experiment. It is part of every Redis key and of the default run folder."""
     seed: Natural = 1
-    """The random seed. Each worker derives its own streams from it."""
+    """The random seed. Each worker seeds its own random generators from it."""
     peers: Private[Positive | list[str]] = 1
     """Redis URLs in worker order, one for each worker. `redis://host:6379` is plain, `rediss://` uses TLS, `unix://` is
     a socket. A number instead of a list is for the local launcher. `{relay: URL, seats: [hamburg, berlin]}` gives all

@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+import torch
 from PIL import Image
 
 import config
@@ -137,6 +138,27 @@ def test_the_user_chooses_the_kind(two_classes, kind):
 def test_random_shards_get_no_verdict(two_classes, split, has_verdict):
     blocks = recipe(two_classes | {"split": {"kind": split}}, 1, "partial_exchange", False, kind="photos")["blocks"]
     assert blocks["run"].get("baseline", False) == has_verdict
+
+
+@pytest.mark.parametrize(
+    ("minutes", "hosts", "data", "width", "batch"),
+    [
+        (60, 1, {}, 16, 16),
+        (120, 1, {}, 32, 16),
+        (30, 4, {}, 16, 8),
+        (60, 4, {}, 32, 8),
+        (60, 4, {"split": {"kind": "own"}}, 16, 16),
+        (60, 4, {"batch_size": 2}, 16, 2),
+    ],
+)
+def test_width_and_steps_follow_the_minutes_and_the_workers(
+    two_classes, monkeypatch, minutes, hosts, data, width, batch
+):
+    monkeypatch.setattr("degan.cli.new_duration.pick_device", lambda *words: torch.device("cpu"))
+    monkeypatch.setattr("degan.cli.new_duration.costs_of", lambda settings, *_: Costs(settings.model.width / 16, 0, 0))
+    blocks = recipe(two_classes | data, 1, "partial_exchange", False, minutes, kind="photos", hosts=hosts)["blocks"]
+    assert (blocks["model"].get("width", 16), (blocks["data"] | data)["batch_size"]) == (width, batch)
+    assert blocks["run"]["steps"] * width / 16 == pytest.approx(60 * minutes, rel=0.05)
 
 
 def test_photos_keep_their_classes_without_any_weights(two_classes, monkeypatch):

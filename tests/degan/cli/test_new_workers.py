@@ -42,12 +42,10 @@ def test_a_mode_that_was_not_measured_keeps_its_rates(tmp_path, monkeypatch, cap
 
 
 def test_the_plan_says_where_more_workers_do_not_help(tmp_path, monkeypatch):
-    settings = written(tmp_path, monkeypatch, "--workers", "3")
-    monkeypatch.setitem(new_workers.STEPS, "drawings", {2: 1.1, 4: 0.9})
-    assert "more workers do not train this GAN sooner" in "".join(new_workers.plan_lines(settings))
-    monkeypatch.setitem(new_workers.STEPS, "drawings", {2: 0.8, 4: 0.55, 8: 0.5, 16: 0.6})
-    said = "".join(new_workers.plan_lines(settings))
-    assert "2 workers took 0.8" in said and "more than 4" in said
+    assert "2 workers took 0.7" in "".join(new_workers.plan_lines(written(tmp_path, monkeypatch, "--workers", "3")))
+    near, far = (config.load("detail", ["peers=4", *more]) for more in ([], ["mode.local_time_s=1"]))
+    assert new_workers.NEAR_PHOTOS in set(new_workers.plan_lines(near)) - set(new_workers.plan_lines(far))
+    assert "data that cannot move" in "".join(new_workers.plan_lines(far))
 
 
 @pytest.mark.parametrize(
