@@ -293,8 +293,8 @@ def _plan_gan(
     data = blocks["data"] | base["data"]
     experiment = base | blocks | {"data": data, "mode": {"name": mode}}
     settings = degan.settings.build(experiment, False)
-    if not machine.has_gpu:
-        blocks["data"] |= recipes.team_batch(settings)
+    if recipes.is_team(settings) and settings.workers >= recipes.TEAM_WORKERS and not (is_drawn or machine.has_gpu):
+        blocks["data"]["batch_size"] = min(recipes.TEAM_BATCH, data["batch_size"])
         experiment["data"] = blocks["data"] | base["data"]
     source = load(settings.data, settings.image_size, "train")
     check_fit(settings, source)

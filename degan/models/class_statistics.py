@@ -69,7 +69,6 @@ def record_means(generator: nn.Module, means: torch.Tensor, is_known: torch.Tens
 
 
 def _labels_in_call(generator: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> torch.Tensor:
-    """Return the labels in a call to a conditional generator."""
     inputs = dict(zip(("latents", "labels"), args, strict=False)) | kwargs
     labels: torch.Tensor | None = inputs.get("labels")
     if labels is None:

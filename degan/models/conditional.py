@@ -70,7 +70,6 @@ class RoundRobin:
 def call_with_labels(
     network: Callable[..., torch.Tensor], inputs: torch.Tensor, labels: torch.Tensor | None
 ) -> torch.Tensor:
-    """Call the network, with the labels if there are any."""
     return network(inputs) if labels is None else network(inputs, labels)
 
 

@@ -41,7 +41,6 @@ MEAN, STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 
 
 def required_weights(settings: Experiment) -> list[str]:
-    """Return the names of the weights that an experiment needs."""
     network = settings.model or settings.classifier
     names = (
         [network.features] if isinstance(network, Projected | Pretrained | PrivateClassifier | PrivateGenerator) else []

@@ -307,8 +307,7 @@ class Discriminator(nn.Module):
     def features(self, images: torch.Tensor, are_cached: bool = False) -> torch.Tensor:
         """Return the heads' inputs (batch, values). They depend on no trained weight, so one pass per step suffices.
 
-        Args:
-            are_cached: whether to cache the features, for real images that recur.
+        `are_cached` is for real images, which recur.
         """
         parts = [self.projection.cached_features(images) if are_cached else self.projection(images)]
         if self.pixel is not None:

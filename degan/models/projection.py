@@ -37,8 +37,6 @@ class Projection:
 
     Args:
         name: the name of the weights on the hub.
-        image_size: the side of the images, in pixels.
-        scales: the number of scales.
         random: draws the mixing; by default torch's global generator, as for the initial weights of a network.
 
     Attributes:

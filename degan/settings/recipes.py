@@ -132,12 +132,6 @@ def is_team(settings: Experiment) -> bool:
     return isinstance(settings.mode, PartialExchange) and settings.mode.alternates_by_trial
 
 
-def team_batch(settings: Experiment) -> Values:
-    """The setting of `data` for a team that trains on photos; empty if the batch size stays."""
-    is_large = has_fine_head(settings) and is_team(settings) and settings.workers >= TEAM_WORKERS
-    return {"batch_size": min(TEAM_BATCH, settings.data.batch_size)} if is_large else {}
-
-
 def for_workers(kind: Kind, workers: int, batch: int, is_fine: bool = False) -> Values:
     """The rates and the exchange for partial exchange with this batch at each worker; empty if it is too small."""
     rates = [rates for total, rates in (FINE_RATES if is_fine else RATES[kind]).items() if total <= workers * batch]
