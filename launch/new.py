@@ -79,6 +79,7 @@ COMMENTS = {
     "class_statistics": "draw each class with the BatchNorm statistics of the sites that hold it",
     "keep_local": "networks, or patterns of tensor names, that never leave their worker",
     "pixel_head": "weight of an extra discriminator head on the pixels; 0 disables it",
+    "depth": "convolutions at each resolution",
     "fine_head": "an extra discriminator head on the finest detail",
     "self_modulation": "the latent also sets the gains and biases of the generator's layers",
     "class_gain": "how much faster the gains and biases of each class learn",

@@ -79,7 +79,7 @@ class Machine(NamedTuple):
         return self.device.type != "cpu"
 
     def __str__(self) -> str:
-        return "workers with " + ("a GPU" if self.has_gpu else f"{self.cores:.2g} of the cores each")
+        return "workers with " + ("a GPU" if self.has_gpu else f"{self.cores:.2g} CPU cores each")
 
     def median_time_s(self, work: Callable[[], object], calls: int = TIMED_CALLS) -> float:
         """The median time of a function on one worker's threads. The function must synchronise the device.

@@ -9,7 +9,7 @@ from degan.settings import Experiment, recipes
 
 # Drawings: the median steps to the target quality, as a share of the best single worker's, by the number of workers.
 STEPS = {2: 0.7, 4: 0.5, 8: 0.4, 16: 0.3}
-NEAR_PHOTOS = "on blood cells, four workers with a core each and a fast link nearly matched one worker in half its time"
+NEAR_PHOTOS = "on blood cells, four near workers gained a little on one; that needs an idle core for each"
 
 
 def plan_lines(settings: Experiment) -> list[str]:
@@ -31,9 +31,7 @@ def plan_lines(settings: Experiment) -> list[str]:
         return [*lines, gain, "each step exchanges the whole gradient; on a slow network set mode.codec: rank32"]
     if kind == "drawings":
         return [*lines, "the workers pool what their data teaches; whether they also finish sooner was not measured"]
-    sooner = (
-        "to finish sooner, use partial_exchange on near hosts that each have all data, with data.split: {kind: iid}"
-    )
+    sooner = "only near hosts that all have the same data (data.split: {kind: iid}) finish sooner; see docs/gans.md"
     return [*lines, "these settings are for data that cannot move; do not expect them to beat one machine", sooner]
 
 

@@ -171,7 +171,7 @@ def _choices(kind: Kind, settings: Experiment) -> list[list[Values]]:
         if is_local:
             choices.append([LOCAL_DISCRIMINATOR])
         if kind == "photos" and settings.workers > 1 and not is_random:
-            choices += [[values] for values in UNEQUAL_SITES]
+            choices += [[values] for values in UNEQUAL_SITES if not (is_fine and "model.pixel_head" in values)]
         if isinstance(mode, MultiDiscriminator):
             choices.append([{"mode.own_classes": True, "mode.batches": settings.workers}])
         elif isinstance(mode, Federated):

@@ -187,9 +187,10 @@ def best_note(records: Records) -> str:
 
 def evaluator_note(settings: Experiment | None) -> str:
     """Why only one of several workers has metrics; "" if all have them."""
-    if settings is None or settings.workers == 1 or not settings.evaluates_once:
+    if settings is None or settings.workers == 1 or not (settings.evaluates_once and settings.run.evaluate_every):
         return ""
-    return "the workers share one generator, so only the first evaluates it"
+    shard = "; the utility on real data is that of its shard alone" if "utility" in settings.run.metrics else ""
+    return f"the workers share one generator, so only one evaluates it{shard}"
 
 
 def metric_caveats(records: Records) -> list[str]:

@@ -178,7 +178,7 @@ def test_notes_explain_only_what_is_shown(tmp_path):
 
 def test_a_page_says_why_one_worker_has_the_metrics(tmp_path):
     run = read_run(make_run(tmp_path / "run", "run.metrics=[dinov2]"))
-    assert "only the first evaluates it" in Page(run_page(run)).text
+    assert "only one evaluates it" in Page(run_page(run)).text
 
 
 def test_a_run_near_real_images_without_a_leak_has_no_sentence(tmp_path):

@@ -102,7 +102,9 @@ def assert_trains_like(settings, bundled):
 def test_a_photo_file_of_0_4_0_keeps_its_fitted_values(tmp_path):
     old = ["model.fine_head=false", "model.self_modulation=false"]
     old += ["optimiser.generator_lr=0.003", "optimiser.discriminator_lr=0.002"]
-    assert_trains_like(degan.settings.load(write(tmp_path, "photos", has_classes=True), old), "images")
+    file = write(tmp_path, "photos", has_classes=True)
+    assert_trains_like(degan.settings.load(file, old), "images")
+    assert degan.settings.load(file, [*old, "data.split={kind: own}"]).model.pixel_head == 2
 
 
 @pytest.mark.parametrize(
@@ -129,7 +131,7 @@ def test_the_photo_recipe_is_the_measured_experiment_and_follows_the_size_and_th
     large = degan.settings.load(
         file, ["peers=2", "model.image_size=256", "model.width=32", "data.split={kind: own}"]
     ).model
-    assert (large.scales, large.min_width, large.pixel_head) == (5, 32, 2)
+    assert (large.scales, large.min_width, large.pixel_head) == (5, 32, 0)
 
 
 def test_a_sweep_over_the_modes_fits_each_run(tmp_path):
