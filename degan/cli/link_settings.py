@@ -76,7 +76,7 @@ def recommend(
     _, whole_s = route_and_time(values * VALUE_BYTES["float16"])
     times = f"a mean of the whole model takes {whole_s:.2g} s, and a step {step_s:.2g} s"
     if whole_s <= step_s:
-        best = "; a GAN gains most from averaged gradients, as degan new sets them on random shards" if is_gan else ""
+        best = "; for a GAN, average the gradients, as degan new does on random shards" if is_gan else ""
         return Advice({}, f"{times}, so workers can exchange in every step{best}")
 
     recipe = RECIPES[is_gan]
@@ -90,7 +90,7 @@ def recommend(
         slack = SLACK
     reason = f"{times}; in parts, it arrives every {parts * pass_s / step_s:,.0f} steps, and a dead worker {death}"
     if is_gan:
-        reason += "; on such links a GAN learns more slowly than on one machine, so use them for data that cannot move"
+        reason += "; distant hosts did not beat one for the small GANs measured; use them for data that cannot move"
     return Advice(recipe | {"slack": slack, "local_time_s": pass_s, "route": route}, reason)
 
 

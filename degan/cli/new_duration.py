@@ -150,7 +150,7 @@ def costs_of(settings: Experiment, source: Source, machine: Machine) -> Costs:
     shard = Shard(source, np.arange(size) % len(source), 0, 0, size)
     learner.adapt_to(shard)
     batch = shard.next_batch()
-    (section,) = learner.sections(ALTERNATING_BY_TRIAL if recipes.is_team(settings) else "simultaneous")
+    (section,) = learner.sections(ALTERNATING_BY_TRIAL if recipes.averages_gradients(settings) else "simultaneous")
 
     def step() -> None:
         gradient, losses = learner.gradients(section, batch)
@@ -231,7 +231,7 @@ def plan_budget(
     """Like `plan_run`; for photos on CPUs it also chooses the generator's width."""
     settings = degan.settings.build(experiment, False)
     plan = plan_run(settings, costs_of(settings, source, machine), machine, minutes, most_steps)
-    images = plan.batches * settings.data.batch_size * (settings.workers if recipes.is_team(settings) else 1)
+    images = plan.batches * settings.data.batch_size * (settings.workers if recipes.averages_gradients(settings) else 1)
     if not recipes.has_fine_head(settings) or machine.has_gpu or images < recipes.MIN_IMAGES_FOR_WIDE:
         return plan
 

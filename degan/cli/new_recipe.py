@@ -1,4 +1,4 @@
-"""`python -m degan.cli.new_recipe DATA WORKERS MODE MAY_MIX MINUTES CLASSIFY EPSILON KIND`: settings, as JSON.
+"""`python -m degan.cli.new_recipe DATA WORKERS MODE MAY_MIX MINUTES CLASSIFY EPSILON KIND HOSTS`: settings, as JSON.
 
 `degan new` calls it, because the launcher loads no torch. `degan.settings.recipes` has the settings of the GANs.
 With `--classify` any images get the pretrained classifier (docs/classifiers.md).
@@ -293,8 +293,9 @@ def _plan_gan(
     data = blocks["data"] | base["data"]
     experiment = base | blocks | {"data": data, "mode": {"name": mode}}
     settings = degan.settings.build(experiment, False)
-    if recipes.is_team(settings) and settings.workers >= recipes.TEAM_WORKERS and not (is_drawn or machine.has_gpu):
-        blocks["data"]["batch_size"] = min(recipes.TEAM_BATCH, data["batch_size"])
+    are_photos_on_cpus = not is_drawn and not machine.has_gpu
+    if are_photos_on_cpus and recipes.averages_gradients(settings) and settings.workers >= recipes.MANY_WORKERS:
+        blocks["data"]["batch_size"] = min(recipes.SMALL_BATCH, data["batch_size"])
         experiment["data"] = blocks["data"] | base["data"]
     source = load(settings.data, settings.image_size, "train")
     check_fit(settings, source)

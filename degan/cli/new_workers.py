@@ -1,6 +1,6 @@
 """What `degan new` says about a recipe and the number of workers. It loads no torch, so the launcher can use it.
 
-The figures are from `benchmarks.speed_up` for drawings, and `benchmarks/variety.py` for photos (docs/results.md).
+The results are from `benchmarks.speed_up` for drawings, and `benchmarks/variety.py` for photos (docs/results.md).
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from degan.settings import Experiment, recipes
 
 # Drawings: the median steps to the target quality, as a share of the best single worker's, by the number of workers.
 STEPS = {2: 0.7, 4: 0.5, 8: 0.4, 16: 0.3}
-NEAR_PHOTOS = "on blood cells, four near workers gained a little on one; that needs an idle core for each"
+NEAR_PHOTOS = "on blood cells, four near workers with a core each did slightly better than one in the same time"
 
 
 def plan_lines(settings: Experiment) -> list[str]:
@@ -26,15 +26,12 @@ def plan_lines(settings: Experiment) -> list[str]:
     lines += [recipes.describe(settings), "each run fits these again, to its own mode, workers and batch"]
     if settings.workers == 1 or settings.mode.traits.trains_alone:
         return lines
-    if recipes.is_team(settings):
-        gain = NEAR_PHOTOS if kind == "photos" else _gain_of_drawings(settings.workers)
+    if recipes.averages_gradients(settings):
+        count = max(count for count in STEPS if count <= settings.workers)
+        steps = f"on MNIST without classes, {count} workers took {STEPS[count]:.1f} of one worker's steps to a quality"
+        gain = NEAR_PHOTOS if kind == "photos" else steps
         return [*lines, gain, "each step exchanges the whole gradient; on a slow network set mode.codec: rank32"]
     if kind == "drawings":
         return [*lines, "the workers pool what their data teaches; whether they also finish sooner was not measured"]
-    sooner = "only near hosts that all have the same data (data.split: {kind: iid}) finish sooner; see docs/gans.md"
+    sooner = "near hosts that all have the same data (data.split: {kind: iid}) may finish sooner; see docs/gans.md"
     return [*lines, "these settings are for data that cannot move; do not expect them to beat one machine", sooner]
-
-
-def _gain_of_drawings(workers: int) -> str:
-    count = max(count for count in STEPS if count <= workers)
-    return f"on MNIST without classes, {count} workers took {STEPS[count]:.1f} of one worker's steps to a quality"

@@ -62,7 +62,7 @@ WRITTEN_WITH_CLASSES: dict[Kind, Values] = {
 WRITTEN_WITH_GPU: dict[Kind, Values] = {"drawings": {}, "photos": {"model.width": 64}}
 WRITTEN_WITH_FEW_IMAGES: Values = {"regularisation.augment": ["translation"]}
 # On random shards of photos, smaller batches at each worker give more steps in the same time.
-TEAM_WORKERS, TEAM_BATCH = 4, 8
+MANY_WORKERS, SMALL_BATCH = 4, 8
 # A wider generator learns more in a step, but its step takes half as long again. It is chosen if the time would
 # suffice to train the narrow one on this many images; benchmarks/README.md has the runs behind this estimate.
 WIDE, MIN_IMAGES_FOR_WIDE = 32, 100_000
@@ -100,7 +100,8 @@ WITH_CLASSES: dict[Kind, list[Values]] = {
 }
 LOCAL_DISCRIMINATOR: Values = {"keep_local": ["discriminator"]}
 # For photos at sites whose classes may differ. On random shards they only cost time.
-UNEQUAL_SITES: list[Values] = [{"class_statistics": True}, {"model.pixel_head": 2}]
+UNEQUAL_SITES: Values = {"class_statistics": True}
+PIXEL_HEAD: Values = {"model.pixel_head": 2}
 # With `model.fine_head` each head has half of the adversarial loss, so the reconstruction is halved too.
 FINE_RECONSTRUCTION: Values = {"regularisation.reconstruction": 7}
 FINE_RATES: dict[int, Values] = {1: {}, 32: {"optimiser.lr_scale": 1.5}}
@@ -127,8 +128,8 @@ def has_fine_head(settings: Experiment) -> bool:
     return settings.recipe == "photos" and isinstance(settings.model, Projected) and settings.model.fine_head
 
 
-def is_team(settings: Experiment) -> bool:
-    """Whether the workers average their gradients in each step, and so train like one with all their batches."""
+def averages_gradients(settings: Experiment) -> bool:
+    """Whether the workers average their gradients by the recipes' rule: alternating updates with lookahead."""
     return isinstance(settings.mode, PartialExchange) and settings.mode.alternates_by_trial
 
 
@@ -154,7 +155,7 @@ def _choices(kind: Kind, settings: Experiment) -> list[list[Values]]:
     is_fine = has_fine_head(settings)
     is_random = isinstance(settings.data.split, Iid)
     urls = settings.peers if isinstance(settings.peers, list) else []
-    has_relay = bool(settings.seats) or len(set(urls)) == 1 < len(urls)
+    has_relay = bool(settings.seats) or (len(urls) > 1 and len(set(urls)) == 1)
     # With classes, workers share the discriminator of photos only where that was measured to pay.
     is_shared = is_fine and is_random and type(mode) is PartialExchange and not (mode.local_time_s or has_relay)
     is_local = kind == "photos" and settings.conditional and not is_shared
@@ -171,7 +172,7 @@ def _choices(kind: Kind, settings: Experiment) -> list[list[Values]]:
         if is_local:
             choices.append([LOCAL_DISCRIMINATOR])
         if kind == "photos" and settings.workers > 1 and not is_random:
-            choices += [[values] for values in UNEQUAL_SITES if not (is_fine and "model.pixel_head" in values)]
+            choices += [[UNEQUAL_SITES]] if is_fine else [[UNEQUAL_SITES], [PIXEL_HEAD]]
         if isinstance(mode, MultiDiscriminator):
             choices.append([{"mode.own_classes": True, "mode.batches": settings.workers}])
         elif isinstance(mode, Federated):
@@ -182,7 +183,7 @@ def _choices(kind: Kind, settings: Experiment) -> list[list[Values]]:
 def _all_keys() -> list[str]:
     """Every setting that a recipe may fit, in any mode."""
     tables = [table for kind in WRITTEN for table in (*RATES[kind].values(), *IN_ANY_RUN[kind], *WITH_CLASSES[kind])]
-    tables += [ALWAYS, FULL_EXCHANGE, ALTERNATING, ROUNDS_WITH_CLASSES, LOCAL_DISCRIMINATOR, *UNEQUAL_SITES]
+    tables += [ALWAYS, FULL_EXCHANGE, ALTERNATING, ROUNDS_WITH_CLASSES, LOCAL_DISCRIMINATOR, UNEQUAL_SITES, PIXEL_HEAD]
     return sorted({"mode.own_classes", "mode.batches", "model.scales", "model.min_width"}.union(*tables))
 
 

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 from rich.console import Console
 
+import config
 from degan.cli import checkpoint_metrics
 from degan.metrics.metric import Metric
 from degan.reports.pages import compare_data, compare_tables
@@ -14,6 +15,7 @@ from degan.reports.pages.run_page import render_sections, run_page
 from degan.reports.text import DASH
 from degan.storage.artifacts.image_grids import save_png
 from degan.storage.runs import facts
+from degan.storage.runs.facts import evaluator_note
 from degan.storage.runs.folder import NEAREST, read_run
 from launch.__main__ import main
 from launch.dashboard import run_cache
@@ -219,3 +221,11 @@ def test_the_figures_of_a_dead_evaluator_are_not_shown_as_final(tmp_path, capsys
     for text in (capsys.readouterr().out, Page(render_sections(run)["state"]).text):
         assert ("222.0" in text, "777.0" not in text, "from step 500" not in text) == (is_replaced,) * 3
     assert set(facts.last_value_range(run, "fd512_dinov2_fast")) == {evaluations[-1][2]}
+
+
+def test_the_note_on_the_evaluator_follows_the_metrics():
+    def note(*overrides):
+        return evaluator_note(config.load("detail", ["peers=2", *overrides]))
+
+    assert "shard" in note() and "shard" not in note("run.metrics=[dinov2]")
+    assert note("run.evaluate_every=0") == ""
