@@ -67,7 +67,7 @@ def with_passes(
 
     It stays if the links are fast, or if the user or the recipe has chosen another mode than the recommended one.
     """
-    advice = link_settings.recommend(links, settings.workers, *timing, settings.bus.lease_s, settings.has_discriminator)
+    advice = link_settings.recommend(links, settings.workers, *timing, settings.has_discriminator)
     name = advice.mode.get("name")
     if not name or name != settings.mode.__struct_config__.tag and not isinstance(mode, DefaultValue):
         return None

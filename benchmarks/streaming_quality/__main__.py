@@ -3,8 +3,8 @@
     python -m benchmarks.streaming_quality                 print the tables of the stored runs
     python -m benchmarks.streaming_quality --data DATA     first make the runs that --results lacks
 
-DATA has MNIST/raw. All runs take about ten CPU-minutes, and the one with real workers a few more. Every finished run
-is a line of `--results`, so the command can be stopped and started again.
+DATA has MNIST/raw. All runs take about 15 CPU-minutes. Every finished run is a line of `--results`,
+so the command can be stopped and started again.
 """
 
 from __future__ import annotations
@@ -14,10 +14,11 @@ import functools
 import sys
 from pathlib import Path
 
-from benchmarks.streaming_quality import real, report
+from benchmarks.streaming_quality import report
 from benchmarks.streaming_quality.simulation import simulate
 from benchmarks.streaming_quality.study import MODELS, SEARCHES, SEEDS, STREAM, MissingRun, Study
-from benchmarks.streaming_quality.tasks import Digits, Task, Text
+from benchmarks.streaming_quality.tasks import Digits, Task
+from benchmarks.streaming_quality.text import Text
 
 RESULTS = Path(__file__).resolve().parents[1] / "results" / "streaming-quality.jsonl"
 
@@ -31,7 +32,7 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--data", type=Path)
     parser.add_argument("--results", type=Path, default=RESULTS)
     parser.add_argument("--plot", type=Path, metavar="SVG", help="draw the curves into this file")
-    parser.add_argument("--trial", type=int, metavar="PASSES", help="short streams, simulated and real; stores nothing")
+    parser.add_argument("--trial", type=int, metavar="PASSES", help="short runs; stores nothing")
     options = parser.parse_args(argv)
     if options.data and not (options.data / "MNIST" / "raw").is_dir():
         parser.error(f"--data: there is no MNIST/raw in {options.data}")
@@ -48,14 +49,12 @@ def main(argv: list[str]) -> int:
         for model in MODELS:
             setting = SEARCHES[model][STREAM].first
             run = task_of(model), setting, SEEDS[0], options.trial * setting.period
-            print(f"{model}, simulated: {simulate(*run).curve[-1]:.4f}", flush=True)
-            if model == "text":
-                print(f"{model}, real: {real.measure(*run)['loss']:.4f}")
+            print(f"{model}: {simulate(*run).curve[-1]:.4f}", flush=True)
         return 0
 
     try:
         study = Study(options.results, task_of if options.data else None)
-        for table in (*report.TABLES, real.table):
+        for table in report.TABLES:
             print(table(study), flush=True)
         if options.plot:
             options.plot.write_text(report.plot(study), encoding="utf-8")

@@ -8,15 +8,28 @@ from collections.abc import Sequence
 import numpy as np
 
 from benchmarks.streaming_quality.simulation import DURATION, POINTS, Setting
-from benchmarks.streaming_quality.study import ALONE, FREE, INT8, MODELS, SEEDS, SIGN, STEPS, STREAM, TIME, Study
+from benchmarks.streaming_quality.study import (
+    ALONE,
+    FREE,
+    INT8,
+    MODELS,
+    SEEDS,
+    SIGN,
+    STEPS,
+    STREAM,
+    TIME,
+    TUNING_SEED,
+    Study,
+)
 from degan.reports import svg
 
 TITLES = {"text": "language model: loss", "gan": "GAN: distance"}
 DIGITS = {"text": 2, "gan": 0}
 NAMES = (ALONE, STEPS, TIME, STREAM, SIGN, INT8, FREE)
 COLOURS = {ALONE: "#54606c", STEPS: "#c2272d", TIME: "#d9590b", STREAM: "#1f6fd6", INT8: "#6741d9", FREE: "#0a8a63"}
-# Pairs of T and slack, for four parts.
-DELAYS = ((12, 2), (12, 8), (72, 4))
+# Lengths T of a pass that divide both durations, and the rates from which one worker gets its best.
+PERIODS, DURATIONS = (12, 25, 50, 100, 200), (DURATION, 4 * DURATION)
+RATES = (0.0035, 0.005, 0.007, 0.01)
 STYLE = """
 text { font: 11px sans-serif; fill: #1b2430 } .title { font-weight: bold } .dot { display: none }
 .grid { stroke: #e9edf1 } .axis { stroke: #5c6875 } .floor { stroke: #1b2430; stroke-dasharray: 6 4 }
@@ -24,8 +37,8 @@ text { font: 11px sans-serif; fill: #1b2430 } .title { font-weight: bold } .dot 
 """
 
 
-def cell(study: Study, model: str, setting: Setting) -> str:
-    results = [study.result(model, setting, seed) for seed in SEEDS]
+def cell(study: Study, model: str, setting: Setting, duration: int = DURATION) -> str:
+    results = [study.result(model, setting, seed, duration) for seed in SEEDS]
     mean, low, high = (f"{of(results):.{DIGITS[model]}f}" for of in (statistics.fmean, min, max))
     return mean if low == high else f"{mean} ({low} to {high})"
 
@@ -60,14 +73,19 @@ def chosen(study: Study) -> str:
     return markdown(["training", "learning rate", "T", "`parts`", "`slack`", "`outer_lr`", "`outer_momentum`"], rows)
 
 
+def best_alone(study: Study, duration: int) -> Setting:
+    settings = [study.tuned("text", ALONE)._replace(rate=rate) for rate in RATES]
+    return min(settings, key=lambda setting: study.result("text", setting, TUNING_SEED, duration))
+
+
 def staleness(study: Study) -> str:
-    """The tuned streams with later means: one seed, and not tuned again."""
-    rows = []
-    for period, slack in DELAYS:
-        late = {model: study.tuned(model, STREAM)._replace(parts=4, period=period, slack=slack) for model in MODELS}
-        cells = [f"{study.result(model, late[model], SEEDS[0]):.{DIGITS[model]}f}" for model in MODELS]
-        rows.append([period * slack, period, slack, *cells])
-    return markdown(["slack x T, in steps", "T", "slack", *TITLES.values()], rows)
+    """The language model with longer passes. Only the single worker is tuned again for the longer run."""
+    rows = [[ALONE, *(cell(study, "text", best_alone(study, duration), duration) for duration in DURATIONS)]]
+    for period in PERIODS:
+        late = study.tuned("text", STREAM)._replace(period=period)
+        cells = [cell(study, "text", late, duration) for duration in DURATIONS]
+        rows.append([f"four workers, a delay of {period * late.slack} steps", *cells])
+    return markdown(["training", *(f"loss after {duration:,} steps" for duration in DURATIONS)], rows)
 
 
 def panel(study: Study, model: str) -> str:

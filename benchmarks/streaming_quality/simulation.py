@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -125,10 +124,8 @@ class Outcome(NamedTuple):
     goodput: float
 
 
-def simulate(
-    task: Task, setting: Setting, seed: int, duration: int = DURATION, speeds: Sequence[float] = SPEEDS
-) -> Outcome:
-    speeds = [min(speeds) if setting.has_equal_steps else speed for speed in speeds[: setting.workers]]
+def simulate(task: Task, setting: Setting, seed: int, duration: int = DURATION) -> Outcome:
+    speeds = [min(SPEEDS) if setting.has_equal_steps else speed for speed in SPEEDS[: setting.workers]]
     count = len(speeds)
     learners = [task.learner(task.train[worker::count], setting.rate, seed, worker) for worker in range(count)]
     stream = Stream([learner.weights for learner in learners], setting)

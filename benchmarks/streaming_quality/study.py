@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from benchmarks.streaming_quality.simulation import Outcome, Setting, simulate
+from benchmarks.streaming_quality.simulation import DURATION, Outcome, Setting, simulate
 from benchmarks.streaming_quality.tasks import Task
 
 TUNING_SEED, SEEDS = 0, (1, 2, 3)
@@ -120,20 +120,20 @@ class Study:
         print(line, flush=True)
         return self._rows[-1]
 
-    def outcome(self, model: str, setting: Setting, seed: int) -> Outcome:
+    def outcome(self, model: str, setting: Setting, seed: int, duration: int = DURATION) -> Outcome:
         def measure(task: Task) -> Changes:
-            curve, goodput = simulate(task, setting, seed)
+            curve, goodput = simulate(task, setting, seed, duration)
             return {"curve": [round(score, 4) for score in curve], "goodput": round(goodput, 3)}
 
-        row = self.stored(model, {"setting": list(setting), "seed": seed}, measure)
+        row = self.stored(model, {"setting": list(setting), "seed": seed, "duration": duration}, measure)
         return Outcome(row["curve"], row["goodput"])
 
     def baseline(self, model: str) -> float:
         return self.stored(model, {"seed": None}, lambda task: {"baseline": round(task.baseline(), 4)})["baseline"]
 
-    def result(self, model: str, setting: Setting, seed: int) -> float:
+    def result(self, model: str, setting: Setting, seed: int, duration: int = DURATION) -> float:
         """Infinite if the run has diverged."""
-        mean = statistics.fmean(self.outcome(model, setting, seed).curve[-FINAL_POINTS[model] :])
+        mean = statistics.fmean(self.outcome(model, setting, seed, duration).curve[-FINAL_POINTS[model] :])
         return mean if math.isfinite(mean) else math.inf
 
     def tuned(self, model: str, name: str) -> Setting:

@@ -3,10 +3,9 @@
 All traffic is assumed to take the longest round trip and the lowest rate. Where the whole model travels within a step,
 only the route is chosen. Elsewhere workers train by the clock, and a part travels behind the training:
 
-    MARGIN x a part's transfer <= T        lease + a part's transfer < slack x T
+    MARGIN x a part's transfer <= T        delay = slack x T, in steps
 
-The second rule hides a dead worker. It is given up where it needs a slack above the number of parts: such late means
-cost memory, and can make the workers learn more slowly than one alone.
+The delay costs quality (`benchmarks.streaming_quality`), so the slack is never raised to hide a dead worker.
 """
 
 from __future__ import annotations
@@ -29,6 +28,7 @@ ALL_REDUCE_ROUND_TRIPS = 3
 VALUE_BYTES = {"raw": 4, "float16": 2, "bfloat16": 2}
 MARGIN = 2
 SLACK = 2
+MAX_DELAY_STEPS = 100
 # Both by `is_gan`. A GAN gains only from frequent means; an outer step needs the progress of many steps.
 MIN_STEPS_PER_PASS = {True: 3, False: 12}
 RECIPES: dict[bool, dict[str, Any]] = {
@@ -42,6 +42,7 @@ class Advice(NamedTuple):
 
     mode: dict[str, Any]
     reason: str
+    may_not_pay: bool = False
 
 
 def worst(links: Collection[Link]) -> Link:
@@ -63,9 +64,7 @@ def transfer_s(link: Link, workers: int, part_bytes: float, all_reduces: bool) -
     return link.round_trip_s + (workers - 1) * part_bytes / link.bytes_s
 
 
-def recommend(
-    links: Collection[Link], workers: int, values: int, step_s: float, lease_s: float, is_gan: bool
-) -> Advice:
+def recommend(links: Collection[Link], workers: int, values: int, step_s: float, is_gan: bool) -> Advice:
     """The mode for a model of `values` weights, whose training step takes `step_s`."""
     link = worst(links)
 
@@ -81,17 +80,18 @@ def recommend(
 
     recipe = RECIPES[is_gan]
     route, part_s = route_and_time(values * VALUE_BYTES.get(recipe["codec"], 1) / recipe["parts"])
-    parts = recipe["parts"]
-    pass_s = math.ceil(100 * max(MARGIN * part_s, MIN_STEPS_PER_PASS[is_gan] * step_s)) / 100
-    slack = max(SLACK, math.ceil((lease_s + MARGIN * part_s) / pass_s))
-    death = "stops nobody"
-    if slack > parts:
-        death = f"stops the others for up to a lease, which slack: {slack} would avoid at a cost in quality"
-        slack = SLACK
-    reason = f"{times}; in parts, it arrives every {parts * pass_s / step_s:,.0f} steps, and a dead worker {death}"
+    pass_s = math.ceil(round(100 * max(MARGIN * part_s, MIN_STEPS_PER_PASS[is_gan] * step_s), 6)) / 100
+    delay_steps = round(SLACK * pass_s / step_s)
+    outlook = f"more machines paid up to a delay of {MAX_DELAY_STEPS} steps, for a small language model"
     if is_gan:
-        reason += "; distant hosts did not beat one for the small GANs measured; use them for data that cannot move"
-    return Advice(recipe | {"slack": slack, "local_time_s": pass_s, "route": route}, reason)
+        outlook = "distant hosts did not beat one for the small GANs measured; use them for data that cannot move"
+    elif delay_steps > MAX_DELAY_STEPS:
+        outlook = (
+            f"above {MAX_DELAY_STEPS} steps one machine may learn faster; train fewer weights, or use faster links"
+        )
+    mode = recipe | {"slack": SLACK, "local_time_s": pass_s, "route": route}
+    reason = f"{times}; sent in parts, means have a delay of {delay_steps:,} steps; {outlook}"
+    return Advice(mode, reason, delay_steps > MAX_DELAY_STEPS)
 
 
 def round_bytes(mode: PartialExchange | Federated, values: int) -> float:

@@ -8,7 +8,6 @@ import degan.settings
 from degan.cli.link_settings import recommend, training_share
 from degan.errors import SettingsError
 from degan.settings import Experiment
-from degan.settings.schema.bus import Bus
 from degan.worker.doctor_report import SETTINGS_CHECK, Section
 from launch.hosts.links import measure
 from launch.hosts.ssh import Host
@@ -29,10 +28,10 @@ def for_script(hosts: Sequence[Host], values: int, step_s: float, is_gan: bool) 
     links, problems = measure(hosts)
     rows = _measured(links, problems)
     if links:
-        advice = recommend(links.values(), len(hosts), values, step_s, Bus().lease_s, is_gan)
+        advice = recommend(links.values(), len(hosts), values, step_s, is_gan)
         options = " ".join(f"--set mode.{key}={value}" for key, value in advice.mode.items())
         reason = f"{advice.reason}; degan.rounds needs seconds=" if options else advice.reason
-        rows.append(Finding(SETTINGS_CHECK, OK, reason, options))
+        rows.append(Finding(SETTINGS_CHECK, WARN if advice.may_not_pay else OK, reason, options))
     return Section("links", (), False, rows)
 
 
@@ -47,7 +46,7 @@ def findings(
         return [*rows, Finding(SETTINGS_CHECK, WARN, "nothing, because no step was timed; run this where the data is")]
 
     workers = settings.workers
-    advice = recommend(links.values(), workers, values, step_s, settings.bus.lease_s, settings.has_discriminator)
+    advice = recommend(links.values(), workers, values, step_s, settings.has_discriminator)
     if share := training_share(settings.mode, links.values(), workers, values, step_s):
         seen = f"with the present settings, workers like this host train about {share:.0%} of the time"
         rows.append(Finding("waiting", OK if share >= MIN_TRAINING_SHARE else WARN, seen))
@@ -58,7 +57,5 @@ def findings(
     except SettingsError as error:
         return [*rows, Finding(SETTINGS_CHECK, OK, printable(f"nothing, as passes by the clock do not fit: {error}"))]
     setting = ", ".join(f"{key}: {value}" for key, value in advice.mode.items())
-    return [
-        *rows,
-        Finding(SETTINGS_CHECK, OK, f"{advice.reason}; run.steps then counts passes", f"mode: {{{setting}}}"),
-    ]
+    reason = f"{advice.reason}; run.steps then counts passes"
+    return [*rows, Finding(SETTINGS_CHECK, WARN if advice.may_not_pay else OK, reason, f"mode: {{{setting}}}")]

@@ -10,10 +10,11 @@ import scipy.linalg
 import torch
 from torch.nn import functional as F
 
-from benchmarks.streaming_quality import real, report, tasks
+from benchmarks.streaming_quality import report, tasks, text
 from benchmarks.streaming_quality.__main__ import RESULTS, main
 from benchmarks.streaming_quality.simulation import POINTS, Setting, Stream, pass_starts, simulate
-from benchmarks.streaming_quality.study import SEARCHES, SEEDS, TUNING_SEED, Study
+from benchmarks.streaming_quality.study import SEARCHES, SEEDS, STREAM, TUNING_SEED, Study
+from degan.cli.link_settings import MAX_DELAY_STEPS, SLACK
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -50,8 +51,8 @@ def assert_same_update(weights, parameters, initial):
 
 @pytest.mark.slow
 def test_the_language_model_trains_as_in_pytorch():
-    shard = np.random.default_rng(0).integers(tasks.CHARACTERS, size=(3, tasks.BLOCK))
-    learner, random = tasks.TextLearner(shard, 0.01, 5, 0), np.random.default_rng([5, 1])
+    shard = np.random.default_rng(0).integers(text.CHARACTERS, size=(3, text.BLOCK))
+    learner, random = text.TextLearner(shard, 0.01, 5, 0), np.random.default_rng([5, 1])
     initial = learner.weights.copy()
     embeddings = torch.tensor(learner.embeddings, requires_grad=True)
     predict, parameters = in_torch(learner.predictor)
@@ -59,7 +60,7 @@ def test_the_language_model_trains_as_in_pytorch():
 
     for progress, rate in ((0, 0.01), (0.5, 0.01), (0.9, 0.003)):
         learner.step(progress)
-        windows = torch.tensor(tasks.draw_windows(shard, tasks.TEXT_BATCH, random))
+        windows = torch.tensor(text.draw_windows(shard, text.TEXT_BATCH, random))
         descend(F.cross_entropy(predict(embeddings[windows[:, :-1]].flatten(1)), windows[:, -1]), rate)
     assert_same_update(learner.weights, [embeddings, *parameters], initial)
 
@@ -130,7 +131,7 @@ def test_a_part_arrives_after_the_slack_weighted_by_work_and_later_steps_stay():
 @pytest.mark.slow
 def test_a_short_run_learns_and_counts_the_steps_of_the_slowest():
     setting = Setting(0.005, mean_cost=4, period=12, has_equal_steps=True)
-    curve, goodput = simulate(tasks.Text(), setting, 0, duration=30)
+    curve, goodput = simulate(text.Text(), setting, 0, duration=30)
     assert len(curve) == POINTS and curve[-1] < curve[0] - 0.3
     assert goodput == pytest.approx(2 * 4 * 4 / (30 * 17 / 6))
 
@@ -140,10 +141,21 @@ def test_all_are_tuned_alike_and_on_a_seed_of_their_own():
     assert TUNING_SEED not in SEEDS
 
 
+@pytest.mark.parametrize("duration", report.DURATIONS)
+def test_four_workers_beat_one_up_to_the_doctors_delay(duration):
+    study = Study(RESULTS)
+    late = study.tuned("text", STREAM)._replace(period=MAX_DELAY_STEPS // SLACK, slack=SLACK)
+    together, alone = (
+        [study.result("text", setting, seed, duration) for seed in SEEDS]
+        for setting in (late, report.best_alone(study, duration))
+    )
+    assert max(together) < min(alone) - 0.05
+
+
 def test_the_tables_and_the_plot_of_the_docs_are_those_of_the_runs():
     study = Study(RESULTS)
     pages = "".join((ROOT / page).read_text(encoding="utf-8") for page in ("docs/results.md", "benchmarks/README.md"))
-    for table in (*report.TABLES, real.table):
+    for table in report.TABLES:
         assert table(study) in pages
     assert report.plot(study) == (ROOT / "docs" / "streaming-quality.svg").read_text(encoding="utf-8")
 

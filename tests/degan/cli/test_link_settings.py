@@ -25,11 +25,10 @@ def mode_of(values):
     workers=st.integers(2, 64),
     values=powers(3, 9).map(int),
     step_s=powers(-3, 0),
-    lease_s=powers(0, 2.5),
     is_gan=st.booleans(),
 )
-def test_a_part_fits_a_pass_and_the_slack_hides_a_death(links, workers, values, step_s, lease_s, is_gan):
-    advice, reason = recommend(links, workers, values, step_s, lease_s, is_gan)
+def test_a_part_fits_a_pass_and_the_delay_is_no_longer_than_needed(links, workers, values, step_s, is_gan):
+    advice, reason, _ = recommend(links, workers, values, step_s, is_gan)
     round_trip_s = max(link.round_trip_s for link in links)
     bytes_s = min(link.bytes_s for link in links)
     if not advice:
@@ -45,12 +44,8 @@ def test_a_part_fits_a_pass_and_the_slack_hides_a_death(links, workers, values, 
     taken_s = times_s[mode.route]
     assert taken_s <= times_s["direct"]
     assert 1.99 * taken_s <= mode.local_time_s and step_s < mode.local_time_s
-    hides_a_death = mode.slack * mode.local_time_s > lease_s + taken_s
-    assert hides_a_death or "stops nobody" not in reason
     assert mode.local_time_s <= max(2 * taken_s, (3 if is_gan else 12) * step_s) + 0.011
-    if "stops nobody" not in reason:
-        assert mode.slack == 2 and mode.parts * mode.local_time_s < lease_s + 2 * taken_s
-    assert 1 <= mode.slack <= mode.parts
+    assert mode.slack == 2 and f"delay of {2 * mode.local_time_s / step_s:,.0f} steps" in reason
     assert advice["name"] == ("partial_exchange" if is_gan else "streaming_diloco")
     assert training_share(mode, links, workers, values, step_s) == 1
 
@@ -60,21 +55,22 @@ def test_a_part_fits_a_pass_and_the_slack_hides_a_death(links, workers, values, 
     [(2, 10**9, "direct"), (16, 10**5, "direct"), (4, 10**8, "all_reduce"), (16, 10**7, "all_reduce")],
 )
 def test_the_all_reduce_is_for_many_workers_and_large_models(workers, values, route):
-    assert recommend([FAR], workers, values, 0.05, 30, False).mode["route"] == route
+    assert recommend([FAR], workers, values, 0.05, False).mode["route"] == route
 
 
-@pytest.mark.parametrize(("lease_s", "slack"), [(5, 2), (30, 3), (45, 4), (60, 2)])
-def test_the_slack_outlasts_the_lease_if_the_parts_allow_it(lease_s, slack):
-    mode, reason = recommend([FAR], 4, 10**7, 1.0, lease_s, False)
-    assert (mode["local_time_s"], mode["slack"]) == (12, slack)
-    assert ("slack: 6 would" in reason) == (lease_s == 60)
+@pytest.mark.parametrize(("step_s", "pass_s", "delay"), [(0.1, 1.2, 24), (0.02, 1.0, 100), (0.0198, 1.0, 101)])
+def test_a_delay_above_100_steps_may_not_pay(step_s, pass_s, delay):
+    """A part of 5 MB travels for 0.5 s."""
+    advice = recommend([FAR], 2, 10**7, step_s, False)
+    assert advice.mode["local_time_s"] == pass_s and f"delay of {delay} steps" in advice.reason
+    assert advice.may_not_pay == ("one machine" in advice.reason) == (delay > 100)
 
 
 @pytest.mark.parametrize("is_gan", [False, True])
 def test_a_fast_near_link_changes_nothing_but_one_far_host_does(is_gan):
     near = Link(0.0002, 1.2e9)
-    assert recommend([near, near], 4, 10**6, 0.02, 30, is_gan).mode == {}
-    assert recommend([near, FAR], 4, 10**6, 0.02, 30, is_gan).mode
+    assert recommend([near, near], 4, 10**6, 0.02, is_gan).mode == {}
+    assert recommend([near, FAR], 4, 10**6, 0.02, is_gan).mode
 
 
 @pytest.mark.parametrize(

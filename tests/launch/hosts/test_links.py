@@ -64,6 +64,14 @@ def test_the_options_for_a_script_can_be_pasted(more, mode, tmp_path, capsys, mo
     assert f"mode.name={mode} " in options and "mode.local_time_s=" in options
 
 
+@pytest.mark.parametrize(("weights", "state"), [("8000000", "ok"), ("800000000", "warn")])
+def test_the_doctor_warns_of_a_delay_that_may_not_pay(weights, state, capsys, monkeypatch):
+    monkeypatch.setattr("degan.worker.doctor_links.measure", lambda hosts: ({"a to b": Link(0.1, 12e6)}, []))
+    assert main(["doctor", "--hosts", "a,b", "--weights", weights, "--step-s", "0.1", "--json"]) == 0
+    (advice,) = [row for row in json.loads(capsys.readouterr().out) if row["check"] == "recommended"]
+    assert advice["state"] == state and "mode.slack=2 " in advice["fix"]
+
+
 @pytest.mark.parametrize(
     "words", ["--weights 5 --step-s 1", "--hosts a,b --gan", "smoke --hosts a,b --weights 5 --step-s 1"]
 )
