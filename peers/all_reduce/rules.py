@@ -135,7 +135,7 @@ class WeightChunks:
     def _judge(self, result: Result) -> Sent | None:
         if self.stream is None:
             return self._ordinary
-        votes = [vote for vote in result.votes.values() if vote.weight]
+        votes = [vote for _, vote in sorted(result.votes.items()) if vote.weight]
         # No ordinary round is final, so an invalid note makes it void.
         kinds: dict[tuple[int, ...], Sent] = {(kind.value,): kind for kind in Sent}
         labels = [Label(kinds.get(vote.note, Sent.FINAL), vote.weight, vote.check) for vote in votes]

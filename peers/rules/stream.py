@@ -73,8 +73,8 @@ class Stream:
     def final_label(self) -> Label:
         return Label(Sent.FINAL, float(self._work.sum()) or IDLE_WEIGHT)
 
-    def judge(self, round: int, labels: Collection[Label]) -> Sent | None:
-        """What the contributions of a round are, given their labels; None if it is void. Call it for every round."""
+    def judge(self, round: int, labels: Sequence[Label]) -> Sent | None:
+        """What a round's contributions are, given their labels in worker order; None if void. Call it in each round."""
         part = (round - 1) % len(self._parts)
         if round < self._aligned_in[part]:
             # The alignment in flight includes this round's steps.
@@ -85,7 +85,9 @@ class Stream:
         kinds = {label.sent for label in labels}
         checks = {label.check for label in labels} - {0}
         if len(kinds) > 1 or len(checks) > 1 or kinds - {self._ordinary, Sent.ALIGNMENT}:
-            self._has_diverged[part] = True
+            # All wait for the first worker's alignment in flight. Otherwise theirs could miss each other for ever.
+            if labels[0].check or labels[0].sent is not self._ordinary:
+                self._has_diverged[part] = True
             self.void_rounds += 1
             return None
         if kinds == {Sent.ALIGNMENT}:

@@ -30,6 +30,13 @@ MUTANTS = (
         f"{STREAM}test_a_joiner_with_a_quick_download_voids_no_round",
     ),
     Mutant(
+        "alignments that begin in different rounds never meet",
+        "peers/rules/stream.py",
+        "if labels[0].check or labels[0].sent is not self._ordinary:",
+        "if labels:",
+        "tests/peers/test_alignment.py",
+    ),
+    Mutant(
         "workers with different shared weights are never aligned",
         "peers/rules/stream.py",
         " or len(checks) > 1",
