@@ -21,7 +21,7 @@ import numpy as np
 
 from degan.core.worker.isolation import IsolatedError
 from degan.errors import UsageError
-from peers.errors import SetupError
+from peers.errors import AbsentError, SetupError
 from peers.vectors.pool import POOL
 from tests.simulator.host import MAX_WEIGHT
 from tests.simulator.loop_host import LoopHost
@@ -49,6 +49,7 @@ class Simulation:
         self.network = Network(self.scheduler, scenario.delay_s, scenario.bytes_per_s)
         self.last_round = scenario.last_round or math.inf
         self.hosts, self.timeline = [], []
+        self._struck_before_reset = set()
         self._program = LoopHost
         if scenario.has_workers:
             from tests.simulator.worker_host import WorkerHost
@@ -116,6 +117,9 @@ class Simulation:
     def _strike(self, fault):
         sleep(fault.at_s)
         self.log(f"{fault.kind} {fault.who} for {fault.seconds} s")
+        self._struck_before_reset |= {
+            one for one in self.hosts if one.is_running and one.has_diverged and not one.joins
+        }
         getattr(self, fault.kind)(fault.seconds, *(self.hosts[number] for number in fault.who))
 
     def _hold(self, faults, keys, seconds):
@@ -243,6 +247,9 @@ class Simulation:
         """A worker may miss the end of the run, or end alone. A start may be refused if peers are away."""
         if self.scenario.has_workers and f"{host.name} has not answered" in str(host.outcome):
             # Unlike `Averaging`, a worker waits for its own Redis only for `connect_timeout_s`.
+            return True
+        if host in self._struck_before_reset and not host.joins and isinstance(host.outcome, AbsentError):
+            # It has diverged, and a second fault has kept it from new weights. It must not continue with its own.
             return True
         kinds, is_calm = [fault.kind for fault in self.scenario.faults], self.scenario.last_round is None
         is_refused = host.worker is None and (len(kinds) > 1 or "thin" in kinds)

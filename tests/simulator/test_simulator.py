@@ -47,6 +47,11 @@ def test_a_diverging_worker_is_reset(route, at_s):
     assert [host.joins for host in hosts] == [1, 0]
 
 
+def test_a_diverged_worker_that_is_cut_off_during_its_reset_fails():
+    healthy, diverged = Simulation(draw(7946)).run().hosts
+    assert healthy.outcome == "finished" and isinstance(diverged.outcome, AbsentError)
+
+
 @on_both_routes
 def test_a_laptop_that_wakes_takes_the_others_model(route):
     hosts = simulated(route, (0.5, 0.5), (10, "suspend", (0,), 70))
