@@ -1,8 +1,8 @@
-"""How much of unequal, distant machines' time goes into the model: `python -m benchmarks.goodput [--faults]`.
+"""Goodput and quality of unequal, distant machines, from the same runs: `python -m benchmarks.goodput [--faults]`.
 
-Four workers with speeds 1, 1, 1/2 and 1/3 are 40 to 150 ms apart (`benchmarks.namespaces`), and their steps sleep
-(`benchmarks.goodput_worker`). Every system averages each weight in float32 once in `parts` passes: a stream one part
-after each pass, the others the whole model at once.
+Four workers with speeds 1, 1, 1/2 and 1/3 are 40 to 150 ms apart (`benchmarks.namespaces`), and train a small language
+model (`benchmarks.goodput_worker`). `streaming` has the settings that `degan doctor` recommends for these links. The
+systems take turns, one for each seed. The loss is that of the undisturbed workers' mean model when the time is over.
 
     goodput = steps that enter the model / steps that the same machines would take alone
 
@@ -21,6 +21,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import dataclasses
+import itertools
 import json
 import math
 import os
@@ -33,57 +34,73 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from benchmarks import goodput_worker, processes
 from benchmarks.cities import number
-from benchmarks.goodput_worker import START_S, TRAINED, Seat
+from benchmarks.goodput_worker import OUTER, START_S, Seat, write_atomically
 from benchmarks.large_model.team import ROOT
 from benchmarks.namespaces import DEVICE, Namespaces, namespaces
+from benchmarks.streaming_quality import text
+from benchmarks.streaming_quality.study import SEEDS
 from benchmarks.table import finish, show
+from degan.cli.link_settings import recommend
+from degan.settings.loading import STREAM_LEASE_S
 from degan.storage.runs.lines import read_lines
+from peers.doctor.link import Link
 
 # By host; the last one joins. A round trip is twice the sum of two hosts' delays.
 STEPS_S = 0.1, 0.1, 0.2, 0.3, 0.1
 DELAYS_MS = 10, 10, 25, 50, 25
 # No fault hits host 0, which has the other systems' coordinator.
 PLANNED, KILLED, HUNG, JOINER = 4, 1, 2, 4
+WEIGHTS, MBIT, WARM_UP_S = 2_000_000, 100.0, 6.0
 BAR, BAR_WITH_FAULTS = 0.95, 0.9
 
 Event = dict[str, Any]
 
 
 class System(NamedTuple):
-    """A row of the table. `mode` is degan's."""
+    """A row of the table. It sends one of `parts` after each pass. `mode` is degan's."""
 
     library: str
-    streams: bool = False
+    pass_s: float = 12.0
+    parts: int = 1
     has_equal_steps: bool = False
     mode: dict[str, Any] | None = None
 
+    @property
+    def is_recommended(self) -> bool:
+        return self.mode is not None and self.parts > 1
 
-SYSTEMS = {
-    "streaming_all_reduce": System("degan", True, mode={"name": "streaming_diloco", "route": "all_reduce"}),
-    "streaming_direct": System("degan", True, mode={"name": "streaming_diloco", "route": "direct"}),
-    "diloco": System("degan", mode={"name": "diloco", "route": "all_reduce"}),
-    "diloco_equal_steps": System("degan", has_equal_steps=True, mode={"name": "diloco", "route": "all_reduce"}),
-    "torchft": System("torchft", True),
-    "torchft_equal_steps": System("torchft", True, has_equal_steps=True),
-    "hivemind": System("hivemind"),
-    "hivemind_delayed": System("hivemind_delayed"),
-}
+
+def systems(weights: int = WEIGHTS, mbit: float = MBIT) -> dict[str, System]:
+    farthest = Link(2 * sum(sorted(DELAYS_MS[:PLANNED])[-2:]) / 1000, mbit * 1e6 / 8)
+    advised = recommend([farthest], PLANNED, weights, min(STEPS_S), is_gan=False).mode
+    blocking = {"name": "diloco", "route": "all_reduce", "codec": "float16", "weighting": "work"}
+    blocking |= {"outer_lr": OUTER["lr"], "outer_momentum": OUTER["momentum"]}
+    return {
+        "streaming": System("degan", advised.pop("local_time_s"), advised["parts"], mode=advised),
+        "torchft": System("torchft", pass_s=1.8, parts=4),
+        "torchft_long_passes": System("torchft", pass_s=3.0, parts=4),
+        "hivemind": System("hivemind"),
+        "blocking": System("degan", mode=blocking),
+        "blocking_equal_steps": System("degan", has_equal_steps=True, mode=blocking),
+        "hivemind_delayed": System("hivemind_delayed"),
+    }
 
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.goodput", description=__doc__.splitlines()[0])
     add = parser.add_argument
-    add("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
+    add("--systems", nargs="+", choices=list(systems()), default=list(systems()))
+    add("--seeds", nargs="+", type=processes.at_least(0), default=SEEDS)
     add("--faults", action="store_true", help="a kill, an unplanned join and a hang")
-    add("--seconds", type=number(1), help="that are timed; by default 72, and 300 with faults")
-    add("--weights", type=processes.at_least(1), default=2_000_000)
-    add("--mbit", type=number(1), default=100, help="the rate of each host's link")
-    add("--pass-s", type=number(max(STEPS_S)), default=3.0, help="the length of a stream's pass")
-    add("--parts", type=processes.at_least(1), default=4)
-    add("--slack", type=processes.at_least(0), default=4, help="of degan's stream")
-    add("--timeout", type=number(1), metavar="S", help="for a silent worker; by default each system's own")
+    add("--seconds", type=number(1), help="that are timed; by default 120, and 180 with faults")
+    add("--weights", type=processes.at_least(2 * text.WEIGHTS), default=WEIGHTS, help="with the padding")
+    add("--mbit", type=number(1), default=MBIT, help="the rate of each host's link")
+    add("--pass-s", type=number(max(STEPS_S)), help="the length of a pass; by default each system's own")
+    add("--results", type=Path, metavar="FILE", help="append each run to this file, and skip those that it has")
     add("--set", action="append", default=[], metavar="a.b=c", help="override a setting of degan")
     add("--keep", type=Path, metavar="FOLDER", help="a new folder for the logs and records")
     for name in ("torchft", "hivemind"):
@@ -91,14 +108,14 @@ def parse() -> argparse.Namespace:
         add(f"--{name}", type=Path, metavar="PYTHON", default=there if there.exists() else None)
     options = parser.parse_args()
 
-    if options.weights // options.parts <= TRAINED:
-        parser.error(f"--weights: expected more than {TRAINED} for each of the {options.parts} parts")
+    if options.results and (options.results.is_dir() or not options.results.parent.is_dir()):
+        parser.error(f"--results: expected a file in an existing folder, but got {options.results}")
     if options.keep and options.keep.exists():
         parser.error(f"--keep: {options.keep} exists; name a new folder")
     for name, python in (("torchft", options.torchft), ("hivemind", options.hivemind)):
         if python and not python.is_file():
             parser.error(f"--{name}: there is no file {python}")
-    options.seconds = options.seconds or (300.0 if options.faults else 72.0)
+    options.seconds = options.seconds or (180.0 if options.faults else 120.0)
     return options
 
 
@@ -142,16 +159,24 @@ class Run:
     """The processes of one system. They end with `stack`."""
 
     def __init__(
-        self, system: System, options: argparse.Namespace, wire: Namespaces, folder: Path, stack: contextlib.ExitStack
+        self,
+        system: System,
+        seed: int,
+        options: argparse.Namespace,
+        wire: Namespaces,
+        folder: Path,
+        stack: contextlib.ExitStack,
     ):
         self._system, self._options, self._wire, self._folder, self._stack = system, options, wire, folder, stack
         self._workers: dict[int, subprocess.Popen] = {}
         # In this folder, the script would import the benchmark `peers`.
         self._script = shutil.copy(goodput_worker.__file__, folder / "train.py")
 
-        period_s = options.parts * options.pass_s
-        parts = options.parts if system.streams else 1
-        self.warm_s = period_s
+        blocks = text.Text().train
+        for worker in range(wire.count):
+            shard = KILLED if worker == JOINER else worker
+            np.save(folder / f"shard{worker}.npy", blocks[shard::PLANNED])
+
         self.seat = Seat(
             library=system.library,
             worker=0,
@@ -159,11 +184,12 @@ class Run:
             steps_s=list(STEPS_S),
             planned=PLANNED,
             weights=options.weights,
-            parts=parts,
-            pass_s=period_s / parts,
-            passes=math.ceil((self.warm_s + options.seconds) / period_s * parts) + 2,
+            parts=system.parts,
+            pass_s=system.pass_s,
+            passes=math.ceil((2 * WARM_UP_S + options.seconds) / system.pass_s),
             has_equal_steps=system.has_equal_steps,
-            timeout_s=options.timeout,
+            timeout_s=STREAM_LEASE_S,
+            seed=seed,
             folder=str(folder),
         )
 
@@ -179,13 +205,11 @@ class Run:
         key.touch(0o600)
         key.write_text(os.urandom(32).hex())
 
-        stream = {"parts": self._options.parts, "slack": self._options.slack} if self._system.streams else {}
-        lease = {"lease_s": self._options.timeout} if self._options.timeout else {}
         settings = {
             "name": "goodput",
             "peers": [server.url for server in self._servers[:PLANNED]],
-            "mode": {**mode, **stream, "codec": "raw"},
-            "bus": {"max_workers": len(STEPS_S), "begin_with": PLANNED, **lease},
+            "mode": mode,
+            "bus": {"max_workers": len(STEPS_S), "begin_with": PLANNED, "lease_s": self.seat.timeout_s},
             "security": {"folder": str(self._folder)},
             "run": {"steps": self.seat.passes},
         }
@@ -215,8 +239,17 @@ class Run:
             _kill_group(self._servers[worker].pid)
 
     def hang(self, worker: int, seconds: float) -> None:
-        (self._folder / "hang").write_text(str(seconds))
-        (self._folder / "hang").rename(self._folder / f"hang{worker}")
+        write_atomically(self._folder / f"hang{worker}", str(seconds))
+
+    def set_clock(self, begin_s: float, end_s: float) -> None:
+        write_atomically(self._folder / "clock", json.dumps([begin_s, end_s]))
+
+    def loss(self, workers: Sequence[int]) -> float:
+        """The held-out loss of these workers' mean model, weighted by their steps in a pass."""
+        files = [self._folder / f"weights{worker}" for worker in workers]
+        self.wait(lambda: all(file.exists() for file in files), "the final weights")
+        steps = [dataclasses.replace(self.seat, worker=worker).pass_steps for worker in workers]
+        return text.Text().loss(np.average([json.loads(file.read_text()) for file in files], axis=0, weights=steps))
 
     def record(self, worker: int) -> list[Event]:
         file = self._folder / f"record{worker}"
@@ -268,8 +301,9 @@ def measure(run: Run, system: System, options: argparse.Namespace) -> dict[str, 
     for worker in planned:
         run.start(worker)
     run.wait(lambda: all(map(run.record, planned)), "the first steps")
-    begin_s = run.wait_until(time.monotonic() + run.warm_s)
+    begin_s = run.wait_until(time.monotonic() + WARM_UP_S)
     end_s, fifth_s = begin_s + options.seconds, options.seconds / 5
+    run.set_clock(begin_s, end_s)
 
     up_s = dict.fromkeys(planned, (begin_s, end_s))
     if options.faults:
@@ -280,7 +314,9 @@ def measure(run: Run, system: System, options: argparse.Namespace) -> dict[str, 
         run.wait_until(begin_s + 3 * fifth_s)
         run.hang(HUNG, fifth_s)
     run.wait_until(end_s)
-    is_equal = None if system.mode is None else run.ends_equal()
+    healthy = [worker for worker in planned if not options.faults or worker not in (KILLED, HUNG)]
+    loss = run.loss(healthy)
+    is_equal = run.ends_equal() if system.is_recommended else None
 
     records = {worker: run.record(worker) for worker in up_s}
     if options.faults:
@@ -288,13 +324,35 @@ def measure(run: Run, system: System, options: argparse.Namespace) -> dict[str, 
     entered = sum(entered_steps(records[worker], begin_s, end_s) for worker in up_s)
     entered *= 1 - run.void_rounds() * run.seat.pass_s / options.seconds
     possible = sum(available_s(records[worker], *up_s[worker]) / STEPS_S[worker] for worker in up_s)
-    healthy = [worker for worker in planned if not options.faults or worker not in (KILLED, HUNG)]
     row = {
         "goodput": entered / possible,
+        "loss": loss,
         "longest pause, s": max(longest_pause_s(records[k], STEPS_S[k], begin_s, end_s) for k in healthy),
         "means": means(records[0], begin_s, end_s),
+        "steps": [round(entered_steps(records[worker], begin_s, end_s)) for worker in up_s],
     }
     return row if is_equal is None else row | {"ends equal": is_equal}
+
+
+def take_turn(name: str, system: System, seed: int, options: argparse.Namespace, wire: Namespaces) -> dict[str, Any]:
+    """The stored row of this run; a missing one is measured and stored."""
+    key = {"system": name, "seed": seed, "pass_s": system.pass_s}
+    conditions = {option: vars(options)[option] for option in ("faults", "seconds", "weights", "mbit", "set")}
+    conditions["mode"] = system.mode
+    if options.results and options.results.exists():
+        for stored in read_lines(options.results):
+            if stored.pop("conditions", None) == conditions and key.items() <= stored.items():
+                return stored
+
+    with processes.new_folder() as folder, contextlib.ExitStack() as stack:
+        if options.keep:
+            unwanted = shutil.ignore_patterns("checkpoints", "run.key")
+            stack.callback(shutil.copytree, folder, options.keep / f"{name}-{seed}", symlinks=True, ignore=unwanted)
+        row = key | measure(Run(system, seed, options, wire, folder, stack), system, options)
+    if options.results:
+        with options.results.open("a", encoding="utf-8") as file:
+            print(json.dumps(row | {"conditions": conditions}), file=file)
+    return row
 
 
 def main() -> int:
@@ -305,25 +363,19 @@ def main() -> int:
     with namespaces(len(STEPS_S), is_distant=True) as wire:
         for host, delay_ms in enumerate(DELAYS_MS):
             wire.change(host, mbit=options.mbit, delay_ms=delay_ms)
-        for name in options.systems:
-            system = SYSTEMS[name]
+        for seed, name in itertools.product(options.seeds, options.systems):
+            system = systems(options.weights, options.mbit)[name]
             if python_of(system, options) is None:
                 print(f"{name} is left out: it has no virtual environment; see --help")
                 continue
 
-            with processes.new_folder() as folder, contextlib.ExitStack() as stack:
-                if options.keep:
-                    unwanted = shutil.ignore_patterns("checkpoints", "run.key")
-                    stack.callback(shutil.copytree, folder, options.keep / name, symlinks=True, ignore=unwanted)
-                row = measure(Run(system, options, wire, folder, stack), system, options)
-            print(f"{name}: {row}", flush=True)
-            rows.append({"system": name, **row})
-
-            if system.mode is not None:
-                bars.append((f"{name}: ends equal", float(row["ends equal"]), 1.0, row["ends equal"]))
-            if system.mode is not None and system.streams:
+            row = take_turn(name, system._replace(pass_s=options.pass_s or system.pass_s), seed, options, wire)
+            print(row, flush=True)
+            rows.append(row)
+            if system.is_recommended:
                 bar = BAR_WITH_FAULTS if options.faults else BAR
-                bars.append((f"{name}: goodput", round(row["goodput"], 3), bar, row["goodput"] >= bar))
+                bars.append((f"seed {seed}: ends equal", float(row["ends equal"]), 1.0, row["ends equal"]))
+                bars.append((f"seed {seed}: goodput", round(row["goodput"], 3), bar, row["goodput"] >= bar))
 
     show(f"{options.seconds:g} s {'with' if options.faults else 'without'} faults, {options.weights:,} weights", rows)
     chosen = {name: str(value) if isinstance(value, Path) else value for name, value in vars(options).items()}

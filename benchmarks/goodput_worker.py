@@ -1,4 +1,4 @@
-"""One worker of `benchmarks.goodput`: the same sleeping steps under degan, torchft or hivemind.
+"""One worker of `benchmarks.goodput`: the same language model under degan, torchft or hivemind.
 
 It runs as a script in the Python of its system, so it imports only that system. It appends a line of JSON to its record
 for each event, with the time `s` on the machine's monotonic clock:
@@ -21,16 +21,19 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn
 
-# Of each part, only this many weights have a gradient, so that a step takes almost no CPU time.
-TRAINED = 1000
-OUTER = {"lr": 0.7, "momentum": 0.7, "nesterov": True}
+from benchmarks.streaming_quality.text import TextLearner
+
+# As tuned by `benchmarks.streaming_quality`. The outer step is the default of `streaming_diloco`.
+RATE = 0.005
+OUTER = {"lr": 1.0, "momentum": 0.5, "nesterov": True}
 POLL_S, START_S = 0.05, 300.0
 LIGHTHOUSE_PORT = 29510
 # hivemind's documentation recommends 3 to 5 s for small runs.
-MATCHMAKING_S = 5.0
+MATCHMAKING_S = 3.0
 
 
 @dataclass(frozen=True)
@@ -42,8 +45,9 @@ class Seat:
         parts: of the model. One is sent after each pass of `pass_s`.
         passes: of a run of degan; the other systems train until they are killed.
         has_equal_steps: whether each worker takes as many steps in a pass as the slowest.
-        timeout_s: after which a silent worker is left out; None for the system's default.
-        folder: one that all workers share. The training hangs once if it has a file `hangN` with the seconds.
+        timeout_s: after which a silent worker is left out.
+        folder: one that all workers share. It has the text in `shardN.npy`, and later the first and last moment of the
+            timed training in `clock`. The training hangs once if it has a file `hangN` with the seconds.
     """
 
     library: str
@@ -56,7 +60,8 @@ class Seat:
     pass_s: float
     passes: int
     has_equal_steps: bool
-    timeout_s: float | None
+    timeout_s: float
+    seed: int
     folder: str
 
     @property
@@ -64,25 +69,68 @@ class Seat:
         return max(1, round(self.pass_s / (max(self.steps_s) if self.has_equal_steps else self.steps_s[self.worker])))
 
 
+def write_atomically(file: Path, text: str) -> None:
+    file.with_suffix(".tmp").write_text(text)
+    file.with_suffix(".tmp").rename(file)
+
+
 class Trainee:
-    """The model, its steps and the record."""
+    """The model, its steps and the record.
+
+    Each part holds a slice of the language model, a marker, and padding that is sent but not trained. So a step takes
+    almost no CPU time, and sleeps for the rest of its length.
+    """
 
     def __init__(self, seat: Seat):
         self._seat, self._folder = seat, Path(seat.folder)
         self._record = os.open(self._folder / f"record{seat.worker}", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         self._has_hung = False
+        self._adam_began_s = self._adam_took_s = 0.0
 
+        self._learner = TextLearner(np.load(self._folder / f"shard{seat.worker}.npy"), RATE, seat.seed, seat.worker)
         torch.manual_seed(0)
-        sizes = TRAINED, seat.weights // seat.parts - TRAINED
-        self.model = nn.ModuleList(nn.ParameterList(map(torch.randn, sizes)) for _ in range(seat.parts))
-        torch.manual_seed(1 + seat.worker)
+        self.model = nn.ModuleList()
+        for trained in torch.from_numpy(self._learner.weights).tensor_split(seat.parts):
+            padding = torch.randn(seat.weights // seat.parts - len(trained) - 1)
+            self.model.append(nn.ParameterList([trained.clone(), torch.zeros(1), padding]))
+
+    def optimiser(self, parameters: Any) -> torch.optim.Optimizer:
+        """Adam, whose rate follows the clock that all workers share. Outside the timed training the rate is 0."""
+
+        def set_rate(adam: torch.optim.Optimizer, *_: Any) -> None:
+            self._adam_began_s = time.monotonic()
+            progress = self._progress()
+            adam.param_groups[0]["lr"] = self._learner.rate(progress) if 0 < progress < 1 else 0.0
+
+        def note_time(*_: Any) -> None:
+            self._adam_took_s = time.monotonic() - self._adam_began_s
+
+        adam = torch.optim.Adam(parameters)
+        adam.register_step_pre_hook(set_rate)
+        adam.register_step_post_hook(note_time)
+        return adam
+
+    def _progress(self) -> float:
+        if not (self._folder / "clock").exists():
+            return 0.0
+        begin_s, end_s = json.loads(self.read("clock"))
+        return (time.monotonic() - begin_s) / (end_s - begin_s)
+
+    def _weights(self) -> np.ndarray:
+        return torch.cat([part[0].detach() for part in self.model]).numpy()
+
+    def save_once(self) -> None:
+        name = f"weights{self._seat.worker}"
+        if not (self._folder / name).exists():
+            self.publish(name, json.dumps(self._weights().tolist()))
 
     def note(self, **event: Any) -> None:
         os.write(self._record, (json.dumps({"s": time.monotonic(), **event}) + "\n").encode())
 
     def compute_gradient(self, round: int) -> None:
-        """The record is written before the sleep, so that it takes none of the system's time."""
-        ends_s = time.monotonic() + self._seat.steps_s[self._seat.worker]
+        """The record and Adam's last step shorten the sleep, so that they take none of the system's time."""
+        ends_s = time.monotonic() + self._seat.steps_s[self._seat.worker] - self._adam_took_s
+        self._adam_took_s = 0.0
         order = self._folder / f"hang{self._seat.worker}"
         if not self._has_hung and order.exists():
             self._has_hung, hangs_s = True, float(order.read_text())
@@ -90,17 +138,20 @@ class Trainee:
             time.sleep(hangs_s)
             ends_s += hangs_s
 
-        for trained, _ in self.model:
-            trained.grad = torch.randn(TRAINED)
-        # Only the last planned worker moves the first weight, so at the others it shows each mean.
-        first = self.model[0][0]
-        first.grad[0] = float(self._seat.worker == self._seat.planned - 1)
-        self.note(s=ends_s, round=round, news=first[0].item())
+        if self._progress() >= 1:
+            self.save_once()
+        self._learner.weights[:] = self._weights()
+        gradients = torch.from_numpy(self._learner.gradient()).tensor_split(self._seat.parts)
+        for (trained, marker, padding), gradient in zip(self.model, gradients, strict=True):
+            trained.grad = gradient
+            # Only the last planned worker moves the marker, so at the others it shows each mean.
+            marker.grad = torch.tensor([float(self._seat.worker == self._seat.planned - 1)])
+            padding.grad = None
+        self.note(s=ends_s, round=round, news=self.model[0][1].item())
         time.sleep(max(0.0, ends_s - time.monotonic()))
 
     def publish(self, name: str, text: str = "") -> None:
-        (self._folder / f"{name}.tmp").write_text(text)
-        (self._folder / f"{name}.tmp").rename(self._folder / name)
+        write_atomically(self._folder / name, text)
 
     def read(self, name: str) -> str:
         """Wait for what another worker publishes."""
@@ -119,7 +170,7 @@ class Trainee:
 def with_degan(seat: Seat, trainee: Trainee) -> None:
     import degan
 
-    optimiser = torch.optim.SGD(trainee.model.parameters(), lr=0.01)
+    optimiser = trainee.optimiser(trainee.model.parameters())
     length: dict[str, Any] = {"rounds": seat.passes, "seconds": seat.pass_s}
     if seat.has_equal_steps:
         length = {"over": range(seat.passes * seat.pass_steps), "steps": seat.pass_steps}
@@ -133,6 +184,7 @@ def with_degan(seat: Seat, trainee: Trainee) -> None:
         index, progress = loop.index, loop.progress
         trainee.compute_gradient(index)
         optimiser.step()
+    trainee.save_once()
     values = nn.utils.parameters_to_vector(trainee.model.parameters())
     trainee.note(digest=hashlib.sha256(values.detach().numpy()).hexdigest())
 
@@ -151,13 +203,11 @@ def with_torchft(seat: Seat, trainee: Trainee) -> None:
             """All namespaces have the same host name."""
             return f"http://{own}:{super().address().rpartition(':')[2]}"
 
-    # The default of its process groups, and of the lighthouse's command.
-    timeout_s = seat.timeout_s or 60.0
     if seat.worker == 0:
-        _server = LighthouseServer(bind=lighthouse, min_replicas=2, join_timeout_ms=round(1000 * timeout_s))
+        _server = LighthouseServer(bind=lighthouse, min_replicas=2, join_timeout_ms=round(1000 * seat.timeout_s))
     store = torch.distributed.TCPStore(own, 0, is_master=True, wait_for_workers=False)
     manager = torchft.Manager(
-        pg=torchft.ProcessGroupGloo(timedelta(seconds=timeout_s)),
+        pg=torchft.ProcessGroupGloo(timedelta(seconds=seat.timeout_s)),
         load_state_dict=trainee.model.load_state_dict,
         state_dict=trainee.model.state_dict,
         min_replica_size=2,
@@ -175,7 +225,7 @@ def with_torchft(seat: Seat, trainee: Trainee) -> None:
     )
 
     parts, steps = list(trainee.model), seat.pass_steps
-    optimiser = torch.optim.SGD(trainee.model.parameters(), lr=0.01)
+    optimiser = trainee.optimiser(trainee.model.parameters())
     outer = [torch.optim.SGD(part.parameters(), **OUTER) for part in parts]
     trainee.meet("ready")
     with DiLoCo(manager, parts, optimiser, outer, steps * seat.parts, fragment_sync_delay=steps - 1):
@@ -194,6 +244,7 @@ def with_torchft(seat: Seat, trainee: Trainee) -> None:
 def with_hivemind(seat: Seat, trainee: Trainee) -> None:
     """Its Optimizer: local steps with means of the weights, or one delayed step on each epoch's mean gradient."""
     import hivemind
+    from hivemind.compression import Float16Compression
 
     class Optimizer(hivemind.Optimizer):
         def load_state_from_peers(self, **options: Any) -> None:
@@ -212,16 +263,17 @@ def with_hivemind(seat: Seat, trainee: Trainee) -> None:
     if seat.library == "hivemind_delayed":
         # Means of the weights in each epoch would double its traffic.
         options = {"delay_optimizer_step": True, "delay_grad_averaging": True, "average_state_every": 10}
-    if seat.timeout_s is not None:
-        options["averaging_timeout"] = MATCHMAKING_S + seat.timeout_s
     optimiser = Optimizer(
         dht=dht,
         run_id="goodput",
         params=trainee.model.parameters(),
-        optimizer=lambda parameters: torch.optim.SGD(parameters, lr=0.01),
+        optimizer=trainee.optimiser,
         batch_size_per_step=1,
         target_batch_size=round(sum(seat.pass_s / step_s for step_s in seat.steps_s[: seat.planned])),
         matchmaking_time=MATCHMAKING_S,
+        averaging_timeout=MATCHMAKING_S + seat.timeout_s,
+        grad_compression=Float16Compression(),
+        state_averaging_compression=Float16Compression(),
         verbose=True,
         **options,
     )

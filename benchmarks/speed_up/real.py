@@ -74,9 +74,9 @@ def trial(data: Path, steps: int) -> dict[str, Any]:
 
 
 def table(rows: list[dict[str, Any]]) -> str:
-    lines = [["seed", "workers x threads", "steps", "seconds", "distance", "simulated", "load before"]]
+    lines = [["seed", "workers x threads", "steps", "seconds", "distance", "simulated"]]
     for row in rows:
         ((steps, distance),) = row["curve"]
-        figures = steps, row["seconds"], distance, row["simulated"], row["load"]
+        figures = steps, row["seconds"], distance, row["simulated"]
         lines.append([str(row["seed"]), f"{row['workers']} x {row['threads']}", *map(str, figures)])
     return markdown(lines)

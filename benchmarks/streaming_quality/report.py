@@ -27,8 +27,8 @@ TITLES = {"text": "language model: loss", "gan": "GAN: distance"}
 DIGITS = {"text": 2, "gan": 0}
 NAMES = (ALONE, STEPS, TIME, STREAM, SIGN, INT8, FREE)
 COLOURS = {ALONE: "#54606c", STEPS: "#c2272d", TIME: "#d9590b", STREAM: "#1f6fd6", INT8: "#6741d9", FREE: "#0a8a63"}
-# Lengths T of a pass that divide both durations, and the rates from which one worker gets its best.
-PERIODS, DURATIONS = (12, 25, 50, 100, 200), (DURATION, 4 * DURATION)
+# Lengths T of a pass that divide all durations, and the rates from which one worker gets its best.
+PERIODS, DURATIONS = (12, 25, 50, 100, 200), (DURATION, 1800, 4800)
 RATES = (0.0035, 0.005, 0.007, 0.01)
 STYLE = """
 text { font: 11px sans-serif; fill: #1b2430 } .title { font-weight: bold } .dot { display: none }
@@ -79,7 +79,7 @@ def best_alone(study: Study, duration: int) -> Setting:
 
 
 def staleness(study: Study) -> str:
-    """The language model with longer passes. Only the single worker is tuned again for the longer run."""
+    """The language model with longer passes. Only the single worker is tuned again for the longer runs."""
     rows = [[ALONE, *(cell(study, "text", best_alone(study, duration), duration) for duration in DURATIONS)]]
     for period in PERIODS:
         late = study.tuned("text", STREAM)._replace(period=period)

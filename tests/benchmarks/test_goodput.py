@@ -6,7 +6,9 @@ import sys
 
 import pytest
 
-from benchmarks import goodput
+from benchmarks import goodput, goodput_tables
+from benchmarks.large_model.team import ROOT
+from degan.storage.runs.lines import read_lines
 
 
 def steps(rounds, first_s=1):
@@ -28,8 +30,33 @@ def test_a_hang_is_no_available_time_and_a_pause_may_last_until_the_end():
     assert goodput.means(record, 0, 20) == 2
 
 
+def test_the_tables_of_the_docs_are_those_of_the_runs():
+    rows = read_lines(goodput_tables.RESULTS)
+    assert goodput_tables.headline(rows) in (ROOT / "README.md").read_text(encoding="utf-8")
+    for has_faults in (False, True):
+        assert goodput_tables.details(rows, has_faults) in (ROOT / "benchmarks/README.md").read_text(encoding="utf-8")
+
+
+def test_the_stored_runs_took_turns_and_have_the_settings_that_the_doctor_recommends_today():
+    rows, systems = read_lines(goodput_tables.RESULTS), goodput.systems()
+    for has_faults, names in ((False, systems), (True, goodput_tables.HEADLINE)):
+        order = [(row["seed"], row["system"]) for row in rows if row["conditions"]["faults"] == has_faults]
+        assert order == [(seed, name) for seed in (1, 2, 3) for name in names]
+    for row in rows:
+        system = systems[row["system"]]
+        assert (row["pass_s"], row["conditions"]["mode"], row["conditions"]["set"]) == (system.pass_s, system.mode, [])
+
+
 @pytest.mark.parametrize(
-    "words", [["--weights", "10"], ["--pass-s", "0"], ["--keep", "."], ["--torchft", "/no/python"], ["--systems", "x"]]
+    "words",
+    [
+        ["--weights", "10"],
+        ["--pass-s", "0"],
+        ["--keep", "."],
+        ["--torchft", "/no/python"],
+        ["--systems", "x"],
+        ["--results", "."],
+    ],
 )
 def test_invalid_options_are_refused(words, monkeypatch, capsys):
     monkeypatch.setattr(sys, "argv", ["goodput", *words])

@@ -64,7 +64,7 @@ def the_limit_is_a_round_trip_and_a_transfer(result):
 
 def steps_and_means_are_counted(result):
     (row,) = result["rows"]
-    assert 0 < row["goodput"] < 1.03 and row["means"] > 0
+    assert 0 < row["goodput"] < 1.03 and row["means"] > 0 and row["loss"] < 3.3
 
 
 def all_counters_have_the_bytes_of_the_route(result):
@@ -107,11 +107,12 @@ RUNS = (
         needs_root=True,
     ),
     Run(
-        "goodput --systems streaming_direct --seconds 8 --pass-s 0.6 --weights 8000",
+        "goodput --systems streaming --seeds 1 --seconds 8 --weights 60000",
         keeps=("ends equal",),
         check=steps_and_means_are_counted,
         needs_root=True,
     ),
+    Run("goodput_tables"),
     Run("gossip.py --workers 5 --turns 1 --rounds 1"),
     Run(
         "gossip_quality.py gan --data {given.mnist} --rows gossip --workers 2 --set mode.graph.degree=1 "
@@ -202,7 +203,6 @@ STARTED_BY = {
     "large_model.averagers": "large_model.links",
     "large_model.traffic": "large_model",
     "secure_sum_flower": "secure_sum",
-    "streaming_quality.real_worker": "streaming_quality",
     "with_flower": "peers",
     "with_pair": "peers",
 }
