@@ -149,7 +149,7 @@ def test_four_workers_beat_one_up_to_the_doctors_delay(duration):
         [study.result("text", setting, seed, duration) for seed in SEEDS]
         for setting in (late, report.best_alone(study, duration))
     )
-    assert max(together) < min(alone) - 0.05
+    assert min(alone) - max(together) > max(np.ptp(alone), np.ptp(together))
 
 
 def test_the_tables_and_the_plot_of_the_docs_are_those_of_the_runs():
