@@ -22,12 +22,9 @@ from degan.training.accumulation import Batches, StepMetrics, mean_gradient
 from degan.training.flat import Flat, Group
 from degan.training.gan_losses import OWN, GanBatch, GanLosses, Side, losses_of
 from degan.training.learner import GradientLearner, NetworkSection
-from degan.training.names import DISCRIMINATOR, GENERATOR, LOCAL
+from degan.training.names import BATCHES, DISCRIMINATOR, GENERATOR, LOCAL
 from degan.training.protocol import ALTERNATING_BY_TRIAL, DISCRIMINATOR_ONLY, Counters, Section, State, Step
 from degan.utils.seeds import spawn_seed
-
-# The checkpoint key of the number of batches that this worker has trained on.
-BATCHES = "batches"
 
 
 class Samples(NamedTuple):
@@ -96,6 +93,11 @@ class AdversarialLearner(GradientLearner):
 
     def _score(self, discriminator: Flat, samples: torch.Tensor, condition: Any) -> Any:
         raise NotImplementedError
+
+    def load(self, vectors: Mapping[str, np.ndarray], counters: Counters) -> None:
+        """A joiner takes its helper's `BATCHES`, so that both end the warm start together."""
+        super().load(vectors, {name: count for name, count in counters.items() if name != BATCHES})
+        self._batches = int(counters.get(BATCHES, self._batches))
 
     def local_state(self) -> tuple[State, Counters]:
         moments, counters = super().local_state()

@@ -20,6 +20,8 @@ MIXTURE = "mixture"
 BUFFERS = "buffers"
 # In a checkpoint `generator.local` is the optimiser of the tensors that `keep_local` names.
 LOCAL = "local"
+# The counter of the batches on which a GAN has trained. The warm start and custom losses read it.
+BATCHES = "batches"
 MOMENTS = ("exp_avg", "exp_avg_sq")
 # The state of SGD with momentum, and the state of the user's optimiser.
 MOMENTUM, CUSTOM_STATE = "momentum_buffer", "optimiser_state"

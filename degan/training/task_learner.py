@@ -16,7 +16,6 @@ from degan.data.base import Batch
 from degan.data.shard import Shard
 from degan.errors import SettingsError, UsageError
 from degan.models import classifiers
-from degan.models.evaluating import evaluating
 from degan.models.lightning import SkippedBatchError
 from degan.settings.schema.experiment import Experiment
 from degan.training import device_memory, summed
@@ -206,9 +205,3 @@ class TaskLearner(GradientLearner):
                 raise
             why = f"calls backward itself, and degan's call on its result then fails; {ACCUMULATE_HINT}"
             raise user_code.result_error("loss", self.custom.loss, why) from None
-
-    @torch.no_grad()
-    def logits(self, samples: torch.Tensor) -> torch.Tensor:
-        """The outputs in evaluation mode, float32 (n, classes) on the CPU, for samples (n, *sample_shape)."""
-        with evaluating(self._first.module):
-            return self._first(samples.to(self.device)).cpu()

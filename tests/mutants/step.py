@@ -22,6 +22,13 @@ CONTRACT, SPECTRAL = "tests/degan/training/test_gan_contract.py::test_", "tests/
 
 MUTANTS = (
     Mutant(
+        "a joiner begins its own warm start",
+        "degan/core/runtime/peer_runner.py",
+        " | (counters.keys() & {BATCHES})",
+        "",
+        "tests/degan/modes/test_unequal_classes.py::test_a_joiner_ends_the_warm_start_with_the_others",
+    ),
+    Mutant(
         "D's labels are swapped",
         GAN_LOSSES,
         "gan.score_real(), gan.score_fake())",

@@ -12,6 +12,7 @@ from degan.core.runtime.connect import injected_attack, open_bus
 from degan.core.runtime.context import Context
 from degan.core.runtime.meeting import Meeting, Pattern
 from degan.core.runtime.mode import Runner
+from degan.training.names import BATCHES
 from degan.training.protocol import Counters, Learner, Vectors
 from peers.bus.interface import Bus
 from peers.types import MembershipView
@@ -79,7 +80,8 @@ class PeerRunner(Runner, Generic[Pattern]):
     def take_over(self, vectors: Vectors, counters: Counters) -> None:
         """Load the state that a peer has sent to this joiner. Raises KeyError, ValueError."""
         own = [name for name in vectors if name not in self.carry.sizes]
-        self.carry.load(vectors, {name: counters[name] for name in self._learner.state(own)[1]})
+        known = self._learner.state(own)[1].keys() | (counters.keys() & {BATCHES})
+        self.carry.load(vectors, {name: counters[name] for name in known})
 
     @property
     def stop_at(self) -> int | None:

@@ -19,6 +19,7 @@ from degan.errors import UsageError
 from degan.metrics import whole_part
 from degan.metrics.rows import BatchMean, PerCase, WholeSet
 from degan.storage.runs.metrics import kind_of, plain
+from tests.support.outputs import outputs_of
 from tests.support.tasks import set_up
 
 
@@ -187,7 +188,7 @@ def test_a_loss_with_class_weights_is_that_of_all_cases():
     loss, y = nn.CrossEntropyLoss(torch.tensor([1.0, 9.0])), y[:, 0].long()
     parts = {"model": lambda: nn.Linear(4, 2), "loss": loss, "dataset": {"train": (x, y), "test": (x, y)}}
     setup = set_up(**parts)
-    assert values(setup)["loss"] == pytest.approx(float(loss(setup.learner.logits(x), y)))
+    assert values(setup)["loss"] == pytest.approx(float(loss(outputs_of(setup.learner, x), y)))
 
 
 def stateful():
@@ -215,7 +216,7 @@ def test_the_objects_of_other_libraries_work_as_they_are(make):
     setup = task(make(), (x, y))
     setup.learner.modules["classifier"].weight.data[0, 0] = 0.1
     first = setup.learner.measure(setup.evaluator.evaluate)[0]
-    assert first.value == pytest.approx(roc_auc_score(y, setup.learner.logits(x)))
+    assert first.value == pytest.approx(roc_auc_score(y, outputs_of(setup.learner, x)))
     assert kind_of(first.name).better == "higher" and first.details == {"cases": 60, "patients": 60}
 
 

@@ -1,6 +1,7 @@
 """Sites with unequal classes: class statistics, the reconstruction loss, the mixture, and MD-GAN with own classes."""
 
 import copy
+import json
 
 import numpy as np
 import pytest
@@ -21,6 +22,7 @@ from degan.models import class_statistics
 from degan.models.class_mixture import ClassMixture, trained_classes
 from degan.models.conditional import ConditionalGenerator
 from degan.storage.artifacts.checkpoints import Checkpoints
+from degan.storage.runs.lines import read_lines
 from degan.trained.saved import Saved
 from degan.training.encoder import Encoder
 from degan.training.gan_pair import GanPair
@@ -186,6 +188,25 @@ def test_the_warm_start_leaves_the_discriminator_out_and_a_resume_does_not_repea
     assert losses(first) == {"r_loss"}
     resumed.restore(first.checkpoint(1, ({}, {})))
     assert [losses(resumed), losses(resumed)] == [{"r_loss"}, {"r_loss", "d_loss", "g_loss"}]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("route", ["direct", "all_reduce"])
+def test_a_joiner_ends_the_warm_start_with_the_others(route, tmp_path, processes):
+    """Beside its small gradients, the norm gate would ban them."""
+    values = {"regularisation": {"reconstruction": 20, "warm_start": 30}, "peers": 2}
+    values |= {"name": "warm", "data": {"name": "digits"}, "model": {"name": "dcgan", "latent": 8, "width": 8}}
+    values |= {"mode": {"name": "partial_exchange", "slack": 0, "parts": 1, "route": route}}
+    values |= {"run": {"steps": 20, "evaluate_every": 0, "log_every": 1}}
+    (file := tmp_path / "warm.yaml").write_text(json.dumps(values))
+    out = tmp_path / "run"
+    assert launch(["local", str(file), "--out", str(out)]) == 0
+    assert launch(["local", str(out), "--resume", "--workers", "3", "--set", "run.steps=45"]) == 0
+
+    for worker in range(3):
+        lines = [line for line in read_lines(out / f"w{worker}" / "stats.jsonl") if "r_loss" in line]
+        assert lines and all(("d_loss" in line) == (line["step"] > 30) for line in lines)
+        assert not lines[-1]["banned"]
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ from degan.storage.runs.named_classes import as_metadata
 from degan.training.build import build
 from degan.training.class_weights import earlier_labels
 from tests.support.learner_views import tensors_of
+from tests.support.outputs import outputs_of
 
 SHAPE, CPU = (1, 8, 8), torch.device("cpu")
 BEFORE = ("normal", "ill", "effusion")
@@ -72,16 +73,16 @@ def test_reordered_classes_keep_their_logits(network, tmp_path):
     user_code.give({"classifier": network} if callable(network) else {})
     networks = OWN if callable(network) else {"classifier": {"name": network, "image_size": 8}}
     earlier, now = warm(tmp_path, networks, ("effusion", "Normal", "ill"))
-    torch.testing.assert_close(now.logits(samples()), earlier.logits(samples())[:, [2, 0, 1]])
+    torch.testing.assert_close(outputs_of(now, samples()), outputs_of(earlier, samples())[:, [2, 0, 1]])
 
 
 @pytest.mark.parametrize("names", [("ill", "new"), ("new", "other", "ill"), ("a", "b", "c", "ill")])
 def test_a_new_class_starts_untrained(names, tmp_path):
     networks = {"classifier": {"name": "logistic", "image_size": 8}}
     earlier, now = warm(tmp_path, networks, names)
-    expected = learner_of(networks, names, seed=2).logits(samples())
-    expected[:, names.index("ill")] = earlier.logits(samples())[:, 1]
-    torch.testing.assert_close(now.logits(samples()), expected)
+    expected = outputs_of(learner_of(networks, names, seed=2), samples())
+    expected[:, names.index("ill")] = outputs_of(earlier, samples())[:, 1]
+    torch.testing.assert_close(outputs_of(now, samples()), expected)
 
 
 @pytest.mark.parametrize("model", ["dcgan", "resnet"])
@@ -113,13 +114,16 @@ def test_moved_classes_of_an_unknown_head_are_refused(role, tmp_path, caplog):
         warm(tmp_path, networks, ("ill", "normal", "effusion"), shape)
 
     earlier, now = warm(tmp_path, networks, ("healthy", "ill", "effusion"), shape)
-    assert torch.equal(now.logits(samples()), earlier.logits(samples())) and "(healthy from normal)" in caplog.text
+    assert (
+        torch.equal(outputs_of(now, samples()), outputs_of(earlier, samples()))
+        and "(healthy from normal)" in caplog.text
+    )
 
 
 @pytest.mark.parametrize("stored", [(), ("0", "1", "2")])
 def test_weights_without_names_keep_their_order_with_a_warning(stored, tmp_path, caplog):
     earlier, now = warm(tmp_path, {"classifier": {"name": "logistic", "image_size": 8}}, BEFORE, stored=stored)
-    assert torch.equal(now.logits(samples()), earlier.logits(samples())) and "init_from" in caplog.text
+    assert torch.equal(outputs_of(now, samples()), outputs_of(earlier, samples())) and "init_from" in caplog.text
 
 
 def test_case_counts_where_it_tells_classes_apart():

@@ -29,6 +29,7 @@ from tests.support.classifiers import (
     stream,
 )
 from tests.support.learner_views import counters_of, model_of, tensors_of, vectors_of
+from tests.support.outputs import outputs_of
 
 ADAM, SGD = {"algorithm": "adam"}, {"algorithm": "sgd", "lr": 0.3}
 
@@ -129,11 +130,11 @@ def test_logits_are_of_the_evaluation_mode_and_training_goes_on():
     learner, next_batch = new_classifier(settings), stream(0)
     AloneRunner(program_of(settings), 0, learner).step(1, next_batch, is_sync_point=False)
     module, batch, before = learner.modules["classifier"], next_batch(), learner.statistics()
-    found = learner.logits(batch.samples)
+    found = outputs_of(learner, batch.samples)
     assert module.training and found.shape == (BATCH, CLASSES) and not found.requires_grad
     np.testing.assert_array_equal(learner.statistics(), before)
     # A sample's logits do not depend on the others.
-    torch.testing.assert_close(learner.logits(batch.samples[:1]), found[:1])
+    torch.testing.assert_close(outputs_of(learner, batch.samples[:1]), found[:1])
     with torch.no_grad():
         assert not torch.allclose(module(batch.samples), found, atol=1e-4)
 
@@ -143,7 +144,7 @@ def test_it_has_no_picture_and_is_measured_by_its_logits():
     assert learner.show(64) is None
     samples = stream(0)().samples
     (found,) = learner.measure(lambda logits: [logits(samples)])
-    torch.testing.assert_close(found, learner.logits(samples))
+    torch.testing.assert_close(found, outputs_of(learner, samples))
 
 
 def test_random_generators_are_named_and_take_their_places():

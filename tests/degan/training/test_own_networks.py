@@ -31,6 +31,7 @@ from degan.trained.saved import Saved
 from degan.training import build
 from degan.training.protocol import Learner
 from tests.support.learner_views import tensors_of, unlabelled
+from tests.support.outputs import outputs_of
 
 SHAPE, LATENT = (1, 4, 4), 3
 CPU = torch.device("cpu")
@@ -305,7 +306,7 @@ def test_a_teacher_is_what_its_worker_has_trained():
         model=None, classifier={"name": "own"}, mode={"name": "one_shot", "by": {"kind": "generators"}}
     )
     teacher = Teacher(settings, Bundle(0, vectors, (3.0, 3.0), 0.5, (0.0,), (1.0,)), SHAPE, CPU)
-    assert torch.allclose(teacher.network(samples), learner.logits(samples))
+    assert torch.allclose(teacher.network(samples), outputs_of(learner, samples))
 
 
 class Merging(nn.Linear):

@@ -10,6 +10,7 @@ import config
 from degan.data.base import Batch
 from degan.training.build import build
 from degan.training.task_learner import TaskLearner
+from tests.support.outputs import outputs_of
 
 CELLS = torch.tensor([[0.0, 1.0], [2.0, 1.0]])  # users 0 and 2 rate film 1
 
@@ -33,7 +34,7 @@ def test_loss_and_gradient_by_hand():
     values = np.float32([3, 0.5, 0, 0, *[1, 0, 0, 0, 0, 2], -0.5, 0, *[0, 0, 0.5, 0.25]])
     learner.load_parameters(section, values)
     # 3 + 0.5 + 1 x 0.5, and 3 + 2 x 0.25.
-    assert learner.logits(CELLS).tolist() == [4.0, 3.5]
+    assert outputs_of(learner, CELLS).tolist() == [4.0, 3.5]
     # Four and a half stars, and two: the errors are -0.5 and 1.5.
     gradient, losses = learner.gradients(section, Batch(CELLS, torch.tensor([8, 3])))
     assert losses == {"c_loss": pytest.approx(1.25), "rmse": pytest.approx(1.25**0.5)}

@@ -19,6 +19,7 @@ from degan.metrics.metric import score
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.runs.metrics import kind_of, plain
 from tests.support import tasks
+from tests.support.outputs import outputs_of
 from tests.support.tasks import DATA, INPUTS, TARGETS, set_up, train, weights
 
 OPTIMISERS = {
@@ -311,7 +312,7 @@ def test_metrics_are_means_over_the_test_samples_in_evaluation_mode():
 
     setup = set_up(model=model, metrics=tasks.metrics, dataset=(DATA[0], TensorDataset(INPUTS[:19], TARGETS[:19])))
     found = measured(setup)
-    errors = (setup.learner.logits(INPUTS[:19]) - TARGETS[:19]).double()
+    errors = (outputs_of(setup.learner, INPUTS[:19]) - TARGETS[:19]).double()
     assert found == pytest.approx({"mae": float(errors.abs().mean()), "loss": float(errors.square().mean())})
 
 

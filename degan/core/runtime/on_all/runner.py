@@ -42,6 +42,7 @@ from degan.settings.loading import default_lease_s
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.training.device_vector import DeviceVector
+from degan.training.names import BATCHES
 from degan.training.protocol import Learner, Vectors
 from peers.bus.interface import Bus
 from peers.codecs.base import AGREED
@@ -208,7 +209,9 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         return bool(self._exchange.roster.members())
 
     def _joiner_state(self) -> tuple[Vectors, dict[str, Any]]:
-        return self.carry.add_to(*self._learner.state())
+        vectors, counters = self.carry.add_to(*self._learner.state())
+        local = self._learner.local_state()[1] if self._settings.has_discriminator else {}
+        return vectors, counters | {name: count for name, count in local.items() if name == BATCHES}
 
     def _run_step(self, step: int, next_batch: Callable[[], Batch] | None) -> dict[str, float]:
         """Run one step of the algorithm. Raises UsageError: it has exchanged nothing."""
