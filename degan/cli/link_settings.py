@@ -80,7 +80,7 @@ def recommend(links: Collection[Link], workers: int, values: int, step_s: float,
 
     recipe = RECIPES[is_gan]
     route, part_s = route_and_time(values * VALUE_BYTES.get(recipe["codec"], 1) / recipe["parts"])
-    pass_s = math.ceil(round(100 * max(MARGIN * part_s, MIN_STEPS_PER_PASS[is_gan] * step_s), 6)) / 100
+    pass_s = math.ceil(round(1000 * max(MARGIN * part_s, MIN_STEPS_PER_PASS[is_gan] * step_s), 6)) / 1000
     delay_steps = round(SLACK * pass_s / step_s)
     outlook = f"more machines paid up to a delay of {MAX_DELAY_STEPS} steps, for a small language model"
     if is_gan:

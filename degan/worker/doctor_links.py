@@ -32,7 +32,7 @@ def for_script(hosts: Sequence[Host], values: int, step_s: float, is_gan: bool) 
         options = " ".join(f"--set mode.{key}={value}" for key, value in advice.mode.items())
         reason = f"{advice.reason}; degan.rounds needs seconds=" if options else advice.reason
         rows.append(Finding(SETTINGS_CHECK, WARN if advice.may_not_pay else OK, reason, options))
-    return Section("links", (), False, rows)
+    return Section("links", (), False, rows or [Finding("link", WARN, "none to measure; name two or more hosts")])
 
 
 def findings(

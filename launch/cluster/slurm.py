@@ -54,7 +54,7 @@ def run(
     script = folder / SCRIPT
     is_submitted = is_submitted or is_awaited or resume
     if is_submitted and shutil.which("sbatch") is None:
-        raise UsageError("sbatch is not on PATH; leave out --submit, and submit the script where Slurm is")
+        raise UsageError("sbatch is not on PATH; --submit, --wait and --resume must run where Slurm is")
     if resume and (job := _queued_job(folder)):
         if not is_awaited:
             raise UsageError(f"job {job} of {folder} is still in the queue; wait for its end, or scancel {job}")
