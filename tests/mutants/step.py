@@ -233,10 +233,10 @@ MUTANTS = (
     ),
     Mutant(
         "a classifier is measured in its training mode",
-        CLASSIFIER,
-        "with evaluating(self._first.module):\n            return self._first(",
-        "with torch.no_grad():\n            return self._first(",
-        f"{CLASSIFIED}logits_are_of_the_evaluation_mode_and_training_goes_on",
+        NETWORKS,
+        "with evaluating(self._first.module):",
+        "if True:",
+        "tests/degan/training/test_task.py::test_metrics_are_means_over_the_test_samples_in_evaluation_mode",
     ),
     Mutant(
         "accuracy is the share of what is wrong",

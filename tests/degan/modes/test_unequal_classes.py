@@ -201,7 +201,10 @@ def test_a_joiner_ends_the_warm_start_with_the_others(route, tmp_path, processes
     (file := tmp_path / "warm.yaml").write_text(json.dumps(values))
     out = tmp_path / "run"
     assert launch(["local", str(file), "--out", str(out)]) == 0
-    assert launch(["local", str(out), "--resume", "--workers", "3", "--set", "run.steps=45"]) == 0
+    assert (
+        launch(["local", str(out), "--resume", "--workers", "3", "--set", "run.steps=45", "--set", "bus.min_peers=2"])
+        == 0
+    )
 
     for worker in range(3):
         lines = [line for line in read_lines(out / f"w{worker}" / "stats.jsonl") if "r_loss" in line]
