@@ -236,7 +236,7 @@ MUTANTS = (
         NETWORKS,
         "with evaluating(self._first.module):",
         "if True:",
-        "tests/degan/training/test_task.py::test_metrics_are_means_over_the_test_samples_in_evaluation_mode",
+        f"{CLASSIFIED}logits_are_of_the_evaluation_mode_and_training_goes_on",
     ),
     Mutant(
         "accuracy is the share of what is wrong",

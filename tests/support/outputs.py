@@ -1,12 +1,6 @@
 """The outputs of a learner's network."""
 
-import torch
 
-from degan.models.evaluating import evaluating
-
-
-@torch.no_grad()
 def outputs_of(learner, samples):
-    """In evaluation mode, on the CPU."""
-    with evaluating(learner._first.module):
-        return learner._first(samples.to(learner.device)).cpu()
+    """As an evaluator gets them, on the CPU."""
+    return learner.measure(lambda network: network(samples.to(learner.device))).cpu()

@@ -144,7 +144,7 @@ def test_it_has_no_picture_and_is_measured_by_its_logits():
     assert learner.show(64) is None
     samples = stream(0)().samples
     (found,) = learner.measure(lambda logits: [logits(samples)])
-    torch.testing.assert_close(found, outputs_of(learner, samples))
+    torch.testing.assert_close(found, learner.modules["classifier"].eval()(samples))
 
 
 def test_random_generators_are_named_and_take_their_places():
