@@ -70,6 +70,7 @@ class Seat:
 
 
 def write_atomically(file: Path, text: str) -> None:
+    """Not `degan.utils.atomic`: the other systems' workers import nothing of degan."""
     file.with_suffix(".tmp").write_text(text)
     file.with_suffix(".tmp").rename(file)
 

@@ -80,17 +80,17 @@ def recommend(links: Collection[Link], workers: int, values: int, step_s: float,
 
     recipe = RECIPES[is_gan]
     route, part_s = route_and_time(values * VALUE_BYTES.get(recipe["codec"], 1) / recipe["parts"])
-    pass_s = math.ceil(round(1000 * max(MARGIN * part_s, MIN_STEPS_PER_PASS[is_gan] * step_s), 6)) / 1000
+    shortest_ms = 1000 * max(MARGIN * part_s, MIN_STEPS_PER_PASS[is_gan] * step_s)
+    pass_s = math.ceil(round(shortest_ms, 6)) / 1000  # A rounding error must not add a millisecond.
     delay_steps = round(SLACK * pass_s / step_s)
     outlook = f"more machines paid up to a delay of {MAX_DELAY_STEPS} steps, for a small language model"
     if is_gan:
         outlook = "distant hosts did not beat one for the small GANs measured; use them for data that cannot move"
     elif delay_steps > MAX_DELAY_STEPS:
-        outlook = (
-            f"above {MAX_DELAY_STEPS} steps one machine may learn faster; train fewer weights, or use faster links"
-        )
+        outlook = f"above {MAX_DELAY_STEPS}, one machine may learn faster; train fewer weights, or use faster links"
     mode = recipe | {"slack": SLACK, "local_time_s": pass_s, "route": route}
     reason = f"{times}; sent in parts, means have a delay of {delay_steps:,} steps; {outlook}"
+    reason += "; a dead worker can pause the others for about a lease"
     return Advice(mode, reason, delay_steps > MAX_DELAY_STEPS)
 
 

@@ -196,6 +196,7 @@ def test_the_blocks_of_a_page_work_as_pasted(page, installed, tmp_path):
     reader, skipped = Reader(installed, tmp_path), []
     check_ports_are_free(read(page))
     if page == "README.md":
+        (reader.folder / "train.py").write_text("import degan  # The reader's own script.")
         # Random weights stand in for those that its blocks download.
         pretrained.random_resnet(tmp_path / "cache", below="layer5")
         (weights,) = (tmp_path / "cache" / "weights").iterdir()

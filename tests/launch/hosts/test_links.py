@@ -64,6 +64,12 @@ def test_the_options_for_a_script_can_be_pasted(more, mode, tmp_path, capsys, mo
     assert f"mode.name={mode} " in options and "mode.local_time_s=" in options
 
 
+def test_the_doctor_warns_if_there_is_no_link_to_measure(capsys, monkeypatch):
+    monkeypatch.setattr("degan.worker.doctor_links.measure", lambda hosts: ({}, []))
+    assert main(["doctor", "--hosts", "a", "--weights", "1000", "--step-s", "0.1", "--json"]) == 0
+    assert [(row["check"], row["state"]) for row in json.loads(capsys.readouterr().out)] == [("link", "warn")]
+
+
 @pytest.mark.parametrize(("weights", "state"), [("8000000", "ok"), ("800000000", "warn")])
 def test_the_doctor_warns_of_a_delay_that_may_not_pay(weights, state, capsys, monkeypatch):
     monkeypatch.setattr("degan.worker.doctor_links.measure", lambda hosts: ({"a to b": Link(0.1, 12e6)}, []))
