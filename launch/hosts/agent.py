@@ -52,7 +52,7 @@ START_S = 20.0
 # The maximum file content in one response; the rest follows in the next one.
 MAX_RESPONSE_BYTES = 4_000_000
 # Saves the exit code of the wrapped command, since no process may be waiting when a worker exits.
-SAVE_EXIT_CODE_SCRIPT = 'out=$1; shift; "$@"; echo $? > "$out"'
+SAVE_EXIT_CODE_SCRIPT = 'trap : TERM; out=$1; shift; "$@"; echo $? > "$out"'
 
 
 def describe() -> dict[str, Any]:
@@ -274,6 +274,10 @@ def send(folder: str, number: int, signal_number: int) -> dict[str, Any]:
     """Send a signal to a worker, and return whether it was running."""
     pid = holder(Path(folder) / "run" / f"w{number}" / "pid")
     processes.signal_pid(pid, signal.Signals(signal_number))
+    # A worker that is still starting has no pid file yet, so only its process group can end it.
+    group = holder(Path(folder) / f"w{number}.session")
+    if pid is None and group and signal_number in (signal.SIGTERM, signal.SIGKILL):
+        processes.signal_pid(-group, signal.Signals(signal_number))
     return {"was_there": pid is not None}
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import signal
 import threading
 
 import pytest
@@ -14,6 +15,7 @@ from launch.hosts.fleet import HostFleet
 from launch.hosts.places import Place
 from launch.hosts.ssh import ConnectionLostError, Host
 from launch.output import Output
+from peers.board import Wait
 
 LINES = "".join(f"{number} größer als 図 {'é' * number}\n" for number in range(30)).encode()
 
@@ -150,3 +152,26 @@ def test_nothing_is_written_after_the_end(tmp_path, monkeypatch, is_silent):
 def test_only_the_exit_code_of_a_signal_is_reported_as_one(tmp_path, written, code):
     (tmp_path / "w0.exit").write_text(f"{written}\n")
     assert agent.look(str(tmp_path), [0], {})["states"]["0"]["code"] == code
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+def test_a_worker_that_is_still_starting_can_be_ended(tmp_path, monkeypatch, processes, number):
+    for name in ("run", "project"):
+        (tmp_path / name).mkdir()
+    (python := tmp_path / "python").write_text("#!/bin/sh\n: > ../began; exec sleep 60\n")
+    python.chmod(0o700)
+    monkeypatch.setattr(agent.sys, "executable", str(python))
+    started, start = [], agent._start_detached
+    monkeypatch.setattr(agent, "_start_detached", lambda *arguments: started.append(start(*arguments)))
+    agent.start_worker(str(tmp_path), 0, [])
+    try:
+        assert any((tmp_path / "began").exists() for _ in Wait(20, 0.01))
+        # The request to stop together needs a handler, so it is not sent yet.
+        assert agent.send(str(tmp_path), 0, signal.SIGUSR2) == {"was_there": False}
+        agent.send(str(tmp_path), 0, number)
+
+        codes = (agent.look(str(tmp_path), [0], {})["states"]["0"]["code"] for _ in Wait(20, 0.01))
+        assert next(filter(None, codes), None) == -number
+    finally:
+        agent.end(str(tmp_path), is_done=False)
+        started[0].wait(20)
