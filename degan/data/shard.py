@@ -81,11 +81,6 @@ class Shard:
         return self._indices if self.source.groups is None else np.asarray(self.source.groups[self._indices])
 
     @property
-    def epoch(self) -> int:
-        """The epoch that the next batch belongs to, from 0."""
-        return self._epoch + self._batch // self.batches_per_epoch
-
-    @property
     def drawn(self) -> int:
         """The total number of samples drawn, across all epochs."""
         return (self._epoch * self.batches_per_epoch + self._batch) * self._batch_size

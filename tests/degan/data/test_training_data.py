@@ -132,7 +132,7 @@ def test_every_epoch_every_worker_and_every_seed_has_an_order_of_its_own(digits)
     for seed, worker in ((5, 0), (5, 1), (6, 0)):
         one = build(worker, seed=seed, batch_size=1437, split={"kind": "own"})
         orders += [numbered(one.shard.next_batch().samples, pixels) for _ in range(2)]
-        assert one.shard.drawn == 2 * 1437 and one.shard.epoch == 2
+        assert one.shard.drawn == 2 * 1437
     assert len({tuple(order) for order in orders}) == 6
     # The order is a shuffle, no rotation and no sorted run: few samples come right after their neighbour.
     for order in orders:
@@ -201,7 +201,7 @@ def test_drawn_samples_are_counted_over_epochs():
     one = build(0, batch_size=100)
     for number in range(1, 11):
         assert one.shard.next_batch().samples.shape == (100, 1, 8, 8)
-        assert (one.shard.drawn, one.shard.epoch) == (100 * number, number // 4)
+        assert (one.shard.drawn, one.shard.batches_per_epoch) == (100 * number, 4)
 
 
 def test_a_worker_measures_with_all_that_it_was_given(monkeypatch, digits, tmp_path):
