@@ -79,7 +79,8 @@ class Machine(NamedTuple):
         return self.device.type != "cpu"
 
     def __str__(self) -> str:
-        return "workers with " + ("a GPU" if self.has_gpu else f"{self.cores:.2g} CPU cores each")
+        cores = "one CPU core" if self.cores == 1 else f"{self.cores:.2g} CPU cores"
+        return "workers with " + ("a GPU" if self.has_gpu else f"{cores} each")
 
     def median_time_s(self, work: Callable[[], object], calls: int = TIMED_CALLS) -> float:
         """The median time of a function on one worker's threads. The function must synchronise the device.

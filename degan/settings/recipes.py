@@ -228,7 +228,7 @@ def as_stored(data: Blocks, stored: Experiment) -> Blocks:
     return with_values(data, {key: _value(values, key) for key in ("mode.name", *left)} | {"fitted": left})
 
 
-def describe(settings: Experiment) -> str:
+def describe(settings: Experiment, is_resumed: bool = False) -> str:
     """The line that states a run's fitted values."""
     assert settings.recipe is not None, "only a recipe fits values"
     keys = dict.fromkeys(key for choice in _choices(settings.recipe, settings) for values in choice for key in values)
@@ -237,6 +237,7 @@ def describe(settings: Experiment) -> str:
     # Not every mode or model has each setting.
     values = [f"{key}={json.dumps(value)}" for key, value in left.items() if value is not _MISSING]
     situation = f"{kind_of(settings.mode)} with {settings.workers} x {_batch_of(settings)} images a step"
+    situation = "the run's first start" if is_resumed else situation
     listing = " ".join(value.replace('"', "").replace(" ", "") for value in values)
     return f"the recipe for {settings.recipe}, fitted to {situation}: {listing or 'nothing is left to it'}"
 

@@ -150,7 +150,7 @@ def _identify(arguments: argparse.Namespace, console: Console, origin: ProcessCo
     if settings.recipe:
         from degan.settings import recipes
 
-        console.log(recipes.describe(settings))
+        console.log(recipes.describe(settings, bool(arguments.resume)))
     return settings, number, out
 
 

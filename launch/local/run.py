@@ -148,7 +148,7 @@ def _start(
 def log_start(log: Log, settings: Experiment, resume: bool, folder: Path) -> None:
     workers = settings.places
     if settings.recipe:
-        log.log(recipes.describe(settings))
+        log.log(recipes.describe(settings, resume))
     verb = "resume" if resume else "start"
     log.log(f"1 worker {verb}s in {folder}" if workers == 1 else f"{workers} workers {verb} in {folder}")
     log.record("started")

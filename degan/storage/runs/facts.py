@@ -323,9 +323,9 @@ def images_per_s(run: Run) -> float | None:
 
 
 def steps_per_s(worker: WorkerRecord) -> float | None:
-    """Steps per second over the whole run."""
+    """Steps per second over the whole run, or since the worker joined."""
     time_s = worker.last("time_s")
-    return worker.step / time_s if worker.step is not None and time_s else None
+    return (worker.line["step"] - worker.start_before(worker.lines[0]["step"])) / time_s if time_s else None
 
 
 def rate(worker: WorkerRecord, recent: int | None = None) -> float | None:

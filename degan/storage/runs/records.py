@@ -154,20 +154,19 @@ class WorkerRecord:
         return step * before[1] / before[0] if before[0] else None
 
     def count_at(self, key: str, step: float) -> float | None:
-        """The counter `key` at `step`: linear interpolation between the lines, never beyond the last line.
-
-        Counting is assumed to start one logging interval before the first line: at the start of the run, or when the
-        worker joined. Returns None if the worker never logged this counter.
-        """
+        """The counter `key` at `step`, interpolated linearly up to the last line; None if it was never logged."""
         before, after = self._neighbours(key, step)
         if after is None:
             return None if before is None else before[1]
-        if before is None:
-            steps = [line["step"] for line in self.lines[: thinning.KEEP_FIRST]]
-            # Use the largest interval, because a run's last line may follow its predecessor sooner.
-            distance = max((high - low for low, high in itertools.pairwise(steps)), default=0) if len(steps) > 2 else 0
-            before = (after[0] - distance if 0 < distance < after[0] else 0, 0.0)
+        before = before or (self.start_before(after[0]), 0.0)
         return _interpolate(before, after, step) if step > before[0] else before[1]
+
+    def start_before(self, first_step: int) -> int:
+        """The step at which counting began, one logging interval before `first_step`: 0, or when the worker joined."""
+        steps = [line["step"] for line in self.lines[: thinning.KEEP_FIRST]]
+        # Use the largest interval, because a run's last line may follow its predecessor sooner.
+        distance = max((high - low for low, high in itertools.pairwise(steps)), default=0) if len(steps) > 2 else 0
+        return first_step - distance if 0 < distance < first_step else 0
 
     def _rewind_to(self, step: int) -> None:
         """Forget the lines from `step` on, because the worker trains these steps again."""

@@ -185,3 +185,8 @@ def test_the_sites_of_a_study_get_the_values_and_not_the_recipe(tmp_path):
 def test_the_line_at_the_start_has_the_fitted_values_only(tmp_path):
     line = recipes.describe(degan.settings.load(write(tmp_path), ["peers=4", "mode.slack=2"]))
     assert "4 x 16" in line and "optimiser.lr_scale=6" in line and "mode.slack" not in line
+
+
+def test_the_line_of_a_resume_does_not_claim_a_fit_to_the_present_workers(tmp_path):
+    line = recipes.describe(degan.settings.load(write(tmp_path), ["peers=4"]), is_resumed=True)
+    assert "4 x 16" not in line and "optimiser.lr_scale=6" in line

@@ -202,7 +202,7 @@ def row_of(worker: int = 0, without: tuple[str, ...] = (), measures: dict | None
     """A row of eleven lines: 12 steps in 9 s over all, 9 steps in 3.6 s over the newest ten."""
     record = WorkerRecord(worker)
     line = {key: value for key, value in (STATS | changes).items() if key not in without}
-    for step, ago_s in ((2, 8.0), *((step, 0.4 * (12 - step)) for step in range(3, 12))):
+    for step, ago_s in ((1, 8.0), *((step, 0.4 * (12 - step)) for step in range(3, 12))):
         assert record.add({"step": step, "time_s": line["time_s"] - ago_s})
     assert record.add(line)
     return WorkerRow(record, 60, Records({worker: record}, FIDS if measures is None else measures), "training")
@@ -210,6 +210,14 @@ def row_of(worker: int = 0, without: tuple[str, ...] = (), measures: dict | None
 
 def cells(row: WorkerRow, columns) -> list[tuple[str, str]]:
     return [(column.title, column.show(row)) for column in table.visible_columns([row], columns)]
+
+
+@pytest.mark.parametrize("joined_at", [0, 500])
+def test_the_final_rate_leaves_out_the_steps_before_a_worker_joined(joined_at):
+    record = WorkerRecord(0)
+    for steps, time_s in ((10, 8.0), (20, 10.0), (30, 12.0)):
+        record.add({"step": joined_at + steps, "time_s": time_s})
+    assert facts.steps_per_s(record) == 30 / 12
 
 
 def test_each_column_of_the_live_table():
