@@ -88,9 +88,8 @@ def test_a_local_run_that_fails_leaves_the_files_in_place_and_names_the_joint_mo
     log, final = Path("run/log.txt").read_text(), "run/w0/checkpoints/000002/model.safetensors"
     assert load_file(final)["classifier.bias"].item() == 4
     assert f"the joint model after round 2 is in {final}" in log and "save_joint has written" in log
-    (warning,) = (line for line in log.splitlines() if "after another worker" in line)
     assert "warning of w0: the script has used last0.pth before degan.save_joint" in log
-    assert str(own) in warning and "joint.pth" not in warning
+    assert f"the later ones' versions are in {own.parent}" in log
 
 
 @pytest.fixture
