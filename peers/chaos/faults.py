@@ -153,10 +153,6 @@ class Faults:
         """Return the faults that a worker injects into itself at these hooks."""
         return FaultPlan(f for f in self.faults if not f.is_redis and f.number == number and f.hook in hooks)
 
-    def for_redis(self, number: int) -> FaultPlan:
-        """Return the faults for a worker's Redis. Their steps refer to that worker's progress."""
-        return FaultPlan(f for f in self.faults if f.is_redis and f.number == number)
-
     def __str__(self) -> str:
         return ", ".join(map(str, self.faults))
 

@@ -23,7 +23,7 @@ from safetensors.numpy import load_file
 
 from benchmarks.namespaces import Namespaces
 from degan.storage.runs.lines import read_lines
-from peers.chaos.faults import ENV_VARIABLE, Fault, Faults
+from peers.chaos.faults import ENV_VARIABLE, Fault, FaultPlan, Faults
 from tests.chaos.nodes import Node
 from tests.support import commands
 from tests.support.proxy import Link, Network
@@ -141,7 +141,7 @@ class Fleet:
         self.progress: list[list[tuple[float, int]]] = [[] for _ in range(hosts)]
         self.done: list[tuple[float, str]] = []
         self._later: list[tuple[float, str, Callable[[], None]]] = []
-        self._plans = [self.faults.for_redis(number) for number in range(hosts)]
+        self._plans = [FaultPlan(f for f in self.faults.faults if f.is_redis and f.number == n) for n in range(hosts)]
         self.nodes: list[Node] = []
         self.links: dict[tuple[int, int], Link] = {}
         self._failure: BaseException | None = None

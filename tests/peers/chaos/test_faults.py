@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 import config
 from degan.core.worker.faults import FaultInjector
 from peers.chaos.attacks import NAMES
-from peers.chaos.faults import BEGIN, HOOKS, SAVING, WIRE_HOOKS, Faults
+from peers.chaos.faults import BEGIN, HOOKS, SAVING, WIRE_HOOKS, FaultPlan, Faults
 from peers.chaos.faulty_bus import FaultyBus
 from peers.errors import SetupError
 from tests.support.fleets import make_layout, memory_buses
@@ -135,7 +135,7 @@ def test_a_due_item_is_due_once():
     assert texts(plan.due(3, "before_publish")) == ["w1@step3.before_publish:term"]
     # A worker that missed a step is not hit for it later; otherwise each new start would hit it again.
     assert plan.due(6) == []
-    redis = faults.for_redis(1)
+    redis = FaultPlan(fault for fault in faults.faults if fault.is_redis)
     assert texts(redis.due(9)) == ["redis1@step3:back"] and redis.due(9) == []
 
 
