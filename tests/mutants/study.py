@@ -115,6 +115,13 @@ MUTANTS = (
         "test_a_restart_keeps_all_answers_and_the_operators_last_policy",
     ),
     Mutant(
+        "a restore: a service answers before it has read its partners",
+        "degan/features/study/service/loop.py",
+        "sorted(known.union(",
+        "sorted({self._seat}.union(",
+        OLDER + "test_a_new_edit_does_not_hide_one_that_site_and_relay_have_lost",
+    ),
+    Mutant(
         "a restore: a later mark lowers a charge",
         "degan/features/privacy/lost_charges.py",
         "max(amount, known.get(receipt, 0.0))",

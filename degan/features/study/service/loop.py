@@ -214,7 +214,9 @@ class Service:
 
     def _read_sites(self) -> bool:
         """Read the sites' presence and states; returns False while another service holds this seat."""
-        seats = sorted({self._seat, *(seat for one in self.inbox.queue.values() for seat in one.seats)})
+        # The queue is empty at first, but partners must reveal a restore before a new answer raises the serial.
+        known = {self._seat, *self._site.settings.seats}.union(*(one.seen for one in self.inbox.records.values()))
+        seats = sorted(known.union(*(one.seats for one in self.inbox.queue.values())))
         online, states = self._relay.sites(seats)
         if online.get(self._seat, self._service) != self._service:
             self._connected_s = None

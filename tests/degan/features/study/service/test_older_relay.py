@@ -105,3 +105,20 @@ def test_a_whole_site_that_has_lost_an_edit_of_its_policy_asks(study, is_running
     study.serve("a")
     study.submit()
     assert study.states(1).startswith("waiting") and "a" not in study.running()
+
+
+def test_a_new_edit_does_not_hide_one_that_site_and_relay_have_lost(study):
+    study.serve(*"ab")
+    study.submit()
+    backups = {one: shutil.copytree(one, f"{one}.backup") for one in (Path("runs/s-a-service"), ledger_folder())}
+    relay = study.back_up_relay()
+    study.set_policy("a", min_count=20)
+
+    del study.services["a"]
+    for folder, backup in backups.items():
+        shutil.copytree(backup, folder, dirs_exist_ok=True)
+    study.restore_relay(*relay)
+    study.set_policy("a", min_patients=3)
+    study.serve("a")
+    study.poll_once()
+    assert study.services["a"].inbox.state.lost and "a" not in study.running()
