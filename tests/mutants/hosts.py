@@ -116,6 +116,6 @@ MUTANTS = (
         "degan/core/worker/loop.py",
         '{"drops_in_flight": True}',
         "{}",
-        "tests/simulator/test_regrouping.py",
+        "tests/simulator/test_regrouping.py::test_parts_in_flight_have_no_effect_after_a_change_of_the_workers_numbers",
     ),
 )

@@ -79,7 +79,7 @@ MUTANTS = (
         "launch/output.py",
         "if not self.is_quiet:",
         "if True:",
-        "tests/launch/local/test_launch.py::test_quiet_leaves_stages_and_progress_to_the_logs",
+        "tests/launch/local/test_launch.py::test_progress_is_shown_unless_the_output_is_quiet",
     ),
     Mutant(
         "a name of a run is a word of YAML",

@@ -13,7 +13,7 @@ MUTANTS = (
         "degan/storage/runs/provenance.py",
         "if one.seat == seat]",
         "if slot == number]",
-        LIFE,
+        "tests/degan/storage/runs/test_provenance.py",
     ),
     Mutant(
         "the study's batch size is no part of the experiment",

@@ -9,7 +9,7 @@ import pytest
 
 import degan.settings
 from degan.core.worker.process.signals import ThreadSignals
-from degan.storage.artifacts.checkpoints import read
+from degan.storage.artifacts.checkpoints import Checkpoints, read
 from launch.placement import MACHINE, checkpoints_of, place
 from tests.simulator.scenario import Fault, Scenario
 from tests.simulator.simulation import Simulation
@@ -71,6 +71,32 @@ def test_a_run_continues_from_its_newest_checkpoint_on_any_machines(tmp_path, se
             assert distance <= (0.01 if mode.items() >= GRADIENTS.items() else 0), timeline
         before, after = saved.values["history"], read(checkpoints_of(tmp_path / "w0")[steps]).values["history"]
         assert after["identity"] == before["identity"] and after["work"] > before["work"]
+
+
+@pytest.mark.parametrize("mode", [STREAM, STREAM | REDUCED], ids=["direct", "all_reduce"])
+def test_parts_in_flight_have_no_effect_after_a_change_of_the_workers_numbers(tmp_path, monkeypatch, mode):
+    load, spoiled = Checkpoints.load, []
+
+    def load_spoiled(*arguments):
+        checkpoint = load(*arguments)
+        for name, tensor in checkpoint.optimiser.items():
+            if name.startswith(("mode.outgoing.", "mode.sent.", "mode.all_reduce.")):
+                checkpoint.optimiser[name] = 0 * tensor
+                spoiled.append(name)
+        return checkpoint
+
+    mode, run = compressed(mode), tmp_path / "run"
+    run.mkdir()
+    train(run, mode, 3, 14)
+    for worker, machine in enumerate("abc"):
+        crash(run, worker, after=10)
+        (run / f"w{worker}" / MACHINE).write_text(machine)
+    place(run, degan.settings.load(run, ["peers=2"]), ["b", "c"]).apply()
+    copy = shutil.copytree(run, tmp_path / "copy", symlinks=True)
+
+    expected = train(run, mode, 2, 16).hosts[0].weights
+    monkeypatch.setattr(Checkpoints, "load", load_spoiled)
+    assert np.array_equal(train(copy, mode, 2, 16).hosts[0].weights, expected) and spoiled
 
 
 @pytest.mark.parametrize("mode", MODES)

@@ -17,6 +17,7 @@ import pytest
 import redis
 
 import config
+from launch.output import Output
 from tests.support.node_urls import split_socket
 from tests.support.servers import free_port
 from tests.support.wheels import CHECKOUT_PATH
@@ -381,6 +382,12 @@ def test_quiet_leaves_stages_and_progress_to_the_logs(launch, tmp_path):
     assert run.end() == 0 and run.text.startswith("2 workers start in run\n") and "w0 training" not in run.text
     assert run.text.endswith("report: run/report.html\n")
     assert "data is there" in (tmp_path / "run" / "log.txt").read_text()
+
+
+@pytest.mark.parametrize(("is_quiet", "shown"), [(False, "w0 training\n"), (True, "")])
+def test_progress_is_shown_unless_the_output_is_quiet(capsys, is_quiet, shown):
+    Output(is_quiet).progress("w0 training")
+    assert capsys.readouterr().out == shown
 
 
 def test_with_log_json_each_line_is_an_object_and_the_log_is_text(launch, tmp_path):
