@@ -67,6 +67,7 @@ class Still:
     sample_shape = (1, 28, 28)
     classes, samples, rate, latent = 10, 1, 0.0, 0
     trained_modules: dict = {}
+    modules: dict = {}
     starts_alike = True
     own_pass = summed = carried = None
 
@@ -80,6 +81,9 @@ class Still:
 
     def state(self, names=None):
         return {name: self._values for name in (self.sizes if names is None else names)}, {}
+
+    def parameters(self, section: tuple[int, int]) -> np.ndarray:
+        return self._values[slice(*section)]
 
     def view(self, name: str) -> np.ndarray:
         return self._values
