@@ -132,7 +132,7 @@ def test_every_epoch_every_worker_and_every_seed_has_an_order_of_its_own(digits)
     for seed, worker in ((5, 0), (5, 1), (6, 0)):
         one = build(worker, seed=seed, batch_size=1437, split={"kind": "own"})
         orders += [numbered(one.shard.next_batch().samples, pixels) for _ in range(2)]
-        assert one.shard.drawn == 2 * 1437
+        assert one.shard.drawn == 2 * 1437 and one.shard.batches_per_epoch == 1
     assert len({tuple(order) for order in orders}) == 6
     # The order is a shuffle, no rotation and no sorted run: few samples come right after their neighbour.
     for order in orders:

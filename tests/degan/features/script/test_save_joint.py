@@ -90,6 +90,8 @@ def test_a_local_run_that_fails_leaves_the_files_in_place_and_names_the_joint_mo
     assert f"the joint model after round 2 is in {final}" in log and "save_joint has written" in log
     assert "warning of w0: the script has used last0.pth before degan.save_joint" in log
     assert f"the later ones' versions are in {own.parent}" in log
+    assert not [line for line in log.splitlines() if "warning" in line and "joint.pth" in line]
+    assert [torch.load(copy)["bias"].item() for copy in Path("run").glob("w*/files/joint.pth")] == [4]
 
 
 @pytest.fixture
