@@ -327,7 +327,7 @@ class Group:
                 )
 
     def _post(self, joiners: list[_Joiner], state: tuple[Vectors, dict[str, Any]], number: int = 0) -> None:
-        put = partial(self._session.join_states.put_vectors, self._layout.fingerprint)
+        put = partial(self._session.join_states.put, self._layout.fingerprint)
         for joiner in joiners:
             with self.roster.lock:
                 members = [*self._ballots.members.items(), (self.worker, self._bus.incarnation)]

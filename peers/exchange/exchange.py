@@ -278,7 +278,7 @@ class Exchange:
         """Post the state, with this outbox's cursor at the first unapplied round. Runs on the sender thread."""
         span = self._sent.spans.get(progress.applied + 1)
         sequence = self._bus.sequence if span is None else span.before
-        put = partial(self._session.join_states.put_vectors, self._layout.fingerprint, peer, joiner)
+        put = partial(self._session.join_states.put, self._layout.fingerprint, peer, joiner)
         put({} if self._stream else vectors, progress.to_plain() | {"sequence": sequence})
         if self._stream:
             put(vectors, {}, SECOND)

@@ -189,9 +189,9 @@ class Neighbours:
         for peer, incarnation in self.states.requests().items():
             vectors, values = make_state()
             metadata = {"round": self._round, "stop_at": self.roster.stop_at, "values": values}
-            layout = state_layout(self._layout.fingerprint, {name: vector.size for name, vector in vectors.items()})
+            put = partial(self._session.join_states.put, self._layout.fingerprint, peer, incarnation)
             self._log(f"sending this worker's state to worker {peer}")
-            self._session.submit(partial(self._session.join_states.put, layout, peer, incarnation, vectors, metadata))
+            self._session.submit(partial(put, vectors, metadata))
 
     # --- one round ----------------------------------------------------------------------------
 

@@ -1,6 +1,6 @@
 """The transfer of a state from a helper to a worker that joins a running group.
 
-    helper, on the sender thread:  join_states.put(layout, peer, incarnation, vectors, facts)
+    helper, on the sender thread:  join_states.put(fingerprint, peer, incarnation, vectors, facts)
     joiner:                        helper, vectors, facts = await_state(bus, layout, roster, options, helpers, ask, log)
 
 The state is on a board named after the joiner's incarnation, and the joiner reads it while it is being written. The
@@ -196,26 +196,14 @@ class JoinStates:
         self._threads: list[threading.Thread] = []
 
     def put(
-        self,
-        layout: WholeVectors,
-        peer: int,
-        incarnation: str,
-        vectors: Vectors,
-        facts: dict[str, Any],
-        number: int = 0,
+        self, fingerprint: bytes, peer: int, incarnation: str, vectors: Vectors, facts: dict[str, Any], number: int = 0
     ) -> None:
         """Write a state for this incarnation of a peer. Call it on the sender thread. Raises as `Bus.post`."""
+        layout = state_layout(fingerprint, {name: vector.size for name, vector in vectors.items()})
         post_state(self._bus, layout, incarnation, number, vectors, facts, kept=1 + number)
         thread = threading.Thread(target=self._keep, args=(peer, incarnation), name="degan-join-state", daemon=True)
         thread.start()
         self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]
-
-    def put_vectors(
-        self, fingerprint: bytes, peer: int, incarnation: str, vectors: Vectors, facts: dict[str, Any], number: int = 0
-    ) -> None:
-        """Like `put`, with the layout of these vectors."""
-        layout = state_layout(fingerprint, {name: vector.size for name, vector in vectors.items()})
-        self.put(layout, peer, incarnation, vectors, facts, number)
 
     def close(self) -> None:
         """Stop the threads. A state that is still needed stays on the node, until this worker's keys expire."""

@@ -171,7 +171,7 @@ def test_a_state_stays_for_as_long_as_its_joiner_needs_it(scene, monkeypatch, en
 
     helper.leases, helper.clear = leases, clear
     states = JoinStates(helper, LEASE_S)
-    states.put(LAYOUT, 0, "life0", weights_of(1), {})
+    states.put(LAYOUT.fingerprint, 0, "life0", weights_of(1), {})
     assert is_cleared.wait(20.0)
     states.close()
 
