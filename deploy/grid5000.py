@@ -26,7 +26,7 @@ try:
     emulation.deploy()
     hosts = ",".join(host.address for host in roles["worker"])
     # The home folder is the same on the nodes, and so is this interpreter.
-    command = [sys.executable, "-m", "launch", "hosts", *RUN, "--hosts", hosts, "--python", sys.executable]
+    command = [sys.executable, "-m", "degan", "hosts", *RUN, "--hosts", hosts, "--python", sys.executable]
     process = subprocess.Popen(command)
     hours, minutes, seconds = map(int, WALLTIME.split(":"))
     left_s = 3600 * hours + 60 * minutes + seconds - EARLY_S - (time.monotonic() - began_s)

@@ -42,11 +42,11 @@ def test_the_program_reserves_runs_and_gives_back(tmp_path, sleeps_s, code):
     # The second run is not finished when its time is over.
     assert write(tmp_path / "run.py", walltime="00:05:02") == 0
     (tmp_path / "enoslib.py").write_text(ENOSLIB)
-    (tmp_path / "launch").mkdir()
-    (tmp_path / "launch" / "__init__.py").touch()
+    (tmp_path / "degan").mkdir()
+    (tmp_path / "degan" / "__init__.py").touch()
     stop = "import signal; signal.signal(signal.SIGINT, lambda *_: sys.exit(130)); "
     text = LAUNCH.format(sleeps_s, code).replace("time; ", f"time; {stop}", 1)
-    (tmp_path / "launch" / "__main__.py").write_text(text)
+    (tmp_path / "degan" / "__main__.py").write_text(text)
     environment = os.environ | {"PYTHONPATH": str(tmp_path)}
     ended = subprocess.run([sys.executable, "run.py"], cwd=tmp_path, env=environment, timeout=50)
     assert ended.returncode == code
@@ -62,10 +62,10 @@ def test_the_program_reserves_runs_and_gives_back(tmp_path, sleeps_s, code):
 def test_ctrl_c_gives_the_nodes_back_after_the_workers_have_saved(tmp_path):
     assert write(tmp_path / "run.py") == 0
     (tmp_path / "enoslib.py").write_text(ENOSLIB)
-    (tmp_path / "launch").mkdir()
-    (tmp_path / "launch" / "__init__.py").touch()
+    (tmp_path / "degan").mkdir()
+    (tmp_path / "degan" / "__init__.py").touch()
     text = "import signal, sys; signal.signal(signal.SIGINT, lambda *_: sys.exit(77)); print('trains', flush=True)"
-    (tmp_path / "launch" / "__main__.py").write_text(f"{text}; signal.pause()")
+    (tmp_path / "degan" / "__main__.py").write_text(f"{text}; signal.pause()")
     environment = os.environ | {"PYTHONPATH": str(tmp_path)}
     command = [sys.executable, "run.py"]
     with subprocess.Popen(
