@@ -69,6 +69,7 @@ def run(
             _write_settings(folder, manifests.prepare(folder, before))
             return _submit(script, folder, is_awaited, log)
         experiment = manifests.load(file, workers or stored.places, overrides, code, folder)
+        log.show(f"the job is written again, with --workers {experiment.places} and run.steps={experiment.run.steps}")
     elif resume:
         if not script.exists():
             raise UsageError(f"{folder} holds no job to submit again (no {SCRIPT}); leave out --resume")

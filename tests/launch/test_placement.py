@@ -99,7 +99,7 @@ def test_another_mode_moves_but_keeps_its_number_of_workers(tmp_path):
         placed(tmp_path, "abcd")
 
 
-def test_the_cluster_files_continue_a_run_from_hosts(tmp_path, monkeypatch, processes):
+def test_the_cluster_files_continue_a_run_from_hosts(tmp_path, monkeypatch, processes, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     program(tmp_path / "sbatch", "echo 7")
@@ -109,6 +109,7 @@ def test_the_cluster_files_continue_a_run_from_hosts(tmp_path, monkeypatch, proc
     assert main(["slurm", "run", "--workers", "3", "--sbatch", "--comment='a b'", "--resume"]) == 0
     assert degan.settings.load(run / "job.yaml").bus.begin_with == 3
     assert main(["slurm", "run", "--workers", "1", "--resume", "latest"]) == 0
+    assert "written again, with --workers 1 " in capsys.readouterr().out
     assert {"#SBATCH --ntasks=1", "#SBATCH '--comment=a b'"} <= set((run / "job.sh").read_text().splitlines())
     assert (run / "w0/checkpoints/000020").is_dir()
 
