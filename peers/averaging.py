@@ -301,7 +301,7 @@ class Averaging:
         def open_bus(
             connect_timeout_s: float = timeout_s, needs_all: bool = True, may_take_over: bool = False
         ) -> RedisBus:
-            guests = [] if self._directory is None else self._directory.guests()
+            guests, newcomers = (self._directory.guests(), self._directory.newcomers) if self._directory else ([], {})
             if self._directory is not None and self.worker in guests:
                 find_node(Contact(run, "", None, access, None, connect_timeout_s), self._directory, self.worker, log)
             return RedisBus(
@@ -317,7 +317,7 @@ class Averaging:
                 may_take_over=may_take_over,
                 access=access,
                 needs_all=needs_all and self._directory is None,
-                guests=guests,
+                newcomers=newcomers,
             )
 
         def check_own_link(start: Start) -> None:

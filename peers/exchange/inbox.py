@@ -74,14 +74,14 @@ class Inbox(Mailbox):
     def _accept_part(self, message: PeerMessage) -> None:
         peer = self.roster.peers[message.sender]
         # The start of a stream, including the hello, may have been trimmed before this worker followed it.
-        is_first = not peer.incarnation and not peer.clock
-        newest = message.round - 1 if is_first else peer.clock
-        if message.round <= newest:
+        if not peer.incarnation:
+            self.roster.admit(message.sender, message.round - 1, message.incarnation)
+        if message.round <= peer.clock:
             if message.round > self.resumed_after:
                 self.count("replayed")
             return
-        if message.round > newest + 1:
-            self.count("overrun", message.round - newest - 1)
+        if message.round > peer.clock + 1:
+            self.count("overrun", message.round - peer.clock - 1)
         self.keep(message)
         if self._proposals is not None and "w" in message.extras:
             self._proposals.note(message.sender, message.round, message.extras["w"])

@@ -8,8 +8,8 @@ A free number is a peer that has no lease, so a listed newcomer joins like a res
 A newcomer repeats its claim to each member that does not list it: one that has lost its disk, or any after a move.
 
 Invariants: a number is never reused, and only the node of a worker without a Redis changes. A newcomer takes its number
-only when all live members list it under that number. No listing holds a password: a worker logs in at a new node as it
-does at the others.
+only when all live members list it under that number. A member that was away may list a claim that lost, until the
+number's holder repeats its own. No listing holds a password: a worker logs in at a new node as it does at the others.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Annotated
 
 import msgspec
+from msgspec.structs import replace
 
 from peers.bus.interface import Bus
 from peers.bus.parallel import ask_all
@@ -43,12 +44,14 @@ class Newcomer(msgspec.Struct, frozen=True, omit_defaults=True):
         token: tells two claims of one number apart.
         node: the address of its Redis, or the number of the worker on whose Redis it publishes.
         moves: how often it has changed to another worker's Redis.
+        is_held: set only in a repeated claim, whose worker has taken the number.
     """
 
     number: Count
     token: Short
     node: DatabaseAddress | Count
     moves: Count = 0
+    is_held: bool = False
 
 
 class Listing(msgspec.Struct, frozen=True):
@@ -80,19 +83,19 @@ class Directory:
         self.newcomers: dict[int, Newcomer] = {}
         self.add(newcomers)
 
-    def add(self, newcomers: Iterable[Newcomer]) -> list[int]:
-        """Record those whose numbers are free or who have moved, and return these numbers."""
+    def add(self, newcomers: Iterable[Newcomer], absent: Sequence[int] = ()) -> list[int]:
+        """Record those who are new, have moved, or hold the number of an `absent` claimant; return their numbers."""
         added = []
         for one in sorted(newcomers, key=lambda one: (isinstance(one.node, int), one.number)):
-            known = self.newcomers.get(one.number)
-            has_moved = (
-                known is not None
-                and isinstance(known.node, int)
-                and known.token == one.token
-                and known.moves < one.moves
-            )
-            if (has_moved or known is None and one.number in self.free()) and self._has_node(one):
-                self.newcomers = self.newcomers | {one.number: one}
+            if (known := self.newcomers.get(one.number)) is None:
+                is_accepted = one.number in self.free()
+            elif known.token == one.token:
+                is_accepted = isinstance(known.node, int) and known.moves < one.moves
+            else:
+                has_guests = any(other.node == one.number for other in self.newcomers.values())
+                is_accepted = one.is_held and one.number in absent and not has_guests
+            if is_accepted and self._has_node(one):
+                self.newcomers = self.newcomers | {one.number: replace(one, is_held=False)}
                 added.append(one.number)
         return added
 
@@ -165,13 +168,18 @@ class DirectoryKeeper:
         self._reached: set[int] = set()
         self._located: dict[int, Newcomer] = {}
         self._published: Listing | None = None
-        self._repeat_at = 0.0
+        self._repeat_at, self._is_displaced = 0.0, False
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._serve, name="degan-directory", daemon=True)
 
     def start(self) -> None:
         """Learn what the peers know, and then keep learning. Call it after the claim of this worker's number."""
         self._refresh()
+        if self._is_displaced:
+            raise SetupError(
+                f"another machine also got the number {self._bus.worker} during a partition, and trains with it; "
+                "join again as a new worker, without a number or a checkpoint"
+            )
         self._thread.start()
 
     def close(self) -> None:
@@ -186,11 +194,12 @@ class DirectoryKeeper:
     def _refresh(self) -> None:
         # The heartbeat reports a failure of this worker's node.
         with contextlib.suppress(PeersError):
-            claims = self._bus.claims(self.directory.free() + self.directory.guests())
-            listed = ask_all(self._read_newcomers, live_leases(self._bus).values())
+            claims = self._bus.claims(range(len(self.directory.planned), self.directory.seats))
+            listed = ask_all(self._read_newcomers, (leases := live_leases(self._bus)).values())
             claimed = [one for value in claims.values() if (one := decode_record(value, Newcomer))]
+            absent = [number for number in claims if number not in (self._bus.worker, *leases)]
             # What a peer lists has priority: it may have been claimed at another node.
-            self._add([one for some in listed for one in some] + claimed)
+            self._add([one for some in listed for one in some] + claimed, absent)
             self._probe()
             self._publish()
 
@@ -200,12 +209,15 @@ class DirectoryKeeper:
             if listing := decode_record(state.get(FIELD, b""), Listing):
                 own = self.directory.newcomers.get(self._bus.worker)
                 if own is not None and own not in listing.newcomers:
-                    self._bus.repeat_claim(lease.worker, msgspec.msgpack.encode(own))
+                    self._bus.repeat_claim(lease.worker, msgspec.msgpack.encode(replace(own, is_held=True)))
+                    has_rival = any(one.number == own.number and one.token != own.token for one in listing.newcomers)
+                    if has_rival and lease.side is not None and own.number in lease.side.members:
+                        self._is_displaced = True
                 return list(listing.newcomers)
         return []
 
-    def _add(self, newcomers: list[Newcomer]) -> None:
-        if added := self.directory.add(newcomers):
+    def _add(self, newcomers: list[Newcomer], absent: list[int]) -> None:
+        if added := self.directory.add(newcomers, absent):
             self._save(self.directory.listing(self._lease_s))
         # The thread of the previous incarnation may have added one after this bus was opened.
         for number in self.directory.newcomers:

@@ -59,7 +59,9 @@ def enrol(
         if worker is not None and saved is not None and _has_node(saved, contact.member):
             with contextlib.suppress(AbsentError, UnreachableError):
                 member, listing = _find_member(visitor, contact._replace(timeout_s=0.0), lambda line: None)
-                return _returned(worker, _directory_of(listing, contact.member, member))
+                # The member may list another machine's claim of this number.
+                if len({one.token for one in (*saved.newcomers, *listing.newcomers) if one.number == worker}) <= 1:
+                    return _returned(worker, _directory_of(listing, contact.member, member))
             return _returned(worker, _directory_of(saved, contact.member))
 
         member, listing = _find_member(visitor, contact, log)

@@ -69,8 +69,8 @@ MUTANTS = (
     Mutant(
         "a round that a cursor covers is applied once more",
         INBOX,
-        "        if message.round <= newest:\n",
-        "        if message.round < newest:\n",
+        "        if message.round <= peer.clock:\n",
+        "        if message.round < peer.clock:\n",
         "tests/peers/exchange/test_inbox.py::test_after_a_cursor_covered_rounds_are_replayed_and_missing_ones_counted",
     ),
     Mutant(

@@ -178,6 +178,30 @@ def test_an_entry_never_changes_and_every_listed_worker_has_a_node(seed):
     assert Directory(directory.planned, 6, saved.newcomers).urls() == directory.urls()
 
 
+@pytest.mark.parametrize(("is_held", "is_absent", "has_guest"), list(itertools.product([False, True], repeat=3)))
+def test_only_the_holder_of_a_number_replaces_a_claimant_that_is_absent(is_held, is_absent, has_guest):
+    claimant, holder = Newcomer(1, "lost", 0), Newcomer(1, "won", DatabaseAddress("b", 1, 0))
+    directory = Directory(["redis://a"], 3, [claimant, Newcomer(2, "guest", int(has_guest))])
+    directory.add([msgspec.structs.replace(holder, is_held=is_held)], [1] if is_absent else [])
+    assert directory.newcomers[1] == (holder if is_held and is_absent and not has_guest else claimant)
+
+
+@pytest.mark.slow
+def test_a_member_that_has_saved_a_lost_claim_finds_the_holder_of_that_number(urls, run):
+    def train(name, own, member=None, newcomer=None):
+        group = Run(2, route="all_reduce", timeout_s=5.0 if member else 60.0)
+        return in_threads(
+            [
+                lambda: group.work(name, 0, urls[:1], max_workers=3, resume=member)[3],
+                lambda: group.work(name, None, [own], join=urls[0], resume=newcomer, timeout_s=60.0)[3],
+            ]
+        )
+
+    member, newcomer = train(run, urls[1])
+    outdated = train(f"{run}-other", urls[2])[0]["directory"]
+    assert train(run, urls[1], member | {"directory": outdated}, newcomer)[0]["directory"] == member["directory"]
+
+
 def test_a_newcomer_whose_join_the_end_of_the_run_interrupts_is_told_so(urls, run, monkeypatch):
     arguments = QUIET | {"values": np.zeros(SIZE), "parts": 2}
     has_begun, has_asked, has_ended = threading.Event(), threading.Event(), threading.Barrier(3, timeout=60)

@@ -102,7 +102,7 @@ class SimulatedBus:
         connect_timeout_s,
         patience_s,
         needs_all,
-        guests=(),
+        newcomers=(),
         **_,
     ):
         self._network, self._patience_s = network, patience_s
@@ -115,7 +115,7 @@ class SimulatedBus:
 
         groups = {}
         for peer in (*peers, *later):
-            groups.setdefault(peer if peer in guests else self._hosts[peer] or peer, []).append(peer)
+            groups.setdefault(peer if peer in newcomers else self._hosts[peer] or peer, []).append(peer)
         self.servers = tuple(map(tuple, groups.values()))
         self._views = {worker: self._own}
         for group in self.servers:

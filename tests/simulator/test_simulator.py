@@ -22,7 +22,7 @@ def simulated(route, step_s, *faults, last_round=None, size=12, **options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "seed", [*range(100), 112, 153, 183, 254, 334, 380, 478, 499, 1264, 1481, 2986, 3314, 3905, 5633, 9349]
+    "seed", [*range(100), 112, 153, 183, 254, 334, 380, 478, 499, 1264, 1314, 1447, 1481, 2986, 3314, 3905, 5633, 9349]
 )
 def test_the_invariants_hold(seed):
     Simulation(draw(seed)).run()
@@ -88,6 +88,27 @@ def test_planned_workers_without_their_disks_join_the_newcomer(route):
     faults = (5, "newcomer", (0,)), (30, "wipe", (0,), 120), (30, "wipe", (1,), 120)
     newcomer = simulated(route, (0.5, 0.5), *faults, max_workers=3)[2]
     assert not newcomer.joins and newcomer.mean.joint_with == (0, 1)
+
+
+class TwoHolders(Simulation):
+    """A partition whose sides each admit a newcomer."""
+
+    def partition(self, seconds):
+        pairs = [(f"host{one}", f"host{other}") for one in range(4) for other in range(4) if (one + other) % 2]
+        self._hold(self.network.cuts, pairs, seconds)
+
+    def _may_fail(self, host):
+        return "also got the number 2" in str(host.outcome)
+
+
+@pytest.mark.slow
+@on_both_routes
+@pytest.mark.parametrize("kinds", [("newcomer", "newcomer"), ("guest", "newcomer"), ("guest", "guest")], ids="-".join)
+@pytest.mark.parametrize(("step_s", "loser"), [((0.4, 1.0), 3), ((1.0, 0.4), 2)])
+def test_of_two_newcomers_with_one_number_that_of_the_weaker_side_stops(route, kinds, step_s, loser):
+    faults = [Fault(5, "partition", (), 70), Fault(20, kinds[0], (0,)), Fault(21, kinds[1], (1,))]
+    hosts = TwoHolders(Scenario(STREAM | {"route": route, "max_workers": 4}, step_s, faults)).run().hosts
+    assert [host for host in hosts if host.outcome != "finished"] == [hosts[loser]]
 
 
 @on_both_routes

@@ -117,7 +117,7 @@ def open_bus(
         run_key=run_key,
         admit=check,
         needs_all=begin_with(settings) is None and not is_rejoining,
-        guests=guests,
+        newcomers=() if directory is None else directory.newcomers,
     )
     if settings.splits_one_dataset and not outgoing.sends("digest"):
         log("with noise, workers send no digest of their dataset, so they cannot check that they use the same data")

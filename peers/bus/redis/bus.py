@@ -79,7 +79,7 @@ class RedisBus:
             It raises SetupError if the node is unsuitable for the run.
         later: workers that this one may follow later; their servers are not needed at startup.
         needs_all: whether the servers of all `peers` must respond at startup, unless a peer is training already.
-        guests: the workers without a Redis of their own, which `locate` may move to another node.
+        newcomers: the workers that were not planned, which `locate` may move to another node.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class RedisBus:
         admit: Callable[[str, redis.Redis, bool], None] = lambda url, client, is_own: None,
         later: Sequence[int] = (),
         needs_all: bool = True,
-        guests: Collection[int] = (),
+        newcomers: Collection[int] = (),
     ):
         self.worker = worker
         self.incarnation = incarnation
@@ -109,7 +109,7 @@ class RedisBus:
         own_url = RedisUrl.of(urls[worker])
         by_url: dict[str, list[int]] = {}
         self._own_url, self._access = own_url, access
-        self.vacant = {peer for peer in (*peers, *later) if not urls[peer] or peer in guests}
+        self.vacant = {peer for peer in (*peers, *later) if not urls[peer] or peer in newcomers}
         self._movable = frozenset(self.vacant)
         for peer in (peer for peer in (*peers, *later) if peer not in self._movable):
             peer_url = RedisUrl.of(urls[peer]).far
@@ -202,8 +202,8 @@ class RedisBus:
         # Bytes received through redis-py: states, and the rounds of `fetch`.
         self._fetched_bytes = 0
         self._bytes_lock = threading.Lock()
-        for guest in guests:
-            self.locate(guest, urls[guest])
+        for newcomer in newcomers:
+            self.locate(newcomer, urls[newcomer])
 
     def _is_training(self, client: redis.Redis, peers: Sequence[int]) -> bool:
         """Whether a lease on this server shows a run in progress, which a worker can join without the other servers."""
