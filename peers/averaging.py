@@ -364,6 +364,7 @@ class Averaging:
         # With `begin_with`, workers that all follow each other agree on who begins.
         follows_all = options.begin_with is not None and len(self._near) + 1 == self._workers
         is_new = self._directory is not None and self.worker >= len(self._directory.planned) and not any(rounds)
+        keeper = DirectoryKeeper(self._bus, self._directory, options.lease_s, self._log) if self._directory else None
 
         def check_members() -> Collection[int]:
             # A newcomer without a state never begins by itself.
@@ -383,7 +384,7 @@ class Averaging:
                 workers=None if follows_all else self._workers,
                 peers=self._near,
                 watch=check_members,
-                newcomers=self._keeper(),
+                newcomers=keeper,
                 implied={"route": "direct"},
                 history=self._history if len(self._near) + 1 == self._workers and options.slack is not None else None,
             )
@@ -420,11 +421,6 @@ class Averaging:
         else:
             self._stream = StreamedAverage(exchange, self.worker, statistics, clock)
         return self._stream
-
-    def _keeper(self) -> DirectoryKeeper | None:
-        if self._directory is None:
-            return None
-        return DirectoryKeeper(self._bus, self._directory, self._options.lease_s, self._log)
 
     def _reconnect(self, error: PeersError) -> None:
         """Replace the closed bus. This worker's own Redis may be away for long, and the others' need not answer."""

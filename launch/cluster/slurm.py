@@ -101,9 +101,8 @@ def run(
 
 
 def _write_settings(folder: Path, experiment: degan.settings.Experiment) -> None:
-    write_atomically(
-        folder / batch.JOB, degan.settings.dump(degan.settings.changed(experiment, peers=experiment.places))
-    )
+    without_addresses = degan.settings.changed(experiment, peers=experiment.places)
+    write_atomically(folder / batch.JOB, degan.settings.dump(without_addresses))
 
 
 def _options_of(script: Path) -> list[str]:

@@ -183,6 +183,8 @@ class ParameterRule(ExchangeRule):
 
     def _without_diverged(self, round: int, mine: PeerMessage | None, items: list[PeerMessage]) -> list[PeerMessage]:
         """The peers' terms that may count. Raises as `Roster.leave_out`."""
+        # A worker that was ahead and has joined again sends some rounds twice. Its later term counts.
+        items = list({one.sender: one for one in items}.values())
         measures = {one.sender: Measure.of(one.extras) for one in (mine, *items) if one is not None}
         left_out = self.roster.leave_out(self._worker, round, measures) if self.roster else []
         return [one for one in items if one.sender not in left_out]

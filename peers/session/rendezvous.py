@@ -238,6 +238,9 @@ class Rendezvous:
         log_interval_s = 10.0
         while True:
             self.lease.check()
+            if self._bus.worker in self._unplanned and not self.lease.is_held:
+                # Only a new incarnation can move to another member's Redis.
+                raise LeaseExpiredError(f"this worker's Redis has not answered for {self._lease_s:g} s")
             self._finished = self._watch()
             leases = self._read_leases()
             self._check_ended(leases)

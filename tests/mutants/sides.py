@@ -70,6 +70,20 @@ MUTANTS = (
         f"{TESTS}test_the_invariants_hold[1447]",
     ),
     Mutant(
+        "a joiner counts with its earlier term too",
+        "peers/exchange/parameters.py",
+        "{one.sender: one for",
+        "{id(one): one for",
+        f"{TESTS}test_the_invariants_hold[2900]",
+    ),
+    Mutant(
+        "a joiner waits for its dead Redis",
+        "peers/session/rendezvous.py",
+        "self._bus.worker in self._unplanned and not self.lease",
+        "False and not self.lease",
+        f"{TESTS}test_the_invariants_hold[3532]",
+    ),
+    Mutant(
         "a diverged term is sent",
         "peers/all_reduce/reducer.py",
         "if is_withdrawn else",

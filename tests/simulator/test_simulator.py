@@ -22,7 +22,29 @@ def simulated(route, step_s, *faults, last_round=None, size=12, **options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "seed", [*range(100), 112, 153, 183, 254, 334, 380, 478, 499, 1264, 1314, 1447, 1481, 2986, 3314, 3905, 5633, 9349]
+    "seed",
+    [
+        *range(100),
+        112,
+        153,
+        183,
+        254,
+        334,
+        380,
+        478,
+        499,
+        1264,
+        1314,
+        1447,
+        1481,
+        2900,
+        2986,
+        3314,
+        3532,
+        3905,
+        5633,
+        9349,
+    ],
 )
 def test_the_invariants_hold(seed):
     Simulation(draw(seed)).run()
