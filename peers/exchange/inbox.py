@@ -53,12 +53,11 @@ class Inbox(Mailbox):
         super().feed(received)
 
     def accept(self, received: PeerMessage) -> None:
-        peer = received.sender
         match received.kind:
             case "part":
                 self._accept_part(received)
             case "want":
-                self._requests[peer] = received.incarnation
+                self._requests[received.sender] = received.incarnation
             case "admit":
                 other, incarnation = int(received.fields["worker"]), str(received.fields["incarnation"])
                 if other != self._worker:

@@ -141,12 +141,13 @@ class Roster:
 
         Args:
             clock: the latest round received from it; defaults to `since`.
-            is_late: whether it joins a running exchange. Its own hello may arrive after this admission.
+            is_late: whether it joins a running exchange. Its hello may arrive after this, and its goodbye before.
         """
         with self.lock:
             peer, clock = self.peers[number], since if clock is None else clock
             was_lost, is_returning = peer.is_lost, (is_late or peer.incarnation) and not peer.takes_part
-            if self.table.move(number, incarnation, State.MEMBER):
+            has_left = is_late and self.table.state(number, incarnation) is State.LEFT
+            if not has_left and self.table.move(number, incarnation, State.MEMBER):
                 peer.since, peer.clock, peer.clock_at_s = since, clock, math.inf
                 # The peers that start the run count at once.
                 if is_returning:

@@ -84,6 +84,13 @@ MUTANTS = (
         f"{TESTS}test_the_invariants_hold[3532]",
     ),
     Mutant(
+        "a late admission undoes a goodbye",
+        "peers/session/roster.py",
+        "if not has_left and ",
+        "if ",
+        f"{TESTS}test_the_invariants_hold[4310]",
+    ),
+    Mutant(
         "a diverged term is sent",
         "peers/all_reduce/reducer.py",
         "if is_withdrawn else",

@@ -8,6 +8,8 @@ from tests.simulator.scenario import PASS_S, Fault, Scenario, draw
 from tests.simulator.simulation import Simulation, ViolationError
 
 STREAM = {"parts": 2, "slack": 2, "seconds": PASS_S}
+# Seeds that have found a bug.
+FOUND = [112, 153, 183, 254, 334, 380, 478, 499, 1264, 1314, 1447, 1481, 2900, 2986, 3314, 3532, 3905, 4310, 5633, 9349]
 on_both_routes = pytest.mark.parametrize("route", ["direct", "all_reduce"])
 
 
@@ -21,31 +23,7 @@ def simulated(route, step_s, *faults, last_round=None, size=12, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "seed",
-    [
-        *range(100),
-        112,
-        153,
-        183,
-        254,
-        334,
-        380,
-        478,
-        499,
-        1264,
-        1314,
-        1447,
-        1481,
-        2900,
-        2986,
-        3314,
-        3532,
-        3905,
-        5633,
-        9349,
-    ],
-)
+@pytest.mark.parametrize("seed", [*range(100), *FOUND])
 def test_the_invariants_hold(seed):
     Simulation(draw(seed)).run()
 
