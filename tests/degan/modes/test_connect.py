@@ -68,7 +68,7 @@ def test_each_mode_opens_its_door_with_all_that_it_was_given(opened, mode, may_t
     assert len(incarnation) == 12 and int(incarnation, 16) >= 0
     del found["log"], found["admit"]
     assert found == {
-        "guests": (),
+        "newcomers": (),
         "run": "small",
         "worker": 2,
         "urls": PEERS,
