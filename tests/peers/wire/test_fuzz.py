@@ -57,7 +57,7 @@ class Partial:
         found = self.inbox.take("part", rounds)
         assert [(item.sender, item.round) for item in found] == [(1, round) for round in range(1, rounds + 1)]
         assert self.inbox.take("part", 2**60) == []
-        assert self.roster.members() == () and self.roster.stop_at is None and not self.inbox.take_requests()
+        assert self.roster.members() == (1,) and self.roster.stop_at is None and not self.inbox.take_requests()
 
 
 class LeaderBased:
