@@ -184,3 +184,16 @@ def test_no_spoiled_message_passes_with_the_tag_of_the_genuine_one(count):
         found[watch.open(cipher, 1, header, spoiled, counted)] += 1
         found[watch.open(cipher, number, header, payload, counted)] += 1
     assert found == {"mac": count // 2, "replayed": count // 2}
+
+
+@pytest.mark.parametrize("codec", CODEC_NAMES)
+def test_a_refused_message_does_not_admit_its_sender(codec):
+    corpus = Corpus(Partial(codec).layout, "part", PART, 0)
+    genuine = corpus.genuine(1)
+    for _ in range(100):
+        one = Partial(codec)
+        header, payload, reasons = corpus.spoil(*genuine)
+        # Without the original, a replay is a genuine message.
+        if "replayed" not in reasons:
+            one.feed(StreamEntry(1, "a", 1, True, header, payload))
+            assert one.counts() and one.roster.members() == ()
