@@ -260,6 +260,8 @@ def test_a_stalled_wait_names_the_worker():
 @pytest.mark.slow
 def test_a_restarted_worker_is_admitted_by_all_after_the_same_round():
     cluster, plan, last = Cluster(3, lease_s=1.0), plan_of(SIZE, 3), []
+    # If worker 0's last vote were lost, the others would repeat round 2, and could admit it for round 3 already.
+    has_decided = threading.Barrier(3, timeout=30)
 
     def live(worker, dies_after=None):
         bus = cluster.bus(worker)
@@ -280,6 +282,8 @@ def test_a_restarted_worker_is_admitted_by_all_after_the_same_round():
                 group.admit([result], round)
                 group.serve(lambda: (state, {}))
                 lease.progress(round)
+                if round == 2:
+                    has_decided.wait()
             if not dies_after:
                 group.finish(round)
         return live(worker) if dies_after else (state["sum"], history)
