@@ -43,7 +43,7 @@ class Likeness(NamedTuple):
     def rows(self) -> list[tuple[str, ...]]:
         """Each figure's name and its three values as text."""
         return [
-            (name, *(_text(value, spec) for value in one))
+            (name, *(format(value, spec) if math.isfinite(value) else MISSING for value in one))
             for name, one, spec in zip(self._fields, self, (",.1f", ".2f", ".2f"), strict=True)
         ]
 
@@ -109,7 +109,3 @@ def age_note(records: Records) -> str:
     step = max((step for step, *_ in facts.newest_evaluations(records, metrics.DISTANCE).values()), default=reached)
     unit = "round" if facts.has_rounds(records) else "step"
     return f"These metrics are from {unit} {step:,}; {unit} {reached:,} is not evaluated." if step < reached else ""
-
-
-def _text(value: float, spec: str) -> str:
-    return format(value, spec) if math.isfinite(value) else MISSING
