@@ -6,6 +6,7 @@
 A free number is a peer that has no lease, so a listed newcomer joins like a restarted worker, on every route.
 
 A newcomer repeats its claim to each member that does not list it: one that has lost its disk, or any after a move.
+It does not while a member trains with a rival, which the claim would replace at the rival's next absence.
 
 Invariants: a number is never reused, and only the node of a worker without a Redis changes. A newcomer takes its number
 only when all live members list it under that number. A member that was away may list a claim that lost, until the
@@ -69,6 +70,10 @@ class Listing(msgspec.Struct, frozen=True):
     planned: Annotated[list[DatabaseAddress], msgspec.Meta(min_length=1, max_length=MAX_SEATS)]
     newcomers: Annotated[list[Newcomer], msgspec.Meta(max_length=MAX_SEATS)] = []
     reached: frozenset[Count] = frozenset()
+
+    def has_rival(self, own: Newcomer) -> bool:
+        """Whether it lists another machine's claim of a newcomer's number."""
+        return any(one.number == own.number and one.token != own.token for one in self.newcomers)
 
 
 class Directory:
@@ -195,26 +200,30 @@ class DirectoryKeeper:
         # The heartbeat reports a failure of this worker's node.
         with contextlib.suppress(PeersError):
             claims = self._bus.claims(range(len(self.directory.planned), self.directory.seats))
-            listed = ask_all(self._read_newcomers, (leases := live_leases(self._bus)).values())
+            listings = ask_all(self._read_listing, (leases := live_leases(self._bus)).values())
+            listed = [(lease, listing) for lease, listing in zip(leases.values(), listings, strict=True) if listing]
+            if own := self.directory.newcomers.get(self._bus.worker):
+                self._repeat_claim(own, listed)
             claimed = [one for value in claims.values() if (one := decode_record(value, Newcomer))]
             absent = [number for number in claims if number not in (self._bus.worker, *leases)]
             # What a peer lists has priority: it may have been claimed at another node.
-            self._add([one for some in listed for one in some] + claimed, absent)
+            self._add([one for _, listing in listed for one in listing.newcomers] + claimed, absent)
             self._probe()
             self._publish()
 
-    def _read_newcomers(self, lease: Lease) -> list[Newcomer]:
+    def _read_listing(self, lease: Lease) -> Listing | None:
         with contextlib.suppress(PeersError):
-            state = self._bus.get_state(lease.worker, lease.incarnation, [FIELD])
-            if listing := decode_record(state.get(FIELD, b""), Listing):
-                own = self.directory.newcomers.get(self._bus.worker)
-                if own is not None and own not in listing.newcomers:
+            return decode_record(self._bus.get_state(lease.worker, lease.incarnation, [FIELD]).get(FIELD, b""), Listing)
+        return None
+
+    def _repeat_claim(self, own: Newcomer, listed: list[tuple[Lease, Listing]]) -> None:
+        self._is_displaced = any(
+            listing.has_rival(own) and lease.side and own.number in lease.side.members for lease, listing in listed
+        )
+        for lease, listing in listed:
+            if own not in listing.newcomers and not self._is_displaced:
+                with contextlib.suppress(PeersError):
                     self._bus.repeat_claim(lease.worker, msgspec.msgpack.encode(replace(own, is_held=True)))
-                    has_rival = any(one.number == own.number and one.token != own.token for one in listing.newcomers)
-                    if has_rival and lease.side is not None and own.number in lease.side.members:
-                        self._is_displaced = True
-                return list(listing.newcomers)
-        return []
 
     def _add(self, newcomers: list[Newcomer], absent: list[int]) -> None:
         if added := self.directory.add(newcomers, absent):

@@ -59,8 +59,7 @@ def enrol(
         if worker is not None and saved is not None and _has_node(saved, contact.member):
             with contextlib.suppress(AbsentError, UnreachableError):
                 member, listing = _find_member(visitor, contact._replace(timeout_s=0.0), lambda line: None)
-                # The member may list another machine's claim of this number.
-                if len({one.token for one in (*saved.newcomers, *listing.newcomers) if one.number == worker}) <= 1:
+                if not any(listing.has_rival(one) for one in saved.newcomers if one.number == worker):
                     return _returned(worker, _directory_of(listing, contact.member, member))
             return _returned(worker, _directory_of(saved, contact.member))
 
@@ -160,8 +159,7 @@ def _take_number(visitor: Visitor, directory: Directory, me: Newcomer, deadline:
     try:
         while True:
             listings = _read_listings(visitor, directory)
-            entries = [one for listing in listings.values() for one in listing.newcomers]
-            directory.add(one for one in entries if one.token != me.token)
+            directory.add(one for listing in listings.values() for one in listing.newcomers if one.token != me.token)
             if listings and (claimed_at is None or me.number in directory.newcomers):
                 claimed_at = directory.url(min(listings))
                 me = _claim(visitor, claimed_at, directory, me)
@@ -184,7 +182,7 @@ def _read_listings(visitor: Visitor, directory: Directory) -> dict[int, Listing]
             return _listings_at(visitor, url)
         return {}
 
-    found = ask_all(read, set(filter(None, directory.urls())))
+    found = ask_all(read, dict.fromkeys(filter(None, directory.urls())))
     return {worker: one for some in found for worker, one in some.items() if one and directory.url(worker)}
 
 

@@ -56,6 +56,13 @@ MUTANTS = (
         "tests/peers/test_newcomers.py::test_a_member_that_has_saved_a_lost_claim_finds_the_holder_of_that_number",
     ),
     Mutant(
+        "a displaced newcomer's claim replaces its rival",
+        "peers/session/directory.py",
+        " and not self._is_displaced:",
+        ":",
+        f"{TESTS}test_of_two_newcomers_with_one_number_that_of_the_weaker_side_stops",
+    ),
+    Mutant(
         "two newcomers keep one number",
         "peers/session/directory.py",
         "if self._is_displaced:",

@@ -1,5 +1,9 @@
 """Drawn and scripted faults under a virtual clock; `make simulate` draws many more."""
 
+import os
+import subprocess
+import sys
+
 import pytest
 
 from peers.errors import AbsentError, DisagreementError, SetupError
@@ -33,6 +37,13 @@ def test_a_seed_replays_exactly(seed):
     first, second = (Simulation(draw(seed)).run() for _ in range(2))
     assert first.timeline == second.timeline
     assert first.scheduler.random.getstate() == second.scheduler.random.getstate()
+
+
+@pytest.mark.slow
+def test_a_seed_replays_in_another_process():
+    command = [sys.executable, "-m", "tests.simulator", "1314"]
+    first, second = (subprocess.check_output(command, env=os.environ | {"PYTHONHASHSEED": one}) for one in "12")
+    assert first == second and b"is new" in first
 
 
 def test_the_simulator_notices_ruined_weights():
@@ -109,6 +120,7 @@ def test_of_two_newcomers_with_one_number_that_of_the_weaker_side_stops(route, k
     faults = [Fault(5, "partition", (), 70), Fault(20, kinds[0], (0,)), Fault(21, kinds[1], (1,))]
     hosts = TwoHolders(Scenario(STREAM | {"route": route, "max_workers": 4}, step_s, faults)).run().hosts
     assert [host for host in hosts if host.outcome != "finished"] == [hosts[loser]]
+    assert [sum("is new" in line for line in hosts[one].lines) for one in (3 - loser, loser - 2)] == [1, 2]
 
 
 @on_both_routes
