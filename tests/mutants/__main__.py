@@ -108,13 +108,17 @@ def run_tests(root: Path, copy: Path, tests: Iterable[str], log: Path) -> None:
     # pytest would warn about each plugin that the preloaded packages have imported.
     os.environ["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
     plugins = ("-p", "tests.support.tiers", "-p", "pytest_timeout", "-p", "no:cacheprovider")
+    # In the shared folder pytest deletes earlier runs' files at its end, which can take minutes and count as a hang.
+    files = log.with_suffix("")
+    options = ("-x", "-q", "--tier=ci", "--timeout=180", f"--basetemp={files}")
     code = pytest.ExitCode.INTERNAL_ERROR
     try:
-        code = pytest.main(["-x", "-q", "--tier=ci", "--timeout=180", *plugins, *tests], plugins=[order])
+        code = pytest.main([*options, *plugins, *tests], plugins=[order])
     except Exception:
         # A failed test can leave a socket open, and pytest raises the warning about it at its end.
         traceback.print_exc()
     sys.stdout.flush()
+    shutil.rmtree(files, ignore_errors=True)
     os._exit(KILLED_BY.get(order.failed_tier, int(code)))
 
 
