@@ -109,7 +109,7 @@ def run_tests(root: Path, copy: Path, tests: Iterable[str], log: Path) -> None:
     os.environ["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
     plugins = ("-p", "tests.support.tiers", "-p", "pytest_timeout", "-p", "no:cacheprovider")
     # In the shared folder pytest deletes earlier runs' files at its end, which can take minutes and count as a hang.
-    files = log.with_suffix("")
+    files = log.with_name(str(os.getpid()))
     options = ("-x", "-q", "--tier=ci", "--timeout=180", f"--basetemp={files}")
     code = pytest.ExitCode.INTERNAL_ERROR
     try:
