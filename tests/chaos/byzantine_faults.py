@@ -160,11 +160,7 @@ def spoken_to(trial: Trial) -> None:
             for _ in range(count):
                 header, payload, _ = mutated(*draw.choice(target.messages), draw)
                 bus.publish([(header, payload)])
-            # Each damaged message is read twice, which takes long on a busy machine. So the limit is on progress.
-            for least in range(count // 4, count + 1, count // 4):
-                fleet.wait(
-                    lambda least=least: all(_refused(fleet, one) >= least for one in (0, 1)), f"{least} refusals", 30
-                )
+            fleet.wait(lambda: min(_refused(fleet, number) for number in (0, 1)) >= count, "all to be counted", 30)
             fleet.advance([0, 1])
         finally:
             meeting.close()
