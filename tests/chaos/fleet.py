@@ -197,7 +197,8 @@ class Fleet:
         mine = [fault for fault in self.faults.faults if not fault.is_redis and fault.number == number]
         kept = [str(fault) for fault in mine if has_faults or fault.step is None]
         if self._pace > 1 and not any(fault.action == "slow" and fault.step is None for fault in mine):
-            kept.insert(0, f"w{number}:slow:{self._pace:g}")
+            # The first step may fill a cache, as when a cell trains its classifier; ten times that is a minute.
+            kept.insert(0, f"w{number}@step2:slow:{self._pace:g}")
         # With a thread for each core, torch's threads of several workers wait for each other most of the time.
         environment = {ENV_VARIABLE: ", ".join(kept), "OMP_NUM_THREADS": "1"}
         if self._by_command:
