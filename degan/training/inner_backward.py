@@ -64,11 +64,11 @@ def _record_backward_calls(loss: Loss, model: nn.Module, batch: Any) -> tuple[to
     thread: int | None = threading.get_ident()
 
     def recording(  # type: ignore[no-untyped-def]  # The arguments of `torch.autograd.backward`.
-        tensors, grad_tensors=None, retain_graph=None, create_graph=False, grad_variables=None, inputs=None
+        tensors, grad_tensors=None, retain_graph=None, create_graph=False, grad_variables=None, inputs=None, **options
     ) -> None:
         nonlocal thread
         if threading.get_ident() != thread:
-            return backward(tensors, grad_tensors, retain_graph, create_graph, grad_variables, inputs)
+            return backward(tensors, grad_tensors, retain_graph, create_graph, grad_variables, inputs, **options)
 
         root = tensors[0] if isinstance(tensors, list | tuple) and len(tensors) == 1 else tensors
         root = root if isinstance(root, torch.Tensor) and root.numel() == 1 else None
@@ -78,7 +78,7 @@ def _record_backward_calls(loss: Loss, model: nn.Module, batch: Any) -> tuple[to
         # Activation checkpointing nests further calls, which belong to this one.
         thread = None
         try:
-            return backward(tensors, grad_tensors, retain_graph, create_graph, grad_variables, inputs)
+            return backward(tensors, grad_tensors, retain_graph, create_graph, grad_variables, inputs, **options)
         finally:
             thread = threading.get_ident()
 

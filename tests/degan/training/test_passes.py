@@ -227,6 +227,22 @@ def test_a_backward_pass_within_the_loss_counts_as_in_a_plain_loop(loss):
     torch.testing.assert_close(trained(setup, 4), expected, rtol=0, atol=1e-7)
 
 
+def test_a_backward_pass_within_the_loss_gets_the_keywords_of_a_newer_pytorch(monkeypatch):
+    def newer(*arguments, option=None, **others):
+        options.append(option)
+        backward(*arguments, **others)
+
+    def loss(model, batch):
+        if torch.is_grad_enabled():
+            torch.autograd.backward(tasks.loss(model, batch), option="given")
+        return tasks.loss(model, batch)
+
+    backward, options = torch.autograd.backward, []
+    monkeypatch.setattr(torch.autograd, "backward", newer)
+    trained(set_up(loss=loss), 1)
+    assert "given" in options
+
+
 def spent(model, batch):
     value = tasks.loss(model, batch)
     value.backward()

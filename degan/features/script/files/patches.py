@@ -136,9 +136,10 @@ def redirect_files(redirect: Redirect) -> None:
     redirect_argument(os, "readlink", 0, "path", Access.LOOK, follow_symlinks=False)
     redirect_argument(os, "truncate", 0, "path", Access.UPDATE)
     redirect_argument(torch, "save", 1, "f", Access.REPLACE)
-    redirect_argument(torch.jit, "load", 0, "f", Access.READ)
     redirect_argument(torch, "load", 0, "f", Access.READ)
-    redirect_argument(torch.jit._script.RecursiveScriptModule, "save", 1, "f", Access.REPLACE)
+    if hasattr(torch.jit, "load"):  # PyTorch 2.16 has no TorchScript.
+        redirect_argument(torch.jit, "load", 0, "f", Access.READ)
+        redirect_argument(torch.jit._script.RecursiveScriptModule, "save", 1, "f", Access.REPLACE)
     redirect_argument(safetensors.torch, "save_file", 1, "filename", Access.REPLACE)
     redirect_argument(safetensors, "safe_open", 0, "filename", Access.READ)
     vars(safetensors.torch)["safe_open"] = safetensors.safe_open

@@ -23,6 +23,7 @@ from degan.features.script.files.patches import Access
 from degan.features.script.files.view import FileView
 from degan.features.script.files.writers import Writers
 from tests.support.forks import Fork
+from tests.support.torchscript import HAS_TORCHSCRIPT
 
 MODES = sorted(
     {
@@ -32,7 +33,8 @@ MODES = sorted(
     }
 )
 PATCHED = (
-    *((io, "open"), (builtins, "open"), (torch, "save"), (torch, "load"), (torch.jit, "load")),
+    *((io, "open"), (builtins, "open"), (torch, "save"), (torch, "load")),
+    *([(torch.jit, "load")] if HAS_TORCHSCRIPT else []),
     *((torch.jit._script.RecursiveScriptModule, "save"), (safetensors, "safe_open")),
     *((safetensors.torch, "save_file"), (safetensors.torch, "safe_open")),
     *((torch.serialization, "save"), (torch.serialization, "load"), (torch.jit._serialization, "load")),
@@ -89,6 +91,17 @@ def test_a_native_writer_replaces_its_file_and_a_native_reader_reads_it(accesses
     safetensors.torch.save_file(tensors, filename="asked")
     assert safetensors.torch.load_file("asked") == tensors
     assert accesses == [Access.REPLACE, Access.READ] * 2 and not (tmp_path / "asked").exists()
+
+
+def _save_without_torchscript(folder):
+    vars(torch.jit).pop("load", None)
+    patches.redirect_files(lambda file, access, options: folder / "given" if file == "asked" else file)
+    torch.save(1, "asked")
+
+
+def test_files_are_redirected_with_a_pytorch_that_has_no_torchscript(tmp_path):
+    assert Fork(_save_without_torchscript, tmp_path).join(90) == 0
+    assert torch.load(tmp_path / "given") == 1
 
 
 def _description(function):
