@@ -43,7 +43,7 @@ class _Loader(yaml.SafeLoader):
     """PyYAML's safe loader, with the rules in the module docstring."""
 
     # `_RULES` replaces all resolvers of YAML 1.1.
-    yaml_implicit_resolvers: dict[str, list[tuple[str, re.Pattern[str]]]] = {}
+    yaml_implicit_resolvers: dict[str | None, list[tuple[str, re.Pattern[str]]]] = {}
 
     def compose_node(self, parent: yaml.Node | None, index: Any) -> Any:
         if self.check_event(yaml.AliasEvent):

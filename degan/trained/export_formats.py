@@ -108,9 +108,7 @@ def _write_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metada
     network(*inputs.values())
     if pointers != [parameter.data_ptr() for parameter in network.parameters()]:
         # torch's exporter would end this process with a segmentation fault.
-        raise UsageError(
-            "ONNX cannot hold a network that replaces its parameters in forward; use a file that ends with .pt"
-        )
+        raise UsageError("ONNX cannot hold a network that replaces its parameters in forward; use .safetensors")
 
     # torch's default exporter is that of dynamo from 2.9, and the tracer before.
     is_traced = torch.__version__ < "2.9"
@@ -154,7 +152,7 @@ def _compile_to_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: M
 
 
 def _write_torchscript(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> torch.Tensor:
-    traced = torch.jit.trace(network, tuple(inputs.values()))
+    traced = torch.jit.trace(network, tuple(inputs.values()))  # type: ignore[attr-defined, unused-ignore]
     # Use the custom model's tensor names, without the wrapper's prefix.
     tensors = (network.network if isinstance(network, TracedCall) else network).state_dict()
     index = model_file.tensor_index(tensors)
@@ -163,7 +161,7 @@ def _write_torchscript(network: nn.Module, inputs: Inputs, file: Path, metadata:
     def saved() -> io.BytesIO:
         # torch's file writer gives no reason when a write fails.
         content = io.BytesIO()
-        torch.jit.save(traced, content, _extra_files=extras)
+        torch.jit.save(traced, content, _extra_files=extras)  # type: ignore[attr-defined, unused-ignore]
         return content
 
     content = saved()

@@ -65,9 +65,9 @@ def test_a_file_with_other_answers_does_not_replace_the_old_one(monkeypatch, cap
 
 @pytest.mark.slow
 def test_the_folder_of_an_export_is_made(capsys, tmp_path):
-    assert export.main([str(FOLDERS / "local"), "--out", str(tmp_path / "new" / "generator.pt")]) == 0
+    assert export.main([str(FOLDERS / "local"), "--out", str(tmp_path / "new" / "generator.safetensors")]) == 0
     (tmp_path / "file").touch()
-    assert "file" in refused(capsys, tmp_path / "file" / "generator.pt")
+    assert "file" in refused(capsys, tmp_path / "file" / "generator.safetensors")
 
 
 @pytest.mark.slow
@@ -80,7 +80,7 @@ def test_onnx_refuses_a_network_that_replaces_its_parameters(tmp_path):
             self.weight.data = torch.renorm(self.weight.data, 2, 0, 0.5)
             return super().forward(latents)
 
-    with pytest.raises(UsageError, match="replaces its parameters in forward; use a file that ends with .pt"):
+    with pytest.raises(UsageError, match="replaces its parameters in forward; use .safetensors"):
         export_formats._write_onnx(Network(2, 2), {"latents": torch.ones(3, 2)}, tmp_path / "x.onnx", {})
 
 

@@ -12,6 +12,7 @@ from degan.models import custom
 from degan.models.endings import remove_corrections
 from degan.settings.schema.models import OwnModel
 from tests.support.tasks import INPUTS, TARGETS, set_up
+from tests.support.torchscript import needs_torchscript
 
 SAMPLES = torch.randn(5, 3, generator=torch.Generator().manual_seed(1))
 
@@ -90,6 +91,7 @@ def test_an_activation_without_an_inverse_is_named(role, outputs, last, name, ca
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
+@needs_torchscript
 def test_the_softmax_of_a_script_is_named(caplog):
     built("classifier", torch.jit.script(nn.Sequential(nn.Linear(3, 4), nn.Softmax(dim=1))))
     assert "ends with softmax" in caplog.text

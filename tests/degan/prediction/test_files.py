@@ -25,9 +25,10 @@ from degan.trained.saved import Saved
 from tests.degan.prediction.conftest import CLASSES, as_in_training, trained
 from tests.degan.prediction.test_predict import dataset, write_tiff
 from tests.golden.__main__ import FOLDERS
+from tests.support.torchscript import HAS_TORCHSCRIPT, TRACED, needs_torchscript
 
 GUIDE = Path(__file__).resolve().parents[3] / "docs" / "predict.md"
-ENDINGS = [".safetensors", ".pt", pytest.param(".onnx", marks=pytest.mark.slow)]
+ENDINGS = [".safetensors", pytest.param(".pt", marks=needs_torchscript), pytest.param(".onnx", marks=pytest.mark.slow)]
 
 
 def exported(run: Path, file: Path, *words: str) -> Path:
@@ -81,7 +82,7 @@ def test_files_of_other_programs_and_damaged_ones_are_refused(run, photos, predi
     save_file({"a": torch.ones(1)}, tmp_path / "newer.safetensors", {"degan": '{"format": 2}'})
     save_file({"a": torch.ones(1)}, tmp_path / "half.safetensors", {"degan": '{"format": 1}'})
     save_file({"a": torch.ones(1)}, tmp_path / "tensors.safetensors", Saved.load(run, None).description.as_metadata())
-    for ending in (".pt", ".safetensors"):
+    for ending in (TRACED, ".safetensors"):
         (tmp_path / f"cut{ending}").write_bytes(exported(run, tmp_path / "good" / f"m{ending}").read_bytes()[:-40])
     for name in ("text.onnx", "model.h5"):
         (tmp_path / name).write_text("nothing")
@@ -91,6 +92,7 @@ def test_files_of_other_programs_and_damaged_ones_are_refused(run, photos, predi
 
 
 @pytest.mark.slow
+@needs_torchscript
 def test_torchscript_holds_views_and_unused_tensors_too(run, tmp_path):
     network = torch.nn.Linear(2, 3)
     network.weight = torch.nn.Parameter(torch.randn(2, 3).T)
@@ -133,12 +135,13 @@ def test_a_file_generates_as_its_run(mode, tmp_path):
     plain |= {"model": {"name": "dcgan", "width": 8, "latent": 4}, "conditional": True, "mode": {"name": mode}}
     plain |= {"class_statistics": mode == "local", "run": {"steps": 2, "evaluate_every": 0, "snapshot_every": 0}}
     run = degan.train(plain, out=tmp_path / "run", processes=False).folder
+    endings = (".safetensors", ".pt") if HAS_TORCHSCRIPT else (".safetensors",)
     drawn = []
-    for source in (run, exported(run, tmp_path / "g.safetensors"), exported(run, tmp_path / "g.pt")):
+    for source in (run, *(exported(run, tmp_path / f"g{ending}") for ending in endings)):
         assert generate.main([str(source), "--count", "12", "--out", str(tmp_path / "x.npz")]) == 0
         with np.load(tmp_path / "x.npz") as arrays:
             drawn.append({key: array.tolist() for key, array in arrays.items()})
-    assert drawn[0] == drawn[1] == drawn[2]
+    assert drawn[1:] == [drawn[0]] * len(endings)
 
 
 @pytest.mark.slow
@@ -154,6 +157,7 @@ def test_the_file_of_a_pretrained_classifier_needs_no_download(run, tmp_path, mo
 
 
 @pytest.mark.slow
+@needs_torchscript
 def test_a_stored_generator_loads_from_its_export(tmp_path):
     network, latents = degan.load(exported(FOLDERS / "local", tmp_path / "g.pt")), degan.load(FOLDERS / "local")
     torch.testing.assert_close(network.state_dict(), latents.state_dict(), rtol=0, atol=0)
@@ -167,10 +171,10 @@ def test_the_card_has_the_figures_of_the_exported_weights_with_or_without_the_da
     low, high = binomtest(right, 8).proportion_ci(method="wilson")
     figures = f"| {right / 8:.1%} | {low:.1%} to {high:.1%} |"
 
-    card = Path(f"{exported(run, tmp_path / 'm.pt')}.md")
+    card = Path(f"{exported(run, tmp_path / 'm.safetensors')}.md")
     assert f"| accuracy {figures}" in card.read_text() and "1 site, alone" in card.read_text()
     shutil.rmtree(root)
-    exported(run, tmp_path / "m.pt")
+    exported(run, tmp_path / "m.safetensors")
     assert f"| accuracy (8 cases) {figures}" in card.read_text() and "As recorded" in card.read_text()
-    exported(run, tmp_path / "m.pt", "--no-card")
+    exported(run, tmp_path / "m.safetensors", "--no-card")
     assert not card.exists()

@@ -236,7 +236,7 @@ def test_another_plane_is_named(run_of, tmp_path, capsys):
     for seed in NEW:
         path = tmp_path / "new" / CLASSES[seed % 2] / str(seed)
         dicom(path, voxels(seed + 10), **MR | {"ImageOrientationPatient": CORONAL if seed < 12 else AXIAL})
-    for model in (run_of("nifti"), exported(run_of("nifti"), tmp_path / "model.pt")):
+    for model in (run_of("nifti"), exported(run_of("nifti"), tmp_path / "model.safetensors")):
         (note,) = predictions(model, tmp_path / "new").notes
         assert "10.dcm and 1 more: coronal" in note and "axial" in note
         assert evaluated(capsys, model, tmp_path / "new")[1] == [f"degan evaluate: {note}"]

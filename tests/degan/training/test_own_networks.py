@@ -32,6 +32,7 @@ from degan.training import build
 from degan.training.protocol import Learner
 from tests.support.learner_views import tensors_of, unlabelled
 from tests.support.outputs import outputs_of
+from tests.support.torchscript import needs_torchscript
 
 SHAPE, LATENT = (1, 4, 4), 3
 CPU = torch.device("cpu")
@@ -240,10 +241,12 @@ def test_a_function_that_returns_one_network_again_is_refused():
 
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("make", [lambda given: given, lambda given: lambda: given])
-@pytest.mark.parametrize("compile", [torch.jit.script, lambda layers: torch.jit.trace(layers, torch.ones(2, LATENT))])
-def test_a_network_of_torchscript_trains(compile, make):
+@pytest.mark.parametrize("is_traced", [False, True])
+@needs_torchscript
+def test_a_network_of_torchscript_trains(is_traced, make):
     layers = nn.Sequential(nn.Linear(LATENT, 16), nn.BatchNorm1d(16), nn.Unflatten(1, SHAPE))
-    user_code.give({"generator": make(compile(layers)), "discriminator": discriminator})
+    compiled = torch.jit.trace(layers, torch.ones(2, LATENT)) if is_traced else torch.jit.script(layers)
+    user_code.give({"generator": make(compiled), "discriminator": discriminator})
     learner = new_learner()
     before, after = tensors_of(learner), tensors_of(train(learner))
     assert not any(torch.equal(before[name], after[name]) for name in before if "num_" not in name)

@@ -135,7 +135,7 @@ class Replica(LeaderlessWorker, AllExchange):
         return self._exchange("parameters", model)
 
     # The others train while this worker waits, perhaps within its own `torch.no_grad()`.
-    @torch.enable_grad()
+    @torch.enable_grad()  # type: ignore[untyped-decorator, unused-ignore]
     def _exchange(self, kind: str, vector: np.ndarray) -> np.ndarray:
         if kind != self._options.exchange or self._round >= self.driver.algorithm.t:
             raise ValueError("a step must call combine or agree once, and the same one in every step")

@@ -95,7 +95,7 @@ class Neighbour(LeaderlessWorker, GraphExchange):
         return self._exchange(None, vectors, is_offered=True)
 
     # The others train while this worker waits, perhaps within its own `torch.no_grad()`.
-    @torch.enable_grad()
+    @torch.enable_grad()  # type: ignore[untyped-decorator, unused-ignore]
     def _exchange(self, vectors_for: Callable[[int], Vectors] | None, vectors: Vectors, is_offered: bool) -> Received:
         step, index = self.driver.algorithm.t, self._exchanges
         if index == self.world.rehearsed.exchanges:
