@@ -20,6 +20,7 @@ from degan.trained import export_formats
 from degan.trained.saved import Saved
 from tests.golden.__main__ import FOLDERS
 from tests.golden.runs import live
+from tests.support.torchscript import EXPORTS
 
 
 def refused(capsys, out) -> str:
@@ -120,7 +121,7 @@ def metadata_of(file) -> dict[str, str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("ending", export.KINDS)
+@pytest.mark.parametrize("ending", EXPORTS)
 def test_an_export_names_its_classes_and_its_input(named, tmp_path, ending):
     if ending == ".onnx":
         pytest.importorskip("onnxruntime")

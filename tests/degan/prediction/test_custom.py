@@ -14,6 +14,7 @@ from degan.cli import export
 from degan.errors import UsageError
 from tests.degan.prediction.conftest import noise
 from tests.support.pictures import save
+from tests.support.torchscript import EXPORTS
 
 SETTINGS = {"peers": 1, "device": "cpu", "mode": {"name": "local"}, "run": {"steps": 2, "evaluate_every": 0}}
 CODE = """
@@ -47,7 +48,7 @@ def regression(tmp_path, change=""):
 
 @pytest.mark.release(in_ci=2)
 @pytest.mark.slow
-@pytest.mark.parametrize("ending", export.KINDS)
+@pytest.mark.parametrize("ending", EXPORTS)
 def test_a_table_without_targets_passes_the_dataset(ending, predicted, tmp_path):
     run, code = regression(tmp_path)
     inputs = np.array([[2, 1], [-5, 2], [0, 0.0]])
