@@ -9,20 +9,19 @@ without unpickling objects.
 from __future__ import annotations
 
 import io
-import warnings
 from pathlib import Path
 
 import torch
-from safetensors.torch import load_file
 
 from degan.errors import UsageError, WeightsError
+from degan.storage.artifacts.state_dict_file import read_state_dict
 from degan.training.random_generators import seeded
 from degan.training.transfers import to_device
 from degan.utils.content_digests import sha256_of_file
 from degan.utils.paths import expand
 
 FEATURES = "2048"
-_EXPECTED_FORMAT = "expected pytorch-fid's or torch-fidelity's state dict of 2015-12-05, .pth or .safetensors"
+_EXPECTED_FORMAT = "expected pytorch-fid's or torch-fidelity's Inception weights of 2015-12-05, .pth or .safetensors"
 
 
 class InceptionFeatures:
@@ -38,7 +37,7 @@ class InceptionFeatures:
 
     def __init__(self, path: str | Path, device: str | torch.device = "cpu") -> None:
         path = expand(path, "--inception")
-        state = _read_state_dict(path)
+        state = read_state_dict(path, _EXPECTED_FORMAT)
         try:
             from torch_fidelity.feature_extractor_inceptionv3 import FeatureExtractorInceptionV3
         except ImportError:
@@ -69,24 +68,3 @@ class InceptionFeatures:
         pixels = scaled.round().clamp(0, 255).to(torch.uint8)
         found: torch.Tensor = self._network(pixels.expand(-1, 3, -1, -1))[0]
         return found
-
-
-def _read_state_dict(path: Path) -> dict[str, torch.Tensor]:
-    """Return the file's tensors by name. Raises WeightsError."""
-    if not path.is_file():
-        raise WeightsError(f"no Inception weights file {path}; {_EXPECTED_FORMAT}")
-    try:
-        if path.suffix == ".safetensors":
-            state = load_file(path)
-        else:
-            with warnings.catch_warnings():
-                warnings.simplefilter("ignore")  # torch warns of TorchScript archives; the error below has more detail
-                state = torch.load(path, map_location="cpu", weights_only=True)
-    except OSError as error:
-        raise WeightsError(f"cannot read {path}: {error.strerror or error}") from None
-    except Exception as error:  # torch and safetensors raise many exception types
-        raise WeightsError(f"{path}: not a state dict ({type(error).__name__}); {_EXPECTED_FORMAT}") from None
-    if not isinstance(state, dict) or not all(isinstance(value, torch.Tensor) for value in state.values()):
-        raise WeightsError(f"{path}: not a state dict; {_EXPECTED_FORMAT}")
-    # A state dict carries version metadata, with which torch would require BatchNorm counters that older files lack.
-    return dict(state)

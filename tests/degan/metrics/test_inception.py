@@ -89,15 +89,15 @@ def test_a_wrong_weights_file_is_one_clear_line(inception, weights, tmp_path):
         assert "\n" not in str(caught.value)
         return str(caught.value)
 
-    assert "no Inception weights file" in words("nothing.pth")
+    assert "cannot be read" in words("nothing.pth")
     (tmp_path / "noise.pth").write_bytes(b"noise")
-    assert "not a state dict" in words("noise.pth")
+    assert "not a PyTorch state dict" in words("noise.pth")
     (tmp_path / "noise.safetensors").write_bytes(b"noise")
-    assert "not a state dict" in words("noise.safetensors")
+    assert "not a PyTorch state dict" in words("noise.safetensors")
     torch.save({"state": 3}, tmp_path / "number.pth")
-    assert "not a state dict" in words("number.pth")
+    assert "not a PyTorch state dict" in words("number.pth")
     torch.save(torch.nn.Linear(1, 1), tmp_path / "module.pth")
-    assert "not a state dict" in words("module.pth")
+    assert "not a PyTorch state dict" in words("module.pth")
     save_file({"x": torch.zeros(1)}, tmp_path / "other.safetensors")
     assert "Missing key(s) in state_dict" in words("other.safetensors")
     torch.save({**weights, "fc.weight": torch.zeros(10, 2048)}, tmp_path / "ten.pth")
@@ -139,7 +139,7 @@ def test_the_inception_metrics_follow_those_of_the_classifier(inception, cache, 
 
 @pytest.mark.slow
 def test_weights_for_points_or_a_wrong_path_are_errors(cache, file):
-    with pytest.raises(WeightsError, match="no Inception weights file"):
+    with pytest.raises(WeightsError, match="cannot be read"):
         Evaluator(dataset, experiment("gaussian-ring"), "nowhere.pth")
     with pytest.raises(WeightsError, match="gaussian-ring has points"):
         Evaluator(dataset, experiment("gaussian-ring"), file).evaluate(lambda count: torch.zeros(count, 2))

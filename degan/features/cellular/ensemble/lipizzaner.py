@@ -17,7 +17,6 @@ Source: Schmiedlechner et al., "Lipizzaner" (arXiv:1811.12843), and its released
 from __future__ import annotations
 
 import math
-import warnings
 from pathlib import Path
 
 import numpy as np
@@ -30,6 +29,7 @@ from degan.features.cellular import mixture_files
 from degan.features.cellular.coevolution.mixture import normalise
 from degan.settings import Experiment
 from degan.settings.loading import FILE as SETTINGS
+from degan.storage.artifacts.state_dict_file import read_state_dict
 from degan.utils import text_files
 
 FILE = "mixture.yml"
@@ -97,20 +97,7 @@ def _read_weights(folder: Path) -> dict[str, float]:
 
 def _load_generator(settings: Experiment, path: Path) -> dict[str, torch.Tensor]:
     """Load a generator's state dict, with the keys of the `mlp` model. Raises UsageError."""
-    try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # torch warns of TorchScript archives; the error below has more detail
-            state = torch.load(path, map_location="cpu", weights_only=True)
-    except OSError as error:
-        raise UsageError(f"{path}, which {FILE} names, cannot be read: {error.strerror or error}") from None
-    except Exception:  # torch raises many kinds
-        state = None
-    if not isinstance(state, dict) or not all(
-        isinstance(name, str) and isinstance(tensor, torch.Tensor) for name, tensor in state.items()
-    ):
-        raise UsageError(
-            f"{path} is not a PyTorch state dict, or is damaged; save it with torch.save(net.state_dict(), FILE)"
-        )
+    state = read_state_dict(path, f"each line of {FILE} must name a file of torch.save(net.state_dict(), FILE)")
     network, _ = models.build(settings.gan, SAMPLE_SHAPE)
     try:
         network.get_submodule("body").load_state_dict(state)

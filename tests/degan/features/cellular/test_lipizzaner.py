@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import pickle
 
 import pytest
 import torch
 from torch import nn
+from torch.torch_version import TorchVersion
 
 from degan.cli import checkpoint_metrics
 from degan.cli.evaluate import main as evaluate
@@ -32,11 +34,12 @@ def generators():
 
 @pytest.fixture
 def folder(tmp_path, generators):
-    """The folder of a client; one generator is in the format before torch 1.6."""
+    """The folder of a client; one generator is in the format before torch 1.6, if this torch reads it."""
     folder = tmp_path / "master" / "127.0.0.1-5000"
     folder.mkdir(parents=True)
     for number, (name, network) in enumerate(zip(NAMES, generators, strict=True)):
-        torch.save(network.state_dict(), folder / name, _use_new_zipfile_serialization=number != 1)
+        is_legacy = number == 1 and torch.__version__ < "2.16"
+        torch.save(network.state_dict(), folder / name, _use_new_zipfile_serialization=not is_legacy)
     (folder / "mixture.yml").write_text(f"{NAMES[0]}: 0.3\n{NAMES[1]}: 1e-1\n{NAMES[2]}: 0.0\n")
     return folder
 
@@ -78,7 +81,7 @@ LINES = "mixture.yml: expected a line FILE.pkl: WEIGHT for each generator"
 @pytest.mark.parametrize(
     ("mixture", "problem"),
     [
-        ("missing.pkl: 1", "missing.pkl, which mixture.yml names, cannot be read: No such file"),
+        ("missing.pkl: 1", "missing.pkl cannot be read: No such file"),
         ("../generator.pkl: 1", "mixture.yml: ../generator.pkl is not in the folder"),
         ("/generator.pkl: 1", "mixture.yml: /generator.pkl is not in the folder"),
         ("..: 1", "cannot be read: Is a directory"),
@@ -113,6 +116,17 @@ def refused(folder, tmp_path, capsys, problem, *words):
     shown = capsys.readouterr().err
     assert problem in shown and shown.count("\n") == 1
     assert not (tmp_path / "out").exists()
+
+
+def test_an_old_file_that_this_pytorch_refuses_is_not_called_damaged(folder, generators, tmp_path, capsys, monkeypatch):
+    def refuse(*arguments, **options):
+        raise pickle.UnpicklingError
+
+    if torch.__version__ < "2.16":
+        monkeypatch.setattr(torch, "__version__", TorchVersion("2.16.0"))
+        monkeypatch.setattr(torch, "load", refuse)
+    torch.save(generators[0].state_dict(), folder / NAMES[0], _use_new_zipfile_serialization=False)
+    refused(folder, tmp_path, capsys, f"{NAMES[0]} has the format before PyTorch 1.6")
 
 
 def test_a_folder_without_a_mixture(folder, tmp_path, capsys):
