@@ -17,6 +17,7 @@ from degan import __main__
 from degan.cli import evaluate, export, generate, report
 from degan.metrics import feature_classifier
 from degan.storage.artifacts.checkpoints import Checkpoints
+from tests.support.torchscript import needs_torchscript
 from tests.support.workers import Worker, experiment
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -166,7 +167,7 @@ def quick_classifier(monkeypatch):
 
 
 @pytest.mark.release(in_ci=1)
-@pytest.mark.parametrize("ending", ["onnx", "pt", "safetensors"])
+@pytest.mark.parametrize("ending", ["onnx", pytest.param("pt", marks=needs_torchscript), "safetensors"])
 def test_export_and_compare(run, call, tmp_path, ending):
     code, out, _ = call(export, run, "--out", tmp_path / f"g.{ending}")
     assert code == 0 and "its outputs match to within" in out and (tmp_path / f"g.{ending}").stat().st_size > 1000

@@ -30,6 +30,7 @@ from degan.worker.prepare import check_fit
 from launch.__main__ import main as launch
 from tests.degan.features.arena.test_world import assert_equal_bits, simulated
 from tests.golden.runs import live
+from tests.support.torchscript import TRACED
 
 GROUPS = [[0, 1, 2, 3], [4, 5, 6], [7, 8, 9]]
 RECIPE = {
@@ -277,8 +278,8 @@ def test_the_mixture_is_the_runs_generator_and_exports(tmp_path):
         alone.enter(worker)
         labels = torch.tensor(group * 2)[:6]
         assert torch.allclose(Saved.load(run, 2).generate(latents, labels), alone.learner.sample(latents, labels))
-    for ending in ("onnx", "pt", "safetensors"):
-        assert export.main([str(run), "--out", str(tmp_path / f"mixture.{ending}")]) == 0
+    for ending in sorted({".onnx", TRACED, ".safetensors"}):
+        assert export.main([str(run), "--out", str(tmp_path / f"mixture{ending}")]) == 0
 
 
 NOISY = """

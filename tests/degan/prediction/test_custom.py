@@ -14,7 +14,7 @@ from degan.cli import export
 from degan.errors import UsageError
 from tests.degan.prediction.conftest import noise
 from tests.support.pictures import save
-from tests.support.torchscript import EXPORTS
+from tests.support.torchscript import EXPORTS, TRACED
 
 SETTINGS = {"peers": 1, "device": "cpu", "mode": {"name": "local"}, "run": {"steps": 2, "evaluate_every": 0}}
 CODE = """
@@ -105,7 +105,7 @@ def test_outputs_of_other_lengths_and_further_outputs_are_kept(tmp_path):
 @pytest.mark.release(in_ci=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("last", "ending"), [(nn.Softmax(1), ".onnx"), (nn.Sigmoid(), ".onnx"), (nn.LogSoftmax(1), ".pt")], ids=str
+    ("last", "ending"), [(nn.Softmax(1), ".onnx"), (nn.Sigmoid(), ".onnx"), (nn.LogSoftmax(1), TRACED)], ids=str
 )
 def test_a_final_activation_is_not_applied_twice(last, ending, predicted, tmp_path):
     images = [(Image.fromarray(noise(n, 6, 6)), n % 3) for n in range(20)]
