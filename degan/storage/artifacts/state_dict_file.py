@@ -16,15 +16,16 @@ LEGACY_MAGIC = bytes.fromhex("80028a0a6cfc9c46f9206aa85019")
 
 def read_state_dict(path: Path, expected: str) -> dict[str, torch.Tensor]:
     """Return the file's tensors by name. Raises WeightsError, with `expected` as its advice."""
-    is_legacy = False
     try:
-        with path.open("rb") as file, warnings.catch_warnings():
+        with path.open("rb") as file:
             is_legacy = file.read(len(LEGACY_MAGIC)) == LEGACY_MAGIC
-            warnings.simplefilter("ignore")  # torch warns of TorchScript archives; the error below has more detail
-            state = load_file(path) if path.suffix == ".safetensors" else torch.load(path, "cpu", weights_only=True)
     except OSError as error:
         raise WeightsError(f"{path} cannot be read: {error.strerror or error}; {expected}") from None
-    except Exception:  # torch and safetensors raise many exception types
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # torch warns of TorchScript archives; the error below has more detail
+            state = load_file(path) if path.suffix == ".safetensors" else torch.load(path, "cpu", weights_only=True)
+    except Exception:  # torch and safetensors raise many exception types, also OSError for a truncated file
         state = None
 
     if state is None and is_legacy and torch.__version__ >= "2.16":

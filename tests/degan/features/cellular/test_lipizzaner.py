@@ -90,6 +90,7 @@ LINES = "mixture.yml: expected a line FILE.pkl: WEIGHT for each generator"
         ("code.pkl: 1", "code.pkl is not a PyTorch state dict"),
         ("whole.pkl: 1", "whole.pkl is not a PyTorch state dict"),
         ("cut.pkl: 1", "cut.pkl is not a PyTorch state dict"),
+        ("cut_zip.pkl: 1", "cut_zip.pkl is not a PyTorch state dict"),
         ("faces.pkl: 1", ONLY),
         ("colours.pkl: 1", ONLY),
         (f"{NAMES[0]}: 1\n{NAMES[1]}: -1", LINES),
@@ -102,6 +103,7 @@ def test_a_mistake_is_one_line(folder, generators, tmp_path, capsys, mixture, pr
     (folder / "text.pkl").write_text("no weights")
     (folder / "code.pkl").write_bytes(f"cos\nsystem\n(S'touch {tmp_path}/ran'\ntR.".encode())
     (folder / "cut.pkl").write_bytes((folder / NAMES[1]).read_bytes()[:5000])
+    (folder / "cut_zip.pkl").write_bytes((folder / NAMES[0]).read_bytes()[:5000])
     torch.save([1, 2], folder / "list.pkl")
     torch.save(generators[0], folder / "whole.pkl")
     torch.save(nn.Sequential(nn.ConvTranspose2d(100, 8, 4)).state_dict(), folder / "faces.pkl")
