@@ -14,7 +14,7 @@ from pathlib import Path
 import torch
 
 from degan.errors import UsageError, WeightsError
-from degan.storage.artifacts.state_dict_file import read_state_dict
+from degan.models.state_dict_file import read_state_dict
 from degan.training.random_generators import seeded
 from degan.training.transfers import to_device
 from degan.utils.content_digests import sha256_of_file

@@ -27,9 +27,9 @@ from degan import models
 from degan.errors import UsageError
 from degan.features.cellular import mixture_files
 from degan.features.cellular.coevolution.mixture import normalise
+from degan.models.state_dict_file import read_state_dict
 from degan.settings import Experiment
 from degan.settings.loading import FILE as SETTINGS
-from degan.storage.artifacts.state_dict_file import read_state_dict
 from degan.utils import text_files
 
 FILE = "mixture.yml"
