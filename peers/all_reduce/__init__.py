@@ -1,4 +1,4 @@
-"""A mean of all workers whose cost per worker does not grow with their number: each owns a share of the chunks.
+"""A mean of all workers whose cost per worker is bounded, for any number of them: each owns a share of the chunks.
 
 | module       | job |
 | ------------ | --- |

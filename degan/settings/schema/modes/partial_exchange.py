@@ -66,8 +66,8 @@ class PartialExchange(ModeSettings, frozen=True, tag="partial_exchange"):
     first, and the generator's gradient is taken against the updated discriminator. With `exchange: gradients`,
     `alternating` needs `own: lookahead`."""
     route: Added[Literal["direct", "all_reduce"]] = "direct"
-    """`direct`: each worker reads every peer's slice. `all_reduce`: each averages a share of the slice, so its traffic
-    does not grow with the number of workers. See [large models and many workers](all_reduce.md)."""
+    """`direct`: each worker reads every peer's slice. `all_reduce`: each averages a share of the slice, so it
+    receives less than twice the slice from any number of workers. See [all-reduce](all_reduce.md)."""
     local_time_s: PassTime = None
     """Each worker trains for this time between two parts, and counts by the work that it has done. A step of `run` is
     then such a pass. See [passes by the clock](modes/streaming_diloco.md#passes-by-the-clock)."""
