@@ -17,6 +17,7 @@ import sys
 import time
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
 FOLDER = Path("build/release")
@@ -64,6 +65,12 @@ def run_stage(command: str, root: Path, log: Path) -> str:
         return INTERRUPTED
 
 
+def read_results(folder: Path, stages: Mapping[str, str]) -> dict[str, dict[str, Any]]:
+    """Each stage has its own file, so that commands for different stages can run at the same time."""
+    files = {name: folder / f"{name}.json" for name in stages}
+    return {name: json.loads(one.read_bytes()) if one.exists() else {"state": NOT_RUN} for name, one in files.items()}
+
+
 def main(argv: list[str], root: Path = ROOT, stages: Mapping[str, str] = STAGES) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.release", description=__doc__.splitlines()[0])
     parser.add_argument("names", nargs="*", metavar="STAGE", help=f"only these, of {', '.join(stages)}")
@@ -72,21 +79,21 @@ def main(argv: list[str], root: Path = ROOT, stages: Mapping[str, str] = STAGES)
         parser.exit(2, f"no stage {min(unknown)}; choose from {', '.join(stages)}\n")
 
     folder = FOLDER / digest_of(root)
-    file = root / folder / "results.json"
-    file.parent.mkdir(parents=True, exist_ok=True)
-    results = {name: {"state": NOT_RUN} for name in stages} | (json.loads(file.read_bytes()) if file.exists() else {})
+    (root / folder).mkdir(parents=True, exist_ok=True)
     for name in chosen:
-        if results[name]["state"] == PASSED:
+        if read_results(root / folder, stages)[name]["state"] == PASSED:
             continue
         print(f"== {name}: {stages[name]} > {folder / name}.log", flush=True)
         began_s = time.monotonic()
-        state = run_stage(stages[name], root, file.with_name(f"{name}.log"))
-        results[name] = {"state": state, "minutes": (time.monotonic() - began_s) / 60}
-        file.with_suffix(".new").write_text(json.dumps(results), encoding="utf-8")
+        file = root / folder / f"{name}.json"
+        state = run_stage(stages[name], root, file.with_suffix(".log"))
+        result = {"state": state, "minutes": (time.monotonic() - began_s) / 60}
+        file.with_suffix(".new").write_text(json.dumps(result), encoding="utf-8")
         file.with_suffix(".new").replace(file)
         if state == INTERRUPTED:
             break
 
+    results = read_results(root / folder, stages)
     print(f"\n{'stage':12}{'result':12}minutes  log")
     for name, result in results.items():
         details = f"{result['minutes']:7.1f}  {folder / name}.log" if "minutes" in result else ""

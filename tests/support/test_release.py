@@ -55,6 +55,18 @@ def test_an_interrupted_release_continues_at_its_stage(run, monkeypatch):
     assert run() == (0, "bc", ["passed"] * 3)
 
 
+def test_a_stage_that_ends_during_another_keeps_its_result(run, tmp_path, monkeypatch):
+    run_stage = release.run_stage
+
+    def run_c_during_a(command, root, log):
+        if command == STAGES["a"]:
+            release.main(["c"], tmp_path, STAGES)
+        return run_stage(command, root, log)
+
+    monkeypatch.setattr(release, "run_stage", run_c_during_a)
+    assert run() == (0, "cab", ["passed"] * 3)
+
+
 def test_each_stage_is_a_target_of_the_makefile():
     targets = re.findall(r"(?m)^([\w-]+):", (release.ROOT / "Makefile").read_text())
     assert set(release.STAGES.values()) - {f"make {target}" for target in targets} == {".ci/run"}
