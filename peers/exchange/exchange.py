@@ -40,7 +40,7 @@ from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
 from peers.exchange.parameters import ParameterRule
 from peers.exchange.rule import ExchangeRule, OutgoingPart, Owner
-from peers.exchange.sent import SentRounds, Span
+from peers.exchange.sent import SentRounds
 from peers.exchange.stream import StreamedParameters, label_of
 from peers.rules import remote
 from peers.rules.gradients import GradientRule
@@ -258,8 +258,9 @@ class Exchange:
         for peer, incarnation in self._inbox.take_requests().items():
             caller_vectors, values = make_state()
             rule_vectors, rule_values = self._rule.shared()
-            members = self.roster.members()
-            cursors = {p: cursor for p, cursor in self._cursors.items() if p in members and p != peer}
+            members, lost = set(self.roster.members()) - {peer}, self.roster.table.lost
+            # A member's lost incarnation may have published a part that nobody has applied.
+            cursors = {p: at for p, at in self._cursors.items() if p in members and (p, at.incarnation) not in lost}
             applied = self._rule.applied(self._round)
             for sender, parts in self._inbox.messages_by_sender("part").items() if self._stream else ():
                 if sender != peer and self.roster.peers[sender].last is not None:
@@ -275,9 +276,9 @@ class Exchange:
             self._session.submit(partial(self._post_join_state, peer, incarnation, vectors, progress))
 
     def _post_join_state(self, peer: int, joiner: str, vectors: Vectors, progress: HelperProgress) -> None:
-        """Post the state, with this outbox's cursor at the first unapplied round. Runs on the sender thread."""
-        span = self._sent.spans.get(progress.applied + 1)
-        sequence = self._bus.sequence if span is None else span.before
+        """Post the state, with this outbox's cursor behind the last applied part. Runs on the sender thread."""
+        # From there the joiner also reads the `admit` of every member that has no cursor yet.
+        sequence = self._sent.ends.get(progress.applied, 0)
         put = partial(self._session.join_states.put, self._layout.fingerprint, peer, joiner)
         put({} if self._stream else vectors, progress.to_plain() | {"sequence": sequence})
         if self._stream:
@@ -349,9 +350,8 @@ class Exchange:
         self.roster.touch()
 
     def _append(self, round: int, entries: Iterable[tuple[bytes, Buffer]]) -> None:
-        before = self._bus.sequence
         self._bus.publish(entries)
-        self._sent.note(round, Span(before, self._bus.sequence))
+        self._sent.note(round, self._bus.sequence)
 
     def _trim_applied(self, round: int) -> None:
         """Before publishing a round, delete those that every worker has applied. Runs on the sender thread."""
@@ -369,8 +369,8 @@ class Exchange:
 
     def _trim(self, through: int) -> None:
         """Delete the outbox's entries up to the end of a round. Runs on the sender thread."""
-        if (span := self._sent.spans.get(through)) is not None:
-            self._bus.trim(span.last)
+        if (end := self._sent.ends.get(through)) is not None:
+            self._bus.trim(end)
 
     def _wait_for_bound(self, round: int, is_sync_point: Callable[[], bool]) -> tuple[int, int]:
         """Wait for the bound. Returns the last round to apply, and the number of peers in the mean."""

@@ -8,7 +8,7 @@ ignores the repetition.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from msgspec.structs import replace
@@ -20,23 +20,16 @@ from peers.wire.header import decode_header, encode_header
 Entries = list[tuple[bytes, Buffer]]
 
 
-class Span(NamedTuple):
-    """A round's entries in the outbox: the sequence number before the first, and that of the last."""
-
-    before: int
-    last: int
-
-
 class SentRounds:
     """The sender thread writes it. The main thread reads it only after `newest` has reached the current round.
 
     Args:
         slack: how many rounds may be in flight.
-        remembered: how many rounds' spans are kept.
+        remembered: how many rounds' ends are kept.
         buffers: receives the arrays that `hold` was given, when their rounds are no longer in flight.
 
     Attributes:
-        spans: by round.
+        ends: by round, the sequence number of its last entry in the outbox.
         in_flight: the entries by round, oldest first.
         newest: the latest round given to `hold`.
     """
@@ -46,7 +39,7 @@ class SentRounds:
         self._remembered = remembered
         self._buffers = buffers
         self._arrays: dict[int, np.ndarray] = {}
-        self.spans: dict[int, Span] = {}
+        self.ends: dict[int, int] = {}
         self.in_flight: dict[int, Entries] = {}
         self.newest = 0
 
@@ -60,10 +53,10 @@ class SentRounds:
             self._buffers.give(unused)
         self.newest = round
 
-    def note(self, round: int, span: Span) -> None:
+    def note(self, round: int, end: int) -> None:
         """Record where a round was published."""
-        self.spans[round] = span
-        self.spans.pop(round - self._remembered, None)
+        self.ends[round] = end
+        self.ends.pop(round - self._remembered, None)
 
     def state(self) -> tuple[dict[str, np.ndarray], list[tuple[int, list[str]]]]:
         """Return the payloads as uint8 arrays by name, without copies if they are writeable, and the headers."""

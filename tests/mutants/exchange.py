@@ -15,8 +15,23 @@ WEIGHTS, WEIGHTS_INCARNATIONS = (
 JOINTS = "tests/peers/exchange/test_exchange_joints.py"
 
 RUNNER_TEST = "tests/degan/modes/test_partial_exchange_runner.py::test_"
+JOINER_TEST = "tests/peers/exchange/test_exchange_incarnations.py::test_a_joiner_"
 
 MUTANTS = (
+    Mutant(
+        "a joiner skips its helper's latest admissions",
+        EXCHANGE,
+        "self._sent.ends.get(progress.applied, 0)",
+        "self._sent.ends.get(progress.applied + 1, self._bus.sequence + 1) - 1",
+        f"{JOINER_TEST}awaits_another_that_its_helper_has_just_admitted",
+    ),
+    Mutant(
+        "a joiner reads a lost incarnation",
+        EXCHANGE,
+        " and (p, at.incarnation) not in lost",
+        "",
+        f"{JOINER_TEST}does_not_apply_the_last_part_of_an_incarnation_that_its_helper_has_lost",
+    ),
     Mutant(
         "an attacker keeps its runaway weights",
         "degan/core/runtime/on_all/runner.py",

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 
-from peers.wire.encode import encode_fields
+from peers.session.membership import State
+from peers.types import Lease
+from peers.wire.encode import encode_fields, encode_vector
 from tests.support.fleets import in_threads, make_layout
 from tests.support.lockstep import Lockstep, rules
 
@@ -60,6 +63,69 @@ def test_a_joiner_with_a_state_is_not_dropped_by_its_late_greeting(monkeypatch):
     fleet.buses[1].publish(encode_fields(layout, "hello", 0, {"is_joining": True, "is_replaying": False}))
     fleet.deliver()
     assert fleet.exchanges[0].roster.members() == (1,)
+
+
+def admit_slow_joiner(fleet, layout, worker, helper):
+    """The worker asks for a state and is admitted, but its download never ends."""
+    fleet.buses[helper].follow(worker, fleet.buses[worker].incarnation)
+    fleet.buses[worker].publish(encode_fields(layout, "hello", 0, {"is_joining": True, "is_replaying": False}))
+    fleet.buses[worker].send(helper, encode_fields(layout, "want", 0, {}))
+    fleet.deliver()
+    fleet.exchanges[helper].serve(lambda: ({}, {}))
+
+
+def join_by_request(fleet, worker, helper):
+    """As `join`, when the helper has already served another request."""
+
+    def serve():
+        request = worker, fleet.buses[worker].incarnation, helper
+        with fleet.hub.changed:
+            assert fleet.hub.changed.wait_for(lambda: request in fleet.hub.streams, 20.0)
+        fleet.serve(helper, lambda: ({}, {}))
+
+    in_threads([serve, lambda: fleet.join(worker, helper, {}, lambda *state: None)])
+
+
+@pytest.mark.parametrize("before", [0, 3])
+@pytest.mark.parametrize("slack", [0, 1, 2])
+def test_a_joiner_awaits_another_that_its_helper_has_just_admitted(monkeypatch, slack, before):
+    """Worker 1 is admitted `slack` rounds before worker 2, so the helper has applied none of its parts."""
+    layout = make_layout(SIZE)
+    fleet = Lockstep(monkeypatch, 3, layout, SIZE, rules(slack=slack, own="delayed"), first=[0])
+    for _ in range(before):
+        fleet.exchanges[0].exchange(ONES.copy())
+    admit_slow_joiner(fleet, layout, 1, 0)
+    for _ in range(slack):
+        fleet.exchanges[0].exchange(ONES.copy())
+    join_by_request(fleet, 2, 0)
+    assert 1 in fleet.exchanges[2].bound.awaited(before + slack + 1)
+    assert [fleet.exchanges[worker].roster.peers[1].since for worker in (0, 2)] == [before] * 2
+
+
+def test_a_joiner_does_not_apply_the_last_part_of_an_incarnation_that_its_helper_has_lost(monkeypatch):
+    """Worker 1's second part reaches nobody in time. It returns as a new incarnation, just before worker 2 joins."""
+    layout = make_layout(SIZE)
+    fleet = Lockstep(monkeypatch, 3, layout, SIZE, rules(slack=0, own="delayed"), first=[0, 1])
+    fleet.together(lambda _, exchange: exchange.exchange(ONES.copy()), [0, 1])
+    helper, lost = fleet.exchanges[0], fleet.buses[1]
+    helper.roster.drop(1, "its lease has expired", state=State.LOST)
+    lost.publish(encode_vector(layout, "part", 2, layout.schedule.whole, 1000 * ONES))
+    for _ in range(3):
+        helper.exchange(ONES.copy())
+    fleet.renew(1)
+    fleet.buses[1].claim(Lease(1, fleet.buses[1].incarnation, "host", 1, ""), 600.0, lambda old: True)
+    admit_slow_joiner(fleet, layout, 1, 0)
+    # The joiner reads the lost incarnation's node before its helper's.
+    fleet.deaf = {2}
+    join_by_request(fleet, 2, 0)
+    fleet.buses[2].follow(0, "nobody")
+    fleet.deaf = set()
+    fleet.deliver()
+
+    joiner = fleet.exchanges[2]
+    for worker in (0, 1):
+        joiner.roster.drop(worker, "")
+    np.testing.assert_array_equal(joiner.exchange(ONES.copy()), ONES)
 
 
 def test_rounds_gone_before_the_first_was_read_are_counted(monkeypatch):

@@ -175,7 +175,8 @@ def test_a_helper_publishes_admit_and_gives_its_state():
         "stop_at": None,
         "cursors": {"1": ["life-1", 2, 3]},
         "parts": {},
-        "sequence": 4,
+        # Behind part 2 and before the admissions, which the joiner must read.
+        "sequence": 3,
     }
     assert (model[0]["k"], model[0]["c"], model[1]) == ("model", "raw", np.arange(4, dtype="<f4").tobytes())
     # The screen of own: immediate holds the norms of the peers and the own one.
