@@ -16,9 +16,14 @@ ONES = np.ones(SIZE, np.float32)
 
 
 def join(fleet, worker, helper):
-    _, at = in_threads(
-        [lambda: fleet.serve(helper, lambda: ({}, {})), lambda: fleet.join(worker, helper, {}, lambda *state: None)]
-    )
+    def serve():
+        # `fleet.serve` alone would be content with an earlier joiner's request.
+        request = worker, fleet.buses[worker].incarnation, helper
+        with fleet.hub.changed:
+            assert fleet.hub.changed.wait_for(lambda: request in fleet.hub.streams, 20.0)
+        fleet.serve(helper, lambda: ({}, {}))
+
+    _, at = in_threads([serve, lambda: fleet.join(worker, helper, {}, lambda *state: None)])
     return at
 
 
@@ -74,18 +79,6 @@ def admit_slow_joiner(fleet, layout, worker, helper):
     fleet.exchanges[helper].serve(lambda: ({}, {}))
 
 
-def join_by_request(fleet, worker, helper):
-    """As `join`, when the helper has already served another request."""
-
-    def serve():
-        request = worker, fleet.buses[worker].incarnation, helper
-        with fleet.hub.changed:
-            assert fleet.hub.changed.wait_for(lambda: request in fleet.hub.streams, 20.0)
-        fleet.serve(helper, lambda: ({}, {}))
-
-    in_threads([serve, lambda: fleet.join(worker, helper, {}, lambda *state: None)])
-
-
 @pytest.mark.parametrize("before", [0, 3])
 @pytest.mark.parametrize("slack", [0, 1, 2])
 def test_a_joiner_awaits_another_that_its_helper_has_just_admitted(monkeypatch, slack, before):
@@ -97,7 +90,7 @@ def test_a_joiner_awaits_another_that_its_helper_has_just_admitted(monkeypatch, 
     admit_slow_joiner(fleet, layout, 1, 0)
     for _ in range(slack):
         fleet.exchanges[0].exchange(ONES.copy())
-    join_by_request(fleet, 2, 0)
+    join(fleet, 2, 0)
     assert 1 in fleet.exchanges[2].bound.awaited(before + slack + 1)
     assert [fleet.exchanges[worker].roster.peers[1].since for worker in (0, 2)] == [before] * 2
 
@@ -117,7 +110,7 @@ def test_a_joiner_does_not_apply_the_last_part_of_an_incarnation_that_its_helper
     admit_slow_joiner(fleet, layout, 1, 0)
     # The joiner reads the lost incarnation's node before its helper's.
     fleet.deaf = {2}
-    join_by_request(fleet, 2, 0)
+    join(fleet, 2, 0)
     fleet.buses[2].follow(0, "nobody")
     fleet.deaf = set()
     fleet.deliver()
