@@ -142,14 +142,16 @@ class Placement:
             yield f"data: the whole dataset is split again, into {now.workers}; each worker begins a new epoch"
         elif not self.has_same_workers:
             yield f"data: nothing is split again; each worker reads its own, as one of {now.workers}"
-        if not self.has_same_workers or self.moved or now.run.steps != self.before.run.steps:
+        if not self.has_same_workers or self.moved or now.run.limits != self.before.run.limits:
             yield f"schedule: the run continues after {unit} {self.step:,}; {self._schedule()}"
 
     def _schedule(self) -> str:
         if self.now.is_script:
             return "a scheduler in keep continues from its saved state, so a longer run may not stretch it"
-        if self.now.optimiser.schedule and self.now.run.steps != self.before.run.steps:
-            return f"the decay is stretched to {self.now.run.steps:,} {self.now.unit}s, so the learning rates may rise"
+        run = self.now.run
+        if self.now.optimiser.schedule and run.limits != self.before.run.limits:
+            length = f"the new {run.budget}" if run.budget else f"{run.steps:,} {self.now.unit}s"
+            return f"the decay is stretched to {length}, so the learning rates may rise"
         return "the learning rates continue as planned"
 
     def apply(self) -> None:

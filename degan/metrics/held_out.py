@@ -29,8 +29,10 @@ def check(settings: Experiment, found: DatasetSummary) -> list[str]:
     Raises:
         DataError: the settings ask for a measurement that this data does not allow.
     """
-    if settings.run.patience and not found.valid and (settings.splits_one_dataset or settings.max_workers == 1):
-        raise DataError("run.patience: needs validation data, and there is none; set data.validation: 0.1")
+    if settings.run.early_stopping and not found.valid and (settings.splits_one_dataset or settings.max_workers == 1):
+        raise DataError(
+            f"{settings.run.early_stopping}: needs validation data, and there is none; set data.validation: 0.1"
+        )
     if not has_enough_test_samples(settings, found) and not settings.splits_one_dataset:
         # Such a site trains without metrics. If it has no test samples at all, the dataset summary already warns.
         return ["data: warning: a GAN's metrics need two test samples, so this site has none"] * sum(found.test)

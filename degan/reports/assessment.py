@@ -15,6 +15,7 @@ from degan.reports.text import count, many, seconds, short, word
 from degan.storage.runs import facts, final_weights, metrics, symptoms
 from degan.storage.runs.facts import EvaluationPoint
 from degan.storage.runs.folder import Run
+from degan.storage.runs.records import planned_steps
 from degan.storage.runs.state import RunState
 from degan.utils.durations import duration
 
@@ -44,6 +45,7 @@ def status_of(run: Run, now: RunState) -> Status:
     else:
         time = f"{duration(trained_s) if trained_s > 10 else seconds(trained_s)} training time" if trained_s else ""
     is_early = now.name == "finished" and run.experiment is not None and (now.steps or 0) < run.experiment.run.steps
+    is_early &= now.steps != planned_steps(worker.line for worker in run.workers.values())
     assessment = assess_run(run)
     if assessment == IMPROVING and now.name != "running":
         assessment = assessment._replace(text=f"{assessment.text} at the end")

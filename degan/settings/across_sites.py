@@ -20,7 +20,7 @@ def with_defaults(experiment: Experiment) -> Experiment:
     run, data = experiment.run, experiment.data
     _check_seats(experiment)
     if run.evaluate_only:
-        run = replace(run, steps=1, baseline=False, personal=False, patience=None)
+        run = replace(run, steps=1, baseline=False, personal=False, patience=None, target=None)
         return replace(experiment, run=run, data=replace(data, folds=None, fold=None))
 
     if data.folds and data.fold is None:

@@ -17,6 +17,7 @@ from degan.errors import SettingsError, UsageError
 from degan.settings import (
     across_sites,
     algorithms,
+    budget,
     code_option,
     newcomers,
     pretrained_defaults,
@@ -263,8 +264,9 @@ def build(data: dict[str, Any], is_start: bool = True, own: algorithms.CustomSet
     if isinstance(experiment.peers, list):
         peers = [redis_urls.normalise_url(url, f"peers[{index}]") for index, url in enumerate(experiment.peers)]
         experiment = msgspec.structs.replace(experiment, peers=peers)
-    experiment = across_sites.with_defaults(experiment)
+    experiment = across_sites.with_defaults(budget.with_defaults(experiment, data))
     if is_start:
+        budget.check(experiment)
         across_sites.check(experiment)
         newcomers.check(experiment)
         experiment = newcomers.with_defaults(experiment)

@@ -140,6 +140,7 @@ def _required_values(settings: Experiment, mode: Federated) -> dict[str, tuple[o
         "loss": (settings.loss, "non_saturating"),
         "data.validation": (settings.data.validation, 0),
         "run.patience": (run.patience, None),
+        "run.target": (run.target, None),
         "run.keep_best": (run.keep_best, False),
         "run.baseline": (run.baseline, False),
         "run.personal": (run.personal, False),

@@ -168,9 +168,12 @@ def _unsupported_settings(settings: Experiment) -> Iterator[tuple[str, str]]:
         yield "init_from", "a script loads its initial weights itself, for example by degan.load(RUN, model)"
     if settings.device != "auto":
         yield "device", "a script chooses its device itself"
-    for key in ("patience", "keep_best", "evaluate_every", "snapshot_every", "evaluate_samples", "measure_snapshots"):
+    no_evaluation = "degan does not evaluate a script's model; the script does, by degan.score"
+    if run.early_stopping:
+        yield run.early_stopping, no_evaluation
+    for key in ("keep_best", "evaluate_every", "snapshot_every", "evaluate_samples", "measure_snapshots"):
         if getattr(run, key):
-            yield f"run.{key}", "degan does not evaluate a script's model; the script does, by degan.score"
+            yield f"run.{key}", no_evaluation
 
 
 def _non_default_keys(actual: msgspec.Struct, default: msgspec.Struct, but: str = "") -> list[str]:

@@ -89,8 +89,8 @@ def _conflicts(experiment: Experiment, mode: Federated) -> Iterator[tuple[str, o
         yield "mode.optimiser_state", "average", "Adam's moments vanish in fixed point", "set it to keep or reset"
     if experiment.bus.on_isolation != "wait":
         yield "bus.on_isolation", experiment.bus.on_isolation, "too few sites must save and wait", "set it to wait"
-    if run.patience:
-        yield "run.patience", run.patience, "no validation figure leaves a site", removal_fix
+    if run.early_stopping:
+        yield run.early_stopping, run.patience or run.target, "no validation figure leaves a site", removal_fix
     if run.share_verdict:
         yield "run.share_verdict", "true", "no metric leaves a site", removal_fix
     if run.share_curves:

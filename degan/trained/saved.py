@@ -32,6 +32,7 @@ from degan.storage.runs import choice, model_names, named_classes, polled
 from degan.storage.runs.folder import DATA
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.model_names import Name
+from degan.storage.runs.records import planned_steps
 from degan.trained import describing
 from degan.training import device_memory
 from degan.training.names import MIXTURE
@@ -366,8 +367,8 @@ def _progress(home: Path, settings: Experiment) -> int:
     """A worker's newest step, if that has the final model or one that all share; a lost worker's is older. Else 0."""
     checkpoints = Checkpoints(home / "checkpoints", keep=1)
     step = max(checkpoints.steps(), default=0)
-    is_shared = "history" in read_object(checkpoints.path(step) / MANIFEST).get("values", ())
-    return step if is_shared or step >= settings.run.steps else 0
+    values = read_object(checkpoints.path(step) / MANIFEST).get("values", {})
+    return step if "history" in values or step >= (planned_steps([values]) or settings.run.steps) else 0
 
 
 def check_no_model_options(file: Path, worker: int | None, model: Name | None) -> None:

@@ -21,7 +21,11 @@ def share(optimiser: Optimiser, step: int, steps: int) -> float:
     if step <= warm_up:
         return step / warm_up
     # The last step's rate is still positive.
-    progress = (step - 1 - warm_up) / (steps - warm_up)
+    return decay(optimiser, (step - 1 - warm_up) / (steps - warm_up))
+
+
+def decay(optimiser: Optimiser, progress: float) -> float:
+    """The factor on the learning rates after this share of the steps that follow the warm-up."""
     if optimiser.schedule == "linear":
         return 1 - progress
     if optimiser.schedule == "late_linear":

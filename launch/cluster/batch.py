@@ -27,6 +27,7 @@ from degan.settings.loading import FILE as SETTINGS
 from degan.storage.runs import choice
 from degan.storage.runs.folder import STATS
 from degan.storage.runs.lines import read_lines
+from degan.storage.runs.records import planned_steps
 from degan.utils import console
 from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.rank import worker_number
@@ -78,9 +79,7 @@ def _run(run: Path, worker_args: list[str]) -> int:
         (rendezvous / f"{number}.ended").touch()
         _wait_for_files([rendezvous / f"{other}.ended" for other in range(settings.places)], PEERS_EXIT_TIMEOUT_S)
         # A worker that is still starting has no handler for the signal, and has nothing to save.
-        has_ended_on_request = code in (0, -signal.SIGUSR2) and _last_logged_step(run, number) < choice.last_step(
-            run, settings.run.steps
-        )
+        has_ended_on_request = code in (0, -signal.SIGUSR2) and _is_unfinished(run, number, settings.run.steps)
         # A worker that has left its loop by itself, without a signal, would do so again if requeued.
         return EXIT_UNFINISHED if has_ended_on_request and (signals or not needs.may_end_early) else code
     finally:
@@ -99,11 +98,12 @@ def warn_of_edits(run: Path, file: str) -> None:
         )
 
 
-def _last_logged_step(run: Path, number: int) -> int:
-    """The newest step of a worker; 0 before its first log record."""
+def _is_unfinished(run: Path, number: int, steps: int) -> bool:
+    """Whether a worker has not logged the last step of a run of at most so many."""
     stats = run / f"w{number}" / STATS
     lines = read_lines(stats) if stats.exists() else []
-    return int(lines[-1].get("step", 0)) if lines else 0
+    newest = lines[-1] if lines else {}
+    return int(newest.get("step", 0)) < choice.last_step(run, planned_steps([newest]) or steps)
 
 
 def _exit_unfinished(number: int, frame: FrameType | None) -> None:

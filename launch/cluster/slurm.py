@@ -63,8 +63,8 @@ def run(
     if resume and (folder / SETTINGS).exists():
         stored = degan.settings.load(folder / SETTINGS)
         before = degan.settings.load(folder / batch.JOB) if script.exists() else None
-        steps = experiment.run.steps if overrides or _has_finished(folder) else stored.run.steps
-        if before and (before.places, before.run.steps) == (workers or stored.places, steps):
+        limits = (experiment if overrides or _has_finished(folder) else stored).run.limits
+        if before and (before.places, before.run.limits) == (workers or stored.places, limits):
             log.show(f"the job is submitted as it was written; delete {script} to change its code, settings or options")
             _write_settings(folder, manifests.prepare(folder, before))
             return _submit(script, folder, is_awaited, log)

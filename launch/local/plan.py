@@ -316,7 +316,7 @@ def check_same_settings(
     instead: str = "with a higher run.steps",
     free: Sequence[str] = (),
 ) -> None:
-    """Refuse to resume with different settings, unless `free`. `run.steps` may be raised, and a private run renamed.
+    """Refuse to resume with different settings, unless `free`. Its length may be raised, and a private run renamed.
 
     Raises:
         UsageError: names the first key that differs, with both values.
@@ -325,10 +325,11 @@ def check_same_settings(
     # The defaults of `bus` follow other settings, which are then the cause.
     for key in sorted({**old, **new}, key=lambda key: key.startswith("bus.")):
         was, value = old.get(key, MISSING), new.get(key, MISSING)
-        if was == value or key in free or (key == "run.steps" and value > was) or (key == "name" and now.has_epsilon):
+        is_limit = key in ("run.steps", "run.minutes", "run.epochs") and MISSING not in (was, value)
+        if was == value or key in free or (is_limit and value > was) or (key == "name" and now.has_epsilon):
             continue
         fix = f"resume with the run's own settings, or {instead}"
-        if key == "run.steps":
+        if is_limit:
             fix = "it may be raised, not lowered"
         raise UsageError(f"{key}: {_format_value(value)}, but the run in {folder} has {_format_value(was)}; {fix}")
 

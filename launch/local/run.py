@@ -214,15 +214,18 @@ def conclude(
     """
     board.update()
     log.log(table.format_table(board.rows))
-    if ended := max(row.ended or 0 for row in board.rows):
-        log.log(f"run.patience has ended the run at step {ended:,}; to train further, start a new run with init_from")
+    settings = board.rows[0].settings
+    if settings is not None and (ended := max(row.ended or 0 for row in board.rows)):
+        rules = settings.run.stopping_rules
+        log.log(
+            f"the run has ended early, at step {ended:,} ({rules}); to train further, start a new run with init_from"
+        )
     if cost := table.traffic_summary(board):
         log.log(cost)
     if devices := environment.add_devices(folder):
         log.log(f"device: {devices}")
     report()
     _log_warnings(folder, [row.worker for row in board.rows], log)
-    settings = board.rows[0].settings
     if settings is not None and settings.is_script:
         for text in file_lines:
             log.warn(text)

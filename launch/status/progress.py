@@ -17,7 +17,7 @@ from degan.storage.runs.events import ActivityTracker
 from degan.storage.runs.feed import RecordFeed
 from degan.storage.runs.folder import METRICS
 from degan.storage.runs.lines import Tail
-from degan.storage.runs.records import Records, WorkerRecord
+from degan.storage.runs.records import Records, WorkerRecord, planned_steps
 from launch.local.folder import RunFolder
 
 EVALUATING, FINISHING = "evaluating", "finishing"
@@ -42,7 +42,7 @@ class WorkerRow:
     """One worker's row in a table: its own records, and all workers' records for run-level values.
 
     `stage` is what a worker does instead of training steps. `settings` are the run's, if known. `ended` is
-    the step at which `run.patience` has ended it.
+    the step at which early stopping has ended it.
     """
 
     record: WorkerRecord
@@ -106,14 +106,16 @@ class ProgressBoard:
         self._feed.update()
         if self._is_total_pending and any(worker.stats.generation for worker in self._workers):
             self._read_total()
+        planned = planned_steps(record.line for record in self.records.workers.values())
         for worker, row, activity in zip(self._workers, self.rows, self._activities, strict=True):
             row.record = self.records.workers[worker.number]
+            row.total = planned or row.total
             row.state = worker.state(seen=worker.stats.generation > 0)
             # A worker that has stopped early ends without an error too.
             end = events.worker_end_event(worker.stats.path.parent) if row.state == "finished" else None
             if end is not None and end.name == "stopped":
                 row.state = "stopped"
-            if row.state == "finished" and row.settings is not None and row.settings.run.patience:
+            if row.state == "finished" and row.settings is not None and row.settings.run.early_stopping:
                 record = choice.read(worker.stats.path.parent)
                 row.ended = record.choice.ended if record else None
             activity.update()

@@ -37,6 +37,7 @@ from degan.settings.credentials import access_of, first_with_secrets
 from degan.settings.peers_wording import degan_wording
 from degan.storage.runs import polled, provenance
 from degan.storage.runs.provenance import Provenance
+from degan.storage.runs.records import planned_steps
 from degan.utils.structs import convert_or_none
 from peers.bus.redis.observer import NodeStatus, RunObserver
 from peers.bus.redis.tls import Access
@@ -110,7 +111,7 @@ def _open_observer(settings: degan.settings.Experiment, file: str) -> RunObserve
 
 def seen(settings: degan.settings.Experiment, statuses: Sequence[NodeStatus]) -> dict[str, Any]:
     """Build one snapshot, in the format of the module's docstring."""
-    steps = settings.run.steps
+    steps = planned_steps(_live_record(status, "stats") for status in statuses) or settings.run.steps
     is_study = settings.security.study is not None
     seated = (
         seating.by_seat(settings, statuses) if is_study else [seating.SeatRecords(status, None) for status in statuses]
@@ -152,7 +153,7 @@ def is_unreachable(look: Mapping[str, Any]) -> bool:
 def _site_record(
     settings: degan.settings.Experiment, worker: int, name: str, status: NodeStatus, origin: Provenance | None
 ) -> SiteRecord:
-    steps = settings.run.steps
+    steps = planned_steps([_live_record(status, "stats")]) or settings.run.steps
     report = _report(settings, status)
     logged = _live_record(status, "stats").get("step")
     step = max(logged if isinstance(logged, int) else 0, status.lease.step if status.lease else 0)

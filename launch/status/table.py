@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 
 from degan.reports.labels import Labels
 from degan.reports.text import byte_size, count, percent, short
+from degan.settings.schema.run import UNLIMITED_STEPS
 from degan.storage.runs import facts, likeness, metrics, symptoms
 from degan.storage.runs.facts import MetricSummary
 from launch.status.progress import ProgressBoard, WorkerRow
@@ -62,7 +63,7 @@ def format_or_dash(value: float | None, text: Callable[[float], str]) -> str:
 def _step(row: WorkerRow) -> str:
     # A worker that fetched the final model after an absence has no record of the last step.
     step = row.ended or row.total if row.state == "finished" else row.record.step or 0
-    return f"{step}/{row.total}"
+    return str(step) if row.total == UNLIMITED_STEPS else f"{step}/{row.total}"
 
 
 def _staleness(row: WorkerRow) -> str:

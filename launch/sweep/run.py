@@ -180,11 +180,10 @@ def _check_folder(folder: Path, base: degan.settings.Experiment, resume: bool) -
             raise UsageError(f"{folder} already holds a sweep; choose another --out, or resume it: --resume")
         before = degan.settings.load(folder / SETTINGS, is_start=False)
         check_same_settings(before, base, folder, "choose another --out")
-        if before.run.steps != base.run.steps:
-            # Runs that are finished are not touched again.
-            raise UsageError(
-                f"run.steps: {base.run.steps}, but the runs in {folder} have {before.run.steps}; choose another --out"
-            )
+        for name, was, value in zip(("steps", "minutes", "epochs"), before.run.limits, base.run.limits, strict=True):
+            if was != value:
+                # Runs that are finished are not touched again.
+                raise UsageError(f"run.{name}: {value}, but the runs in {folder} have {was}; choose another --out")
     elif resume:
         raise UsageError(f"{folder} holds no sweep to resume; leave out --resume, or correct --out")
     elif folder.exists() and (not folder.is_dir() or any(path.name[0] != "." for path in folder.iterdir())):

@@ -27,7 +27,7 @@ from degan.data.base import Batch
 from degan.errors import UsageError
 from degan.settings.algorithm_fields import added_settings
 from degan.settings.schema.experiment import Experiment
-from degan.training.schedule import share
+from degan.training.run_length import RunLength
 from degan.utils.integer_vectors import pack_integers, unpack_integers
 from degan.utils.seeds import spawn_seed
 from peers.errors import PeersError
@@ -74,6 +74,7 @@ class Driver:
         self.seed = spawn_seed(settings.seed, "algorithm", worker)
         self._sampler: Sampler | None = None
         self._settings = settings
+        self.length = RunLength.at_start(settings.run)
         self._failure: Exception | None = None
         self._refused_exchanges = 0
         if cls.step is Algorithm.step and not issubclass(cls, OnRounds):
@@ -102,9 +103,8 @@ class Driver:
         self.algorithm.t = step
         # Drop the previous step's random generator; a new one is created on first use.
         vars(self.algorithm).pop("random", None)
-        steps = self._settings.run.steps
-        self.algorithm.lr_share = share(self._settings.optimiser, min(max(step, 1), steps), steps)
-        self.training.variances.is_last_step = step >= steps
+        self.algorithm.lr_share = self.length.rate_share(self._settings.optimiser, step)
+        self.training.variances.is_last_step = step >= self.length.last
         self.training.begin(next_batch)
 
     def provide(self, **attributes: object) -> None:

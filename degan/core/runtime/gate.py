@@ -50,7 +50,17 @@ FORWARDED_ATTRIBUTES = frozenset(
     | {"claims", "locate", "vacant", "echo", "read_marks"}
 )
 # The boards that have the name of their kind. In a run that lacks the kind, all their entries are refused.
-KIND_BOARDS = ("best", "ema", "ema_sketch", "validation", "initial", "lone_model", "lone_state", "masked_sums")
+KIND_BOARDS = (
+    "best",
+    "budget",
+    "ema",
+    "ema_sketch",
+    "validation",
+    "initial",
+    "lone_model",
+    "lone_state",
+    "masked_sums",
+)
 # The board for a joiner is named after the joiner's incarnation.
 INCARNATION = re.compile(r"(.*\.)?[0-9a-f]{12}")
 # The extra header fields of an answer that are not losses.

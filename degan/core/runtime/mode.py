@@ -15,6 +15,7 @@ from degan.core.runtime.requirements import Requirements
 from degan.data.base import Batch
 from degan.settings.schema.experiment import Experiment
 from degan.training.protocol import Learner
+from degan.training.run_length import RunLength
 from peers.bus.interface import Bus
 from peers.types import MembershipView
 
@@ -33,10 +34,12 @@ class Mode(Protocol):
     Attributes:
         is_shared: at a sync point all workers hold the same model.
         ends_alike: the workers end with (nearly) the same model. A worker that was absent at the end fetches it.
+        length: the run's last step and its schedule; the worker's `Budget` may change it between two steps.
     """
 
     is_shared: bool
     ends_alike: bool
+    length: RunLength
 
     @property
     def bus(self) -> Bus | None:
@@ -111,6 +114,14 @@ class Runner(Mode):
     is_shared = False
     ends_alike = False
     driver: Driver
+
+    @property
+    def length(self) -> RunLength:
+        return self.driver.length
+
+    @length.setter
+    def length(self, length: RunLength) -> None:
+        self.driver.length = length
 
     @classmethod
     @abstractmethod

@@ -93,7 +93,7 @@ class PeerRunner(Runner, Generic[Pattern]):
         return stop_at is not None and step >= stop_at
 
     def company(self) -> MembershipView:
-        return self.meeting.pattern.roster.company(self._settings.run.steps * self.rounds_per_step)
+        return self.meeting.pattern.roster.company(self.length.last * self.rounds_per_step)
 
     def close(self) -> None:
         self.meeting.close()

@@ -55,8 +55,8 @@ class BestRound:
         self._curve = {at: value for at, value in record.curve.items() if at <= step} if record else {}
         if record is not None:
             self._write()
-        if self._board is not None:
-            self._board.begin(step, self.choice, has_figures=bool(self._workload.found.valid))
+        if self._board is not None and (self._workload.found.valid or self._board.all_have_boards):
+            self._board.begin(step, self.choice)
 
     def judge(self, step: int, metric: Metric | None) -> None:
         """Update the choice after a step's evaluation; `metric` is this worker's, if it has one. Raises BusError."""
@@ -79,7 +79,8 @@ class BestRound:
         if self._board is not None:
             self.choice = self._board.judge(step, previous, score)
         elif metric is not None:
-            self.choice = previous.after(step, [score] if score else [], self._settings.run.patience)
+            run = self._settings.run
+            self.choice = previous.after(step, [score] if score else [], run.patience, run.target)
         if previous.is_outdated(self.choice.figures):
             unit = self._settings.unit
             self._log(f"warning: the validation data has changed, so the best {unit} is chosen from {unit} {step:,} on")
@@ -87,7 +88,7 @@ class BestRound:
             self._write()
 
     def has_ended(self, step: int) -> bool:
-        """Whether `run.patience` ends the run after this step."""
+        """Whether `run.patience` or `run.target` ends the run after this step."""
         return self.choice.ended is not None and step >= self.choice.ended
 
     def end(self) -> None:
@@ -96,15 +97,20 @@ class BestRound:
         unit = self._settings.unit
         if self._board is not None:
             self._board.end()
-        if choice.ended:
+        target = self._settings.run.target
+        if target is not None and choice.ended and not choice.stale:
+            self._log(f"ended early at {unit} {choice.ended:,}: the validation metric has reached run.target")
+        elif target is not None and choice.best is not None:
+            self._log(f"warning: the validation {choice.metric} has not reached run.target ({target:g})")
+        if choice.ended and choice.stale:
             self._log(
                 f"ended early at {unit} {choice.ended:,}: {choice.stale} evaluations without progress (run.patience)"
             )
         if choice.best is not None:
             suffix = f", the mean of {len(choice.figures)} workers" if len(choice.figures) > 1 else ""
             self._log(f"the best {unit} is {choice.best:,}: validation {choice.metric} {choice.value:.4g}{suffix}")
-        elif self._settings.run.patience:
-            self._log("warning: run.patience has had no effect, because no worker had a validation metric")
+        elif setting := self._settings.run.early_stopping:
+            self._log(f"warning: {setting} has had no effect, because no worker had a validation metric")
 
     @property
     def values(self) -> dict[str, Any]:

@@ -237,7 +237,7 @@ class HandOver:
 
     def _model_digests(self, step: int, saved: Arrays) -> dict[str, Model]:
         """The digests for the finish mark; needed only if workers may be absent, or may stop early."""
-        needs_digests = attendance.has_dynamic_membership(self._settings) or self._settings.run.patience
+        needs_digests = attendance.has_dynamic_membership(self._settings) or self._settings.run.stopping_rules
         return final_model.models_of(self._settings, self._workload.learner, saved, step) if needs_digests else {}
 
     def _best_learner(self, last_step: int) -> Learner | None:

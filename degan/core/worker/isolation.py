@@ -44,7 +44,6 @@ class Isolation:
     """
 
     def __init__(self, settings: Experiment, log: Callable[[str], None]):
-        self._steps = settings.run.steps
         self._timeout_s = settings.connect_timeout_s
         self._log = log
         self._mode = settings.bus.on_isolation
@@ -84,8 +83,8 @@ class Isolation:
             self.must_stop = False
         self._step = step
 
-    def end(self, is_requested: bool) -> None:
-        """At the end of the run, log the steps that were trained alone.
+    def end(self, is_requested: bool, steps: int) -> None:
+        """At the end of a run of so many `steps`, log those that were trained alone.
 
         Raises:
             IsolatedError: the worker is alone, and no stop was requested.
@@ -93,14 +92,12 @@ class Isolation:
         if self._since is None:
             if self._stretches:
                 parts = ", ".join(f"from {self._unit} {first} to {last}" for first, last in self._stretches)
-                self._log(f"trained alone {parts} (of {self._steps})")
+                self._log(f"trained alone {parts} (of {steps})")
             return
-        alone = (
-            f"trained alone since {self._unit} {self._since} (of {self._steps}): {self._describe_lost()} unreachable"
-        )
+        alone = f"trained alone since {self._unit} {self._since} (of {steps}): {self._describe_lost()} unreachable"
         if is_requested:
             self._log(alone)
-        elif self.must_stop and self._step < self._steps:
+        elif self.must_stop and self._step < steps:
             fix = "" if self._mode == "wait" else f"; start all workers again with {resume_option()}"
             error = RecoverableIsolationError if self._mode == "wait" else IsolatedError
             raise error(

@@ -18,10 +18,11 @@ from typing import Any
 import degan.settings
 from degan.core.runtime.checkpoint_lag import saves_each_evaluation
 from degan.core.runtime.final_evaluation import FinalEvaluation
-from degan.core.runtime.mode import DesertedError, HasRounds, Mode
+from degan.core.runtime.mode import DesertedError, HasLeader, HasRounds, Mode
 from degan.core.runtime.peer_runner import PeerRunner
 from degan.core.worker import describe
 from degan.core.worker.best_round import BestRound
+from degan.core.worker.budget import Budget
 from degan.core.worker.hooks import Site
 from degan.core.worker.isolation import IsolatedError, RecoverableIsolationError
 from degan.core.worker.membership import Membership
@@ -79,6 +80,7 @@ class Loop:
         self._before_step = before_step
         self._stop = Stop(workload.settings, mode, signals, log, plan.deployment.may_stop_others)
         self._best = BestRound(workload, mode, site.home, log, lambda: signals.is_leaving)
+        self._budget = Budget(workload, mode, log, lambda: signals.is_leaving)
         status = plan.status(workload.outgoing, workload.worker, site.run)
         self._monitor = Monitor(site, mode, self._best, status, report, evaluating)
         workload.watch(self._monitor.record)
@@ -99,7 +101,6 @@ class Loop:
             UsageError, peers.errors.PeersError: raised by the mode or the data.
             IsolatedError: the worker has lost all its peers.
         """
-        steps = self._settings.run.steps
         newest = max(self._resume_from, default=0)
         if os.environ.get(service_terms.STOPPED):
             self.has_left = True
@@ -107,8 +108,10 @@ class Loop:
                 self._hand_over.offer_stopped(newest, self._load(newest)[0])
             return newest
 
-        has_finished = newest >= steps or choice.from_checkpoint(self._newest_values()).ended is not None
-        trained_on = self._newest_values().get("data_digest")
+        values = self._newest_values()
+        has_stopped_early = bool(self._settings.run.early_stopping and choice.from_checkpoint(values).ended)
+        has_finished = newest >= self._budget.last_step_of(values) or has_stopped_early
+        trained_on = values.get("data_digest")
         self.is_outdated = has_finished and trained_on not in (None, self._workload.found.digest)
         is_dynamic = attendance.has_dynamic_membership(self._settings)
         # The others may have finished the run before this worker's first checkpoint.
@@ -167,7 +170,6 @@ class Loop:
         mode = self._mode
         stop = self._stop
         monitor = self._monitor
-        steps = settings.run.steps
         periods = [settings.run.evaluate_every, settings.run.snapshot_every, settings.checkpoint_every]
         # In rounds the runner exchanges between the algorithm's methods; elsewhere the algorithm calls the exchange.
         around_algorithm = timesheet.EXCHANGE if isinstance(mode, HasRounds) else timesheet.TRAINING
@@ -175,23 +177,28 @@ class Loop:
         self._share_cores()
         if step == 0:
             monitor.show(step)
+        self._budget.begin(step)
+        if settings.run.budget and isinstance(mode, HasLeader) and step == mode.length.last and step not in self._resume_from:
+            # This worker has only now learnt that it has joined in the last round, whose model it needs.
+            mode.synchronise(step)
         monitor.begin_stats(step, self._trained_s)
         if stop.is_agreed:
             # The run that this worker has joined stops at exactly this step.
             return self._leave(step, StopDecision.STOP_TOGETHER)
 
-        while step < steps and not self._best.has_ended(step):
+        while step < mode.length.last and not self._best.has_ended(step):
             stop.ask_peers(step)
             if not self._membership.wait(step, self._save_for_wait, lambda: stop.is_requested):
                 return self._leave(step, StopDecision.LEAVE)
             step += 1
             self._share_cores()
             self._before_step(step)
-            self._workload.begin_step(step)
+            self._workload.begin_step(step, mode.length.rate_share(settings.optimiser, step))
 
             # Train, and exchange with the peers.
             began_s = time.monotonic()
-            is_sync_point = step == steps or any(every and step % every == 0 for every in periods)
+            is_periodic = any(every and step % every == 0 for every in periods)
+            is_sync_point = is_periodic or step in (mode.length.last, mode.length.due)
             drawn = self._workload.drawn
             try:
                 with activity.doing(around_algorithm):
@@ -206,31 +213,33 @@ class Loop:
             activity.current().has_pace |= has_trained
             self._membership.note(step, membership, has_trained)
             stop.note_step(step, membership, time.monotonic())
-            monitor.note_step(step, losses, membership)
             with activity.doing(timesheet.EXCHANGE):
                 has_model = (is_sync_point or stop.is_agreed) and mode.synchronise(step)
+                self._budget.update(step)
             self._trained_s += time.monotonic() - began_s
+            monitor.note_step(step, losses, membership)
+            is_last = step >= mode.length.last
 
             # After the synchronisation, so that the statistics include its bytes.
-            if step % settings.run.log_every == 0 or step == steps or stop.answer(step) is StopDecision.GIVE_UP:
+            if step % settings.run.log_every == 0 or is_last or stop.answer(step) is StopDecision.GIVE_UP:
                 monitor.write_stats(step, self._trained_s, stop.isolation.alone_steps)
                 self._membership.write()
 
             # Continue, stop together, or leave.
             if (decision := stop.answer(step)) is not StopDecision.CONTINUE:
                 return self._leave(step, decision)
-            if step == steps:
+            if is_last:
                 break
 
             # Evaluate, save sample images and checkpoint.
             monitor.save_early_samples(step, self._trained_s)
-            if has_model:
+            if has_model and is_periodic:
                 monitor.show(step)
                 is_best = settings.run.keep_best and self._best.choice.best == step
                 is_best |= saves_each_evaluation(settings) and step % settings.run.evaluate_every == 0
                 if is_best or settings.checkpoint_every and step % settings.checkpoint_every == 0:
                     self._try_to_save(step)
-            elif is_sync_point:
+            elif is_periodic:
                 monitor.skip(step)
             if self._best.has_ended(step) and step % settings.run.log_every:
                 monitor.write_stats(step, self._trained_s, stop.isolation.alone_steps)
@@ -248,7 +257,7 @@ class Loop:
         difference = self._hand_over.give_final(step, self._save_yielded)
         turn = FinalEvaluation(mode.bus, step) if mode.bus is not None and self._settings.evaluates_once else None
         is_chosen = None if turn is None else turn.is_first
-        if step < self._settings.run.steps:
+        if step < mode.length.last:
             # The round was evaluated, but the final exchange may have changed the model since.
             monitor.evaluate_final(step, is_chosen)
         else:
@@ -256,6 +265,7 @@ class Loop:
         if not self.is_outdated:
             self._save(step)
         self._best.end()
+        self._budget.end(step)
         self._hand_over.publish_best(step)
         if difference:
             raise IsolatedError(difference)
@@ -318,7 +328,7 @@ class Loop:
     def _save(self, step: int) -> None:
         """Save a checkpoint. Raises UsageError: it cannot be written."""
         self._membership.write()
-        values: dict[str, Any] = {"trained_s": self._trained_s, **self._best.values}
+        values: dict[str, Any] = {"trained_s": self._trained_s, **self._best.values, **self._budget.values(step)}
         if (score := self._monitor.score_at(step)) is not None:
             values["score"] = score
         if self._site.history.work:
@@ -346,7 +356,7 @@ class Loop:
         """Before waiting for Redis, save the newest shared model, which is consistent even during a step."""
         if self._settings.bus.on_isolation == "wait" and isinstance(self._mode, HasRounds):
             step = self._mode.hold_last_round()
-            if max(self._checkpoints.steps(), default=0) < step < self._settings.run.steps:
+            if max(self._checkpoints.steps(), default=0) < step < self._mode.length.last:
                 self._try_to_save(step)
 
     def _save_for_wait(self, step: int) -> None:
@@ -361,6 +371,7 @@ class Loop:
         check_same_experiment(checkpoint, degan.settings.agreed(self._settings), where)
         self._trained_s = float(checkpoint.values.get("trained_s", 0.0))
         self._best.choice = choice.from_checkpoint(checkpoint.values)
+        self._budget.load(checkpoint.values)
         arrays, values = self._workload.restore(checkpoint)
         is_resized = checkpoint.agreed.get(WORKER_COUNT_KEY, self._settings.workers) != self._settings.workers
         # The number of workers sets the bounds of an all-reduce's chunks.
@@ -395,12 +406,14 @@ class Loop:
         describe.write_files(self._workload, self._run_folder, is_first=False)
         describe.write_contents(self._workload, self._run_folder, bool(self._resume_from), self._log)
         self._best.learn(bus, steps)
+        self._budget.learn(steps)
         with self._monitor.tracking(steps):
             self._monitor.evaluate(steps)
             self._monitor.draw(steps, is_for_run=False)
 
+        values = self._best.values | self._budget.values(steps)
         self._checkpoints.save(
-            self._workload.checkpoint(steps, ({}, {}), trained_s=self._trained_s, is_taken=True, **self._best.values)
+            self._workload.checkpoint(steps, ({}, {}), trained_s=self._trained_s, is_taken=True, **values)
         )
         self._hand_over.fetch_best(bus, steps)
         self._membership.note_fetched(bus, origin, steps)

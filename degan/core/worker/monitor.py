@@ -31,6 +31,7 @@ from degan.storage.runs.folder import CONFUSION, NEAREST
 from degan.storage.runs.journal import Journal
 from degan.storage.runs.metrics import POOLED_CASES_KEY, as_fields, is_custom, kind_of, plain
 from degan.storage.runs.outgoing import Outgoing
+from degan.storage.runs.records import PLANNED_STEPS
 from degan.training.names import CLASSIFIER, MODEL
 from degan.utils.atomic import write_atomically
 from degan.utils.seeds import spawn_seed
@@ -128,7 +129,8 @@ class Monitor:
         """Record a step's losses. An algorithm may report a value in some steps only."""
         for name, value in losses.items():
             self._losses[name].append(value)
-        self._report(StepReport(step, losses, len(company.live), self._latest_stats, self._metrics))
+        planned = self._mode.length.last
+        self._report(StepReport(step, losses, len(company.live), self._latest_stats, self._metrics, planned))
 
     def write_stats(self, step: int, trained_s: float, alone_steps: int) -> None:
         """Write a statistics record. Its losses and times are means over the steps since the previous record."""
@@ -155,6 +157,8 @@ class Monitor:
             if self._settings.is_script:
                 # A pass by the clock is no pass over the script's samples.
                 del record["images"]
+        if self._settings.run.budget:
+            record[PLANNED_STEPS] = self._mode.length.last
         if alone_steps:
             record["alone_steps"] = alone_steps
         record |= self._advice(trained_s)
@@ -245,7 +249,7 @@ class Monitor:
         return not is_replica or self._workload.worker < MAX_REPLICAS
 
     def _is_due(self, step: int, every: int) -> bool:
-        return every > 0 and (step % every == 0 or step == self._settings.run.steps)
+        return every > 0 and (step % every == 0 or step == self._mode.length.last)
 
     def evaluate(self, step: int, is_candidate: bool = False) -> None:
         """Evaluate the model, and record its metrics.

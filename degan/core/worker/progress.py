@@ -34,6 +34,7 @@ class StepReport(NamedTuple):
         losses: the losses of this step; empty if the worker did not train in it.
         line: the latest statistics record; empty if there is none yet.
         metrics: the newest value of each metric and baseline; a new dict after each evaluation.
+        planned_steps: the run's length as now estimated; None for `run.steps`.
     """
 
     step: int
@@ -41,6 +42,7 @@ class StepReport(NamedTuple):
     live_peers: int
     line: dict[str, Any]
     metrics: dict[str, float]
+    planned_steps: int | None = None
 
 
 class SymptomWatch:
@@ -109,6 +111,7 @@ class WorkerProgress:
             if previous is None:
                 self._first = self._last = (report.step, now)
             self._report = report
+            self._steps = report.planned_steps or self._steps
             self._newest = (report.step, now)
             self._peers = max(self._peers, report.live_peers)
             if report.losses:

@@ -48,7 +48,6 @@ from degan.training.device import pick_device
 from degan.training.learner import GradientLearner
 from degan.training.loader import Loader
 from degan.training.random_generators import RNG_LOCK, WorkerRandomState, seeded
-from degan.training.schedule import share
 from degan.utils.allocator import reuse_large_blocks
 from degan.utils.seeds import seed_libraries, spawn_seed
 
@@ -248,10 +247,10 @@ class Setup(Workload):
     def context(self, log: Callable[[str], None]) -> Context:
         return super().context(log)._replace(evaluator=self.evaluator, shard=self.shard)
 
-    def begin_step(self, step: int) -> None:
+    def begin_step(self, step: int, rate_share: float) -> None:
         optimiser = self.settings.optimiser
         if optimiser.schedule or optimiser.warm_up:
-            self.learner.scale_rates(share(optimiser, step, self.settings.run.steps))
+            self.learner.scale_rates(rate_share)
 
     def next_batch(self) -> Batch:
         return self.shard.next_batch()

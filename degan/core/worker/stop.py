@@ -49,7 +49,6 @@ class Stop:
         log: Callable[[str], None],
         may_stop_others: bool,
     ):
-        self._steps = settings.run.steps
         self._mode = mode
         self._signals = signals
         self._may_stop_others = may_stop_others
@@ -60,7 +59,7 @@ class Stop:
     def begin(self, step: int) -> None:
         """Start after `step`. From now on a signal takes effect at the end of a step."""
         self._signals.has_begun = True
-        self.is_agreed = step < self._steps and self._mode.is_stopping(step)
+        self.is_agreed = step < self._mode.length.last and self._mode.is_stopping(step)
 
     @property
     def _is_asked_to_stop(self) -> bool:
@@ -88,7 +87,7 @@ class Stop:
 
     def answer(self, step: int) -> StopDecision:
         """The decision after the step that was last passed to `note_step`."""
-        if step == self._steps:
+        if step == self._mode.length.last:
             return StopDecision.CONTINUE
         if self.isolation.must_stop:
             return StopDecision.GIVE_UP
@@ -98,5 +97,5 @@ class Stop:
 
     def end(self, step: int) -> None:
         """Check the run's end after `step`. Raises IsolatedError if the worker is alone and no stop was requested."""
-        is_requested = step < self._steps and (self.is_agreed or self.is_requested)
-        self.isolation.end(is_requested)
+        is_requested = step < self._mode.length.last and (self.is_agreed or self.is_requested)
+        self.isolation.end(is_requested, self._mode.length.last)

@@ -113,8 +113,8 @@ class Workload(ABC):
         return Context(self.settings, self.worker, self.learner, self.facts, self.peer_info, log, self.outgoing)
 
     @abstractmethod
-    def begin_step(self, step: int) -> None:
-        """Called before each step."""
+    def begin_step(self, step: int, rate_share: float) -> None:
+        """Called before each step, with the schedule's factor on the learning rates."""
 
     def next_batch(self) -> Batch:
         """The next samples; the runtime draws none for a learner with an `own_pass`."""

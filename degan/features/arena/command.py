@@ -110,6 +110,9 @@ def read_contest(arguments: argparse.Namespace) -> tuple[list[Contestant], Condi
     overrides = [f"{key}={json.dumps(value)}" for key, value in shortcuts.items() if value is not None] + arguments.set
     contestants = parse_entries(arguments.algorithms, file, overrides)
     settings = contestants[0].settings
+    for run in (contestant.settings.run for contestant in contestants):
+        if setting := run.budget or ("" if run.target is None else "run.target"):
+            raise UsageError(f"{setting}: the arena has budgets of its own; remove it, and give --steps or --time")
     conditions = _conditions(arguments, settings.workers)
     batches = arguments.steps or settings.run.steps * getattr(
         degan.settings.load(file, is_start=False).mode, "local_steps", 1

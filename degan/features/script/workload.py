@@ -148,7 +148,7 @@ class ScriptWorkload(Workload):
         arrays = {name: one.numpy() for name, one in strip_prefix(MODE_PREFIX, checkpoint.optimiser).items()}
         return arrays, values["mode"]
 
-    def begin_step(self, step: int) -> None:
+    def begin_step(self, step: int, rate_share: float) -> None:
         # A first round that is repeated may find the result of a pass in the learner.
         if step == 1 and not self._has_begun:
             self.learner.note_initial()

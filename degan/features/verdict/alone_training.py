@@ -161,10 +161,10 @@ class Trainer:
 
 def _schedule(settings: Experiment, step: int, batches: int) -> Callable[[int], float]:
     """The run's factors on the learning rate up to `step`, spread over `batches` batches."""
+    steps = step if settings.run.budget else settings.run.steps
 
     def rate(batch: int) -> float:
-        run_step = min(math.ceil(batch * step / batches), settings.run.steps)
-        return share(settings.optimiser, run_step, settings.run.steps)
+        return share(settings.optimiser, min(math.ceil(batch * step / batches), steps), steps)
 
     return rate
 

@@ -32,7 +32,8 @@ class VerdictHook(WorkerHook):
         has_lone_models = setup.settings.run.cross_test and not outcome.has_left
         exchange = model_testing.cross_testing(setup, site.home, outcome.step, site.console, site.is_stopped)
         with exchange if has_lone_models else contextlib.nullcontext():
-            if outcome.step >= choice.last_step(site.run, setup.settings.run.steps):
+            run = setup.settings.run
+            if run.budget and not outcome.has_left or outcome.step >= choice.last_step(site.run, run.steps):
                 subject = functools.partial(self._subject, setup, site.home, outcome.step)
                 driver.conclude(site, outcome.step, subject, f"`degan evaluate {site.run} --baseline` computes it")
 

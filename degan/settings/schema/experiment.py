@@ -149,14 +149,19 @@ class Experiment(Settings, frozen=True, kw_only=True):
 
     @property
     def evaluates_apart(self) -> bool:
-        """Whether each worker evaluates its own model, and waits for no other; `run.patience` needs them to agree."""
+        """Whether each worker evaluates its own model, and waits for no other; early stopping needs them to agree."""
         mode = self.mode
-        return isinstance(mode, PartialExchange) and mode.traits.streams and bool(mode.slack) and not self.run.patience
+        return (
+            isinstance(mode, PartialExchange)
+            and mode.traits.streams
+            and bool(mode.slack)
+            and not self.run.early_stopping
+        )
 
     @property
     def may_validate(self) -> bool:
         """Whether evaluations may choose a best round; a site may have a validation split that no setting shows."""
-        may_have_data = bool(self.data.validation or self.run.patience) or self.data.name in SITE_DATASETS
+        may_have_data = bool(self.data.validation or self.run.early_stopping) or self.data.name in SITE_DATASETS
         return may_have_data and self.run.evaluate_every > 0
 
     @property
@@ -449,15 +454,17 @@ class Experiment(Settings, frozen=True, kw_only=True):
             raise SettingsError(
                 f"optimiser.warm_up: {warm_up} steps, but the run ends after {self.run.steps}; lower it"
             )
-        if self.run.patience and not self.run.evaluate_every:
-            raise SettingsError("run.patience: counts evaluations, but run.evaluate_every is 0; set it above 0")
+        if self.run.early_stopping and not self.run.evaluate_every:
+            raise SettingsError(
+                f"{self.run.early_stopping}: needs evaluations, but run.evaluate_every is 0; set it above 0"
+            )
         has_noise = self.mode.traits.has_noise
-        if self.run.patience and (has_noise or self.mode.traits.evolves or self.mode.traits.exchanges_at_end):
+        if self.run.early_stopping and (has_noise or self.mode.traits.evolves or self.mode.traits.exchanges_at_end):
             why = (
                 "with mode.noise no metric is shared" if has_noise else "in this mode the workers have no common model"
             )
             raise SettingsError(
-                f"run.patience: the workers cannot agree on early stopping, because {why}; leave it out"
+                f"{self.run.early_stopping}: the workers cannot agree on early stopping, because {why}; leave it out"
             )
         if self.keep_local and (self.mode.traits.evolves or self.mode.traits.distils):
             raise SettingsError(

@@ -6,14 +6,25 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from degan.settings.schema.base import Added, Natural, Positive, Private, Settings
+from degan.settings.schema.base import Added, Natural, Positive, Private, Rate, Settings
+
+# `run.steps` of a run that only its minutes or epochs end.
+UNLIMITED_STEPS = 10**9
 
 
 class Run(Settings, frozen=True):
     """How long a run is, and how often a worker writes something. An interval of 0 means never."""
 
     steps: Positive = 2000
-    """Steps of the run. In the modes with a leader a step is a round, and in cellular a generation."""
+    """Steps of the run. In the modes with a leader a step is a round, and in cellular a generation. With `minutes` or
+    `epochs` the first limit ends the run, and the steps are unlimited unless you give them."""
+    minutes: Added[Rate | None] = None
+    """[End the run](run-length.md) after this time. The start, pauses before a resume and the last evaluation do not
+    count. The learning rate schedule follows the time."""
+    epochs: Added[Rate | None] = None
+    """[End the run](run-length.md) after this many passes over the training data of all workers together."""
+    target: Added[Annotated[float, msgspec.Meta(ge=-1e18, le=1e18)] | None] = None
+    """[End the run](run-length.md#a-target) at the first evaluation whose validation metric is at least this good."""
     log_every: Private[Positive] = 10
     """Steps between two lines of `stats.jsonl`."""
     log: Private[tuple[Literal["tensorboard", "wandb", "mlflow"], ...]] = ()
@@ -75,6 +86,26 @@ class Run(Settings, frozen=True):
     """Each site's lone model is [tested at every other](evaluation.md#the-matrix). Implies `run.baseline`."""
     share_lone_model: Private[bool] = True
     """With `run.cross_test`, whether this site sends its lone model. It tests those of the others either way."""
+
+    @property
+    def limits(self) -> tuple[int, float | None, float | None]:
+        return self.steps, self.minutes, self.epochs
+
+    @property
+    def budget(self) -> str:
+        """The name of a setting that limits the run by time or data; "" without one."""
+        return "run.minutes" if self.minutes else "run.epochs" if self.epochs else ""
+
+    @property
+    def early_stopping(self) -> str:
+        """The name of a setting by which the validation metric may end the run; "" without one."""
+        return "run.patience" if self.patience else "" if self.target is None else "run.target"
+
+    @property
+    def stopping_rules(self) -> str:
+        """All settings that may end the run before `steps`, as `run.minutes 5, run.patience 3`; "" without one."""
+        rules = {"minutes": self.minutes, "epochs": self.epochs, "target": self.target, "patience": self.patience}
+        return ", ".join(f"run.{name} {value:g}" for name, value in rules.items() if value is not None)
 
     @property
     def dinov2_metrics(self) -> list[str]:

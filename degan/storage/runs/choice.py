@@ -41,7 +41,7 @@ class BestRoundChoice(msgspec.Struct, frozen=True, kw_only=True):
         best: the step of the best round; None if no round has a score.
         figures: the workers' validation scores in the best round.
         stale: the number of evaluated rounds since the best round.
-        ended: the step at which `run.patience` has ended the run; None while it has not.
+        ended: the step at which `run.patience` or `run.target` has ended the run; None while neither has.
     """
 
     step: Count = 0
@@ -62,15 +62,24 @@ class BestRoundChoice(msgspec.Struct, frozen=True, kw_only=True):
         cases = {one.worker: one.cases for one in self.figures}
         return any(cases.get(one.worker, one.cases) != one.cases for one in figures)
 
-    def after(self, step: int, figures: list[ValidationScore], patience: int | None) -> BestRoundChoice:
+    def after(
+        self, step: int, figures: list[ValidationScore], patience: int | None, target: float | None = None
+    ) -> BestRoundChoice:
         """Return the state after one more round. A tie, or a round without metrics, does not count as progress."""
         common = {one.worker for one in figures} & {one.worker for one in self.figures}
         new, old = (weighted_mean([one for one in group if one.worker in common]) for group in (figures, self.figures))
+        mean = weighted_mean(figures)
+        is_reached = target is not None and (mean <= target if self.better == "lower" else mean >= target)
         if figures and (
-            not common or self.is_outdated(figures) or (new < old if self.better == "lower" else new > old)
+            is_reached
+            or not common
+            or self.is_outdated(figures)
+            or (new < old if self.better == "lower" else new > old)
         ):
             ordered = sorted(figures, key=lambda one: one.worker)
-            return msgspec.structs.replace(self, step=step, best=step, figures=ordered, stale=0)
+            return msgspec.structs.replace(
+                self, step=step, best=step, figures=ordered, stale=0, ended=step if is_reached else self.ended
+            )
         stale = self.stale + (self.best is not None)
         has_ended = patience is not None and stale >= patience
         return msgspec.structs.replace(self, step=step, stale=stale, ended=step if has_ended else None)
@@ -105,6 +114,6 @@ def read(home: Path) -> ValidationRecord | None:
 
 
 def last_step(run: Path, steps: int) -> int:
-    """The step at which a run ends: `steps`, unless `run.patience` has ended it earlier."""
+    """The step at which a run ends: `steps`, unless a worker has recorded an earlier end."""
     records = filter(None, (read(file.parent) for file in run.glob(f"w[0-9]*/{FILE}")))
     return max((one.choice.ended for one in records if one.choice.ended), default=steps)

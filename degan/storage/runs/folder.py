@@ -30,7 +30,7 @@ from degan.storage.runs.findings import AttackFinding, read_findings
 from degan.storage.runs.images import RunImage
 from degan.storage.runs.lines import Line, Tail, last_bytes, read_object
 from degan.storage.runs.polled import Polled
-from degan.storage.runs.records import Records, WorkerRecord, as_count, as_finite
+from degan.storage.runs.records import Records, WorkerRecord, as_count, as_finite, planned_steps
 from degan.utils import content_digests
 from degan.utils.content_digests import ContentDigests
 from degan.utils.logs import LOG
@@ -166,7 +166,9 @@ class Run(Records):
     @property
     def planned_steps(self) -> int | None:
         steps = self.experiment.run.steps if self.experiment else self._raw_run_setting("steps")
-        return choice.last_step(self.folder, steps) if steps and self._raw_run_setting("patience") else steps
+        steps = planned_steps(worker.line for worker in self.workers.values()) or steps
+        may_end_early = self.experiment.run.stopping_rules if self.experiment else self._raw_run_setting("patience")
+        return choice.last_step(self.folder, steps) if steps and may_end_early else steps
 
     @property
     def log_every(self) -> int:

@@ -367,6 +367,12 @@ KINDS = (
         _may_share_best_round,
     ),
     MessageKind(
+        ("budget",),
+        "about a dozen times: how long it has trained, and how many samples it has and has drawn",
+        "with `run.minutes` or `run.epochs`",
+        lambda settings: has_peers(settings) and bool(settings.run.budget),
+    ),
+    MessageKind(
         ("best",),
         "with validation data, the model of the best round, as the final one",
         "the same; not with `bus.keep_result_h: 0` or `run.keep_best: false`",

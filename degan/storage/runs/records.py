@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import bisect
 import itertools
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from operator import itemgetter
 from typing import NamedTuple
@@ -36,6 +37,8 @@ COUNTERS = (
     "swaps_missed",
     "alone_steps",
 )
+# With `run.minutes` or `run.epochs`, the key of the estimated last step, in a line and in a checkpoint's values.
+PLANNED_STEPS = "planned_steps"
 # Fault counters; each line at which one has increased is an event.
 FAULT_COUNTERS = ("dropped", "offences", "alone_steps")
 # Per-line values that are summed, as is each value of the maps in `SUMMED_MAPS`.
@@ -346,3 +349,9 @@ def _interpolate(before: tuple[int, float], after: tuple[int, float], step: floa
     """Interpolate linearly at `step` between two points."""
     fraction = (step - before[0]) / (after[0] - before[0]) if after[0] > before[0] else 1.0
     return before[1] + fraction * (after[1] - before[1])
+
+
+def planned_steps(lines: Iterable[Line]) -> int | None:
+    """The last step of a run with a budget, by the furthest of the workers' newest lines; None for any other run."""
+    furthest = max(lines, key=lambda line: as_count(line.get("step")) or 0, default={})
+    return as_count(furthest.get(PLANNED_STEPS))

@@ -192,7 +192,7 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
     def step(self, step: int, next_batch: Callable[[], Batch], is_sync_point: bool) -> dict[str, float]:
         if self._own is not None:
             self._learner.load_statistics(self._own)
-        self._own, self._is_last_step = None, step == self._settings.run.steps
+        self._own, self._is_last_step = None, step == self.length.last
         if self._clock is not None:
             roster = self._exchange.roster
             self._training.time_s = self._clock.begin(step, time.monotonic(), roster.wait_s, roster.clocks())
@@ -312,7 +312,7 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         # A statistic that no live worker has ever updated, such as that of a dead worker's class, keeps its last mean.
         self._mean_statistics = np.where(mean == 0, self._mean_statistics, mean)
         self._learner.load_statistics(self._mean_statistics)
-        self._own = own if own.size and step < self._settings.run.steps else None
+        self._own = own if own.size and step < self.length.last else None
         return True
 
     def _is_no_barrier(self, step: int) -> bool:
@@ -322,7 +322,7 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
             every and step % every == 0
             for every in (self._settings.checkpoint_every, run.evaluate_every, run.snapshot_every)
         )
-        is_last = step == run.steps or self.is_stopping(step)
+        is_last = step == self.length.last or self.is_stopping(step)
         is_only_saved = bool(is_saved) and not any(is_shown) and user_code.optional_part("at_sync") is None
         return not is_last and (is_only_saved or self._settings.evaluates_apart)
 

@@ -153,7 +153,7 @@ class ReducedRoundsRunner(PeerRunner[Group]):
         self._merge(step, result, is_sync_point)
         self._round = step
         group.roster.note_round(step)
-        if step < self._settings.run.steps:
+        if step < self.length.last:
             group.admit(results, step)
             group.serve(self._joiner_state)
         return losses

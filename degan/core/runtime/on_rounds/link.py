@@ -35,6 +35,7 @@ class Link:
 
     Attributes:
         rehearsal: the vectors that the algorithm sends.
+        last_round: returns the run's last round, which a budget may change.
         predicted: the traffic predicted from the layout; each component adds its own transfers.
     """
 
@@ -47,6 +48,7 @@ class Link:
     log: Callable[[str], None]
     outgoing: Outgoing
     references: References
+    last_round: Callable[[], int]
     predicted: Traffic = field(default_factory=Traffic)
 
     @property
@@ -64,7 +66,7 @@ class Link:
 
     def check_unfinished(self) -> None:
         """Before this worker leads: raise LeaseExpiredError if a peer has finished and has the final model."""
-        if self.rounds.roster.company(self.settings.run.steps).has_finished:
+        if self.rounds.roster.company(self.last_round()).has_finished:
             raise LeaseExpiredError("the others have finished, and this worker lacks their final model")
 
     @property

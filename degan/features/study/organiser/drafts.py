@@ -110,6 +110,7 @@ def _resets_for_script(study: Experiment, overrides: Sequence[str]) -> list[str]
         return []
     resets = ["data={name: own}", "optimiser={}", "device=auto"]
     resets += ["run.evaluate_every=0", "run.snapshot_every=0", "run.keep_best=false", "run.patience=null"]
+    resets += ["run.target=null", "run.minutes=null", "run.epochs=null"]
     keeps_mode = not any(one.partition("=")[0].strip() in ("mode", "mode.name") for one in overrides)
     mode_resets = {"local_steps": "1", "local_time_s": "null"} if keeps_mode else {}
     return resets + [f"mode.{key}={value}" for key, value in mode_resets.items() if key in study.mode.__struct_fields__]

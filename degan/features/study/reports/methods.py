@@ -21,6 +21,7 @@ from degan.features.verdict import verdict_text
 from degan.reports.text import joined, many, printable
 from degan.settings import Experiment
 from degan.settings.schema.modes.federated import Federated
+from degan.settings.schema.run import UNLIMITED_STEPS
 from degan.storage.runs import metrics
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.outgoing import MessageKind, Outgoing, WithNoise, in_order
@@ -97,7 +98,8 @@ def _training(results: Results) -> Iterator[str]:
     algorithm = f"the algorithm {mode.__struct_config__.tag}{values}"
     duration = many(last, settings.unit)
     if last < settings.run.steps:
-        duration += f" of at most {settings.run.steps:,} (early stopping, patience {settings.run.patience})"
+        duration += "" if settings.run.steps == UNLIMITED_STEPS else f" of at most {settings.run.steps:,}"
+        duration += f" (early stopping, {settings.run.stopping_rules})"
     yield f"{_describe_model(settings)} was trained with {algorithm} for {duration}, with seed {settings.seed}."
 
     if not (settings.is_script or settings.has_epsilon or settings.is_discriminant):

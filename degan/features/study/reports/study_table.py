@@ -159,7 +159,7 @@ def build_table(study: Study, records: Records, settings: Experiment) -> StudyTa
         "Each is tested on its own data, whose classes may differ from the others'."
         if (names or comparisons) and not settings.splits_one_dataset
         else "",
-        f"The study ended after {unit} {last:,} (run.patience)." if last < settings.run.steps else "",
+        f"The study ended after {unit} {last:,} ({settings.run.stopping_rules})." if last < settings.run.steps else "",
         f"The best {unit} on the sites' validation data is {best:,}." if best else "",
         "A validation value is of the model that the site's script scored in its last pass, not of the final model."
         if settings.is_script and any(map(metrics.is_validation, names))

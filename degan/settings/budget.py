@@ -1,0 +1,42 @@
+"""The default and the checks of `run.minutes` and `run.epochs`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from msgspec.structs import replace
+
+from degan.errors import SettingsError
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.modes.gossip import Gossip
+from degan.settings.schema.run import UNLIMITED_STEPS
+
+
+def with_defaults(experiment: Experiment, data: dict[str, Any]) -> Experiment:
+    """A run with a budget has no limit on its steps, unless the file's blocks `data` give one."""
+    if not experiment.run.budget or "steps" in data["run"]:
+        return experiment
+    return replace(experiment, run=replace(experiment.run, steps=UNLIMITED_STEPS))
+
+
+def check(experiment: Experiment) -> None:
+    """Refuse a budget where the steps must be known in advance. Raises SettingsError."""
+    for why in _conflicts(experiment) if experiment.run.budget else ():
+        raise SettingsError(f"{experiment.run.budget}: {why}; remove it, and give the length as run.steps")
+
+
+def _conflicts(experiment: Experiment) -> Iterator[str]:
+    mode = experiment.mode
+    if experiment.is_script:
+        yield "a script's loop and its schedulers need the number of passes in advance"
+    if experiment.has_noise:
+        yield "the privacy guarantee is for a fixed number of steps"
+    if experiment.privacy.has_secure_sum:
+        yield "it shares each site's number of samples, which a secure sum hides"
+    if mode.traits.exchanges_at_end:
+        yield "in this mode the workers do not meet before the end"
+    if experiment.is_discriminant or experiment.run.evaluate_only:
+        yield "this run takes a single round"
+    if isinstance(mode, Gossip) and mode.record.every and experiment.run.steps == UNLIMITED_STEPS:
+        yield "mode.record must know how much disk space it needs"
