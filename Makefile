@@ -21,7 +21,7 @@ PYTEST = $(BIN)/python -m pytest -q --jobs=$(TESTS_AT_ONCE) $(OPTIONS)
 	release audit constraints properties check lint docs mutants simulate bench quality chaos soak clean
 
 help:
-	@echo "make demo        a small real run: three workers, samples, a report, a verdict (a few minutes after the set-up)"
+	@echo "make demo        three workers exchange parts of a GAN's gradient under SSP, and write a report (about a minute after the set-up)"
 	@echo "make test        the quick tier of the tests (some minutes on two cores)"
 	@echo "make test-ci     all tests that CI runs"
 	@echo "make test-changed those of them for the folders that differ from main (or from BASE=COMMIT)"
@@ -76,7 +76,7 @@ $(OLDEST)/ready: setup.cfg tests/support/oldest.py
 demo: $(VENV)/demo-ready
 	@echo "== three workers, each with some of the digits only, train on this machine; look at $(RUN)/report.html"
 	rm -rf $(RUN)
-	$(BIN)/degan local digits --out $(RUN)
+	$(BIN)/degan local digits-gradients --out $(RUN)
 
 test: $(VENV)/ready
 	@echo "== the quick tier"

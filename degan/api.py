@@ -238,7 +238,7 @@ def train(
         experiment = degan.settings.version_for(experiment, [], None, resumed, parts)
     values = _with_algorithm(_with_parts(_settings_dict(experiment), parts), algorithms)
     _check_task_parts(values, parts)
-    settings = degan.settings.build(resuming(values, resumed), own=algorithms)
+    settings = degan.settings.build(resuming(values, resumed, algorithms), own=algorithms)
     folder = _choose_folder(out, settings.name, resume, worker)
     user_code.give(parts, classes={} if algorithm is None else {algorithm.__name__: algorithm})
     with _api_style_errors(), _releasing_device_memory(loss, metrics, generator_loss, discriminator_loss):

@@ -111,6 +111,10 @@ SECTIONS = {
     },
 }
 COMMANDS = {name: command for section in SECTIONS.values() for name, command in section.items()}
+ABOUT = """degan trains GANs and other models peer to peer, without a parameter server.
+By partial gradient exchange, workers publish parts of their gradients on
+Redis Streams, under a staleness bound (SSP). It also runs FeGAN, MD-GAN,
+Lipizzaner, gossip and DiLoCo. On one machine, fakeredis is enough."""
 EXAMPLES = """examples:
   degan new first
   degan local smoke --out runs/first --set run.steps=100
@@ -161,7 +165,7 @@ def _without_command(argv: Sequence[str]) -> int:
 
 def _usage() -> str:
     width = max(map(len, COMMANDS))
-    lines = ["usage: degan COMMAND ...", ""]
+    lines = ["usage: degan COMMAND ...", "", ABOUT, ""]
     for title, section in SECTIONS.items():
         lines += [f"{title}:", *(f"  {name:{width}}  {command.summary}" for name, command in section.items()), ""]
     return "\n".join([*lines, EXAMPLES])

@@ -39,6 +39,7 @@ import msgspec
 from degan.errors import SettingsError, UsageError
 from degan.settings import algorithm_checks, syntax_trees
 from degan.settings.algorithm_fields import added_settings, declarations_of, fields_of
+from degan.settings.papers import PAPERS
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import Mode
 from degan.settings.schema.modes.base import ModeSettings
@@ -180,6 +181,13 @@ def canonical_name(name: Any, own: CustomSettings) -> Any:
     return tags.get(plain(name), name) if isinstance(name, str) else name
 
 
+def mode_values(name: Any, own: CustomSettings) -> dict[str, Any]:
+    """The settings for which a `mode.name` stands: its canonical name, or a paper's mode and values."""
+    name = canonical_name(name, own)
+    is_free = isinstance(name, str) and name not in own
+    return dict(PAPERS.get(plain(name).replace("-", ""), {"name": name})) if is_free else {"name": name}
+
+
 def experiment(name: Any, own: CustomSettings) -> type[Experiment]:
     """The type of an experiment whose `mode` has this name. Raises SettingsError.
 
@@ -191,7 +199,7 @@ def experiment(name: Any, own: CustomSettings) -> type[Experiment]:
     known = [*BY_TAG, *library_names(), *own]
     if name not in known:
         hint = "" if own else " (an algorithm of your own needs --code FILE)"
-        raise SettingsError(f"mode.name: unknown mode {name!r}{hint}{choices_hint(name, known)}")
+        raise SettingsError(f"mode.name: unknown mode {name!r}{hint}{choices_hint(name, [*known, *PAPERS])}")
     kind = functools.reduce(operator.or_, (BY_TAG | {name: own.get(name) or library_settings(name)}).values())
     options: Any = {"bases": (Experiment,), "module": __name__, "frozen": True, "kw_only": True}
     return msgspec.defstruct("Experiment", [("mode", kind, PartialExchange())], **options)  # type: ignore[return-value]

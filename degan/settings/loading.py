@@ -193,7 +193,7 @@ def _load_file(
     if code_option.is_script(code):
         overridden = {key for keys, value in assignments for key in _flatten(value, ".".join(keys))}
         script.complete(data, algorithms.settings_of(_mode_name(data), custom), overridden)
-    experiment = build(resuming(data, resumed), is_start, custom)
+    experiment = build(resuming(data, resumed, custom), is_start, custom)
     if is_start:
         script.check(experiment)
         experiment = script.with_clock_of(experiment, experiment)
@@ -210,8 +210,11 @@ def unfitted(data: dict[str, Any]) -> dict[str, Any]:
     return recipes.unfitted(data, build)
 
 
-def resuming(data: dict[str, Any], resumed: Callable[[str], Path] | None) -> dict[str, Any]:
+def resuming(
+    data: dict[str, Any], resumed: Callable[[str], Path] | None, own: algorithms.CustomSettings
+) -> dict[str, Any]:
     """An experiment file's blocks, with the fitted values and a stream's lease of the run to resume; see `load`."""
+    data = _with_canonical_mode(data, own)
     needs_fit = data.get("recipe") and data.get("fitted") is None
     is_stream = _mode_name(data) == StreamingDiLoCo.__struct_config__.tag
     if not (resumed and (needs_fit or is_stream) and (file := resumed(str(data.get("name"))) / FILE).is_file()):
@@ -248,14 +251,13 @@ def build(data: dict[str, Any], is_start: bool = True, own: algorithms.CustomSet
         own: the settings of custom algorithms, by name.
     """
     own = own or algorithms.from_stored_mode(data.get("mode"))
+    data = _with_canonical_mode(data, own)
     if data.get("recipe") and data.get("fitted") is None:
         # Imported only here, so that other workers start sooner.
         from degan.settings import recipes
 
         data = recipes.fit(data, functools.partial(build, own=own))
-    data = private_defaults.with_defaults(
-        pretrained_defaults.with_defaults(_with_canonical_mode(migrate_blocks(data, is_start), own))
-    )
+    data = private_defaults.with_defaults(pretrained_defaults.with_defaults(migrate_blocks(data, is_start)))
     data |= {"peers": seats.expand_relay(data["peers"])} if "peers" in data else {}
     experiment = Experiment(**msgspec.structs.asdict(to_struct(data, algorithms.experiment(_mode_name(data), own))))
     if experiment.data.site_roots and "baseline" not in data.get("run", {}):
@@ -409,16 +411,20 @@ def _mode_name(data: dict[str, Any]) -> Any:
 
 
 def _with_canonical_mode(data: dict[str, Any], own: algorithms.CustomSettings) -> dict[str, Any]:
-    """An experiment file's blocks, with the canonical name of the mode."""
+    """An experiment file's blocks, with the canonical name of the mode, and a paper's values where it gives none."""
     mode = data.get("mode")
     if not isinstance(mode, dict) or "name" not in mode:
         return data
-    return {**data, "mode": {**mode, "name": algorithms.canonical_name(mode["name"], own)}}
+    values = algorithms.mode_values(mode["name"], own)
+    return {**data, "mode": values | mode | {"name": values["name"]}}
 
 
 def _apply_override(data: dict[str, Any], keys: list[str], value: Any, own: algorithms.CustomSettings) -> None:
     is_mode = keys == ["mode", "name"]
-    value = algorithms.canonical_name(value, own) if is_mode else value
+    implied = algorithms.mode_values(value, own) if is_mode else {}
+    value = implied.get("name", value)
+    if keys == ["mode"]:
+        value = _with_canonical_mode({"mode": value}, own)["mode"]
     # A top-level override does not look up the mode, so that it can replace the block of an unknown mode.
     kind: Any = Experiment if len(keys) == 1 else algorithms.experiment(value if is_mode else _mode_name(data), own)
     block: dict[str, Any] = data
@@ -443,7 +449,7 @@ def _apply_override(data: dict[str, Any], keys: list[str], value: Any, own: algo
             allowed -= set(_invalid_defaults(block, before, chosen))
         for key in [key for key in block if key not in allowed]:
             del block[key]
-    block[last] = value
+    block.update(implied, **{last: value})
 
 
 def _invalid_defaults(block: dict[str, Any], before: type[msgspec.Struct], chosen: Any) -> Iterator[str]:

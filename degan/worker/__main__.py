@@ -195,8 +195,9 @@ class _Worker:
         )
 
     def conclude(self, exit_code: int) -> int:
-        """Suggest the next command. A launcher, `degan join` and `degan.train` do that themselves."""
+        """Write the report, and suggest the next command. A launcher, `degan join` and `degan.train` do their own."""
         if exit_code == 0 and not (self.console.is_launched or self.origin.is_thread or self.settings.security.study):
+            self._write_report()
             end = events.worker_end_event(self.home)
             if end is not None and end.name == "stopped":
                 hint = next_command.after_stop(self.origin.command_line)
@@ -204,6 +205,15 @@ class _Worker:
             elif line := next_command.after_finish(self.out, self.settings, self.arguments.code):
                 self.console.log(line)
         return exit_code
+
+    def _write_report(self) -> None:
+        from degan.reports.pages.run_page import write_report
+
+        try:
+            self.console.log(f"report: {write_report(self.out)}")
+        except Exception as error:
+            # The model is saved, so the run has succeeded.
+            self.console.warn(f"warning: cannot write the report: {error}; degan report {self.out} tries again")
 
 
 def _train(worker: _Worker) -> int:

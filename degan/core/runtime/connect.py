@@ -42,6 +42,7 @@ FOREVER_S = 1e7
 BRIEF_TIMEOUT_S = 10.0
 # The factor on `bus.norm_gate` in passes by the clock, where a fast worker's update is rightly larger.
 SPEED_RATIO = 10
+MAX_SHOWN_URLS = 8
 
 
 def open_bus(
@@ -73,9 +74,11 @@ def open_bus(
         peers.errors.UnreachableError: a Redis does not answer, or cannot serve the run.
     """
     if isinstance(settings.peers, int):
+        urls = [f"redis://host{number}:6379" for number in range(min(settings.peers, MAX_SHOWN_URLS))]
         raise degan.settings.UsageError(
-            "peers: a number is for the local launcher (degan local ...); "
-            "to start workers by hand, list each worker's Redis: peers: [redis://host0:6379, ...]"
+            "peers: a number is for the local launcher (degan local ...); to start workers by hand, run redis-server "
+            f"on each host, and replace that line in the file with these two: `peers: [{', '.join(urls)}]` (one URL "
+            "for each worker, with your host names) and `connect_timeout_s: 600` (the time to start them all)"
         )
     access, run_key = access_of(settings, worker)
     urls = _urls(settings)

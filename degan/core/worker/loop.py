@@ -34,6 +34,7 @@ from degan.core.worker.stop import Stop, StopDecision
 from degan.core.worker.workload import ModeState
 from degan.data.base import Batch
 from degan.errors import UsageError
+from degan.settings.schema.modes.federated import Federated
 from degan.storage.artifacts.checkpoints import WORKER_COUNT_KEY, Checkpoints, check_same_experiment
 from degan.storage.runs import attendance, choice, leader_record
 from degan.storage.runs.folder import YIELDED
@@ -89,6 +90,7 @@ class Loop:
         self._cores = Cores(log, pool_threads=workload.settings.bus.threads)
         # Time in steps and synchronisations, over all incarnations; without evaluations and saves.
         self._trained_s = 0.0
+        self._has_trained = False
         # Whether the worker has left the run before its end.
         self.has_left = False
         # Whether the data changed after the run had finished, so that nothing is trained on the new data.
@@ -178,7 +180,12 @@ class Loop:
         if step == 0:
             monitor.show(step)
         self._budget.begin(step)
-        if settings.run.budget and isinstance(mode, HasLeader) and step == mode.length.last and step not in self._resume_from:
+        if (
+            settings.run.budget
+            and isinstance(mode, HasLeader)
+            and step == mode.length.last
+            and step not in self._resume_from
+        ):
             # This worker has only now learnt that it has joined in the last round, whose model it needs.
             mode.synchronise(step)
         monitor.begin_stats(step, self._trained_s)
@@ -209,6 +216,7 @@ class Loop:
                 continue
             membership = mode.company()
             has_trained = bool(losses) or self._workload.drawn != drawn
+            self._has_trained |= has_trained
             activity.current().note_progress()
             activity.current().has_pace |= has_trained
             self._membership.note(step, membership, has_trained)
@@ -266,6 +274,7 @@ class Loop:
             self._save(step)
         self._best.end()
         self._budget.end(step)
+        self._warn_if_never_asked()
         self._hand_over.publish_best(step)
         if difference:
             raise IsolatedError(difference)
@@ -275,6 +284,18 @@ class Loop:
         monitor.note_step(step, {}, mode.company())
         self._log(f"finished after {step} {self._settings.unit}s and {self._trained_s:.1f} s")
         return step
+
+    def _warn_if_never_asked(self) -> None:
+        settings, mode = self._settings, self._settings.mode
+        if not isinstance(mode, Federated) or settings.is_script or self._workload.drawn or self._has_trained:
+            return
+        is_sampled = (mode.cohort or mode.fraction * settings.workers) < settings.workers
+        if is_sampled and (mode.leader_trains or not self._mode.is_first()):
+            fix = "set mode.sampling: uniform" if mode.sampling == "balanced" else "train for more rounds"
+            self._site.console.warn_launcher(
+                f"warning: this worker was never asked, so the model has not seen its data; raise "
+                f"mode.{'cohort' if mode.cohort else 'fraction'}, or {fix}"
+            )
 
     # --- start and early stop -----------------------------------------------------------------
 

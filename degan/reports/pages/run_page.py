@@ -23,7 +23,7 @@ from degan.features.verdict import report_section as verdict
 from degan.reports.blocks import Block
 from degan.reports.labels import Labels
 from degan.reports.page import render, render_blocks, write_page
-from degan.reports.sections import classes, curves, data, faults, network, samples, settings, status, workers
+from degan.reports.sections import classes, curves, data, exchange, faults, network, samples, settings, status, workers
 from degan.reports.text import join_dotted, many
 from degan.storage.runs import state
 from degan.storage.runs.folder import Run, last_write_s, read_run
@@ -41,6 +41,8 @@ SECTIONS: dict[str, Callable[[Run], list[Block]]] = {
     "verdict": lambda run: [*verdict.advice(run), *verdict.summary(run), *verdict.across_sites(run)],
     "confusion": classes.confusion,
     "samples": samples.sample_slider,
+    "exchange": exchange.diagram,
+    "likeness": status.likeness_table,
     "classes": classes.accuracies,
     "quality": curves.quality,
     # The rest.

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from degan.reports.assessment import status_of
 from degan.reports.blocks import Alert, Block, Code, Fold, Table
-from degan.reports.sections import attendance, faults
+from degan.reports.sections import attendance, exchange, faults
 from degan.reports.text import many
 from degan.storage.runs import events, likeness, metrics, state, symptoms
 from degan.storage.runs.folder import Run
@@ -21,10 +21,10 @@ def line(run: Run) -> list[Block]:
     status = status_of(run, state.run_state(run))
     if number := len(list(faults.fault_sentences(run))):
         status = replace(status, faults=many(number, "fault"))
-    return [status, *_likeness(run), Alert(sentences) if sentences else None, *attendance.sentences(run)]
+    return [status, exchange.sentence(run), Alert(sentences) if sentences else None, *attendance.sentences(run)]
 
 
-def _likeness(run: Run) -> list[Block]:
+def likeness_table(run: Run) -> list[Block]:
     """The DINOv2 distance, precision and recall, each beside its value for real images."""
     if (figures := likeness.of_run(run)) is None:
         return []

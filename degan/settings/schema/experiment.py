@@ -103,8 +103,8 @@ class Experiment(Settings, frozen=True, kw_only=True):
     regularisation: Regularisation = Regularisation()
     optimiser: Optimiser = Optimiser()
     mode: Mode = PartialExchange()
-    """How the workers train together. `name` may also be a [library](modes/index.md#algorithm-library) or a custom
-    algorithm."""
+    """How the workers train together. `name` may also be [that of a paper](modes/index.md#papers-by-name), of a
+    [library](modes/index.md#algorithm-library) algorithm or of a custom one."""
     bus: Bus = Bus()
     security: Security = Security()
     privacy: Privacy = Privacy()

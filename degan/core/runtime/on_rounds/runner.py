@@ -169,7 +169,18 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         self.meeting.pattern = rounds
         references = References(bus, rounds.session.submit, layout.fingerprint)
         rendezvous, outgoing = self.meeting.rendezvous, self.context.outgoing
-        return Link(settings, bus.worker, rehearsal, layout, rounds, rendezvous, self._log, outgoing, references, lambda: self.length.last)
+        return Link(
+            settings,
+            bus.worker,
+            rehearsal,
+            layout,
+            rounds,
+            rendezvous,
+            self._log,
+            outgoing,
+            references,
+            lambda: self.length.last,
+        )
 
     @classmethod
     def open(cls, program: Program, context: Context) -> RoundsRunner:

@@ -51,9 +51,12 @@ class Cores:
             torch.set_num_threads(threads)
             who = f"{workers} workers of this host share" if workers > 1 else "this worker has"
             self._log(f"{who} {cores} cores; threads per worker: {threads} (set OMP_NUM_THREADS to change it)")
-        POOL.resize(self._pool_threads or default_pool_threads(min(threads, torch.get_num_threads())))
+        POOL.resize(self._pool_threads or default_pool_threads(threads, torch.get_num_threads()))
 
 
-def default_pool_threads(cores: int) -> int:
-    """Half of a worker's cores: the reader and Redis need the others, and a pool that competes with them is slower."""
-    return max(1, min(MAX_POOL_THREADS, cores // 2))
+def default_pool_threads(cores: int, torch_threads: int) -> int:
+    """The training thread and the cores that torch leaves spare, or else half of the worker's cores.
+
+    The reader and Redis need the other half, and a pool that competes with them is slower.
+    """
+    return min(MAX_POOL_THREADS, max(1, cores // 2, 1 + cores - torch_threads))

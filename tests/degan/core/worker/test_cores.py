@@ -66,9 +66,20 @@ def test_the_quota_of_a_container_counts(tmp_path, monkeypatch, groups, files, e
 
 @pytest.mark.parametrize(
     ("setting", "torch_threads", "workers", "expected"),
-    [(None, 16, 1, 4), (None, 16, 2, 2), (None, 16, 3, 1), (None, 1, 1, 1), (7, 1, 3, 7), (1, 16, 1, 1)],
+    [
+        (None, 16, 1, 4),
+        (None, 16, 2, 2),
+        (None, 16, 3, 1),
+        (None, 1, 1, 4),
+        (None, 1, 4, 2),
+        (None, 1, 8, 1),
+        (7, 1, 3, 7),
+        (1, 16, 1, 1),
+    ],
 )
-def test_the_pool_has_half_of_the_workers_share_unless_it_is_set(threads, setting, torch_threads, workers, expected):
+def test_the_pool_has_the_spare_cores_or_half_of_the_share_unless_it_is_set(
+    threads, setting, torch_threads, workers, expected
+):
     threads.append(torch_threads)
     Cores(print, {"OMP_NUM_THREADS": str(torch_threads)}, setting).share(workers)
     assert POOL.size == expected
