@@ -55,7 +55,7 @@ def new(parser: ArgumentParser) -> None:
         "--data",
         metavar="NAME",
         default=DefaultValue("digits"),
-        help="the dataset, as in data.name; default: digits, or folder with --root and --classify or --epsilon",
+        help="the dataset, as in data.name; default: digits, or folder with --root",
     )
     parser.add_argument("--root", metavar="DIR", help="the folder with the data, as in data.root")
     parser.add_argument(
@@ -70,11 +70,10 @@ def new(parser: ArgumentParser) -> None:
         "--mode",
         metavar="NAME",
         default=DefaultValue("partial_exchange"),
-        help="training mode; default: partial_exchange, or mixture with very few images per class",
+        help="a mode, or degan, fegan, flgan, mdgan or lipizzaner; "
+        "default: partial_exchange, or mixture with very few images per class",
     )
-    parser.add_argument(
-        "--workers", metavar="N", type=int, default=2, help="number of workers on this machine; default: 2"
-    )
+    parser.add_argument("--workers", metavar="N", type=int, help="number of workers on this machine; default: 2")
     parser.add_argument("--hosts", metavar="a,b,c", default="", help="one host per worker, instead of --workers")
     _add_ssh(parser)
     parser.add_argument("--no-measure", action="store_true", help="do not contact the hosts to measure their links")

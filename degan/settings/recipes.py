@@ -228,14 +228,19 @@ def as_stored(data: Blocks, stored: Experiment) -> Blocks:
     return with_values(data, {key: _value(values, key) for key in ("mode.name", *left)} | {"fitted": left})
 
 
-def describe(settings: Experiment, is_resumed: bool = False) -> str:
-    """The line that states a run's fitted values."""
+def fitted_values(settings: Experiment) -> Values:
+    """The values that the recipe has chosen for a run."""
     assert settings.recipe is not None, "only a recipe fits values"
     keys = dict.fromkeys(key for choice in _choices(settings.recipe, settings) for values in choice for key in values)
     plain = _plain(settings)
     left = {key: _value(plain, key) for key in keys if key in (settings.fitted or ())}
     # Not every mode or model has each setting.
-    values = [f"{key}={json.dumps(value)}" for key, value in left.items() if value is not _MISSING]
+    return {key: value for key, value in left.items() if value is not _MISSING}
+
+
+def describe(settings: Experiment, is_resumed: bool = False) -> str:
+    """The line that states a run's fitted values."""
+    values = [f"{key}={json.dumps(value)}" for key, value in fitted_values(settings).items()]
     situation = f"{kind_of(settings.mode)} with {settings.workers} x {_batch_of(settings)} images a step"
     situation = "the run's first start" if is_resumed else situation
     listing = " ".join(value.replace('"', "").replace(" ", "") for value in values)

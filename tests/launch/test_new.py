@@ -13,8 +13,8 @@ import degan.settings
 from config import UsageError
 from degan.settings.loading import FILE
 from launch.__main__ import main
-from launch.new import experiment_text
 from launch.new_links import Timing
+from launch.new_text import experiment_text
 
 MODES = ("local", "partial_exchange", "federated", "multi_discriminator", "gossip", "cellular")
 DATA = ("digits", "mnist", "fashion-mnist", "cifar10", "femnist", "folder", "gaussian-ring", "gaussian-grid")

@@ -7,8 +7,8 @@ import pytest
 import config
 from degan.settings.loading import FILE
 from launch.__main__ import main
-from launch.new import experiment_text
 from launch.new_links import Timing, route_settings
+from launch.new_text import experiment_text
 from peers.doctor.link import Link
 
 LARGE = 10**8

@@ -17,7 +17,7 @@ from degan.models import pretrained
 from degan.settings.schema.data import Data
 from degan.storage.runs.lines import read_lines
 from launch.__main__ import main
-from launch.new import experiment_text
+from launch.new_text import experiment_text
 from tests.support.pictures import make, save_dicom
 from tests.support.pretrained import need
 

@@ -10,7 +10,7 @@ from degan.errors import SettingsError
 from degan.settings import recipes, yaml_text
 from degan.settings.loading import FILE, dump_for_sites, for_sites
 from launch.local.plan import check_same_settings, load_experiment
-from launch.new import experiment_text
+from launch.new_text import experiment_text
 
 MODES = ("local", "federated", "gossip", "cellular", "multi_discriminator", "streaming_diloco", "mixture", "diloco")
 # The choices of docs/modes/partial_exchange.md, and settings that conflict with a fitted value.

@@ -24,7 +24,7 @@ from degan.storage.runs import facts
 from degan.storage.runs.folder import read_run
 from launch.__main__ import main
 from launch.local.servers import find
-from launch.new import experiment_text
+from launch.new_text import experiment_text
 from tests.support.run_folders import Page
 from tests.support.wheels import CHECKOUT_PATH
 

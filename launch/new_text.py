@@ -1,0 +1,217 @@
+"""The text of the file that `degan new` writes: the chosen settings, and a few others as comments.
+
+A line `#key: value` has the value that the run will use, be it a default or fitted by the recipe. The user fixes or
+changes it by removing the `#`. A line that begins with `# ` is a plain comment.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any
+
+import msgspec
+import yaml
+from msgspec.inspect import LiteralType, Metadata, Type, UnionType, type_info
+
+import degan.settings
+from degan.settings import Experiment, algorithms, recipes
+from degan.settings.pretrained_defaults import CONNECT_TIMEOUT_S, FINE_TUNING_LR, VALIDATION_FRACTION
+from degan.settings.schema.data import POINT_DATASETS
+
+# A comment begins at this column, or after the setting.
+COMMENT_COLUMN = 32
+# A comment lists at most so many allowed values.
+MAX_CHOICES = 3
+FIRST_RUN = {"steps": 2000, "evaluate_samples": 1000}
+# The settings that a file shows although it does not give them, if its networks and its mode have them.
+OFFERED = {
+    "seed",
+    "device",
+    "model.image_size",
+    "classifier.fine_tune",
+    *(f"mode.{key}" for key in ("parts", "slack", "codec", "exchange", "fraction", "local_steps", "graph", "batches")),
+    "run.evaluate_every",
+}
+COMMENTS = {
+    "peers": "a number for degan local; for hosts, [redis://host0:6379, ...]",
+    "seed": "the random seed",
+    "connect_timeout_s": "how long a worker waits for Redis and its peers at the start",
+    "device": "auto, cpu, cuda or cuda:1; auto uses a GPU if there is one",
+    "recipe": "fits the rates, the exchange and the settings for classes to each run",
+    "root": "the folder with the data on this host",
+    "validation": "the share of the patients on which the best and the personal model are chosen",
+    "download": "download the dataset once if it is missing",
+    "split": "iid: shards of data that all hosts have; own: each has its own",
+    "batch_size": "batch size per worker",
+    "classes": "the classes of all sites; a site may hold a subset, and other labels are skipped",
+    "channels": "1 converts all images to grey, 3 to colour",
+    "window": "the value range, from black to white, of images with more than 8 bits",
+    "group_by": "the column, the DICOM field or `folder` that identifies the patient",
+    "exclude": "files and folders that are not read: [scouts, '*_old.png']",
+    "masks": "the segmentation masks, which are not samples: ['*_mask.png']; [] if there are none",
+    "part_folders": "the folders of the parts: {train: A, test: B}; {} if no folder is a part",
+    "file_column": "the column that names the images",
+    "part_column": "the column that says train, valid or test, or `none`",
+    "label_file": "the label list, if it is not called labels.csv",
+    "label_column": "the column with the labels; `folder` for class folders, `none` for no labels",
+    "label_map": "this site's spellings of the classes: {Pneumonie: pneumonia}",
+    "latent": "dimension of the latent vector",
+    "width": "feature maps at the largest resolution",
+    "hidden": "units in each hidden layer",
+    "image_size": "height and width in pixels",
+    "conditional": "condition the networks on the class label",
+    "class_statistics": "draw each class with the BatchNorm statistics of the sites that hold it",
+    "keep_local": "networks, or patterns of tensor names, that never leave their worker",
+    "pixel_head": "weight of an extra discriminator head on the pixels; 0 disables it",
+    "depth": "convolutions at each resolution",
+    "fine_head": "an extra discriminator head on the finest detail",
+    "self_modulation": "the latent also sets the gains and biases of the generator's layers",
+    "class_gain": "how much faster the gains and biases of each class learn",
+    "own_classes": "each worker judges only the classes that it holds, and keeps its discriminator",
+    "batches": "generated batches per round; in cellular, batches per generation",
+    "baseline": "at the end each worker compares training alone with training together",
+    "personal": "at the end each worker chooses its own model on its validation data; it never leaves",
+    "shrinkage": "how far the covariance of the features is moved towards the identity",
+    "fine_tune": "fine-tune the whole network from the discriminant; raise run.steps and mode.local_steps too",
+    "symmetry": "the flips and rotations that preserve the class, which lower the noise",
+    "epsilon": "what this run spends on each patient; smaller is more private",
+    "delta": "keep it well below 1 / the number of patients",
+    "budget": "the most that all runs may spend on this site's data; null is epsilon",
+    "loss": "the adversarial loss",
+    "parts": "number of slices of the model; each step sends one; auto tunes it",
+    "slack": "the staleness bound in steps; 0 is synchronous, null is no bound",
+    "codec": "the encoding of values on the wire",
+    "own": "when a worker applies its own gradient",
+    "exchange": "what the workers exchange",
+    "reduce": "the aggregation rule",
+    "updates": "the order of the two networks' steps",
+    "route": "all_reduce keeps a worker's traffic from growing with the workers; see docs/all_reduce.md",
+    "fraction": "fraction of the live workers selected for a round",
+    "local_steps": "local steps per round",
+    "local_time_s": "seconds of training between two exchanges; run.steps then counts such passes",
+    "sampling": "how a round's workers are drawn",
+    "graph": "who averages with whom",
+    "lr_scale": "a factor on the learning rates",
+    "weighting": "the weight of each worker's update",
+    "swap_every": "epochs between two swaps of the discriminators; 0 is never",
+    "steps": "number of steps; in modes with a leader a step is a round",
+    "log_every": "steps between two lines of stats.jsonl",
+    "evaluate_every": "steps between two evaluations; 0 is never",
+    "evaluate_samples": "samples per evaluation",
+    "metrics": "more metrics: dinov2, utility, kid, precision_recall, density_cover",
+    "snapshot_every": "steps between sample grids",
+}
+
+
+def experiment_text(
+    name: str,
+    data: str,
+    root: str | None,
+    mode: str,
+    peers: int | list[str],
+    recipe: Mapping[str, Any] | None = None,
+    classify: bool = False,
+) -> str:
+    """The text of a commented experiment file.
+
+    Args:
+        recipe: blocks of settings that replace the defaults.
+        classify: whether to write a classifier instead of a GAN; for images, the pretrained classifier.
+
+    Raises:
+        SettingsError: the settings are invalid.
+    """
+    mode = algorithms.canonical_name(str(mode), {})
+    split = "own" if isinstance(peers, list) and data == "folder" else "iid"
+    values: dict[str, Any] = {"name": name, "peers": peers, "mode": {"name": mode}}
+    values["data"] = {
+        "name": data,
+        **({} if root is None else {"root": root}),
+        "batch_size": 32,
+        "split": {"kind": split},
+    }
+    for blocks in (_template(data, mode, classify, "model" in (recipe or {})), recipe or {}):
+        for key, value in blocks.items():
+            values[key] = values.get(key, {}) | value if isinstance(value, dict) else value
+
+    offered = OFFERED | {f"mode.{key}" for key in algorithms.mode_values(mode, {})}
+    if data not in ("digits", *POINT_DATASETS):
+        offered |= {"data.root", "data.group_by" if data == "folder" else "data.download"}
+    title = "A degan experiment; use the same file on every host. docs/settings.md explains every setting."
+    return commented(values, offered, title)
+
+
+def _template(data: str, mode: str, classify: bool, has_model: bool) -> dict[str, Any]:
+    """The networks and the run of an experiment without a recipe."""
+    if has_model:
+        return {"data": {"validation": 0.1}}
+    if not classify and data != "movielens":
+        # scikit-learn's digits are few and small.
+        model = {"name": "mlp" if data in POINT_DATASETS else "dcgan", **({"width": 12} if data == "digits" else {})}
+        return {"data": {"validation": 0.1}, "model": model, "run": FIRST_RUN}
+
+    blocks: dict[str, Any] = {"data": {"validation": VALIDATION_FRACTION}, "run": {"steps": 2000, "personal": True}}
+    if data in ("movielens", *POINT_DATASETS):
+        return blocks | {"classifier": {"name": "matrix_factorisation" if data == "movielens" else "mlp"}}
+    return blocks | {
+        "classifier": {"name": "pretrained"},
+        "connect_timeout_s": CONNECT_TIMEOUT_S,
+        "optimiser": {"lr": FINE_TUNING_LR},
+        "mode": {"fraction": 1.0, "local_steps": 1} if mode == "federated" else {},
+        "run": {"steps": 1, "personal": True},
+    }
+
+
+def commented(values: dict[str, Any], offered: Collection[str], title: str) -> str:
+    """A file with these blocks, which also shows the `offered` and the fitted settings. Raises SettingsError."""
+    settings = degan.settings.build(values)
+    shown = {*offered, *(recipes.fitted_values(settings) if settings.recipe else ())}
+    usage = '# A line "#key: value" shows the value that the run will use. To change it, remove the "#".'
+    return "\n".join([f"# {title}", usage, *_lines(settings, values, shown), ""])
+
+
+def _lines(block: msgspec.Struct, given: Mapping[str, Any], shown: Collection[str], indent: str = "") -> Iterator[str]:
+    """A block's given settings, and its `shown` ones as comments. Only the top level has blocks of several lines."""
+    if block.__struct_config__.tag is not None:
+        yield f"{indent}name: {given['name']}"
+    for field in msgspec.structs.fields(block):
+        key, value = field.name, getattr(block, field.name)
+        inner = {name.removeprefix(f"{key}.") for name in shown if name.startswith(f"{key}.")}
+        if isinstance(block, Experiment) and isinstance(value, msgspec.Struct):
+            if given.get(key):
+                yield f"{key}:"
+                yield from _lines(value, given[key], inner, "  ")
+            elif inner:
+                used = {name: one for name, one in msgspec.to_builtins(value).items() if name in inner}
+                yield f"#{key}: {_to_flow_yaml(used)}"
+        elif key in given or key in shown:
+            mark = "" if key in given else "#"
+            setting = f"{indent}{mark}{key}: {_to_flow_yaml(given.get(key, msgspec.to_builtins(value)))}"
+            choices = _choices(type_info(field.type))
+            parts = [COMMENTS.get(key), _join_with_or(choices) if 1 < len(choices) <= MAX_CHOICES else None]
+            comment = ": ".join(filter(None, parts))
+            yield f"{setting.ljust(COMMENT_COLUMN)}  # {comment}" if comment else setting
+
+
+def _to_flow_yaml(value: Any) -> str:
+    """Format a value as one line of YAML, or as JSON if the loader would misread the YAML (such as 1e3)."""
+    text = yaml.safe_dump(value, default_flow_style=True, sort_keys=False, width=10_000)
+    text = text.removesuffix("...\n").strip()
+    # A tuple is read back as a list.
+    as_json = json.dumps(value)
+    return text if degan.settings.parse(text) in (value, json.loads(as_json)) else as_json
+
+
+def _choices(kind: Type) -> list[str]:
+    """Return a field's allowed literals; empty if it takes other values."""
+    if isinstance(kind, Metadata):
+        return _choices(kind.type)
+    if isinstance(kind, UnionType):
+        return [word for option in kind.types for word in _choices(option)]
+    return [str(value) for value in kind.values] if isinstance(kind, LiteralType) else []
+
+
+def _join_with_or(items: Sequence[str]) -> str:
+    *leading, last = items
+    return f"{', '.join(leading)} or {last}"
