@@ -63,6 +63,7 @@ from degan.storage.runs.model_names import Name
 from degan.synthetic.drawing import StoredGenerator
 from degan.trained.saved import Saved
 from degan.training.device import pick_for_command
+from degan.utils.ignored_options import DefaultInt, warn_ignored
 
 
 def evaluate(arguments: argparse.Namespace) -> int:
@@ -89,6 +90,7 @@ def evaluate(arguments: argparse.Namespace) -> int:
     settings = degan.settings.load(run / FILE, overrides, is_start=False)
     if arguments.part == "valid" and settings.classifier is None:
         raise UsageError("--part valid applies only to classifiers and custom models; leave it out")
+    _warn_of_ignored_seed(settings, arguments.seed)
 
     setups: dict[tuple[str | None, str], _EvaluationSetup] = {}
     all_saved = []
@@ -117,6 +119,11 @@ def evaluate(arguments: argparse.Namespace) -> int:
     return 0
 
 
+def _warn_of_ignored_seed(settings: degan.settings.Experiment, seed: int) -> None:
+    if settings.classifier is not None and not isinstance(seed, DefaultInt):
+        warn_ignored("--seed", "only a generator draws latents")
+
+
 def _evaluate_export(file: Path, overrides: list[str], arguments: argparse.Namespace) -> int:
     """Evaluate an exported file. It has no data location, so `--set` must provide one."""
     if arguments.baseline or arguments.mean:
@@ -125,6 +132,7 @@ def _evaluate_export(file: Path, overrides: list[str], arguments: argparse.Names
     settings = _export_settings(file, saved, overrides)
     if arguments.part == "valid" or "utility" in settings.run.metrics:
         raise UsageError(f"--part valid and the utility need the run's data split; name its folder, not {file}")
+    _warn_of_ignored_seed(settings, arguments.seed)
 
     setup = _EvaluationSetup(file, settings, saved, arguments)
     setup.check(saved)

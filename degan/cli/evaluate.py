@@ -9,6 +9,7 @@ from degan.errors import UsageError
 from degan.storage.runs import model_names
 from degan.utils import console, device_option
 from degan.utils.advancing import shown_by
+from degan.utils.ignored_options import DefaultInt, warn_overridden
 
 PROGRESS_S = 10.0
 
@@ -34,7 +35,7 @@ def _parser() -> console.Parser:
         choices=("test", "valid", "all"),
         help="of the data (default: test; all of data that the run has never trained on)",
     )
-    parser.add_argument("--seed", type=int, default=0, metavar="N", help="seed of the latents (default: 0)")
+    parser.add_argument("--seed", type=int, default=DefaultInt(0), metavar="N", help="seed of the latents (default: 0)")
     parser.add_argument("--inception", metavar="FILE", help="Inception-v3 weights, for FID on Inception features")
     parser.add_argument(
         "--full-fid", action="store_true", help="with --inception: only FID, of 50,000 samples to the training set"
@@ -53,6 +54,8 @@ def main(argv: list[str]) -> int:
         raise UsageError("--full-fid needs the weights of the 2015 Inception network; add --inception FILE")
     if arguments.full_fid and (arguments.baseline or arguments.mean or arguments.part):
         raise UsageError("--full-fid measures one generator on the training set; leave out --baseline, --mean, --part")
+    warn_overridden(arguments.set, "device", "--device", arguments.device)
+    warn_overridden(arguments.set, "run.evaluate_samples", "--samples", arguments.samples)
     # Torch takes seconds to load; a mistyped option is reported before that.
     from degan.cli.checkpoint_metrics import evaluate
 

@@ -19,10 +19,7 @@ from degan.settings.loading import FILE
 from degan.storage.runs import model_names
 from degan.synthetic.options import COUNT, PATH_COUNT, DrawOptions
 from degan.utils import console, device_option
-
-
-class _Default(int):
-    """The value of an option that was not given."""
+from degan.utils.ignored_options import DefaultInt, warn_ignored
 
 
 def _parser() -> console.Parser:
@@ -39,7 +36,7 @@ def _parser() -> console.Parser:
     parser.add_argument(
         "--count",
         type=int,
-        default=_Default(COUNT),
+        default=DefaultInt(COUNT),
         metavar="N",
         help=f"number of samples (default: {COUNT}), or of paths ({PATH_COUNT})",
     )
@@ -68,7 +65,7 @@ def _parser() -> console.Parser:
 def main(argv: list[str]) -> int:
     arguments = _parser().parse_args(argv)
     kind = _output_kind(arguments.out)
-    count = None if isinstance(arguments.count, _Default) else arguments.count
+    count = None if isinstance(arguments.count, DefaultInt) else arguments.count
     options = DrawOptions(count, arguments.seed, arguments.truncation, arguments.interpolate, arguments.as_8_bits)
     options.check("--{} {}")
     _check_arguments(arguments, kind)
@@ -79,7 +76,10 @@ def main(argv: list[str]) -> int:
     run = Path(arguments.run)
     sampler = StoredGenerator.load(
         run, arguments.worker if arguments.cell is None else arguments.cell, arguments.model, arguments.device
-    ).with_options(options)
+    )
+    if options.as_8_bits and len(sampler.sample_shape) != 3:
+        warn_ignored("--8-bit", "the samples are not images")
+    sampler = sampler.with_options(options)
     request = SampleRequest(
         run=run,
         path=Path(arguments.out),

@@ -6,7 +6,9 @@ from pathlib import Path
 
 from degan.errors import UsageError
 from degan.reports.pages.run_page import write_report
+from degan.storage.runs.folder import read_run
 from degan.utils import console
+from degan.utils.ignored_options import warn_ignored
 from launch import options
 
 
@@ -32,4 +34,10 @@ def main(argv: list[str]) -> int:
     if arguments.out is not None:
         raise UsageError("--out applies only to a study file, and a run's report goes into its folder; leave it out")
     print(write_report(arguments.run, arguments.real_images))
+    if arguments.real_images:
+        run = read_run(arguments.run)
+        if not run.nearest and not any(image.is_reals for image in run.sample_grids):
+            warn_ignored(
+                "--real-images", "this folder has no real images", "use the run folder of a host with the data"
+            )
     return 0

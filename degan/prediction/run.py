@@ -150,6 +150,8 @@ def predict(request: Request, keeps_answers: bool) -> Predictions:
         )
     if request.window is not None and not inputs.preprocessor.has_scaled:
         result.notes.append("--window is not applied: no input has values that degan scales by a range")
+    if request.as_samples and described.preprocessing.origin != "dataset":
+        result.notes.append("--as-samples has no effect, because the model has no custom dataset; leave it out")
     if is_classifier and not described.class_names:
         result.notes.append("the run does not record the names of its classes, so they are numbered; see data.classes")
     return result

@@ -8,9 +8,11 @@ import os
 import re
 import sys
 from collections.abc import Callable
-from typing import NoReturn, TextIO
+from typing import Any, NoReturn
 
 from degan.errors import UsageError, without_passwords
+from degan.utils.ignored_options import StoreLast, warn_ignored
+from degan.utils.logs import JsonLines, Log, TerminalHandler, redirect_to_devnull
 from degan.utils.spelling import closest_match
 
 USAGE_ERROR = 2
@@ -22,6 +24,22 @@ INTERRUPTED, BROKEN_PIPE = 130, 141
 
 class Parser(argparse.ArgumentParser):
     """A parser whose errors are one line, with passwords removed."""
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self.register("action", None, StoreLast)
+
+    def parse_args(self, args: Any = None, namespace: Any = None) -> Any:
+        """Parse, and warn about each option that takes one value and has got several."""
+        stores = [action for action in self._actions if isinstance(action, StoreLast)]
+        for action in stores:
+            action.given = ()
+        arguments = super().parse_args(args, namespace)
+
+        for action in stores:
+            if action.has_lost_value:
+                _warn_repeated(action.option_strings[-1], vars(arguments).get("log_json", False))
+        return arguments
 
     def format_help(self) -> str:
         """The help, which ends with an example of the command."""
@@ -44,6 +62,13 @@ class Parser(argparse.ArgumentParser):
                 hint = f"did you mean {suggestion}?"
         print(f"{self.prog}: {without_passwords(message)}; {hint}", file=sys.stderr)
         raise SystemExit(USAGE_ERROR)
+
+
+def _warn_repeated(option: str, is_json: bool) -> None:
+    screen = TerminalHandler()
+    if is_json:
+        screen.setFormatter(JsonLines())
+    warn_ignored(f"an earlier {option}", "only the last one counts", "give it once", Log(screen))
 
 
 def run(name: str, command: Callable[[], int]) -> int:
@@ -84,13 +109,6 @@ def format_os_error(error: OSError) -> str:
     """Format an OS error as `FILE: No such file or directory`, sanitised like a `UsageError`."""
     where = f"{error.filename}: " if error.filename is not None else ""
     return str(UsageError(f"{where}{error.strerror or error}"))
-
-
-def redirect_to_devnull(stream: TextIO) -> None:
-    """Redirect a stream to /dev/null after its reader has gone (`| head`, a closed terminal): each write would fail."""
-    devnull = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(devnull, stream.fileno())
-    os.close(devnull)
 
 
 def _report_error(name: str, text: str) -> int:

@@ -28,7 +28,6 @@ from pathlib import Path
 from typing import Any, Literal, TextIO
 
 from degan.errors import without_passwords
-from degan.utils.console import redirect_to_devnull
 
 LOG = "log.txt"
 # The machine-readable start and end events, next to a log; see `degan.storage.runs.events`.
@@ -133,6 +132,13 @@ class TerminalHandler(logging.Handler):
         stream = self._stream or (sys.stderr if record.levelno >= logging.WARNING else sys.stdout)
         with ignoring_write_errors(stream):
             print(self.format(record), file=stream, flush=True)
+
+
+def redirect_to_devnull(stream: TextIO) -> None:
+    """Redirect a stream to /dev/null after its reader has gone (`| head`, a closed terminal): each write would fail."""
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(devnull, stream.fileno())
+    os.close(devnull)
 
 
 @contextlib.contextmanager

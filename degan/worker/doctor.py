@@ -23,7 +23,7 @@ from degan.utils import console
 from degan.utils.paths import run_folder
 from degan.worker.doctor_report import Section, as_json, as_text
 from launch import options
-from launch.hosts.listing import parse_hosts
+from launch.hosts.listing import parse_hosts, warn_of_ignored_options
 from peers.doctor.findings import FAIL
 
 
@@ -79,13 +79,17 @@ def command(
             raise UsageError("--weights replaces the experiment; leave out the file, --set, --code and --out")
         from degan.worker.doctor_links import for_script
 
-        return _show([for_script(parse_hosts(hosts, python, ssh, sync), weights, step_s, gan)], is_json)
+        workers = parse_hosts(hosts, python, ssh, sync)
+        warn_of_ignored_options(workers, python, overrides)
+        return _show([for_script(workers, weights, step_s, gan)], is_json)
 
     chosen = degan.settings.file_for(file, os.environ, code)
     if not hosts and (python, ssh, sync) != ("python3", "ssh", False):
         raise UsageError("--python, --ssh and --sync say how to reach the hosts; give --hosts too")
     workers = parse_hosts(hosts, python, ssh, sync) if hosts else []
     settings = degan.settings.load(chosen, [*overrides, *([f"peers={len(workers)}"] if hosts else [])], code=code)
+    if workers:
+        warn_of_ignored_options(workers, python, overrides)
     user_code.use(code)
     if settings.is_script:
         user_code.check_used(settings)

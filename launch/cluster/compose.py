@@ -23,6 +23,7 @@ import degan.settings
 from degan.errors import UsageError
 from degan.settings import project, project_copy
 from degan.settings.loading import FILE as SETTINGS
+from degan.utils.ignored_options import warn_overridden
 from launch import package
 from launch.cluster import manifests
 from launch.hosts.nodes import new_password, password_conf
@@ -54,6 +55,7 @@ def run(
     manifests.check_gpus(gpus)
     stored = Path(file or ".") if resume else None
     experiment = manifests.load(file, workers, overrides, code, stored)
+    warn_overridden(overrides, "peers", "--workers", workers)
     if invalid := [mount for mount in mounts if [part[:1] for part in mount.split(":")] != ["/", "/"]]:
         raise UsageError(f"--mount {invalid[0]}: expected /HOST/PATH:/PATH")
     target = Path(out or f"{experiment.name}-compose")

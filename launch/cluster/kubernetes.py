@@ -17,6 +17,7 @@ from degan.errors import UsageError
 from degan.settings import project
 from degan.settings.loading import FILE as SETTINGS
 from degan.utils.atomic import PRIVATE
+from degan.utils.ignored_options import warn_overridden
 from launch.cluster import manifests
 from launch.hosts.nodes import new_password
 from launch.local.plan import needs_of
@@ -50,6 +51,7 @@ def run(
     manifests.check_gpus(gpus)
     stored = Path(file or ".") if resume else None
     experiment = manifests.load(file, workers, overrides, code, stored)
+    warn_overridden(overrides, "peers", "--workers", workers)
     name = experiment.name
     if not re.fullmatch(r"[a-z]([a-z0-9-]{0,40}[a-z0-9])?", name):
         raise UsageError(f"name: {name} cannot name a Job; use lowercase letters, digits and dashes: --set name=my-run")

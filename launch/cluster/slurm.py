@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import shlex
 import shutil
 import sys
@@ -10,9 +11,10 @@ from pathlib import Path
 
 import degan.settings
 from degan.errors import UsageError
-from degan.settings import project, project_copy
+from degan.settings import code_option, project, project_copy
 from degan.storage.runs.folder import SETTINGS, read_latest
 from degan.utils.atomic import PRIVATE, write_atomically
+from degan.utils.ignored_options import warn_ignored, warn_overridden
 from degan.utils.logs import Log
 from degan.utils.paths import run_folder
 from launch import processes
@@ -52,12 +54,14 @@ def run(
     experiment = load_experiment(file, workers, overrides, code, resume, out)
     folder = run_folder(out, experiment.name).absolute()
     script = folder / SCRIPT
+    warn_overridden(overrides, "peers", "--workers", workers, log)
     is_submitted = is_submitted or is_awaited or resume
     if is_submitted and shutil.which("sbatch") is None:
         raise UsageError("sbatch is not on PATH; --submit, --wait and --resume must run where Slurm is")
     if resume and (job := _queued_job(folder)):
         if not is_awaited:
             raise UsageError(f"job {job} of {folder} is still in the queue; wait for its end, or scancel {job}")
+        _warn_of_changes(folder, workers, overrides, sbatch, code, log)
         log.show(f"job {job} is still in the queue; its output is {folder / OUTPUT}")
         return _wait(job, folder, log)
     if resume and (folder / SETTINGS).exists():
@@ -73,6 +77,7 @@ def run(
     elif resume:
         if not script.exists():
             raise UsageError(f"{folder} holds no job to submit again (no {SCRIPT}); leave out --resume")
+        _warn_of_changes(folder, workers, overrides, sbatch, code, log)
         return _submit(script, folder, is_awaited, log)
     elif folder.exists() and any(folder.iterdir()):
         resume_hint = ", or resume its job: --resume" if script.exists() else ""
@@ -98,6 +103,29 @@ def run(
         log.show(f"sbatch {shlex.quote(str(script))}")
         return 0
     return _submit(script, folder, is_awaited, log)
+
+
+def _warn_of_changes(
+    folder: Path, workers: int | None, overrides: Sequence[str], sbatch: str, code: str | None, log: Log
+) -> None:
+    """Warn about the options that differ from a job that stays as written. A sweep repeats the original ones."""
+    script = folder / SCRIPT
+    changed = []
+    # The job does not depend on this comparison.
+    with contextlib.suppress(UsageError, OSError):
+        if sbatch and processes.split_args("--sbatch", sbatch) != _options_of(script):
+            changed.append("--sbatch")
+        if code and Path(code_option.parse_option(code)[0]).name not in script.read_text(encoding="utf-8"):
+            changed.append(code_option.to_args(code)[0])
+        job = degan.settings.load(folder / batch.JOB, code=code)
+        if workers not in (None, job.places):
+            changed.append("--workers")
+        if degan.settings.dump(degan.settings.load(folder / batch.JOB, overrides, code=code)) != degan.settings.dump(
+            job
+        ):
+            changed.append("--set")
+    for option in changed:
+        warn_ignored(option, "--resume keeps this job as it was written", "write a new job into another --out", log)
 
 
 def _write_settings(folder: Path, experiment: degan.settings.Experiment) -> None:

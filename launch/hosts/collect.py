@@ -45,10 +45,11 @@ from degan.storage.runs.model_names import PER_WORKER
 from degan.storage.runs.records import as_count
 from degan.utils.atomic import atomic_folder
 from degan.utils.console import format_os_error
+from degan.utils.ignored_options import warn_ignored
 from degan.utils.logs import EVENTS, LOG, Log, add_timestamps
 from degan.utils.paths import expand
 from degan.utils.pid_files import holder
-from launch.hosts import control
+from launch.hosts import control, places
 from launch.placement import CHECKPOINTS, is_complete
 
 
@@ -67,6 +68,8 @@ class SourceRun:
 
 def command(runs: Sequence[str], out: str, no_checkpoints: bool, log: Log, real_images: bool = False) -> int:
     """The `collect` command: like `run`, but a run that still has folders on its hosts is first fetched from them."""
+    if real_images and not any(places.read(Path(one)) for one in runs):
+        warn_ignored("--real-images", "these runs have no folders on hosts to fetch from", log=log)
     with contextlib.ExitStack() as stack:
         folders = [str(stack.enter_context(control.fetched(Path(one), real_images, log))) for one in runs]
         return run(folders, out, not no_checkpoints, log)

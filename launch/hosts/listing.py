@@ -10,6 +10,8 @@ from pathlib import Path
 from degan.errors import UsageError
 from degan.settings import redis_urls
 from degan.utils import text_files as text
+from degan.utils.ignored_options import warn_ignored, warn_overridden
+from degan.utils.logs import Log
 from launch import processes
 from launch.hosts.ssh import Host
 
@@ -62,6 +64,16 @@ def parse_hosts(given: str, python: str, ssh: str, brings_code: bool = False) ->
     for host in hosts:
         check_redis_host(host.target, host.redis_host, [one.target for one in hosts if one.has_redis])
     return hosts
+
+
+def warn_of_ignored_options(
+    hosts: Sequence[Host], python: str, overrides: Sequence[str], log: Log | None = None
+) -> None:
+    """Warn about the options that `--hosts` overrides."""
+    warn_overridden(overrides, "peers", "--hosts", len(hosts), log)
+    # The command that resumes a run spells the default out.
+    if python != "python3" and all(host.python != python for host in hosts):
+        warn_ignored("--python", "every host has its own python=", log=log)
 
 
 def check_redis_host(host: str, redis_host: str, with_redis: Sequence[str]) -> None:

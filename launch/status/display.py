@@ -12,9 +12,9 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from degan.utils.console import redirect_to_devnull
 from degan.utils.durations import duration
 from degan.utils.grouping import grouped
+from degan.utils.logs import redirect_to_devnull
 from degan.utils.pacing import MAX_INTERVAL_S, Pacer
 from launch.output import Output
 from launch.status import table

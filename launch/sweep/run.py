@@ -39,6 +39,7 @@ from degan.storage.runs.folder import read_run
 from degan.storage.runs.lines import read_lines
 from degan.utils.atomic import write_atomically
 from degan.utils.durations import duration
+from degan.utils.ignored_options import values_of, warn_ignored, warn_swept
 from degan.utils.logs import LOG, Log
 from degan.utils.pacing import Pacer
 from degan.utils.paths import run_folder
@@ -117,7 +118,17 @@ class Sweep:
 def command(on: str, hosts: str | None, options: str, is_dry: bool, log: Log, **others: Any) -> int:
     """The `sweep` command. The remaining options are passed to `make`."""
     sweep = make(way=make_launcher(on, hosts, options), **others)
+    _warn_of_ignored_options(sweep, others["grids"], log)
     return dry(sweep, log) if is_dry else run(sweep, log)
+
+
+def _warn_of_ignored_options(sweep: Sweep, grids: Sequence[str], log: Log) -> None:
+    warn_swept(sweep.overrides, grids, log)
+    passed = {argument.partition("=")[0] for argument in sweep.way.options}
+    for winner in passed & {"--hosts", "--workers"}:
+        for option, settings in (("--set", sweep.overrides), ("--grid", grids)):
+            if values_of(settings, "peers"):
+                warn_ignored(f"{option} peers", f"{winner} sets the number of workers of every run", log=log)
 
 
 def make(

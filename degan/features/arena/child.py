@@ -28,7 +28,8 @@ def main(argv: list[str]) -> int:
     def load() -> Callable[[Job], None]:
         from degan.features.arena.contest import Contest
 
-        options = parser().parse_args(arena_args)
+        # `parse_args` would repeat the parent's warnings.
+        options, _ = parser().parse_known_args(arena_args)
         return Contest(*read_contest(options), options.points, arena_args).work
 
     return serve(Connection(int(descriptor)), lambda job: load()(job))

@@ -20,9 +20,12 @@ from degan.features.arena.entries import Contestant, parse_entries, task_file
 from degan.features.arena.standings import Standings
 from degan.storage.runs import lock
 from degan.utils import console
+from degan.utils.ignored_options import values_of, warn_ignored
 from degan.utils.paths import expand, run_folder
 
 CELLS = "cells"
+# The options that are short for a `--set`, with its key.
+SHORTCUTS = {"workers": "peers", "root": "data.root", "graph": "mode.graph.kind"}
 
 
 def _bounded_number(kind: Callable[[str], float], low: float, high: float, expected: str) -> Callable[[str], float]:
@@ -106,7 +109,7 @@ def parser() -> console.Parser:
 def read_contest(arguments: argparse.Namespace) -> tuple[list[Contestant], Conditions, Work]:
     """Read the contestants, the simulated conditions and the budget from the arguments. Raises UsageError."""
     file = task_file(arguments.task)
-    shortcuts = {"peers": arguments.workers, "data.root": arguments.root, "mode.graph.kind": arguments.graph}
+    shortcuts = {key: vars(arguments)[name] for name, key in SHORTCUTS.items()}
     overrides = [f"{key}={json.dumps(value)}" for key, value in shortcuts.items() if value is not None] + arguments.set
     contestants = parse_entries(arguments.algorithms, file, overrides)
     settings = contestants[0].settings
@@ -136,6 +139,7 @@ def main(argv: list[str]) -> int:
         raise UsageError(
             f"--trials {trials}: fewer than the {len(arguments.rates)} rates; raise it, or give fewer --rates"
         )
+    _warn_of_ignored_options(arguments, conditions, contestants)
     measure = arguments.by or (MEAN if is_gan else AVERAGED)
     folder = run_folder(arguments.out, f"arena-{contestants[0].settings.name.removeprefix('arena-')}")
 
@@ -159,6 +163,26 @@ def main(argv: list[str]) -> int:
     _print_standings(standings)
     _log(f"{folder / output.PAGE}; beside it {output.CSV}, {output.LATEX} and {output.MARKDOWN}")
     return 0
+
+
+def _warn_of_ignored_options(
+    arguments: argparse.Namespace, conditions: Conditions, contestants: list[Contestant]
+) -> None:
+    for name, key in SHORTCUTS.items():
+        value = vars(arguments)[name]
+        values = values_of(arguments.set, key)
+        if value is not None and values and values[-1] != str(value):
+            warn_ignored(f"--{name}", f"--set {key} overrides it")
+    if arguments.graph and not any("graph.kind" in contestant.given for contestant in contestants):
+        warn_ignored("--graph", "none of these algorithms takes a graph")
+
+    workers = contestants[0].settings.workers
+    if conditions.deaths and not conditions.death_count(workers):
+        warn_ignored("--deaths", "the only worker never dies", "raise --workers")
+    for name in ("speed", "bandwidth", "delay"):
+        traced = {change.worker for change in conditions.trace if change.time_s == 0 and name in change.values}
+        if len(traced) == workers and vars(arguments)[name] != parser().get_default(name):
+            warn_ignored(f"--{name}", f"--trace sets every worker's {name} from the start")
 
 
 def _conditions(arguments: argparse.Namespace, workers: int) -> Conditions:

@@ -7,6 +7,7 @@ import json
 from argparse import ArgumentParser
 
 from degan.settings import code_option
+from degan.utils.ignored_options import DefaultInt
 from launch import options
 
 
@@ -31,7 +32,7 @@ def invite(parser: ArgumentParser) -> None:
     parser.add_argument("--out", metavar="FILE", help="the invitation file; default: NAME.invite")
     parser.add_argument("--study", metavar="DIR", help="the folder with the study's secrets; default: EXPERIMENT.study")
     parser.add_argument(
-        "--days", metavar="N", type=int, default=90, help="days until the invitation expires; default: 90"
+        "--days", metavar="N", type=int, default=DefaultInt(90), help="days until the invitation expires; default: 90"
     )
     code_option.add_options(parser, "the study's custom code, which the site reviews; default: the code given last")
     parser.add_argument(
@@ -135,7 +136,11 @@ def submit(parser: ArgumentParser) -> None:
     )
     code_option.add_options(parser, "custom code, which each site approves; default: that of the invitations")
     parser.add_argument(
-        "--days", metavar="N", type=int, default=30, help="days within which the sites may begin it; default: 30"
+        "--days",
+        metavar="N",
+        type=int,
+        default=DefaultInt(30),
+        help="days within which the sites may begin it; default: 30",
     )
     parser.add_argument("--resume", metavar="N", type=int, help="resume this stopped experiment instead")
 

@@ -22,6 +22,7 @@ from degan.settings.security import CA, CERTIFICATE, KEY, RUN_KEY, user_of
 from degan.storage.runs import absence, initial_weights
 from degan.storage.runs.provenance import seats_of
 from degan.utils.atomic import PRIVATE, write_atomically
+from degan.utils.ignored_options import DefaultInt, warn_ignored
 from degan.utils.logs import Log
 from launch.hosts.nodes import new_password
 
@@ -56,6 +57,10 @@ def invite(
         raise UsageError(f"{code_option.to_args(code)[0]}: --withdraw writes no invitation; leave it out")
     if not is_withdrawn and not 1 <= days <= VALIDITY_DAYS:
         raise UsageError(f"--days {days}: expected 1 to {VALIDITY_DAYS}")
+    if is_withdrawn and out is not None:
+        warn_ignored("--out", "--withdraw writes no invitation", log=log)
+    if is_withdrawn and not isinstance(days, DefaultInt):
+        warn_ignored("--days", "--withdraw locks the site out at once", log=log)
     if not is_withdrawn:
         relay.wait_for_start(file, study_folder.folder_of(file, study), log)
     organiser = Organiser(file, study, study_folder.attach(file, code, script_words, log) if code else None)

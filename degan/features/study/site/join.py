@@ -27,9 +27,11 @@ from degan.features.study.site import join_check, seat
 from degan.settings import Experiment, code_option, script
 from degan.settings.loading import FILE
 from degan.settings.schema.bus import Bus
+from degan.settings.schema.data import POINT_DATASETS
 from degan.storage.runs import events, next_command
 from degan.utils.atomic import write_atomically
 from degan.utils.command_names import INVITED
+from degan.utils.ignored_options import warn_ignored, warn_overridden
 from degan.utils.logs import Log
 from degan.utils.paths import run_folder
 from degan.utils.pid_files import holder
@@ -113,6 +115,10 @@ def run(
         _check_inputs(folder, invited, experiment, log)
         if not (root or review_hint):
             seat.check_root(experiment)
+        seat.warn_of_ignored_options(root, overrides, labels, log)
+        warn_overridden(overrides, "init_from", "--init-from", init_from, log)
+        if root and experiment.data.name in ("digits", *POINT_DATASETS):
+            warn_ignored("--root", f"the study's dataset, {experiment.data.name}, is built in", log=log)
 
         verb = "is invited to" if is_check or review_hint else "takes part in"
         log.log(f"{invited.site} {verb} the study {invited.study}.")
