@@ -286,7 +286,8 @@ def test_secrets_are_never_written_over(tmp_path, capsys):
 )
 def test_a_refusal_is_one_line_and_leaves_nothing(tmp_path, capsys, words, message):
     made = tmp_path / "made"
-    assert secure(experiment(tmp_path, "x", HOSTS), "--out", made, *words) == 2
+    out = [] if "--out" in words else ["--out", made]
+    assert secure(experiment(tmp_path, "x", HOSTS), *out, *words) == 2
     error = capsys.readouterr().err
     assert message in error and error.count("\n") == 1
     assert not made.exists()
