@@ -6,7 +6,7 @@ import json
 import math
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +25,7 @@ from degan.settings.schema.experiment import Kind
 from degan.settings.schema.models import RESNET
 from degan.storage.runs.folder import SETTINGS
 from degan.utils.atomic import write_atomically
+from degan.utils.ignored_options import warn_ignored
 from degan.utils.logs import Log
 from degan.utils.paths import expand
 from launch import new_links, processes
@@ -79,8 +80,18 @@ def run(
     Raises:
         UsageError: a value is invalid, the images are unreadable, or the file already exists. Nothing is written then.
     """
+    for_links = {"--python": python != "python3", "--ssh": ssh != "ssh", "--no-measure": no_measure}
     if is_algorithm:
+        typed = {"NAME": name, "--root": root, "--workers": workers, "--minutes": minutes, "--epsilon": epsilon}
+        given = {option: value is not None for option, value in typed.items()} | for_links
+        given |= {"--data": not isinstance(data, DefaultValue), "--mode": not isinstance(mode, DefaultValue)}
+        given |= {"--hosts": bool(hosts), "--set": bool(overrides), "--classify": classify, "--kind": bool(kind)}
+        _warn_of(given, "--algorithm writes no experiment", log)
         return write_algorithm(log)
+    _warn_of({"--workers": bool(hosts) and workers not in (None, len(split_hosts(hosts)))}, "--hosts overrides it", log)
+    if not hosts or no_measure or epsilon is not None:
+        _warn_of(for_links | {"--no-measure": no_measure and not hosts}, "no links are measured", log)
+    workers = WORKERS if workers is None else workers
     name = _default_name() if name is None else name
     peers: int | list[str] = [_url(host) for host in split_hosts(hosts)] or workers
     if minutes is not None and not 0 < minutes < math.inf:
@@ -89,6 +100,8 @@ def run(
         raise UsageError("--classify: movielens has ratings, so the file gets a recommender instead; leave it out")
     if root is not None and isinstance(data, DefaultValue):
         data = "folder"
+    if root is not None and data in BUILT_IN:
+        warn_ignored("--root", f"the dataset {data} is built in", "for your images, leave out --data", log)
     if (classify and data not in POINT_DATASETS or epsilon is not None) and isinstance(mode, DefaultValue):
         mode = "federated"
     if kind and (classify or epsilon is not None or data not in ("folder", *KINDS)):
@@ -148,6 +161,8 @@ def run(
     links = []
     if isinstance(peers, list) and timing.values and not no_measure:
         links = new_links.measure_peers(peers, python, ssh, log)
+    elif hosts and not no_measure:
+        _warn_of(for_links, "links are measured only for a model whose step was timed here", log)
     if links and (fitted := new_links.with_passes(settings, mode, blocks, lines, timing, links, minutes)):
         mode, blocks, lines = fitted
     elif route := new_links.route_settings(degan.settings.parse(text), timing.values, links):
@@ -159,6 +174,13 @@ def run(
     for line in lines:
         log.show(line)
     return _write_experiment(text, name, hosts, log)
+
+
+def _warn_of(options: Mapping[str, bool], why: str, log: Log) -> None:
+    """Warn that the options which are given have no effect."""
+    for option, is_given in options.items():
+        if is_given:
+            warn_ignored(option, why, log=log)
 
 
 def _guesses_to_write(guessed: dict[str, Any], on_hosts: bool, log: Log) -> dict[str, Any]:

@@ -4,9 +4,8 @@ With `run.minutes` or `run.epochs` the last step is not known in advance. At abo
 they have spent, and estimate it again. Between two estimates the run is one of counted steps. So all workers have the
 same learning rates in each step, which replicas that exchange gradients need to stay equal.
 
-Invariants: the schedule is continuous, unless the limits change; an estimate never changes the rates of an earlier
-step; no worker passes `due` without a new estimate. If the estimate stays the same, as for epochs of counted steps,
-the rates are bitwise those of a run with that `run.steps`.
+Invariants: an estimate never changes the rates of an earlier step, and no worker passes `due` without a new one. If the
+estimate stays the same, as for epochs of counted steps, the rates are bitwise those of that `run.steps`.
 """
 
 from __future__ import annotations
@@ -96,16 +95,19 @@ class RunLength(msgspec.Struct, frozen=True, kw_only=True):
         epochs = sum(one.drawn for one in spent) / max(1, sum(one.samples for one in spent))
         seconds = max(self.seconds, *(one.seconds for one in spent))
         now = replace(self, step=step, seconds=seconds, epochs=self.epochs + epochs)
-        left = now._steps_left()
+        left = now._steps_left(since=self)
         if not self.step:
             segments: tuple[Segment, ...] = (Segment(0, 0.0, step + left),)
         elif step + left == self.last:
             segments = self.segments
         else:
-            segments = (*self.segments, Segment(step, self._progress(step, warm_up), step + left))
+            # The position follows from what is spent, so that the error of an estimate does not outlast it.
+            done = min(1.0, max(*now._shares(), step / self.limits[0])) * (step + left)
+            progress = max(0.0, done - warm_up) / max(1, step + left - warm_up)
+            segments = (*self.segments, Segment(step, progress, step + left))
 
-        # The run may have become much slower than its mean, as after a resume on other machines.
-        soonest = min(left, now._steps_left(since=self))
+        # The recent steps may have had no evaluation, and the next ones may have one.
+        soonest = min(left, now._steps_left())
         interval = max(1, min(MAX_GROWTH * step, int(MAX_SHARE * (step + left)), soonest // 2))
         is_final = interval >= left or max(now._shares()) >= FINAL_SHARE and left <= 2 * soonest
         return replace(now, segments=segments, due=None if is_final else step + interval)

@@ -20,6 +20,7 @@ from degan.storage.runs import environment, events, final_weights, lock, next_co
 from degan.storage.runs.absence import sites_in_a_round
 from degan.storage.runs.folder import DATA, ENVIRONMENT
 from degan.utils.console import ISOLATED, USAGE_ERROR
+from degan.utils.ignored_options import warn_ignored, warn_overridden
 from degan.utils.logs import EVENTS, LOG, WARNING_PREFIX, Log, strip_timestamp
 from launch import processes
 from launch.hosts.control import resume_here
@@ -43,6 +44,11 @@ def command(
 ) -> int:
     """The `local` command. The remaining options are passed to `launch.local.plan.make`."""
     plan = make(one_server=servers == "one", resume=resume is not None, **options)
+    warn_overridden(options["overrides"], "peers", "--workers", options["workers"], log)
+    for key, _, value in (override.partition("=") for override in options["overrides"]):
+        if key.strip().startswith("security") or key.strip() == "peers" and "://" in value:
+            what = "a URL in --set peers" if key.strip() == "peers" else f"--set {key}"
+            warn_ignored(what, "degan local starts its own Redis servers", "use degan worker for yours", log)
     if is_dry:
         check_data(plan.experiment, plan.code, plan.commands, log, plan.out if plan.resume else None)
         log.show(

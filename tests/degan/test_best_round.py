@@ -113,6 +113,26 @@ def test_patience_finishes_all_workers_at_one_step_and_a_resume_trains_no_more(m
         assert found.overall.together == pytest.approx(16)
 
 
+@pytest.mark.release(in_ci=1)
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", MODES, ids=lambda mode: mode["name"])
+def test_a_target_ends_all_workers_by_the_pooled_validation_metric(mode, tmp_path):
+    # The pooled errors of the steps 3 to 5 are 7, 4 and 3. One site alone reaches 4.5 at step 2, the other at step 6.
+    for resume in (False, True):
+        run = trained(tmp_path / "run", ["4:6", "8:2"], mode, resume, target=4.5)
+        assert [level(run, worker) for worker in range(2)] == [4, 4]
+        now = state.run_state(read_run(run.folder))
+        assert (now.name, now.step, now.steps) == ("finished", 4, 4)
+
+
+@pytest.mark.parametrize(
+    ("better", "value", "ended"), [("lower", 0, 1), ("lower", 1, None), ("higher", 1, 1), ("higher", -1, None)]
+)
+def test_a_target_follows_the_direction_of_its_metric(better, value, ended):
+    assert BestRoundChoice(better=better).after(1, [ValidationScore(0, value, 5)], None, 0.0).ended == ended
+    assert BestRoundChoice(better=better).after(1, [], None, 0.0).ended is None
+
+
 @pytest.mark.slow
 def test_a_resumed_run_remembers_its_best_round(tmp_path):
     trained(tmp_path / "run", ["2:4", "2:2"], steps=6, checkpoint_every=1, keep_checkpoints=1)

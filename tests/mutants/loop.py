@@ -120,8 +120,8 @@ MUTANTS = (
     Mutant(
         "an isolated worker ends as if all were well",
         "degan/core/worker/stop.py",
-        "self.isolation.end(is_requested)",
-        "self.isolation.end(True)",
+        "self.isolation.end(is_requested,",
+        "self.isolation.end(True,",
         ISOLATION + "test_a_worker_that_is_alone_at_the_end_names_its_first_step_alone",
     ),
     Mutant(

@@ -28,6 +28,7 @@ from degan.data.dataset_summary import DatasetSummary
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.metric import Metric
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
+from degan.training.run_length import RunLength
 from peers.session import activity, timesheet
 from peers.types import MembershipView
 from tests.support.learner_views import unlabelled
@@ -225,6 +226,7 @@ class Live:
         monkeypatch.setattr(os, "fsync", lambda handle: None)
         self.setup = StandInSetup(self.settings, worker, self.clock)
         self.mode = StandInMode(self.clock, self.setup.learner)
+        self.mode.length = RunLength.at_start(self.settings.run)
         self.signals, self.hooks = Signals(), ()
         self.home = folder / f"w{worker}"
         self.home.mkdir(parents=True, exist_ok=True)

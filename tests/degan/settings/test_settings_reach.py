@@ -594,6 +594,8 @@ def test_every_setting_of_a_mode_has_its_row(mode):
     mine -= {"init_from", *(f"data.{name}" for name in OF_SITES)}
     # Of these see tests/degan/data/test_validation.py and tests/degan/test_best_round.py.
     mine -= {"data.validation", "run.patience", "run.evaluate_batch_size"}
+    # Of these see tests/degan/core/worker/test_budget.py.
+    mine -= {"run.minutes", "run.epochs", "run.target"}
     mine -= {"run.log", "run.metrics", "run.record", "run.baseline", "run.personal", "run.share_verdict"}
     mine -= {"run.share_curves", "run.share_classes"}
     # Of this see tests/degan/reports/test_charts.py.
