@@ -42,6 +42,7 @@ nav:
       - GANs: gans.md
       - Sites with unequal data: together.md
       - Classifiers: classifiers.md
+      - Ending a run: run-length.md
   - Train your own code:
       - Your own training loop: own-loop.md
       - A script's files: script-files.md

@@ -1,11 +1,10 @@
-"""Distance, recall, utility and copies of GAN recipes at equal time, on workers with one thread each.
+"""Distance, recall, utility and copies of GAN recipes at equal time, on one worker with one thread.
 
     python benchmarks/variety.py --data DIR detail images blood fastgan --minutes 4 --seeds 4 5 6
 
 DIR has class folders. A recipe is a bundled experiment with further settings, as `detail+model.width=32`, or `fastgan`:
 the package lightweight-gan, on the CPU; `real` is the training set.
-`--machines` simulates four workers (`benchmarks/gan_team.py`). Each
-measurement is a line of JSON, with its samples in `--out`.
+Each measurement is a line of JSON, with its samples in `--out`.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import config
-from benchmarks.gan_team import MACHINES, Machines, Team
+from benchmarks.gan_speed.team import Team
 from degan.data.base import Source
 from degan.data.shard import Shard
 from degan.datasets import load
@@ -35,6 +34,7 @@ from degan.metrics.dinov2 import FAST_INPUT_SIDE, Dinov2
 from degan.metrics.dinov2_metrics import Likeness
 from degan.settings import Experiment
 from degan.storage.artifacts.image_grids import grid, save_png
+from degan.training import schedule
 from degan.utils.allocator import reuse_large_blocks
 
 SAMPLES, BATCH_SIZE = 512, 16
@@ -52,16 +52,18 @@ def repeat_for(seconds: float, step: Callable[[int, float], object]) -> int:
 
 
 def train_degan(
-    settings: Experiment, train: Source, test: Source, machines: Machines, seconds: float, points: int
+    settings: Experiment, train: Source, test: Source, seconds: float, points: int
 ) -> Iterator[tuple[dict[str, float], torch.Tensor]]:
     """Yield the state of a run and its samples at evenly spaced times; the last has the utility."""
-    team = Team(settings, train, machines)
-    learner = team.learners[0]
+    team = Team(settings, train)
+    (worker,) = team.workers
+    learner = worker.learner
     labels = torch.as_tensor(np.random.default_rng(settings.seed).choice(train.labels, UTILITY_SAMPLES))
     latents = torch.randn(UTILITY_SAMPLES, learner.latent)
     for point in range(1, points + 1):
-        team.train(seconds, point / points)
-        state = {"at_minutes": seconds / 60 * point / points, "steps": int(team.steps[0])}
+        while worker.cpu_s < seconds * point / points:
+            team.step(schedule.decay(settings.optimiser, worker.cpu_s / seconds))
+        state = {"at_minutes": seconds / 60 * point / points, "steps": team.steps}
         samples = learner.sample(latents, labels if settings.conditional else None)
         if point == points and settings.conditional:
             state["utility"] = utility_of(samples, labels, test)
@@ -115,7 +117,6 @@ def main() -> None:
     parser.add_argument("--samples", type=int, default=SAMPLES, help="that are measured")
     parser.add_argument("--minutes", type=float, default=4)
     parser.add_argument("--points", type=int, default=1, help="measurements in each run")
-    parser.add_argument("--machines", choices=MACHINES, default="one")
     parser.add_argument("--channels", type=int, default=3)
     parser.add_argument("--seeds", type=int, nargs="+", default=[4, 5, 6])
     parser.add_argument("--out", type=Path, default=Path("runs/variety"))
@@ -124,12 +125,12 @@ def main() -> None:
     reuse_large_blocks()
     words.out.mkdir(parents=True, exist_ok=True)
 
-    machines, seconds = MACHINES[words.machines], 60 * words.minutes
+    seconds = 60 * words.minutes
     common = [
         f"data.root={words.data}",
         f"data.channels={words.channels}",
         f"model.image_size={words.pixels}",
-        f"peers={len(machines.speeds)}",
+        "peers=1",
         "data.split={kind: iid}",
     ]
     train, test = (load(config.load("photos", common).data, words.pixels, part) for part in ("train", "test"))
@@ -146,9 +147,9 @@ def main() -> None:
             results = [({"utility": utility_of(train.take(chosen), train.labels[chosen], test)}, train.take(chosen))]
         else:
             settings = config.load(name, [*common, f"seed={seed}", *more])
-            results = train_degan(settings, train, test, machines, seconds, words.points)
+            results = train_degan(settings, train, test, seconds, words.points)
 
-        line = {"data": words.data.name, "pixels": words.pixels, "recipe": recipe, "machines": words.machines}
+        line = {"data": words.data.name, "pixels": words.pixels, "recipe": recipe}
         line |= {"minutes": words.minutes, "seed": seed}
         stem = "-".join(map(str, line.values()))[-200:]
         for state, samples in results:

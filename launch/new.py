@@ -14,7 +14,7 @@ import msgspec
 
 import degan.settings
 from degan.assemble_outgoing import outgoing_of
-from degan.cli import new_workers
+from degan.cli import link_settings, new_workers
 from degan.cli.examples import EXAMPLES_DIR
 from degan.errors import UsageError
 from degan.features.privacy import protection
@@ -35,6 +35,8 @@ from launch.options import DefaultValue, split_hosts
 
 ALGORITHM = "algorithm.py"
 WORKERS = 2
+# The time to start a worker on each host by hand.
+BY_HAND_TIMEOUT_S = 600
 BUILT_IN = ("digits", *POINT_DATASETS)
 KINDS: dict[str, Kind] = {
     **dict.fromkeys(("digits", "mnist", "fashion-mnist", "femnist"), "drawings"),
@@ -119,7 +121,8 @@ def run(
         return _write_experiment(
             _dp_experiment_text(name, data_overrides, mode, peers, classify, epsilon, log), name, hosts, log
         )
-    blocks = _recipe_blocks(kind, data_overrides) if kind else {"data": data_overrides}
+    sharers = (len(peers) if isinstance(peers, list) else peers) if mode == "partial_exchange" else 1
+    blocks = _recipe_blocks(kind, data_overrides, sharers) if kind else {"data": data_overrides}
     settings = degan.settings.build(
         degan.settings.parse(experiment_text(name, data, root, mode, peers, blocks, classify))
     )
@@ -156,6 +159,8 @@ def run(
         elif data == "folder" and not classify:
             lines = ["the file has an unconditional DCGAN; --kind photos or --kind drawings keeps the classes"]
 
+    if hosts:
+        blocks.setdefault("connect_timeout_s", max(settings.connect_timeout_s, BY_HAND_TIMEOUT_S))
     text = experiment_text(name, data, root, mode, peers, blocks, classify)
     settings = degan.settings.build(degan.settings.parse(text))
     links = []
@@ -163,7 +168,13 @@ def run(
         links = new_links.measure_peers(peers, python, ssh, log)
     elif hosts and not no_measure:
         _warn_of(for_links, "links are measured only for a model whose step was timed here", log)
-    if links and (fitted := new_links.with_passes(settings, mode, blocks, lines, timing, links, minutes)):
+    in_parts = None
+    if links and recipes.partitions_gradients(settings):
+        in_parts = link_settings.gradient_parts(links, settings.workers, *timing)
+        lines.append(in_parts.reason)
+    if in_parts and in_parts.mode:
+        blocks["mode"] = blocks.get("mode", {}) | in_parts.mode
+    elif links and (fitted := new_links.with_passes(settings, mode, blocks, lines, timing, links, minutes)):
         mode, blocks, lines = fitted
     elif route := new_links.route_settings(degan.settings.parse(text), timing.values, links):
         blocks["mode"] = blocks.get("mode", {}) | route
@@ -191,9 +202,11 @@ def _guesses_to_write(guessed: dict[str, Any], on_hosts: bool, log: Log) -> dict
     return {} if on_hosts else guessed
 
 
-def _recipe_blocks(kind: Kind, data: dict[str, Any]) -> dict[str, Any]:
-    """The recipe for images that were not inspected."""
+def _recipe_blocks(kind: Kind, data: dict[str, Any], sharers: int = 1) -> dict[str, Any]:
+    """The recipe for images that were not inspected; so many `sharers` may divide its batch."""
     blocks = recipes.written(kind, has_classes=data.get("label_column") != "none")
+    if kind == "photos" and sharers > 1:
+        blocks = recipes.divided(blocks, sharers)
     return blocks | {"data": blocks["data"] | data, "run": {"steps": FIRST_RUN["steps"]} | blocks["run"]}
 
 

@@ -39,6 +39,8 @@ COMMENTS = {
     "connect_timeout_s": "how long a worker waits for Redis and its peers at the start",
     "device": "auto, cpu, cuda or cuda:1; auto uses a GPU if there is one",
     "recipe": "fits the rates, the exchange and the settings for classes to each run",
+    "recipe_version": "2: several workers exchange the generator's gradient in parts",
+    "lookahead_scale": "how far a worker looks ahead by its own unapplied gradients",
     "root": "the folder with the data on this host",
     "validation": "the share of the patients on which the best and the personal model are chosen",
     "download": "download the dataset once if it is missing",
@@ -204,12 +206,12 @@ def _to_flow_yaml(value: Any) -> str:
 
 
 def _choices(kind: Type) -> list[str]:
-    """Return a field's allowed literals; empty if it takes other values."""
+    """Return a field's allowed words; empty if it takes other values."""
     if isinstance(kind, Metadata):
         return _choices(kind.type)
     if isinstance(kind, UnionType):
         return [word for option in kind.types for word in _choices(option)]
-    return [str(value) for value in kind.values] if isinstance(kind, LiteralType) else []
+    return [value for value in kind.values if isinstance(value, str)] if isinstance(kind, LiteralType) else []
 
 
 def _join_with_or(items: Sequence[str]) -> str:

@@ -1,8 +1,9 @@
-"""What README promises: the demo's gain, and a classifier from the real pretrained weights."""
+"""What README promises: the demo, a site's gain, and a classifier from the real pretrained weights."""
 
 from __future__ import annotations
 
 import csv
+import re
 from pathlib import Path
 
 import numpy as np
@@ -38,9 +39,23 @@ def test_each_example_is_among_the_promises():
 
 
 @pytest.mark.slow
-def test_each_worker_of_the_demo_gains_over_training_alone(tmp_path, monkeypatch):
-    """The experiment of `make demo`, with fewer steps and a shorter training of the classifiers that measure it."""
-    assert "degan local digits --out" in (ROOT / "Makefile").read_text(encoding="utf-8")
+def test_the_demo_learns_all_digits_from_parts_of_gradients_and_shows_the_exchange(tmp_path):
+    assert "degan local digits-gradients --out" in (ROOT / "Makefile").read_text(encoding="utf-8")
+    overrides = ["run.steps=60", "regularisation.warm_start=50"]
+    settings = degan.settings.load("digits-gradients", overrides)
+    degan.train(degan.settings.parse(degan.settings.dump(settings)), out=tmp_path, processes=False)
+
+    measures = read_run(tmp_path).measures
+    distances = measures["fid1000_classifier"][0]
+    assert distances[60] < distances[0] / 5 and measures["coverage1000_classes"][0][60] == 10
+    top, _, _ = Page((tmp_path / "report.html").read_text(encoding="utf-8")).text.partition(" Workers ")
+    # A quarter of the values, in a quarter of the bytes.
+    assert "gradient in 4 parts" in top and "largest 1 SSP bound 1" in top and re.search(r"93\.\d% saved", top)
+
+
+@pytest.mark.slow
+def test_each_worker_of_the_digits_gains_over_training_alone(tmp_path, monkeypatch):
+    """The experiment `digits`, with fewer steps and a shorter training of the classifiers that measure it."""
     monkeypatch.setattr("degan.metrics.utility.STEPS", 100)
     monkeypatch.setattr("degan.features.verdict.baseline.NUM_SEEDS", 1)
     settings = degan.settings.parse((ROOT / "config/experiments/digits.yaml").read_text(encoding="utf-8"))

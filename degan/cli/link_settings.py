@@ -6,6 +6,8 @@ only the route is chosen. Elsewhere workers train by the clock, and a part trave
     MARGIN x a part's transfer <= T        delay = slack x T, in steps
 
 The delay costs quality (`benchmarks.streaming_quality`), so the slack is never raised to hide a dead worker.
+
+The recipe for photos first tries `gradient_parts`, which exchanges in every step with the least delay that fits.
 """
 
 from __future__ import annotations
@@ -35,10 +37,14 @@ RECIPES: dict[bool, dict[str, Any]] = {
     True: {"name": "partial_exchange", "exchange": "parameters", "codec": "int8", "parts": 2},
     False: {"name": "streaming_diloco", "codec": "float16", "parts": 4},
 }
+# (parts, slack) for a generator's gradient, by rising delay. The first with `GOOD_SHARE` of training is taken. Below
+# `MIN_SHARE` the waits undo the gain over one machine.
+GRADIENT_PARTS = (2, 1), (2, 2), (4, 1), (4, 2)
+GOOD_SHARE, MIN_SHARE = 0.8, 0.5
 
 
 class Advice(NamedTuple):
-    """The settings of `mode`, empty if the links ask for no passes by the clock, and the reason in one line."""
+    """The settings of `mode`, empty if there is nothing to recommend, and the reason in one line."""
 
     mode: dict[str, Any]
     reason: str
@@ -85,13 +91,30 @@ def recommend(links: Collection[Link], workers: int, values: int, step_s: float,
     delay_steps = round(SLACK * pass_s / step_s)
     outlook = f"more machines paid up to a delay of {MAX_DELAY_STEPS} steps, for a small language model"
     if is_gan:
-        outlook = "distant hosts did not beat one for the small GANs measured; use them for data that cannot move"
+        outlook = (
+            "with such passes, distant hosts did not beat one for the GANs measured; use them for data that cannot move"
+        )
     elif delay_steps > MAX_DELAY_STEPS:
         outlook = f"above {MAX_DELAY_STEPS}, one machine may learn faster; train fewer weights, or use faster links"
     mode = recipe | {"slack": SLACK, "local_time_s": pass_s, "route": route}
     reason = f"{times}; sent in parts, means have a delay of {delay_steps:,} steps; {outlook}"
     reason += "; a dead worker can pause the others for about a lease"
     return Advice(mode, reason, delay_steps > MAX_DELAY_STEPS)
+
+
+def gradient_parts(links: Collection[Link], workers: int, values: int, step_s: float) -> Advice:
+    """The parts and the slack for a generator of `values` weights; none if parts of the weights are better."""
+
+    def share_with(choice: tuple[int, int]) -> float:
+        mode = PartialExchange(parts=choice[0], slack=choice[1], codec="int8")
+        return training_share(mode, links, workers, values, step_s) or 0.0
+
+    parts, slack = choice = max(GRADIENT_PARTS, key=lambda one: min(GOOD_SHARE, share_with(one)))
+    share = f"{share_with(choice):.0%} of the time"
+    if share_with(choice) < MIN_SHARE:
+        return Advice({}, f"with gradients in every step, workers would train {share}; parts of the weights are better")
+    reason = f"the generator's gradient fits these links in {parts} parts, with a slack of {slack}"
+    return Advice({"parts": parts, "slack": slack}, reason)
 
 
 def round_bytes(mode: PartialExchange | Federated, values: int) -> float:

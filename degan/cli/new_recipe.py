@@ -39,7 +39,7 @@ from degan.utils import console
 from degan.utils.spelling import short_list
 from degan.worker.prepare import check_fit
 
-# With this many cores per worker, 64 pixels are about as fast as 32 on one core.
+# With this many cores, of one worker or of several hosts, 64 pixels are about as fast as 32 on one core.
 MANY_CORES = 4
 # With fewer images the networks may memorise them.
 FEW_IMAGES = 1000
@@ -87,7 +87,7 @@ def _has_colour(source: Source) -> bool:
 
 
 def blocks_for(found: DatasetSummary, workers: int, cores: float, has_gpu: bool, kind: Kind) -> dict[str, Any]:
-    """The sections of an experiment that depend on the images and on the cores of each worker."""
+    """The sections of an experiment that depend on the images and on the cores of a worker, summed over the hosts."""
     sizes = recipes.SIZES[kind]
     affordable = 256 if has_gpu else 64 if cores >= MANY_CORES else 32
     size = max(size for size in sizes if size <= max(sizes[0], min(_typical_side(found), affordable)))
@@ -189,7 +189,7 @@ def recipe(
         warnings.append(f"{why}; the file has the recipe for drawings, which needs none")
         kind = "drawings"
     machine = Machine.for_workers(workers)
-    blocks = blocks_for(summary, workers, machine.cores, machine.has_gpu, kind)
+    blocks = blocks_for(summary, workers, hosts * machine.cores, machine.has_gpu, kind)
     blocks["data"] |= declared
     if why := why_missing(pretrained.DINOV2):
         warnings.append(f"{why}; {NO_DINOV2}")
@@ -290,13 +290,13 @@ def _plan_gan(
     is_drawn = blocks["recipe"] == "drawings"
     is_mixed = may_mix and blocks["conditional"] and not is_drawn and are_sites_small(summary, machine.workers)
     mode = "mixture" if is_mixed else mode
+    # With few images, a local discriminator would memorise its shard.
+    may_divide = not is_drawn and not machine.has_gpu and sum(summary.train) >= FEW_IMAGES
+    if may_divide and mode == "partial_exchange" and base["peers"] > 1:
+        blocks = recipes.divided(blocks, base["peers"])
     data = blocks["data"] | base["data"]
     experiment = base | blocks | {"data": data, "mode": {"name": mode}}
     settings = degan.settings.build(experiment, False)
-    are_photos_on_cpus = not is_drawn and not machine.has_gpu
-    if are_photos_on_cpus and recipes.averages_gradients(settings) and settings.workers >= recipes.MANY_WORKERS:
-        blocks["data"]["batch_size"] = min(recipes.SMALL_BATCH, data["batch_size"])
-        experiment["data"] = blocks["data"] | base["data"]
     source = load(settings.data, settings.image_size, "train")
     check_fit(settings, source)
 

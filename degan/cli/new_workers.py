@@ -1,6 +1,6 @@
 """What `degan new` says about a recipe and the number of workers. It loads no torch, so the launcher can use it.
 
-The results are from `benchmarks.speed_up` for drawings, and `benchmarks/variety.py` for photos (docs/results.md).
+The results are from `benchmarks.speed_up` for drawings, and `benchmarks.gan_speed` for photos (docs/results.md).
 """
 
 from __future__ import annotations
@@ -10,6 +10,10 @@ from degan.settings import Experiment, recipes
 # Drawings: the median steps to the target quality, as a share of the best single worker's, by the number of workers.
 STEPS = {2: 0.7, 4: 0.5, 8: 0.4, 16: 0.3}
 NEAR_PHOTOS = "on blood cells, four near workers with a core each did slightly better than one in the same time"
+PARTITIONED = (
+    "the workers divide the batch, exchange the generator's gradient in parts, and keep their discriminators; "
+    "the slowest sets the pace, and docs/results.md has the gain"
+)
 
 
 def plan_lines(settings: Experiment) -> list[str]:
@@ -26,6 +30,8 @@ def plan_lines(settings: Experiment) -> list[str]:
     lines += [recipes.describe(settings), "each run fits these again, to its own mode, workers and batch"]
     if settings.workers == 1 or settings.mode.traits.trains_alone:
         return lines
+    if recipes.partitions_gradients(settings):
+        return [*lines, PARTITIONED]
     if recipes.averages_gradients(settings):
         count = max(count for count in STEPS if count <= settings.workers)
         steps = f"on MNIST without classes, {count} workers took {STEPS[count]:.1f} of one worker's steps to a quality"

@@ -297,6 +297,8 @@ def dump(experiment: Experiment) -> str:
     data = {key: value for key, value in _to_dict(experiment).items() if key != absent}
     if experiment.recipe is None:
         del data["recipe"], data["fitted"]
+    if experiment.recipe_version == 1:
+        del data["recipe_version"]
     if experiment.script == Script():
         del data["script"]
     elif not experiment.script.defaulted:
@@ -354,7 +356,7 @@ def for_sites(experiment: Experiment) -> Experiment:
     experiment = msgspec.structs.replace(experiment, data=msgspec.structs.replace(experiment.data, earlier_runs=()))
     experiment = msgspec.structs.replace(experiment, script=msgspec.structs.replace(experiment.script, defaulted=()))
     # The sites get the fitted values themselves.
-    experiment = msgspec.structs.replace(experiment, project=Project(), recipe=None, fitted=None)
+    experiment = msgspec.structs.replace(experiment, project=Project(), recipe=None, recipe_version=1, fitted=None)
     if not isinstance(experiment.data.split, Own):
         return experiment
     data = msgspec.structs.replace(experiment.data, masks=None, part_folders=None, file_column=None, part_column=None)

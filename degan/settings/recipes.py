@@ -61,8 +61,8 @@ WRITTEN_WITH_CLASSES: dict[Kind, Values] = {
 }
 WRITTEN_WITH_GPU: dict[Kind, Values] = {"drawings": {}, "photos": {"model.width": 64}}
 WRITTEN_WITH_FEW_IMAGES: Values = {"regularisation.augment": ["translation"]}
-# On random shards of photos, smaller batches at each worker give more steps in the same time.
-MANY_WORKERS, SMALL_BATCH = 4, 8
+# Workers on CPUs divide the batch, for more steps in the same time. Below this size a step is hardly shorter.
+MIN_DIVIDED_BATCH = 4
 # A wider generator learns more in a step, but its step takes half as long again. It is chosen if the time would
 # suffice to train the narrow one on this many images; benchmarks/README.md has the runs behind this estimate.
 WIDE, MIN_IMAGES_FOR_WIDE = 32, 100_000
@@ -87,7 +87,25 @@ ALTERNATING: Values = {"mode.updates": "alternating"}
 # At high rates, late parts cost more steps than further workers save.
 FULL_EXCHANGE: Values = {"mode.exchange": "gradients", "mode.own": "lookahead", "mode.parts": 1, "mode.slack": 0}
 # The rates hold only for the rule that these settings choose.
-RULE = ("mode.exchange", "mode.own", "mode.updates")
+RULE = ("mode.exchange", "mode.own", "mode.updates", "keep_local")
+# Version 2 for photos. A late discriminator teaches badly, so each worker keeps its own, and updates it at once. It
+# also learns faster than the generator, whose updates are late.
+PARTITIONED: Values = {
+    "keep_local": ["discriminator"],
+    "optimiser.generator_lr": 0.0011,
+    "optimiser.discriminator_lr": 0.0018,
+    "optimiser.lr_scale": 1,
+    "mode.exchange": "gradients",
+    "mode.own": "lookahead",
+    "mode.updates": "alternating",
+    "mode.parts": 2,
+    "mode.slack": 1,
+    "mode.codec": "int8",
+}
+# In any other run, version 2 fits the rates that a file of version 1 gives.
+PHOTO_RATES: Values = {
+    f"optimiser.{key}": WRITTEN["photos"]["optimiser"][key] for key in ("generator_lr", "discriminator_lr")
+}
 # Without the reconstruction loss a small GAN collapses to one image per class. Each entry is used if the mode takes it.
 RECONSTRUCTION: Values = {"regularisation.reconstruction": 14, "regularisation.warm_start": 100}
 IN_ANY_RUN: dict[Kind, list[Values]] = {
@@ -123,6 +141,27 @@ def written(kind: Kind, has_classes: bool, has_gpu: bool = False, has_few_images
     return copy.deepcopy(with_values(blocks, values))
 
 
+def divided(blocks: Blocks, workers: int) -> Blocks:
+    """The written blocks for photos, for workers that divide the batch and partition their gradients."""
+    values = {"recipe_version": 2, "data.batch_size": divided_batch(blocks["data"]["batch_size"], workers)}
+    return with_values(blocks, values | dict.fromkeys(PHOTO_RATES, _MISSING))
+
+
+def divided_batch(batch: int, workers: int) -> int:
+    """A worker's share of the recipe's batch; at most `batch`."""
+    return min(batch, max(MIN_DIVIDED_BATCH, BATCH // workers))
+
+
+def partitioned_gradients(workers: int) -> Values:
+    """The exchange and the rates of version 2 for so many workers."""
+    return PARTITIONED | {"mode.lookahead_scale": round(workers**-0.5, 2)}
+
+
+def partitions_gradients(settings: Experiment) -> bool:
+    """Whether the run has the rule of `partitioned_gradients`, with any parts and slack."""
+    return has_fine_head(settings) and averages_gradients(settings) and "discriminator" in settings.keep_local
+
+
 def has_fine_head(settings: Experiment) -> bool:
     """Whether the run has the present recipe for photos. Files without the head keep the values of their release."""
     return settings.recipe == "photos" and isinstance(settings.model, Projected) and settings.model.fine_head
@@ -146,6 +185,16 @@ def _batch_of(settings: Experiment) -> int:
 
 def _choices(kind: Kind, settings: Experiment) -> list[list[Values]]:
     """Lists of alternatives, of which the first that fits is used."""
+    choices = _choices_of_version_1(kind, settings)
+    if settings.recipe_version == 1 or kind != "photos" or not settings.has_discriminator:
+        return choices
+    may_partition = has_fine_head(settings) and type(settings.mode) is PartialExchange and settings.workers > 1
+    # Over the relay of a study this was not measured.
+    partitioned = [partitioned_gradients(settings.workers)] if may_partition and not settings.seats else []
+    return [[*partitioned, PHOTO_RATES], *choices]
+
+
+def _choices_of_version_1(kind: Kind, settings: Experiment) -> list[list[Values]]:
     mode, batch = settings.mode, _batch_of(settings)
     if settings.model is None:
         return []
@@ -180,16 +229,18 @@ def _choices(kind: Kind, settings: Experiment) -> list[list[Values]]:
     return [*choices, [ALWAYS]]
 
 
-def _all_keys() -> list[str]:
-    """Every setting that a recipe may fit, in any mode."""
+def _all_keys(data: Blocks) -> list[str]:
+    """Every setting that a file's recipe may fit, in any mode."""
     tables = [table for kind in WRITTEN for table in (*RATES[kind].values(), *IN_ANY_RUN[kind], *WITH_CLASSES[kind])]
     tables += [ALWAYS, FULL_EXCHANGE, ALTERNATING, ROUNDS_WITH_CLASSES, LOCAL_DISCRIMINATOR, UNEQUAL_SITES, PIXEL_HEAD]
+    if data.get("recipe_version") == 2:
+        tables.append(partitioned_gradients(2))
     return sorted({"mode.own_classes", "mode.batches", "model.scales", "model.min_width"}.union(*tables))
 
 
 def fit(data: Blocks, build: Build) -> Blocks:
     """The blocks of a file that has a `recipe`, with the fitted values. Raises SettingsError."""
-    left = [key for key in _all_keys() if _value(data, key) is _MISSING]
+    left = [key for key in _all_keys(data) if _value(data, key) is _MISSING]
     data = {"mode": {"name": "partial_exchange"}} | data | {"fitted": left}
     settings = build(data, False)
     assert settings.recipe is not None, "the file has one"
@@ -223,7 +274,7 @@ def as_stored(data: Blocks, stored: Experiment) -> Blocks:
     """The blocks that resume a run: it keeps its fitted values, also with other workers or another release."""
     if stored.recipe != data["recipe"] or _value(data, "mode.name") not in (_MISSING, kind_of(stored.mode)):
         return data
-    left = [key for key in _all_keys() if _value(data, key) is _MISSING]
+    left = [key for key in _all_keys(data) if _value(data, key) is _MISSING]
     values = _plain(stored)
     return with_values(data, {key: _value(values, key) for key in ("mode.name", *left)} | {"fitted": left})
 

@@ -351,8 +351,9 @@ class GradientLearner(SteppedLearner):
             self._optimisers[name].step()
             self._step_local(name)
 
-    def looking_ahead(self, gradient: np.ndarray) -> contextlib.AbstractContextManager[None]:
+    def looking_ahead(self, gradient: np.ndarray, scale: float = 1.0) -> contextlib.AbstractContextManager[None]:
         copy_into(self._gradient, torch.from_numpy(gradient))
+        self._gradient.mul_(scale)
         return self._after_trial_step(self._trained, is_sum=True)
 
     @contextlib.contextmanager

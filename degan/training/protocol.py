@@ -273,8 +273,8 @@ class SteppedLearner(Learner):
         """One step of the optimisers with a gradient of a section."""
         raise NotImplementedError
 
-    def looking_ahead(self, gradient: np.ndarray) -> contextlib.AbstractContextManager[None]:
-        """A context in which the weights have taken a trial step with a gradient, float32 (size,)."""
+    def looking_ahead(self, gradient: np.ndarray, scale: float = 1.0) -> contextlib.AbstractContextManager[None]:
+        """A context in which the weights have taken a trial step with `scale` times a gradient, float32 (size,)."""
         raise NotImplementedError
 
     def skip_step(self) -> None:

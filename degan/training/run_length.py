@@ -1,6 +1,6 @@
 """The length of a run in steps, and its position in the learning rate schedule. There is no I/O here.
 
-With `run.minutes` or `run.epochs` the last step is not known in advance. At about a dozen steps the workers pool what
+With `run.minutes` or `run.epochs` the last step is not known in advance. At about fifteen steps the workers pool what
 they have spent, and estimate it again. Between two estimates the run is one of counted steps. So all workers have the
 same learning rates in each step, which replicas that exchange gradients need to stay equal.
 
@@ -28,7 +28,7 @@ Amount = Annotated[float, msgspec.Meta(ge=0, le=1e18)]
 # The first steps have an untypical speed, so an estimate holds for at most this multiple of the steps so far.
 MAX_GROWTH = 3
 # It also holds for at most this share of the run, and for half of the rest.
-MAX_SHARE = 0.2
+MAX_SHARE = 0.15
 # The estimate is final once this share of a limit is spent.
 FINAL_SHARE = 0.97
 

@@ -7,6 +7,7 @@ import time
 
 import numpy as np
 import torch
+from msgspec.structs import replace
 
 from degan.data.base import Source
 from degan.data.shard import Shard
@@ -60,6 +61,8 @@ def finding(settings: Experiment, source: Source | None) -> Finding:
 
 def time_step(settings: Experiment, source: Source) -> float:
     """The time of a training step, once `finding` has prepared the kernels."""
+    # A step of the warm start leaves out the discriminator.
+    settings = replace(settings, regularisation=replace(settings.regularisation, warm_start=0))
     device = take_device(settings.device)
     try:
         with seeded(settings.seed, device):

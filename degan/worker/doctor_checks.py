@@ -14,6 +14,7 @@ import torch
 
 import degan.settings
 from degan import assemble, datasets
+from degan.cli.link_settings import gradient_parts
 from degan.core.runtime.checkpoint_lag import kept_checkpoints
 from degan.core.runtime.connect import node_requirements
 from degan.core.runtime.requirements import Requirements, float_bytes
@@ -72,7 +73,11 @@ def check(settings: degan.settings.Experiment, file: str, out: Path, hosts: Sequ
     findings.append(capacity.finding(settings, local_workers, learner.size, needs.redis_bytes))
     findings.append(_check_disk(settings, out, max(1, local_workers), _checkpoint_bytes(learner)))
     step_s = device_check.time_step(settings, source) if links and source is not None and device.state != FAIL else 0
-    advice = doctor_links.findings(settings, links, problems, learner.size, step_s)
+    in_parts = None
+    if step_s and source is not None and (other := doctor_links.partitioned(settings)):
+        values = _build_learner(other, source).size
+        in_parts = gradient_parts(links.values(), other.workers, values, device_check.time_step(other, source))
+    advice = doctor_links.findings(settings, links, problems, learner.size, step_s, in_parts)
     return [
         Section("this host", (), True, findings),
         *nodes,

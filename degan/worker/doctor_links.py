@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+import shlex
 from collections.abc import Mapping, Sequence
 
 import degan.settings
-from degan.cli.link_settings import recommend, training_share
+from degan.cli.link_settings import Advice, recommend, training_share
 from degan.errors import SettingsError
-from degan.settings import Experiment
+from degan.settings import Experiment, recipes
+from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.worker.doctor_report import SETTINGS_CHECK, Section
 from launch.hosts.links import measure
 from launch.hosts.ssh import Host
@@ -35,10 +38,36 @@ def for_script(hosts: Sequence[Host], values: int, step_s: float, is_gan: bool) 
     return Section("links", (), False, rows or [Finding("link", WARN, "none to measure; name two or more hosts")])
 
 
+def partitioned_values(settings: Experiment) -> recipes.Values:
+    """The changes by which a GAN for photos partitions its gradients; none if it does already."""
+    batch = recipes.divided_batch(settings.data.batch_size, settings.workers)
+    values = recipes.partitioned_gradients(settings.workers) | {"data.batch_size": batch}
+    return {} if recipes.partitions_gradients(settings) else values
+
+
+def partitioned(settings: Experiment) -> Experiment | None:
+    """The experiment with `partitioned_values`; None if they do not apply to it."""
+    if recipes.has_fine_head(settings) and type(settings.mode) is PartialExchange:
+        blocks = degan.settings.parse(degan.settings.dump(settings))
+        with contextlib.suppress(SettingsError):
+            return degan.settings.build(recipes.with_values(blocks, partitioned_values(settings)))
+    return None
+
+
 def findings(
-    settings: Experiment, links: Mapping[str, Link], problems: Sequence[str], values: int, step_s: float
+    settings: Experiment,
+    links: Mapping[str, Link],
+    problems: Sequence[str],
+    values: int,
+    step_s: float,
+    in_parts: Advice | None = None,
 ) -> list[Finding]:
-    """What was measured, what the present settings cost, and the recommendation. `step_s` is 0 if it is unknown."""
+    """What was measured, what the present settings cost, and the recommendation.
+
+    Args:
+        step_s: 0 if it is unknown.
+        in_parts: `gradient_parts` for the `partitioned` experiment, if there is one.
+    """
     rows = _measured(links, problems)
     if not links:
         return rows
@@ -50,6 +79,15 @@ def findings(
     if share := training_share(settings.mode, links.values(), workers, values, step_s):
         seen = f"with the present settings, workers like this host train about {share:.0%} of the time"
         rows.append(Finding("waiting", OK if share >= MIN_TRAINING_SHARE else WARN, seen))
+    if in_parts and in_parts.mode:
+        changes = partitioned_values(settings) | {f"mode.{key}": value for key, value in in_parts.mode.items()}
+        present = degan.settings.agreed(settings)
+        options = [
+            f"--set {shlex.quote(f'{key}={_plain(one)}')}" for key, one in changes.items() if present.get(key) != one
+        ]
+        return [*rows, Finding(SETTINGS_CHECK, OK, in_parts.reason, " ".join(options))]
+    if in_parts:
+        advice = advice._replace(reason=f"{in_parts.reason}: {advice.reason}")
     if not advice.mode:
         return [*rows, Finding(SETTINGS_CHECK, OK, advice.reason)]
     try:
@@ -59,3 +97,7 @@ def findings(
     setting = ", ".join(f"{key}: {value}" for key, value in advice.mode.items())
     reason = f"{advice.reason}; run.steps then counts passes"
     return [*rows, Finding(SETTINGS_CHECK, WARN if advice.may_not_pay else OK, reason, f"mode: {{{setting}}}")]
+
+
+def _plain(value: object) -> str:
+    return f"[{','.join(value)}]" if isinstance(value, list) else str(value)

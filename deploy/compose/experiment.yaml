@@ -65,7 +65,7 @@ optimiser:
   lr_scale: 1.0
 mode: {name: partial_exchange, parts: 5, slack: 2, codec: int8, topk_fraction: 0.01,
   rounding: nearest, exchange: parameters, own: immediate, reduce: mean, byzantine: 1,
-  updates: simultaneous, route: direct, local_time_s: null}
+  updates: simultaneous, route: direct, local_time_s: null, lookahead_scale: 1.0}
 bus: {lease_s: 30.0, replay_bytes: null, unbounded_backlog: 64, finish_timeout_s: 60.0,
   keep_result_h: 72.0, stall_timeout_s: 600.0, begin_with: null, min_peers: 0, on_isolation: stop,
   norm_gate: 10.0, offences: 10, threads: null, share: 1.0, max_workers: null, divergence_limit: 30.0}
@@ -82,6 +82,9 @@ privacy:
   tick_s: 0.2
 run:
   steps: 5000
+  minutes: null
+  epochs: null
+  target: null
   log_every: 10
   log: []
   evaluate_every: 500

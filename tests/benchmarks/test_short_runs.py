@@ -192,6 +192,11 @@ RUNS = (
         "--set regularisation.warm_start=1",
         weights=(RESNET,),
     ),
+    Run(
+        "gan_speed --data {given.two_cells} --samples 8 --steps 2 --seeds 1 --results new.jsonl --plot plot.png",
+        weights=(RESNET, DINOV2),
+    ),
+    Run("gan_speed --data {given.two_cells} --real --steps 2", weights=(RESNET,), needs_root=True),
     Run("unet_flower.py --dice 0"),
     Run("variety.py images --data {given.two_cells} --samples 8 --minutes 1e-6 --seeds 1", weights=(RESNET, DINOV2)),
     Run("worker_start.py --repeats 1"),

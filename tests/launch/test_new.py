@@ -7,10 +7,12 @@ from pathlib import Path
 
 import pytest
 import yaml
+from msgspec.structs import replace
 
 import config
 import degan.settings
 from config import UsageError
+from degan.settings import recipes
 from degan.settings.loading import FILE
 from launch.__main__ import main
 from launch.new_links import Timing
@@ -41,7 +43,7 @@ def variants(text: str) -> list[tuple[str, str]]:
     lines = text.splitlines()
     found = []
     for at, line in enumerate(lines):
-        if setting := re.fullmatch(r"( *)#(?:   )?(\w+)(: .*)", line):
+        if setting := re.fullmatch(r"( *)#(\w+)(: .*)", line):
             active = f"{setting[1]}{setting[2]}"
             rest = [other for other in lines[:at] + lines[at + 1 :] if not other.startswith(f"{active}:")]
             rest.insert(at if len(rest) == len(lines) - 1 else at - 1, active + setting[3])
@@ -73,19 +75,15 @@ def test_the_file_for_ratings_has_a_recommender(here, capsys):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
-def test_every_commented_line_may_be_made_active(mode):
-    text = experiment_text("one", "digits", None, mode, 3)
-    as_written = config.build(config.parse(text))
+@pytest.mark.parametrize("has_recipe", [False, True])
+def test_the_file_is_short_and_each_comment_has_the_value_of_the_run(mode, has_recipe):
+    recipe = recipes.divided(recipes.written("photos", has_classes=True), 3) if has_recipe else None
+    text = experiment_text("one", "digits", None, mode, 3, recipe)
+    as_written = replace(config.build(config.parse(text)), fitted=None)
     tried = variants(text)
-    assert len(tried) >= 20
+    assert len(tried) >= 4 and len(text.splitlines()) <= 50
     for line, changed in tried:
-        if "classifier:" in line:
-            changed = re.sub(r"(?m)^(model:|  (#?latent|#?image_size|width):|  name: dcgan).*\n", "", changed)
-            if mode in ("multi_discriminator", "cellular"):
-                continue
-        found = config.build(config.parse(changed))
-        # All but the two examples are the defaults.
-        assert (found == as_written) == ("#   " not in line), line
+        assert replace(config.build(config.parse(changed)), fitted=None) == as_written, line
 
 
 @pytest.mark.slow
@@ -99,7 +97,7 @@ def test_a_classifier_has_a_personal_model_and_lines_that_may_be_made_active(her
     assert (found.data.name, found.classifier.__struct_config__.tag, found.model) == (data, name, None)
     assert (found.run.personal, found.data.validation, found.is_discriminant) == (True, 0.2, name == "pretrained")
     for line, changed in variants((here / FILE).read_text()):
-        assert "#   " in line or config.build(config.parse(changed)) == found, line
+        assert config.build(config.parse(changed)) == found, line
 
 
 @pytest.mark.slow
@@ -219,3 +217,26 @@ def test_the_settings_of_an_algorithm_of_the_library(here):
 def test_a_dry_run_fails_where_the_run_would(here, capsys, processes):
     assert main(["local", "smoke", "--set", "data={name: folder, root: nowhere}", "--dry-run"]) == 2
     assert "there is no folder nowhere" in capsys.readouterr().err and not list(here.iterdir())
+
+
+def test_a_root_alone_names_a_folder_of_images(here):
+    assert main(["new", "--root", "/data/mine", "--hosts", "a,b"]) == 0
+    assert config.load(FILE).data.name == "folder"
+
+
+@pytest.mark.parametrize(
+    ("words", "ignored"),
+    [
+        ("--workers 3", []),
+        ("--algorithm", []),
+        ("--hosts a,b --no-measure", []),
+        ("--data digits --root .", ["--root"]),
+        ("--hosts a,b --workers 3", ["--workers"]),
+        ("--ssh mosh --no-measure", ["--ssh", "--no-measure"]),
+        ("--hosts a,b --no-measure --python py", ["--python"]),
+        ("mine --algorithm --mode gossip --minutes 1", ["NAME", "--minutes", "--mode"]),
+    ],
+)
+def test_each_option_without_effect_is_named(here, capsys, words, ignored):
+    assert main(["new", *words.split()]) == 0
+    assert re.findall(r"warning: (\S+) has no effect", capsys.readouterr().err) == ignored

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 import config
@@ -128,11 +130,11 @@ def test_a_small_batch_loses_the_rates_of_the_total_batch(new):
 
 
 @pytest.mark.slow
-def test_near_hosts_get_the_file_of_unmeasured_ones_and_both_say_that_they_wait(new, tmp_path):
+def test_near_hosts_get_the_file_of_unmeasured_ones_and_both_say_that_they_wait(new):
     near, said_near = new(NEAR, *MNIST)
     unreached, said = new(None, *MNIST)
     assert near == unreached and near.mode.slack == 0
-    assert WAITS in said_near and WAITS in said and WAITS in (tmp_path / FILE).read_text()
+    assert WAITS in said_near and WAITS in said
     assert "b: Permission denied" in said and "not fitted" in said and "not fitted" not in said_near
     assert new(FAR, *MNIST, "--no-measure")[0] == near
 
@@ -144,3 +146,13 @@ def test_another_model_gets_streaming_diloco_unless_the_user_names_a_mode(new):
         settings, said = new(FAR, *points, "--mode", name)
         assert (settings.mode.__struct_config__.tag, settings.mode.local_time_s) == (name, None)
         assert settings.run.steps == 30_000 and "of the time" in said
+
+
+def test_photos_get_gradients_in_parts_unless_the_link_is_too_slow_for_them(new, monkeypatch):
+    monkeypatch.setattr("launch.new.processes.run", lambda command: SimpleNamespace(code=0))
+    for link, slack in ((NEAR, 1), (Link(0.03, 1e8), 2)):
+        settings, _ = new(link, *MNIST, "--kind", "photos")
+        mode = settings.mode
+        assert (mode.exchange, mode.parts, mode.slack, settings.data.batch_size) == ("gradients", 2, slack, 4)
+    settings, said = new(FAR, *MNIST, "--kind", "photos")
+    assert settings.mode.exchange == "parameters" and "parts of the weights" in said

@@ -99,6 +99,7 @@ class Training:
         options = optional_settings(mode)
         self._updates = options.local_updates
         self._alternates_by_trial = isinstance(mode, PartialExchange) and mode.alternates_by_trial
+        self._lookahead_scale = mode.lookahead_scale if isinstance(mode, PartialExchange) else 1.0
         self.steps: int = steps or options.local_steps
         self.time_s = options.local_time_s
         self.total_steps = 0
@@ -406,7 +407,7 @@ class Training:
         # A step with zeros would still apply momentum and weight decay.
         if self.pending is None or not any_nonzero(self.pending) or not is_finite(self.pending):
             return contextlib.nullcontext()
-        return stepped(self.learner).looking_ahead(self.pending)
+        return stepped(self.learner).looking_ahead(self.pending, self._lookahead_scale)
 
     def step_on_device(self, change: Callable[[DeviceVector], object]) -> bool:
         """Compute, `change` and apply a gradient on the device; returns False without an accelerator or data."""

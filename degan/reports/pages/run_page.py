@@ -41,10 +41,8 @@ SECTIONS: dict[str, Callable[[Run], list[Block]]] = {
     "verdict": lambda run: [*verdict.advice(run), *verdict.summary(run), *verdict.across_sites(run)],
     "confusion": classes.confusion,
     "samples": samples.sample_slider,
-    "exchange": exchange.diagram,
-    "likeness": status.likeness_table,
     "classes": classes.accuracies,
-    "quality": curves.quality,
+    "quality": lambda run: [*curves.quality(run), *exchange.diagram(run)],
     # The rest.
     "by-class": lambda run: [*classes.utilities(run), *classes.other_confusions(run), *verdict.by_class(run)],
     "workers": workers.section,

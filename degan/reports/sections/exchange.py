@@ -28,8 +28,8 @@ def _mode_of(run: Run) -> PartialExchange | None:
 
 def _subject(run: Run, mode: PartialExchange) -> str:
     vector = "gradient" if mode.exchange == "gradients" else "weights"
-    has_gan = run.experiment is not None and run.experiment.model is not None
-    is_generator = has_gan and run.experiment is not None and "discriminator" in run.experiment.keep_local
+    settings = run.experiment
+    is_generator = settings is not None and settings.model is not None and "discriminator" in settings.keep_local
     return f"generator's {vector}" if is_generator else vector
 
 
@@ -64,10 +64,10 @@ def diagram(run: Run) -> list[Block]:
         *_parts(run, mode),
         _text(0, 98, "Staleness in steps" + ("" if bound else ", without a bound"), "title"),
         *_bars(105, [(name, value, short(value)) for name, value in (staleness | bound).items()], bool(bound)),
-        _text(0, 174, f"Bytes {total_qualifier(run)}: {saving}", "title"),
+        _text(0, 174, f"Bytes sent {total_qualifier(run)}: {saving}", "title"),
         *_bars(181, [("sent", sent, byte_size(sent)), ("full exchange", full, byte_size(full))], True),
     ]
-    frame = Markup('<svg viewBox="0 0 {} {}" role="img" aria-label="{}">{}</svg>')
+    frame = Markup('<svg class="exchange" viewBox="0 0 {} {}" role="img" aria-label="{}">{}</svg>')
     return [Figure("The exchange", frame.format(WIDTH, HEIGHT, "parts, staleness and bytes", Markup().join(shapes)))]
 
 

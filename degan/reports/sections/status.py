@@ -21,10 +21,16 @@ def line(run: Run) -> list[Block]:
     status = status_of(run, state.run_state(run))
     if number := len(list(faults.fault_sentences(run))):
         status = replace(status, faults=many(number, "fault"))
-    return [status, exchange.sentence(run), Alert(sentences) if sentences else None, *attendance.sentences(run)]
+    return [
+        status,
+        exchange.sentence(run),
+        *_likeness(run),
+        Alert(sentences) if sentences else None,
+        *attendance.sentences(run),
+    ]
 
 
-def likeness_table(run: Run) -> list[Block]:
+def _likeness(run: Run) -> list[Block]:
     """The DINOv2 distance, precision and recall, each beside its value for real images."""
     if (figures := likeness.of_run(run)) is None:
         return []

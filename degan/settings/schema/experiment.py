@@ -77,6 +77,9 @@ class Experiment(Settings, frozen=True, kw_only=True):
     recipe: Private[Kind | None] = None
     """Fits the rates, the exchange and the settings for classes to the mode, the workers and the batch of each run. A
     value that you give always wins. See [fitted settings](gans.md#fitted-settings)."""
+    recipe_version: Private[Literal[1, 2]] = 1
+    """With 2, the recipe for photos also fits the learning rates, and several workers [exchange the generator's
+    gradient in parts](gans.md#more-time-and-more-machines). `degan new` writes it."""
     fitted: Private[tuple[str, ...] | None] = None
     """Written by degan into a run's settings: those that were left to `recipe`."""
     data: Data

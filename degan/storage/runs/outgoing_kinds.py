@@ -368,7 +368,7 @@ KINDS = (
     ),
     MessageKind(
         ("budget",),
-        "about a dozen times: how long it has trained, and how many samples it has and has drawn",
+        "about fifteen times: how long it has trained, and how many samples it has and has drawn",
         "with `run.minutes` or `run.epochs`",
         lambda settings: has_peers(settings) and bool(settings.run.budget),
     ),

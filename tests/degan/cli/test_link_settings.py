@@ -1,11 +1,15 @@
 """The recommendation for measured links: its promises for any input, and the cost of given settings."""
 
+import shlex
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 import degan.settings
-from degan.cli.link_settings import recommend, training_share
+from degan.cli.link_settings import gradient_parts, recommend, training_share
+from degan.settings import recipes
+from degan.worker import doctor_links
 from peers.doctor.link import Link
 
 FAR = Link(0.1, 12.5e6)
@@ -89,3 +93,28 @@ def test_a_fast_near_link_changes_nothing_but_one_far_host_does(is_gan):
 )
 def test_the_share_of_time_in_training(mode, share):
     assert training_share(mode_of(mode), [FAR], 4, 250_000, 0.02) == pytest.approx(share)
+
+
+@pytest.mark.parametrize(
+    ("link", "step_s", "expected"),
+    [
+        (FAR, 0.18, {"parts": 2, "slack": 1}),
+        (FAR, 0.08, {"parts": 2, "slack": 2}),
+        (Link(0.01, 2e6), 0.18, {"parts": 4, "slack": 1}),
+        (FAR, 0.02, {}),
+    ],
+)
+def test_gradients_get_the_shortest_delay_that_keeps_workers_busy(link, step_s, expected):
+    assert gradient_parts([link], 4, 400_000, step_s).mode == expected
+
+
+def test_the_doctors_options_make_an_older_file_partition_its_gradients():
+    def options(settings):
+        in_parts = gradient_parts([FAR], 4, 400_000, 0.08)
+        fix = doctor_links.findings(settings, {"b to a": FAR}, [], 800_000, 0.3, in_parts)[-1].fix
+        return shlex.split(fix)[1::2]
+
+    changed = degan.settings.load("detail", ["peers=4", *options(degan.settings.load("detail", ["peers=4"]))])
+    assert recipes.partitions_gradients(changed) and (changed.data.batch_size, changed.mode.slack) == (4, 2)
+    assert options(changed) == []
+    assert doctor_links.partitioned(degan.settings.load("detail", ["peers=4", "mode.name=federated"])) is None

@@ -40,7 +40,7 @@ def gradients_by_hand(settings, parts, slack):
             before, state = weights.detach().clone(), copy.deepcopy(adam.state_dict())
             if (pending := window[worker] + sum(lumps[worker] for lumps in sent)).any():
                 adam.param_groups[0]["betas"] = 0.0, settings.optimiser.betas[1]
-                step_with(pending)
+                step_with(settings.mode.lookahead_scale * pending)
             pair.load_parameters(whole, weights.detach().numpy())
             found[-1].append(pair.gradients(whole, data[worker][step])[0].copy())
             weights.data.copy_(before)
@@ -70,11 +70,10 @@ def gradients_of_fleet(monkeypatch, settings):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("parts", "slack"), [(4, 2), (3, 0), (1, 1)])
-def test_each_gradient_is_taken_after_a_trial_step_with_the_pending_ones(monkeypatch, parts, slack):
-    ahead, delayed = (
-        experiment(WORKERS, own=own, parts=parts, slack=slack, codec="raw") for own in ("lookahead", "delayed")
-    )
+@pytest.mark.parametrize(("parts", "slack", "scale"), [(4, 2, 1), (3, 0, 1), (1, 1, 1), (2, 1, 0.5)])
+def test_each_gradient_is_taken_after_a_trial_step_with_the_pending_ones(monkeypatch, parts, slack, scale):
+    ahead = experiment(WORKERS, own="lookahead", parts=parts, slack=slack, codec="raw", lookahead_scale=scale)
+    delayed = experiment(WORKERS, own="delayed", parts=parts, slack=slack, codec="raw")
     expected = gradients_by_hand(ahead, parts, slack)
     error, without = (np.linalg.norm(gradients_of_fleet(monkeypatch, one) - expected) for one in (ahead, delayed))
     assert error < 0.01 * without

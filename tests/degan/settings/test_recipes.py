@@ -190,3 +190,38 @@ def test_the_line_at_the_start_has_the_fitted_values_only(tmp_path):
 def test_the_line_of_a_resume_does_not_claim_a_fit_to_the_present_workers(tmp_path):
     line = recipes.describe(degan.settings.load(write(tmp_path), ["peers=4"]), is_resumed=True)
     assert "4 x 16" not in line and "optimiser.lr_scale=6" in line
+
+
+def write_divided(folder):
+    blocks = recipes.divided(recipes.written("photos", has_classes=True), 4)
+    file = folder / "divided.yaml"
+    file.write_text(experiment_text("a", "mnist", None, "partial_exchange", 4, blocks))
+    return file
+
+
+def test_version_2_partitions_the_generators_gradient_and_a_resume_keeps_its_values(tmp_path):
+    file = write_divided(tmp_path)
+    settings = degan.settings.load(file)
+    mode = settings.mode
+    assert (mode.exchange, mode.own, mode.parts, mode.slack, mode.codec) == ("gradients", "lookahead", 2, 1, "int8")
+    assert (settings.keep_local, settings.data.batch_size, mode.lookahead_scale) == (("discriminator",), 4, 0.5)
+    assert degan.settings.load(file, ["peers=2"]).mode.lookahead_scale > 0.5
+    run = store(tmp_path / "run", settings)
+    assert degan.settings.load(file, ["peers=2"], resumed=lambda name: run).mode == mode
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "override",
+    [
+        "peers=1",
+        "keep_local=[]",
+        "mode.local_time_s=2",
+        "mode.exchange=parameters",
+        *(f"mode.name={one}" for one in MODES),
+    ],
+)
+def test_version_2_is_version_1_where_gradients_are_not_partitioned(tmp_path, override):
+    first = degan.settings.load(write(tmp_path, "photos", True, 4), [override, "data.batch_size=4"])
+    second = degan.settings.load(write_divided(tmp_path), [override])
+    assert degan.settings.agreed(second) == degan.settings.agreed(first)

@@ -589,7 +589,9 @@ def test_every_setting_of_a_mode_has_its_row(mode):
     # Of these see test_keep_local.py and test_unequal_classes.py in tests/degan/modes.
     mine -= {"keep_local", "class_statistics", "mode[multi_discriminator].own_classes"}
     # Of these see test_recipes.py.
-    mine -= {"recipe", "fitted"}
+    mine -= {"recipe", "recipe_version", "fitted"}
+    # Of this see tests/degan/modes/test_lookahead.py.
+    mine -= {"mode[partial_exchange].lookahead_scale"}
     # Of these see test_declared.py and test_growth.py in tests/degan/data.
     mine -= {"init_from", *(f"data.{name}" for name in OF_SITES)}
     # Of these see tests/degan/data/test_validation.py and tests/degan/test_best_round.py.

@@ -71,6 +71,9 @@ class PartialExchange(ModeSettings, frozen=True, tag="partial_exchange"):
     local_time_s: PassTime = None
     """Each worker trains for this time between two parts, and counts by the work that it has done. A step of `run` is
     then such a pass. See [passes by the clock](modes/streaming_diloco.md#passes-by-the-clock)."""
+    lookahead_scale: Added[Share] = 1.0
+    """With `own: lookahead`, the factor on the unapplied gradients in the trial step. They stand in for the mean of all
+    workers, which has less noise; with small batches, try 1 / sqrt(workers)."""
 
     @property
     def traits(self) -> Traits:
@@ -93,6 +96,10 @@ class PartialExchange(ModeSettings, frozen=True, tag="partial_exchange"):
     def check(self, experiment: Experiment) -> None:
         """Refuse settings that do not fit together. Raises SettingsError."""
         check_updates(self.updates, experiment)
+        if self.lookahead_scale != 1 and not self.looks_ahead:
+            raise SettingsError(
+                "mode.lookahead_scale: needs mode.exchange: gradients and mode.own: lookahead; set them, or remove it"
+            )
         if self.traits.streams:
             self._check_stream()
         if self.traits.all_reduces:

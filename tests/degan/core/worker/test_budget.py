@@ -98,6 +98,7 @@ def start(tmp_path, redis_url):
     def start(number, mode, script=None, out="run"):
         values = experiment(mode, epochs=3, checkpoint_every=10, log_every=1)
         values |= {"name": f"{tmp_path.name}-{out}", "peers": [redis_url] * 2, "connect_timeout_s": 300}
+        values["keep_local"] = ["discriminator"]
         file = tmp_path / f"{len(started)}.yaml"
         file.write_text(degan.settings.dump(degan.settings.build(values)))
         words = [number, "--config", file, "--out", tmp_path / out, "--resume", "latest"]
@@ -127,7 +128,9 @@ def test_a_stopped_run_keeps_its_budget_and_its_schedule_and_leaves_a_report(sta
 @pytest.mark.release(in_ci=["gradients-term"])
 @pytest.mark.parametrize("fault", ["kill", "term"])
 @pytest.mark.parametrize("mode", ["gradients", "federated", "all_reduce"])
-def test_a_worker_that_returns_takes_the_length_and_the_rates_of_its_peer(start, tmp_path, mode, fault):
+def test_a_worker_that_returns_takes_its_peers_length_and_rates_and_keeps_its_discriminator(
+    start, tmp_path, mode, fault
+):
     gate = tmp_path / "gate"
     survivor = start(1, MODES[mode], paced(19, 60, gate))
     assert start(0, MODES[mode], {18: fault}).end() == (-signal.SIGKILL if fault == "kill" else 0)
@@ -137,6 +140,10 @@ def test_a_worker_that_returns_takes_the_length_and_the_rates_of_its_peer(start,
     end(survivor, again)
     assert last_step(tmp_path / "run", 2) >= 60
     assert have_one_generator(newest(tmp_path / "run", 0), newest(tmp_path / "run", 1))
+    # Its discriminator also has the steps of its checkpoint, less those in which no part was due yet.
+    lines = read_run(tmp_path / "run").workers[0].lines
+    steps_after = sum(line["step"] > 18 and "d_loss" in line for line in lines)
+    assert newest(tmp_path / "run").values["counters"]["discriminator.local"] >= steps_after + 8
 
 
 @pytest.mark.parametrize("key", ["run.minutes", "run.epochs"])

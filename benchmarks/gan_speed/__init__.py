@@ -1,0 +1,1 @@
+"""Do four machines train a GAN sooner than one? See `__main__`."""

@@ -1,0 +1,43 @@
+"""The simulation of `benchmarks.gan_speed` has the weights of real workers, and the times of its link."""
+
+import numpy as np
+import pytest
+import torch
+
+import config
+import degan
+from benchmarks.gan_speed import results, timeline
+from benchmarks.gan_speed.team import Team
+from degan.datasets import load
+from degan.settings import recipes
+from degan.storage.artifacts.checkpoints import Checkpoints
+from degan.training import schedule
+from peers.doctor.link import Link
+
+
+@pytest.mark.slow
+def test_the_team_has_the_weights_of_real_workers(tmp_path):
+    values = recipes.partitioned_gradients(3) | {"optimiser.schedule": "linear"}
+    values["run"] = {"steps": 8, "checkpoint_every": 7, "evaluate_every": 0, "snapshot_every": 0}
+    blocks = recipes.with_values(config.parse(degan.settings.dump(config.load("smoke"))), values)
+    degan.train(blocks, out=tmp_path, processes=False)
+
+    settings = config.build(blocks)
+    team = Team(settings, load(settings.data, settings.image_size, "train"))
+    for step in range(1, 8):
+        team.step(schedule.share(settings.optimiser, step, 8))
+    real = Checkpoints(tmp_path / "w2" / "checkpoints", 1).load(7).model
+    torch.testing.assert_close(team.workers[2].learner.live_tensors(), real, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(("part_bytes", "slack", "step_s"), [(10, 1, 0.2), (10, 0, 0.28), (100, 1, 0.4)])
+def test_a_slack_hides_the_delay_but_not_the_bytes(monkeypatch, part_bytes, slack, step_s):
+    monkeypatch.setattr(timeline, "TRANSPORT_S", 0)
+    cpu_s = np.full((20, 4), 0.2)
+    assert np.diff(timeline.under_ssp(cpu_s, part_bytes, slack, Link(0.1, 1000)))[-1] == pytest.approx(step_s)
+
+
+def test_the_manual_has_the_table_of_the_stored_races():
+    assert results.table(results.read()) in (results.FILE.parents[2] / "docs" / "results.md").read_text(
+        encoding="utf-8"
+    )
