@@ -122,7 +122,7 @@ def run(
             _dp_experiment_text(name, data_overrides, mode, peers, classify, epsilon, log), name, hosts, log
         )
     sharers = (len(peers) if isinstance(peers, list) else peers) if mode == "partial_exchange" else 1
-    blocks = _recipe_blocks(kind, data_overrides, sharers) if kind else {"data": data_overrides}
+    blocks: dict[str, Any] = _recipe_blocks(kind, data_overrides, sharers) if kind else {"data": data_overrides}
     settings = degan.settings.build(
         degan.settings.parse(experiment_text(name, data, root, mode, peers, blocks, classify))
     )
@@ -233,7 +233,7 @@ def _dp_experiment_text(
     is_folder = data["name"] == "folder"
     on_hosts = isinstance(peers, list)
     data = {"split": {"kind": "own" if on_hosts and is_folder else "iid"}} | data
-    values = {"name": name, "peers": peers, block: {"name": "private"}, "privacy": {"epsilon": epsilon}}
+    values: dict[str, Any] = {"name": name, "peers": peers, block: {"name": "private"}, "privacy": {"epsilon": epsilon}}
     values["mode"] = {"name": str(mode)}
     # Validate all other settings before reading the images.
     degan.settings.build(values | {"data": ({"classes": [0, 1], "channels": 1} if is_folder else {}) | data})

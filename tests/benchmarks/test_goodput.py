@@ -32,7 +32,7 @@ def test_a_hang_is_no_available_time_and_a_pause_may_last_until_the_end():
 
 def test_the_tables_of_the_docs_are_those_of_the_runs():
     rows = read_lines(goodput_tables.RESULTS)
-    assert goodput_tables.headline(rows) in (ROOT / "README.md").read_text(encoding="utf-8")
+    assert goodput_tables.headline(rows) in (ROOT / "docs/results.md").read_text(encoding="utf-8")
     for has_faults in (False, True):
         assert goodput_tables.details(rows, has_faults) in (ROOT / "benchmarks/README.md").read_text(encoding="utf-8")
 

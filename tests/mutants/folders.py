@@ -122,10 +122,10 @@ MUTANTS = (
     ),
     Mutant(
         "a new experiment file explains other defaults",
-        "launch/new.py",
-        "value = values[field.name] if is_given else _default(field)",
-        'value = values[field.name] if is_given else 1 if field.name == "slack" else _default(field)',
-        NEW + "test_every_commented_line_may_be_made_active",
+        "launch/new_text.py",
+        "given.get(key, msgspec.to_builtins(value))",
+        "given.get(key, field.default if key == 'slack' else msgspec.to_builtins(value))",
+        NEW + "test_the_file_is_short_and_each_comment_has_the_value_of_the_run",
     ),
     Mutant(
         "a restart into thinned lines is not read again",

@@ -11,7 +11,23 @@ SUPERVISE, BOARD, PLAN = (
     "tests/launch/local/test_plan.py::",
 )
 
+BUDGET = "tests/degan/core/worker/test_budget.py::"
+
 MUTANTS = (
+    Mutant(
+        "a resume forgets the samples since the last estimate",
+        "degan/core/worker/budget.py",
+        "            self._counted -= saved.spent.drawn\n",
+        "",
+        BUDGET + "test_a_stopped_run_keeps_its_budget_and_its_schedule_and_leaves_a_report",
+    ),
+    Mutant(
+        "a restarted joiner has an untrained discriminator",
+        "degan/core/runtime/on_all/runner.py",
+        "(self._settings.keep_local or self._learner",
+        "(self._learner",
+        BUDGET + "test_a_worker_that_returns_takes_its_peers_length_and_rates_and_keeps_its_discriminator",
+    ),
     Mutant(
         "the training time of a resumed run begins at zero",
         "degan/core/worker/loop.py",
@@ -78,7 +94,7 @@ MUTANTS = (
     Mutant(
         "a worker that is told to leave at the last step does not finish",
         "degan/core/worker/stop.py",
-        "if step == self._steps:",
+        "if step == self._mode.length.last:",
         "if False:",
         INCARNATIONS + "test_the_last_step_is_an_end_and_no_stop",
     ),

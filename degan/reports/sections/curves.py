@@ -32,7 +32,7 @@ NOTES = {
 }
 # The other keys that degan logs: progress, network traffic and cellular-mode statistics. They get no chart here.
 UNCHARTED_KEYS = re.compile(
-    r".*_(s|bytes)|step|images|staleness_(mean|max)|parts|live_peers|heard_of|alone_steps|retries"
+    r".*_(s|bytes)|step|images|staleness_(mean|max)|parts|live_peers|planned_steps|heard_of|alone_steps|retries"
     r"|absences|absent_weight|clipped|distance|gap"
     r"|round|leader|cohort|answered|void_rounds|late|swaps|swaps_missed"
     r"|[gd]_rate|g_generation|score"
