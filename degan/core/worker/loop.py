@@ -179,15 +179,7 @@ class Loop:
         self._share_cores()
         if step == 0:
             monitor.show(step)
-        self._budget.begin(step)
-        if (
-            settings.run.budget
-            and isinstance(mode, HasLeader)
-            and step == mode.length.last
-            and step not in self._resume_from
-        ):
-            # This worker has only now learnt that it has joined in the last round, whose model it needs.
-            mode.synchronise(step)
+        self._begin_budget(step)
         monitor.begin_stats(step, self._trained_s)
         if stop.is_agreed:
             # The run that this worker has joined stops at exactly this step.
@@ -318,6 +310,14 @@ class Loop:
             hook.joined(self._site, step, is_own_step=step in (self._resume_from or [0]))
         describe.write_files(self._workload, self._run_folder, self._mode.is_first(), is_start=step == 0)
         return step
+
+    def _begin_budget(self, step: int) -> None:
+        mode = self._mode
+        self._budget.begin(step)
+        has_joined_at_end = step == mode.length.last < self._settings.run.steps and step not in self._resume_from
+        if has_joined_at_end and isinstance(mode, HasLeader):
+            # This worker has only now learnt that its round is the last one, whose model it needs.
+            mode.synchronise(step)
 
     def _leave(self, step: int, decision: StopDecision) -> int:
         """Leave the run before its end, and save."""

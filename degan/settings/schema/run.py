@@ -19,12 +19,12 @@ class Run(Settings, frozen=True):
     """Steps of the run. In the modes with a leader a step is a round, and in cellular a generation. With `minutes` or
     `epochs` the first limit ends the run, and the steps are unlimited unless you give them."""
     minutes: Added[Rate | None] = None
-    """[End the run](run-length.md) after this time. The start, pauses before a resume and the last evaluation do not
+    """End the run after [this time](run-length.md). The start, pauses before a resume and the last evaluation do not
     count. The learning rate schedule follows the time."""
     epochs: Added[Rate | None] = None
-    """[End the run](run-length.md) after this many passes over the training data of all workers together."""
+    """End the run after [this many passes](run-length.md) over the training data of all workers together."""
     target: Added[Annotated[float, msgspec.Meta(ge=-1e18, le=1e18)] | None] = None
-    """[End the run](run-length.md#a-target) at the first evaluation whose validation metric is at least this good."""
+    """End the run at the first evaluation whose validation metric is [at least this good](run-length.md#a-target)."""
     log_every: Private[Positive] = 10
     """Steps between two lines of `stats.jsonl`."""
     log: Private[tuple[Literal["tensorboard", "wandb", "mlflow"], ...]] = ()

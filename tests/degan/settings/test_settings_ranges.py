@@ -14,6 +14,7 @@ import pytest
 import config
 from config import SettingsError
 from degan.settings.algorithms import library_names
+from degan.settings.papers import PAPERS
 from tests.support.leaves import SMALLEST, leaves, plain, read, tags
 
 LARGEST, TINY, NAN, INF = 2**63 - 1, 5e-324, math.nan, math.inf
@@ -405,9 +406,9 @@ TABLE = {
     "run.checkpoint_every": whole(None, 0).but((None,)),
     "run.keep_checkpoints": whole(3, 1),
     "run.keep_best": switch(True),
-    "run.minutes": Row(None, (None, 0.5, 9), (0, -1)),
-    "run.epochs": Row(None, (None, 0.5, 9), (0, -1)),
-    "run.target": Row(None, (None, -1, 0, 0.9), (1e19,)),
+    "run.minutes": Row(None, (None, 0.5, 9.0), (0, -1)),
+    "run.epochs": Row(None, (None, 0.5, 9.0), (0, -1)),
+    "run.target": Row(None, (None, -1.0, 0.0, 0.9), (1e19,)),
     "run.patience": Row(None, (None, 1, 9), (0, 1.5)),
     "run.evaluate_batch_size": Row(None, (None, 1, 64), (0, 1.5)),
     "run.measure_snapshots": switch(False),
@@ -517,7 +518,7 @@ def test_the_kinds_of_a_block(block):
     with pytest.raises(SettingsError) as caught:
         config.build(plain(f"{block}[nosuch].x"))
     known = str(caught.value).partition("known: ")[2].split(", ")
-    assert sorted(known) == sorted([*KINDS[block], *(library_names() if block == "mode" else ())])
+    assert sorted(known) == sorted([*KINDS[block], *([*library_names(), *PAPERS] if block == "mode" else ())])
 
 
 @pytest.mark.parametrize("block", USUAL)
