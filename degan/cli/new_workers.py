@@ -6,6 +6,7 @@ The results are from `benchmarks.speed_up` for drawings, and `benchmarks.gan_spe
 from __future__ import annotations
 
 from degan.settings import Experiment, recipes
+from degan.settings.schema.modes.partial_exchange import PartialExchange
 
 # Drawings: the median steps to the target quality, as a share of the best single worker's, by the number of workers.
 STEPS = {2: 0.7, 4: 0.5, 8: 0.4, 16: 0.3}
@@ -37,7 +38,7 @@ def plan_lines(settings: Experiment) -> list[str]:
         steps = f"on MNIST without classes, {count} workers took {STEPS[count]:.1f} of one worker's steps to a quality"
         gain = NEAR_PHOTOS if kind == "photos" else steps
         return [*lines, gain, "each step exchanges the whole gradient; on a slow network set mode.codec: rank32"]
-    if kind == "drawings":
+    if kind == "drawings" or not isinstance(settings.mode, PartialExchange):
         return [*lines, "the workers pool what their data teaches; whether they also finish sooner was not measured"]
     sooner = "near hosts that all have the same data (data.split: {kind: iid}) may finish sooner; see docs/gans.md"
     return [*lines, "these settings are for data that cannot move; do not expect them to beat one machine", sooner]

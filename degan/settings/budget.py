@@ -5,19 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from msgspec.structs import replace
-
 from degan.errors import SettingsError
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.gossip import Gossip
 from degan.settings.schema.run import UNLIMITED_STEPS
 
 
-def with_defaults(experiment: Experiment, data: dict[str, Any]) -> Experiment:
-    """A run with a budget has no limit on its steps, unless the file's blocks `data` give one."""
-    if not experiment.run.budget or "steps" in data["run"]:
-        return experiment
-    return replace(experiment, run=replace(experiment.run, steps=UNLIMITED_STEPS))
+def with_defaults(data: dict[str, Any]) -> dict[str, Any]:
+    """An experiment file's blocks, in which a run with a budget has no limit on its steps, unless it gives one."""
+    run = data.get("run")
+    if isinstance(run, dict) and (run.get("minutes") or run.get("epochs")) and run.get("steps") is None:
+        return data | {"run": run | {"steps": UNLIMITED_STEPS}}
+    return data
 
 
 def check(experiment: Experiment) -> None:

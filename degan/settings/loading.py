@@ -251,7 +251,7 @@ def build(data: dict[str, Any], is_start: bool = True, own: algorithms.CustomSet
         own: the settings of custom algorithms, by name.
     """
     own = own or algorithms.from_stored_mode(data.get("mode"))
-    data = _with_canonical_mode(data, own)
+    data = budget.with_defaults(_with_canonical_mode(data, own))
     if data.get("recipe") and data.get("fitted") is None:
         # Imported only here, so that other workers start sooner.
         from degan.settings import recipes
@@ -266,7 +266,7 @@ def build(data: dict[str, Any], is_start: bool = True, own: algorithms.CustomSet
     if isinstance(experiment.peers, list):
         peers = [redis_urls.normalise_url(url, f"peers[{index}]") for index, url in enumerate(experiment.peers)]
         experiment = msgspec.structs.replace(experiment, peers=peers)
-    experiment = across_sites.with_defaults(budget.with_defaults(experiment, data))
+    experiment = across_sites.with_defaults(experiment)
     if is_start:
         budget.check(experiment)
         across_sites.check(experiment)

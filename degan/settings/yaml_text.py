@@ -86,7 +86,7 @@ class _Loader(yaml.SafeLoader):
 
     def refuse_sexagesimal(self, node: yaml.ScalarNode) -> None:
         raise _UnsupportedYamlError(
-            f"{node.value} may be a base-60 number; write a plain number (a time in seconds), or "
+            f"{node.value} may be a base-60 number; write a plain number (a time in the setting's unit), or "
             f"'{node.value}' in quotes for a text",
             node,
         )

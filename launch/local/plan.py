@@ -331,6 +331,8 @@ def check_same_settings(
         fix = f"resume with the run's own settings, or {instead}"
         if is_limit:
             fix = "it may be raised, not lowered"
+        elif key == "run.target":
+            fix = "a run keeps its target, so start a new one from its model with init_from"
         raise UsageError(f"{key}: {_format_value(value)}, but the run in {folder} has {_format_value(was)}; {fix}")
 
 

@@ -226,6 +226,12 @@ def conclude(
         log.log(
             f"the run has ended early, at step {ended:,} ({rules}); to train further, start a new run with init_from"
         )
+    elif (
+        settings is not None
+        and settings.run.budget
+        and board.rows[0].record.step == board.rows[0].total < settings.run.steps
+    ):
+        log.log(f"the budget is spent ({settings.run.stopping_rules}); to train further, raise it and resume")
     if cost := table.traffic_summary(board):
         log.log(cost)
     if devices := environment.add_devices(folder):

@@ -91,7 +91,7 @@ class BestRound:
         """Whether `run.patience` or `run.target` ends the run after this step."""
         return self.choice.ended is not None and step >= self.choice.ended
 
-    def end(self) -> None:
+    def end(self, warn: Callable[[str], None]) -> None:
         """Log the best round after the last step."""
         choice = self.choice
         unit = self._settings.unit
@@ -101,7 +101,7 @@ class BestRound:
         if target is not None and choice.ended and not choice.stale:
             self._log(f"ended early at {unit} {choice.ended:,}: the validation metric has reached run.target")
         elif target is not None and choice.best is not None:
-            self._log(f"warning: the validation {choice.metric} has not reached run.target ({target:g})")
+            warn(f"warning: the validation {choice.metric} has not reached run.target ({target:g})")
         if choice.ended and choice.stale:
             self._log(
                 f"ended early at {unit} {choice.ended:,}: {choice.stale} evaluations without progress (run.patience)"

@@ -103,7 +103,7 @@ class Budget:
         segments = (Segment(0, 0.0, last_step),)
         self._mode.length = msgspec.structs.replace(self._mode.length, segments=segments, due=None)
 
-    def end(self, step: int) -> None:
+    def end(self, step: int, warn: Callable[[str], None]) -> None:
         """Log which limit has ended the run."""
         run, length = self._settings.run, self._mode.length
         if self._poll is not None:
@@ -111,7 +111,7 @@ class Budget:
         if not run.budget or step < length.last:
             return
         if length.limit == "run.steps":
-            self._log(f"warning: run.steps ({run.steps:,}) has ended the run before {run.budget}; raise or remove it")
+            warn(f"warning: run.steps ({run.steps:,}) has ended the run before {run.budget}; set run.steps: null")
         else:
             self._log(f"{length.limit} has ended the run at {self._settings.unit} {step:,}")
 

@@ -264,8 +264,8 @@ class Loop:
             monitor.show(step, is_chosen)
         if not self.is_outdated:
             self._save(step)
-        self._best.end()
-        self._budget.end(step)
+        self._best.end(self._site.console.warn_launcher)
+        self._budget.end(step, self._site.console.warn_launcher)
         self._warn_if_never_asked()
         self._hand_over.publish_best(step)
         if difference:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from markupsafe import Markup
 
 from degan.reports.blocks import Block, Figure
-from degan.reports.text import byte_size, many, short, total_qualifier
+from degan.reports.text import byte_size, many, short
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.storage.runs import facts
 from degan.storage.runs.folder import Run
@@ -64,7 +64,7 @@ def diagram(run: Run) -> list[Block]:
         *_parts(run, mode),
         _text(0, 98, "Staleness in steps" + ("" if bound else ", without a bound"), "title"),
         *_bars(105, [(name, value, short(value)) for name, value in (staleness | bound).items()], bool(bound)),
-        _text(0, 174, f"Bytes sent {total_qualifier(run)}: {saving}", "title"),
+        _text(0, 174, f"Bytes of {'the workers in this folder' if run.absent else 'all workers'}: {saving}", "title"),
         *_bars(181, [("sent", sent, byte_size(sent)), ("full exchange", full, byte_size(full))], True),
     ]
     frame = Markup('<svg class="exchange" viewBox="0 0 {} {}" role="img" aria-label="{}">{}</svg>')

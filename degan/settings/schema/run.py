@@ -17,7 +17,7 @@ class Run(Settings, frozen=True):
 
     steps: Positive = 2000
     """Steps of the run. In the modes with a leader a step is a round, and in cellular a generation. With `minutes` or
-    `epochs` the first limit ends the run, and the steps are unlimited unless you give them."""
+    `epochs` the first limit ends the run, and the steps are unlimited if they are missing or `null`."""
     minutes: Added[Rate | None] = None
     """End the run after [this time](run-length.md). The start, pauses before a resume and the last evaluation do not
     count. The learning rate schedule follows the time."""

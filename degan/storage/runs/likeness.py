@@ -66,7 +66,11 @@ class Likeness(NamedTuple):
     def warning(self) -> str:
         """`sentence`, with advice for whoever trains the model."""
         is_far = self.sentence and not math.isnan(self.distance.real)
-        return f"{self.sentence} Try a longer run, with a higher run.steps." if is_far else self.sentence
+        return (
+            f"{self.sentence} Try a longer run, with a higher run.steps, minutes or epochs."
+            if is_far
+            else self.sentence
+        )
 
 
 def references(real: str, noisy: str) -> str:

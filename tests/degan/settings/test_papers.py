@@ -18,8 +18,8 @@ from launch.new_text import experiment_text
 @pytest.mark.parametrize("name", PAPERS)
 def test_every_way_to_give_the_name_has_the_papers_values(name):
     recipe = recipes.written("photos", has_classes=True)
+    assert msgspec.to_builtins(config.load(f"digits-{name}").mode)["name"] == PAPERS[name]["name"]
     for settings in (
-        config.load(f"digits-{name}"),
         config.load("smoke-flgan", [f"mode.name={name.upper()}"]),
         config.load("smoke", [f"mode={{name: {name}}}", "mode.codec=raw"]),
         config.build(config.parse(experiment_text("a", "folder", "r", name, 4, recipe))),
