@@ -290,13 +290,17 @@ def _plan_gan(
     is_drawn = blocks["recipe"] == "drawings"
     is_mixed = may_mix and blocks["conditional"] and not is_drawn and are_sites_small(summary, machine.workers)
     mode = "mixture" if is_mixed else mode
+    are_photos_on_cpus = not is_drawn and not machine.has_gpu
     # With few images, a local discriminator would memorise its shard.
-    may_divide = not is_drawn and not machine.has_gpu and sum(summary.train) >= FEW_IMAGES
+    may_divide = are_photos_on_cpus and sum(summary.train) >= FEW_IMAGES
     if may_divide and mode == "partial_exchange" and base["peers"] > 1:
         blocks = recipes.divided(blocks, base["peers"])
     data = blocks["data"] | base["data"]
     experiment = base | blocks | {"data": data, "mode": {"name": mode}}
     settings = degan.settings.build(experiment, False)
+    if are_photos_on_cpus and recipes.averages_gradients(settings) and settings.workers >= recipes.MANY_WORKERS:
+        blocks["data"]["batch_size"] = min(recipes.SMALL_BATCH, data["batch_size"])
+        experiment["data"] = blocks["data"] | base["data"]
     source = load(settings.data, settings.image_size, "train")
     check_fit(settings, source)
 

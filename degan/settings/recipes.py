@@ -63,6 +63,8 @@ WRITTEN_WITH_GPU: dict[Kind, Values] = {"drawings": {}, "photos": {"model.width"
 WRITTEN_WITH_FEW_IMAGES: Values = {"regularisation.augment": ["translation"]}
 # Workers on CPUs divide the batch, for more steps in the same time. Below this size a step is hardly shorter.
 MIN_DIVIDED_BATCH = 4
+# Many workers that average whole gradients halve it.
+MANY_WORKERS, SMALL_BATCH = 4, 8
 # A wider generator learns more in a step, but its step takes half as long again. It is chosen if the time would
 # suffice to train the narrow one on this many images; benchmarks/README.md has the runs behind this estimate.
 WIDE, MIN_IMAGES_FOR_WIDE = 32, 100_000

@@ -12,5 +12,10 @@ from degan.core.worker.process.signals import Signals
 
 def new_loop(setup, mode, out, checkpoints, steps, log, *callbacks, signals=None, hooks=()) -> Loop:
     """The loop with the plan of the settings, but with these hooks: only an incarnation starts its own."""
-    site = Site(setup, out, SimpleNamespace(log=log, record_weights=lambda fields: None), signals or Signals())
+    site = Site(
+        setup,
+        out,
+        SimpleNamespace(log=log, warn_launcher=log, record_weights=lambda fields: None),
+        signals or Signals(),
+    )
     return Loop(site, assemble(setup.settings)._replace(hooks=hooks), mode, checkpoints, steps, *callbacks)

@@ -42,7 +42,7 @@ SECTIONS: dict[str, Callable[[Run], list[Block]]] = {
     "confusion": classes.confusion,
     "samples": samples.sample_slider,
     "classes": classes.accuracies,
-    "quality": lambda run: [*curves.quality(run), *exchange.diagram(run)],
+    "quality": lambda run: [*exchange.diagram(run), *curves.quality(run)],
     # The rest.
     "by-class": lambda run: [*classes.utilities(run), *classes.other_confusions(run), *verdict.by_class(run)],
     "workers": workers.section,

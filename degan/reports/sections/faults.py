@@ -11,7 +11,7 @@ from degan.reports.matrix import Matrix
 from degan.reports.text import count, many
 from degan.settings.seats import with_seat_names
 from degan.storage.runs import facts, final_weights, state
-from degan.storage.runs.events import hangs_of, restarts_of
+from degan.storage.runs.events import hangs_of
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import WorkerRecord
 from degan.utils.durations import duration
@@ -51,8 +51,6 @@ def fault_sentences(run: Run) -> Iterator[str]:
             yield ended if worker.lines else f"{name} wrote no statistics in this folder."
         if hangs := hangs_of(run.folder / f"w{worker.number}"):
             yield f"The training of {name} hung {many(hangs, 'time')}."
-        elif not worker.restarts and (restarts := restarts_of(run.folder / f"w{worker.number}")):
-            yield f"{name} was interrupted and restarted {many(restarts, 'time')}."
         yield from _worker_faults(worker, labels)
         if lost := facts.lost_peers(run, worker):
             until = f", all of them again at {labels.step} {lost.back:,}" if lost.back is not None else ""

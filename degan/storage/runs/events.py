@@ -16,7 +16,6 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import re
 from collections.abc import Iterable
 from pathlib import Path
@@ -66,12 +65,6 @@ def run_warnings(run: Path, workers: Iterable[int]) -> dict[str, list[int]]:
         if event.name == "warning":
             warnings.setdefault(event.why.removeprefix("warning: "), []).append(worker)
     return warnings
-
-
-def restarts_of(folder: Path) -> int:
-    """How often a folder's worker has started again without having recorded an end, as after a kill."""
-    names = [event.name for event in _read(folder) or []]
-    return list(itertools.pairwise(names)).count(("started", "started"))
 
 
 def hangs_of(folder: Path) -> int:

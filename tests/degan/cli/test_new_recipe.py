@@ -134,6 +134,17 @@ def test_the_user_chooses_the_kind(two_classes, kind):
     assert (blocks["recipe"], blocks["conditional"]) == (kind, True)
 
 
+@pytest.mark.parametrize(
+    ("hosts", "least", "version", "batch"), [(4, 1, 2, 4), (2, 1, 2, 8), (1, 1, 1, 16), (2, 10**6, 1, 16)]
+)
+def test_workers_divide_the_batch_unless_the_images_are_few(two_classes, monkeypatch, hosts, least, version, batch):
+    monkeypatch.setattr("degan.cli.new_recipe.FEW_IMAGES", least)
+    monkeypatch.setattr("degan.cli.new_duration.pick_device", lambda *words: torch.device("cpu"))
+    monkeypatch.setattr("degan.cli.new_duration.costs_of", lambda *words: Costs(1, 0, 0))
+    blocks = recipe(two_classes, 1, "partial_exchange", False, kind="photos", hosts=hosts)["blocks"]
+    assert (blocks.get("recipe_version", 1), blocks["data"]["batch_size"]) == (version, batch)
+
+
 @pytest.mark.parametrize(("split", "has_verdict"), [("iid", False), ("own", True)])
 def test_random_shards_get_no_verdict(two_classes, split, has_verdict):
     blocks = recipe(two_classes | {"split": {"kind": split}}, 1, "partial_exchange", False, kind="photos")["blocks"]
