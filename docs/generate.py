@@ -78,7 +78,8 @@ An experiment is one YAML file. Its blocks are the sections of this page. Where 
 * Unused settings are not compared. A GAN does not use `optimiser.lr`. A classifier does not use
   `optimiser.generator_lr`, `optimiser.discriminator_lr` and `optimiser.ema_decay`, unless `one_shot` trains generators
   beside it. A model with a discriminator does not use `optimiser.ema_decay`. This means a custom `model`, not a GAN.
-* A resumed run must keep the settings on which workers agree, and the batch size. You may raise `run.steps`, and rename
+* A resumed run must keep the settings on which workers agree, and the batch size. You may raise `run.steps`,
+  `run.minutes` and `run.epochs`, and rename
   a private run. See also [resuming on other machines](resuming.md#data-and-schedule).
   A worker that you resume without a launcher may also change `run.*`, `bus.*`, `mode.standby` and the
   number of workers.

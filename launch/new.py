@@ -25,7 +25,7 @@ from degan.settings.schema.experiment import Kind
 from degan.settings.schema.models import RESNET
 from degan.storage.runs.folder import SETTINGS
 from degan.utils.atomic import write_atomically
-from degan.utils.ignored_options import warn_ignored
+from degan.utils.ignored_options import DefaultInt, warn_ignored
 from degan.utils.logs import Log
 from degan.utils.paths import expand
 from launch import new_links, processes
@@ -34,7 +34,6 @@ from launch.new_text import FIRST_RUN, commented, experiment_text
 from launch.options import DefaultValue, split_hosts
 
 ALGORITHM = "algorithm.py"
-WORKERS = 2
 # The time to start a worker on each host by hand.
 BY_HAND_TIMEOUT_S = 600
 BUILT_IN = ("digits", *POINT_DATASETS)
@@ -49,7 +48,7 @@ def run(
     data: str,
     root: str | None,
     mode: str,
-    workers: int | None,
+    workers: int,
     hosts: str,
     is_algorithm: bool,
     log: Log,
@@ -66,7 +65,7 @@ def run(
 
     Args:
         name: the experiment's name; None for the name of the current folder.
-        workers: the number of local workers; None for the default.
+        workers: the number of local workers, unless there are hosts.
         hosts: a comma-separated host or host:port for each worker.
         is_algorithm: whether to write the template for custom algorithms instead.
         overrides: data settings, as `data.key=value`.
@@ -82,18 +81,21 @@ def run(
     Raises:
         UsageError: a value is invalid, the images are unreadable, or the file already exists. Nothing is written then.
     """
+    typed_workers = None if isinstance(workers, DefaultInt) else workers
     for_links = {"--python": python != "python3", "--ssh": ssh != "ssh", "--no-measure": no_measure}
     if is_algorithm:
-        typed = {"NAME": name, "--root": root, "--workers": workers, "--minutes": minutes, "--epsilon": epsilon}
+        typed = {"NAME": name, "--root": root, "--workers": typed_workers, "--minutes": minutes, "--epsilon": epsilon}
         given = {option: value is not None for option, value in typed.items()} | for_links
         given |= {"--data": not isinstance(data, DefaultValue), "--mode": not isinstance(mode, DefaultValue)}
         given |= {"--hosts": bool(hosts), "--set": bool(overrides), "--classify": classify, "--kind": bool(kind)}
         _warn_of(given, "--algorithm writes no experiment", log)
         return write_algorithm(log)
-    _warn_of({"--workers": bool(hosts) and workers not in (None, len(split_hosts(hosts)))}, "--hosts overrides it", log)
+    _warn_of(
+        {"--workers": bool(hosts) and typed_workers not in (None, len(split_hosts(hosts)))}, "--hosts overrides it", log
+    )
     if not hosts or no_measure or epsilon is not None:
         _warn_of(for_links | {"--no-measure": no_measure and not hosts}, "no links are measured", log)
-    workers = WORKERS if workers is None else workers
+    workers = int(workers)
     name = _default_name() if name is None else name
     peers: int | list[str] = [_url(host) for host in split_hosts(hosts)] or workers
     if minutes is not None and not 0 < minutes < math.inf:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser
 
 from degan.settings import code_option
+from degan.utils.ignored_options import DefaultInt
 from launch.local.servers import KINDS
 
 
@@ -73,7 +74,9 @@ def new(parser: ArgumentParser) -> None:
         help="a mode, or degan, fegan, flgan, mdgan or lipizzaner; "
         "default: partial_exchange, or mixture with very few images per class",
     )
-    parser.add_argument("--workers", metavar="N", type=int, help="number of workers on this machine; default: 2")
+    parser.add_argument(
+        "--workers", metavar="N", type=int, default=DefaultInt(2), help="number of workers on this machine; default: 2"
+    )
     parser.add_argument("--hosts", metavar="a,b,c", default="", help="one host per worker, instead of --workers")
     _add_ssh(parser)
     parser.add_argument("--no-measure", action="store_true", help="do not contact the hosts to measure their links")

@@ -9,10 +9,11 @@ from pathlib import Path
 SMOKE = Path(__file__).parents[2] / "config" / "experiments" / "smoke.yaml"
 WORKER = """
 import sys
+# The modules by the time of the report, which comes after the last checkpoint.
+sys.addaudithook(lambda event, args: event == "import" and args[0].endswith(".run_page") and print(*sys.modules))
 from degan.worker.__main__ import main
 
 assert main(sys.argv[1:]) == 0
-print(*sys.modules)
 """
 UNUSED = (
     "degan.features",
@@ -40,7 +41,7 @@ UNUSED = (
 MAX_MODULES = 397
 
 
-def test_a_plain_worker_imports_no_feature_no_other_runner_and_no_reports(redis_url, tmp_path):
+def test_a_plain_worker_imports_no_feature_no_other_runner_and_no_reports_before_its_end(redis_url, tmp_path):
     words = ["0", "--config", str(SMOKE), "--out", str(tmp_path / "run")]
     for setting in (f"peers=['{redis_url}']", "device=cpu", "run.steps=2", "run.evaluate_every=0"):
         words += ["--set", setting]

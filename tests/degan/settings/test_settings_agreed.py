@@ -54,7 +54,7 @@ def test_the_agreement_besides_the_settings():
     assert {key: found[key] for key in more} == more
     assert found.keys() - more.keys() == {leaves()[p].key for p in leaves() if p in found} | {
         leaf.key for leaf in leaves().values() if leaf.path.startswith(("mode[partial", "model[mlp]"))
-    } - {"mode.route", "mode.local_time_s"} | {"mode.name", "model.name", "data.split.kind"}
+    } - {"mode.route", "mode.local_time_s", "mode.lookahead_scale"} | {"mode.name", "model.name", "data.split.kind"}
     # The number of workers counts, not their addresses.
     for peers, expected in ((4, set()), (["redis://a"] * 4, set()), (3, {"peers (how many)"})):
         assert (

@@ -51,11 +51,18 @@ NEEDS: dict[str, dict[str, Any]] = {
     "data.fold": {"data": SITES | {"folds": 5}},
     "data.folds": {"data": SITES | {"folds": 5}},
     "mode[federated].route": {"mode": {"name": "federated", "fraction": 1}},
+    "mode[partial_exchange].lookahead_scale": {
+        "mode": {"name": "partial_exchange", "exchange": "gradients", "own": "lookahead"}
+    },
+    "run.minutes": {"run": {"minutes": 3}},
+    "run.epochs": {"run": {"epochs": 3}},
     "privacy.epsilon": {"model": {"name": "private"}, "privacy": {"epsilon": 3}},
     "privacy.secure_sum": {"privacy": {"secure_sum": 3}, "bus": {"begin_with": 4, "min_peers": 3}},
     "recipe": {"fitted": []},
     "run.evaluate_only": CLASSIFIER | {"data": SITES, "run": {"steps": 1}},
 }
+# Inherited settings of which a mode refuses any other value.
+FIXED = {"mode[streaming_diloco].lookahead_scale"}
 
 
 def literals(kind: Any) -> list[Any]:
@@ -79,7 +86,7 @@ def changes(path: str) -> Iterator[tuple[Experiment, Experiment]]:
         except SettingsError:
             continue
 
-        for value in (value for value in values if value != read(before, path)):
+        for value in (value for value in values if value != read(before, path) and (value or path not in MAY_RISE)):
             with contextlib.suppress(SettingsError):
                 after = degan.settings.build(with_value(blocks, leaf.key, value))
                 if read(after, path) != read(before, path):
@@ -123,7 +130,7 @@ def test_every_setting_is_compared_as_the_page_promises():
     wrong = {}
     for path, leaf in leaves().items():
         pairs = list(changes(path))
-        if not pairs and literals(leaf.kind) != [leaf.default]:
+        if not pairs and literals(leaf.kind) != [leaf.default] and path not in FIXED:
             wrong[path] = "found no other valid value; extend VALUES or NEEDS"
 
         # The way back matters, because some defaults are not stored.

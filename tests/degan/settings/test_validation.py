@@ -78,9 +78,10 @@ def test_the_message(blocks, message):
 
 
 def test_every_setting_in_another_block_is_named_with_its_place():
+    known = leaves()
     for leaf in leaves().values():
         last = leaf.key.rpartition(".")[2]
-        wrong = {"run": {last: 1}} if not leaf.key.startswith("run.") else {"bus": {last: 1}}
+        wrong = {"run": {last: 1}} if f"run.{last}" not in known else {"bus": {last: 1}}
         message = refused(**wrong)
         assert "unknown key; it is " in message and leaf.key in message, message
 

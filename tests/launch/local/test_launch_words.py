@@ -120,7 +120,8 @@ def test_the_options_of_another_program_are_a_value(monkeypatch, given):
     monkeypatch.setattr(slurm, "run", lambda sbatch, **more: ran.append(sbatch) or 0)
     assert call("slurm", "smoke", *given, "--submit") == 0 and ran == ["--time=8:00:00"]
     monkeypatch.setattr(sweep, "make_launcher", lambda where, hosts, options: ran.append(options))
-    monkeypatch.setattr(sweep, "make", lambda *words, **more: None)
+    made = SimpleNamespace(overrides=[], way=SimpleNamespace(options=[]))
+    monkeypatch.setattr(sweep, "make", lambda *words, **more: made)
     monkeypatch.setattr(sweep, "run", lambda *words: 0)
     assert call("sweep", "smoke", "--on", "hosts", "--with", "--sync") == 0 and ran[1] == "--sync"
     with pytest.raises(SystemExit):
