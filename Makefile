@@ -21,7 +21,7 @@ PYTEST = $(BIN)/python -m pytest -q --jobs=$(TESTS_AT_ONCE) $(OPTIONS)
 	release audit constraints properties check lint docs mutants simulate bench quality chaos soak clean
 
 help:
-	@echo "make demo        three workers exchange parts of a GAN's gradient under SSP, and write a report (about a minute after the set-up)"
+	@echo "make demo        three workers exchange parts of a GAN's gradient under SSP, and write a report (about two minutes after the set-up)"
 	@echo "make test        the quick tier of the tests (some minutes on two cores)"
 	@echo "make test-ci     all tests that CI runs"
 	@echo "make test-changed those of them for the folders that differ from main (or from BASE=COMMIT)"
