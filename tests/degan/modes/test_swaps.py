@@ -39,7 +39,18 @@ class Receiver:
         self.layout = RoundLayout(bytes(8), kinds, frozenset({WANT}), states)
         leadership, log = Leadership([0, 1, 2]), self.lines.append
         self.rounds = LeaderRounds(memory_buses(3)[1], self.layout, leadership, deadline_of(settings), Options(), log)
-        self.link = Link(settings, 1, found, self.layout, self.rounds, None, log, outgoing_of(settings), None)
+        self.link = Link(
+            settings,
+            1,
+            found,
+            self.layout,
+            self.rounds,
+            None,
+            log,
+            outgoing_of(settings),
+            None,
+            last_round=lambda: 1000,
+        )
         self.swaps, self.messages = Swaps(self.link, self.pair, "discriminator"), self.rounds.messages
         self.feed_one = Feed(self.layout, self.messages)
         self.number = 0
