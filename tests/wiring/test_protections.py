@@ -362,7 +362,7 @@ def test_without_a_needed_site_no_round_begins_not_even_the_last_before_a_stop(r
     """The last site leaves after the first round; then the leader's user asks all to stop."""
     write_stats = Journal.stats
 
-    def before_step(workload, step):
+    def before_step(workload, step, rate_share):
         assert step == 1, "a round has begun without a site"
         relay.signals[2].is_leaving = True
 
