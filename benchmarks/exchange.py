@@ -49,7 +49,7 @@ from peers.codecs.exact import RAW_CHUNK_BYTES
 from peers.exchange.exchange import Exchange, make_rule
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
-from peers.session.rendezvous import Rendezvous
+from peers.membership.rendezvous import Rendezvous
 from peers.types import Slice, StreamEntry
 from peers.vectors.buffers import BufferPool
 from peers.vectors.partition import Schedule

@@ -38,7 +38,7 @@ from peers.codecs.registry import CODECS  # noqa: E402
 from peers.exchange.exchange import Exchange  # noqa: E402
 from peers.exchange.layout import ExchangeLayout  # noqa: E402
 from peers.exchange.options import Options  # noqa: E402
-from peers.session.rendezvous import Rendezvous  # noqa: E402
+from peers.membership.rendezvous import Rendezvous  # noqa: E402
 from peers.types import Slice  # noqa: E402
 from peers.vectors.partition import Schedule  # noqa: E402
 from peers.wire.encode import encode_vector  # noqa: E402

@@ -69,7 +69,7 @@ def worker(options: argparse.Namespace) -> None:
     from peers.exchange.exchange import Exchange
     from peers.exchange.options import Options
     from peers.graphs.graph import build
-    from peers.session.rendezvous import Rendezvous
+    from peers.membership.rendezvous import Rendezvous
     from tests.support.fleets import make_layout
 
     count, size = len(options.urls), options.values

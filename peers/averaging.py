@@ -26,6 +26,7 @@ from typing import Any, Protocol
 import msgspec
 import numpy as np
 
+from peers import activity
 from peers import averaging_arguments as arguments
 from peers.all_reduce.averaging import StaleAverage, SynchronousAverage
 from peers.all_reduce.layout import PROTOCOL, Plan, Segment
@@ -40,21 +41,21 @@ from peers.codecs.registry import build as codec_of
 from peers.errors import AbsentError, OutrankedError, PeersError, SetupError
 from peers.exchange.options import Options as ExchangeOptions
 from peers.graphs.graph import build
+from peers.membership import digests
+from peers.membership.directory import DirectoryKeeper
+from peers.membership.enrolment import Contact, find_node
+from peers.membership.hangs import HangWatch
+from peers.membership.join import Give, Take, take_nothing
+from peers.membership.lease import LeaseKeeper
+from peers.membership.lifecycle import can_heal, joining
+from peers.membership.link_check import check_link
+from peers.membership.rendezvous import Rendezvous, Start
+from peers.membership.roster import Roster
+from peers.membership.sides import History
 from peers.neighbours.averaging import GraphAverage, OpenGraph
 from peers.neighbours.options import STALE_GOSSIP, Options
 from peers.rules.outer import OuterStep
-from peers.session import activity, digests
-from peers.session.directory import DirectoryKeeper
-from peers.session.enrolment import Contact, find_node
-from peers.session.hangs import HangWatch
-from peers.session.healing import can_heal, joining
-from peers.session.joining import Give, Take, take_nothing
-from peers.session.lease import LeaseKeeper
-from peers.session.link_check import check_link
 from peers.session.pass_clock import PassClock
-from peers.session.rendezvous import Rendezvous, Start
-from peers.session.roster import Roster
-from peers.session.sides import History
 from peers.streaming import LateAverage, StreamedAverage, Streaming
 from peers.types import MAX_SEATS, Slice
 from peers.vectors import divergence
@@ -133,7 +134,7 @@ class Averaging:
         timeout_s: how long to wait for absent workers at startup.
         lease_s: a worker that sends no heartbeat for this long counts as dead.
         stall_timeout_s: a worker that does not call `average` for this long, while another waits, is left out until it
-            does. If it is not given, the limit follows the pace of the run instead; see `peers.session.activity`.
+            does. If it is not given, the limit follows the pace of the run instead; see `peers.activity`.
         divergence_limit: a worker whose update grows so many times, far beyond the others', is left out and takes a
             peer's values; see `peers.vectors.divergence`. 0 turns that off.
         access: certificates and a password for every Redis; None to use only the credentials in `urls`.

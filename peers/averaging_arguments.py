@@ -11,9 +11,9 @@ import msgspec
 import numpy as np
 
 from peers.errors import SetupError
+from peers.membership.directory import Directory, Listing
+from peers.membership.enrolment import Contact, enrol
 from peers.rules.outer import OuterStep
-from peers.session.directory import Directory, Listing
-from peers.session.enrolment import Contact, enrol
 from peers.streaming import Streaming
 from peers.types import MAX_SEATS, MAX_WEIGHT
 

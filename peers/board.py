@@ -25,9 +25,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from peers.bus.interface import Bus
+from peers.bus.states import Vectors, fetch_state, post_state
 from peers.errors import BusError, MessageError
-from peers.session.lease import live_leases
-from peers.session.states import Vectors, fetch_state, post_state
+from peers.membership.lease import live_leases
 from peers.types import RoundQuery
 from peers.wire.layout import WholeVectors
 
@@ -46,7 +46,7 @@ class Board:
     """One worker's access to the boards of one name. One thread at a time may post.
 
     Args:
-        layout: the fingerprint and the vectors of a post (`peers.session.states.state_layout`).
+        layout: the fingerprint and the vectors of a post (`peers.bus.states.state_layout`).
         kept: how many posts stay readable, if posts replace each other; None if only an incarnation's first counts.
 
     Attributes:

@@ -17,9 +17,9 @@ import numpy as np
 
 from peers.board import Board
 from peers.bus.interface import Bus
+from peers.bus.states import state_layout
 from peers.codecs.octets import Octets, to_floats, to_octets
 from peers.errors import MessageError, SetupError
-from peers.session.states import state_layout
 
 NAME = "carry"
 # A state may have `BASE_BYTES`, plus `MAX_FACTOR` times the size of the values and of the carried state at the start.

@@ -63,7 +63,7 @@ class DuplicateError(SetupError):
     """The worker number is in use.
 
     Args:
-        host, pid: the process that holds the number; the host is formatted by `peers.session.processes.this_host`.
+        host, pid: the process that holds the number; the host is formatted by `peers.membership.processes.this_host`.
     """
 
     code = "duplicate"

@@ -19,7 +19,7 @@ class Options:
             `timeout_s`.
         checkpoint_lag: by how many steps the newest checkpoints of workers that were killed together may differ.
         stall_timeout_s: how long a live peer may block a wait while nothing is transferred. A worker that makes no
-            progress for so long leaves the others (`peers.session.hangs`), and their waits get the time for that.
+            progress for so long leaves the others (`peers.membership.hangs`), and their waits get the time for that.
         follows_pace: whether the limit for a hang follows the pace of the run instead.
         margin_s: with passes by the clock under a staleness bound, how long the workers train on before they wait for a
             silent peer; else None.

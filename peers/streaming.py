@@ -16,15 +16,15 @@ import numpy as np
 from peers.all_reduce.exchange import ReducedExchange
 from peers.all_reduce.layout import Plan, ReduceLayout, Segment
 from peers.bus.interface import Bus
+from peers.bus.states import Vectors
 from peers.codecs.base import Codec
 from peers.exchange.exchange import Exchange
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
+from peers.membership.join import Give, Take, take_nothing
+from peers.membership.rendezvous import Start
 from peers.rules.outer import OuterStep
-from peers.session.joining import Give, Take, take_nothing
 from peers.session.pass_clock import PassClock
-from peers.session.rendezvous import Start
-from peers.session.states import Vectors
 from peers.types import Slice
 from peers.vectors.partition import Schedule
 

@@ -45,7 +45,7 @@ Work = Annotated[float, msgspec.Meta(ge=0, le=1e300)]
 
 
 class Side(msgspec.Struct, frozen=True, omit_defaults=True):
-    """With whom a worker trains, and on which model; see `peers.session.sides`.
+    """With whom a worker trains, and on which model; see `peers.membership.sides`.
 
     Attributes:
         members: by worker, the incarnations that it waits for or is joining, and its own.
@@ -117,7 +117,7 @@ class Lease(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def is_blocked(self) -> bool:
-        """Whether the worker has waited for its peers for longer than its limit; see `peers.session.hangs`."""
+        """Whether the worker has waited for its peers for longer than its limit; see `peers.membership.hangs`."""
         return bool(self.beat & BLOCKED_BEAT)
 
 

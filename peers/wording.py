@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import string
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
 
@@ -62,3 +62,8 @@ def fill_template(template: str) -> str:
 def fix_for(code: str, template: str) -> str:
     """Return the application's fix for an error code, or else the filled template."""
     return _wording_stack[-1].fixes.get(code) or fill_template(template)
+
+
+def names(workers: Collection[int]) -> str:
+    """Format worker numbers in ascending order, for a message."""
+    return ", ".join(map(str, sorted(workers))) or "nobody"

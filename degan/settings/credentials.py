@@ -18,7 +18,7 @@ from peers.bus.redis.tls import Access
 LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 
 if TYPE_CHECKING:
-    from peers.session.enrolment import Contact
+    from peers.membership.enrolment import Contact
 
 
 def access_of(settings: Experiment, worker: int) -> tuple[Access, bytes | None]:
@@ -53,7 +53,7 @@ def first_with_secrets(settings: Experiment, workers: Sequence[int]) -> int:
 
 def contact_of(settings: Experiment, member: str, own: str | None, worker: int = 0) -> Contact:
     """How a newcomer reaches the run through a member's Redis. Raises as `access_of`."""
-    from peers.session.enrolment import Contact
+    from peers.membership.enrolment import Contact
 
     access, run_key = access_of(msgspec.structs.replace(settings, peers=[member]), worker)
     access = dataclasses.replace(access, planned=planned_urls(settings))

@@ -14,7 +14,7 @@ from degan.settings.credentials import contact_of
 from degan.settings.security import NEWCOMER
 from degan.utils.paths import expand
 from peers.errors import SetupError
-from peers.session.enrolment import enrol
+from peers.membership.enrolment import enrol
 from peers.types import MAX_SEATS
 
 

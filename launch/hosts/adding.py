@@ -1,4 +1,4 @@
-"""Adds hosts to a run that trains on. Each becomes a newcomer with its own Redis; see `peers.session.directory`."""
+"""Adds hosts to a run that trains on. Each becomes a newcomer with its own Redis; see `peers.membership.directory`."""
 
 from __future__ import annotations
 

@@ -156,7 +156,7 @@ def enrol(folder: str, override: str, member: str, own: str | None) -> dict[str,
     """Get a worker number from a running run. The worker then starts as a newcomer that returns."""
     from degan.settings.credentials import contact_of
     from peers.errors import PeersError
-    from peers.session import enrolment
+    from peers.membership import enrolment
 
     contact = contact_of(load(Path(folder, SETTINGS), [override]), member, own)
     try:

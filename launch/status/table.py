@@ -18,7 +18,7 @@ from degan.storage.runs import facts, likeness, metrics, symptoms
 from degan.storage.runs.facts import MetricSummary
 from launch.status.progress import ProgressBoard, WorkerRow
 from launch.status.watch import Summary
-from peers.session.timesheet import TRAINING
+from peers.timesheet import TRAINING
 
 UNKNOWN = "-"
 # A line width that fits every terminal.

@@ -11,7 +11,7 @@ again at 1. They keep the results that they hold, because one of them may have d
 
 Invariants: in one operation a view only shrinks and the attempt only grows. A ballot is decided only if all of its view
 hold its result. Two workers that decide differently are not in each other's decided views: they are on two sides of a
-partition, and one joins the other when they meet: see `peers.session.sides`.
+partition, and one joins the other when they meet: see `peers.membership.sides`.
 
 Sources: Birman and Joseph, "Exploiting Virtual Synchrony in Distributed Systems", SOSP 1987 (views that change between
 deliveries); the second vote is the prepare phase of a commit protocol whose coordinator is everybody.

@@ -17,11 +17,11 @@ from peers.all_reduce.layout import Plan, ReduceLayout, Segment
 from peers.all_reduce.mean import add_reference, encode_term, measure, reduce_now
 from peers.all_reduce.transfer import WeightedReduce
 from peers.bus.interface import Bus
+from peers.bus.states import Vectors
 from peers.codecs.feedback import ErrorFeedback
 from peers.exchange.options import Options
-from peers.session.joining import Give, Take, take_nothing
-from peers.session.rendezvous import Start
-from peers.session.states import Vectors
+from peers.membership.join import Give, Take, take_nothing
+from peers.membership.rendezvous import Start
 
 KIND = "values"
 LAYOUT = ReduceLayout(b"averages")

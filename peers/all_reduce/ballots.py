@@ -13,12 +13,12 @@ import msgspec
 from peers.all_reduce.agreement import Operation, Vote
 from peers.all_reduce.layout import LANES
 from peers.errors import LeaseExpiredError
+from peers.membership.roster import Roster
+from peers.membership.sides import is_smaller
+from peers.membership.state import State
 from peers.session.mailbox import Mailbox
-from peers.session.membership import State
-from peers.session.roster import Roster
-from peers.session.session import names
-from peers.session.sides import is_smaller
 from peers.types import PeerMessage
+from peers.wording import names
 
 # A `state` message is read in its own round, and a peer is at most one evaluation ahead.
 KEPT_MESSAGES = 4

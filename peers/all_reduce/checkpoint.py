@@ -13,7 +13,7 @@ import numpy as np
 from peers.all_reduce.group import Group
 from peers.all_reduce.layout import Plan
 from peers.all_reduce.transfer import Term
-from peers.session.states import Vectors
+from peers.bus.states import Vectors
 from peers.types import Slice
 
 PREFIX = "all_reduce"

@@ -22,14 +22,14 @@ from peers.all_reduce.reducer import Result
 from peers.all_reduce.rules import Rule, Values, WeightChunks
 from peers.all_reduce.transfer import Term, WeightedReduce
 from peers.bus.interface import Bus
+from peers.bus.states import Vectors
 from peers.exchange.options import Options
+from peers.membership.rendezvous import Start
 from peers.rules import remote
 from peers.rules.gradients import GradientRule
 from peers.rules.remote import Vector
 from peers.rules.stream import Stream
 from peers.rules.weights import Sent, WeightRule
-from peers.session.rendezvous import Start
-from peers.session.states import Vectors
 from peers.types import Slice
 from peers.vectors.buffers import BufferPool
 from peers.vectors.reduce import weighted_mean

@@ -13,9 +13,9 @@ from peers.all_reduce.mean import encode_term
 from peers.all_reduce.reducer import Result
 from peers.all_reduce.rules import Submit, Values, for_chunks
 from peers.all_reduce.transfer import Term
+from peers.bus.states import Vectors
 from peers.rules import remote
 from peers.rules.gradients import GradientRule
-from peers.session.states import Vectors
 from peers.vectors.divergence import Growth
 from peers.vectors.reduce import norm
 

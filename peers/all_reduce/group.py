@@ -31,18 +31,19 @@ from peers.all_reduce.layout import LANES, ReduceLayout
 from peers.all_reduce.reducer import Pending, Reducer, Result, measures_of
 from peers.all_reduce.transfer import Residuals, Term, WeightedReduce, Wire
 from peers.bus.interface import Bus
+from peers.bus.states import Vectors, state_layout
 from peers.codecs.registry import CODECS
+from peers.membership.join import SECOND, await_state, await_vectors, checking_state
+from peers.membership.rendezvous import Start
+from peers.membership.roster import Roster
 from peers.options import Options
-from peers.session.joining import SECOND, await_state, await_vectors, checking_state
-from peers.session.rendezvous import Start
-from peers.session.roster import Roster
-from peers.session.session import Session, names
-from peers.session.states import Vectors, state_layout
+from peers.session.session import Session
 from peers.types import Count, Short
 from peers.vectors.buffers import BufferPool
 from peers.vectors.reduce import mean
 from peers.vectors.update_filter import UpdateFilter
 from peers.wire.layout import MIN_PAYLOAD_BYTES, payload_sizes
+from peers.wording import names
 
 # A reader needs only the latest votes. The rest is room for hello, stop and goodbye.
 OUTBOX_VOTES = 256

@@ -31,11 +31,12 @@ from peers.all_reduce.boards import ChunkBoards
 from peers.all_reduce.layout import MAX_OVERLAP_BYTES, lane_of
 from peers.all_reduce.transfer import InvalidChunkError, Residuals, Term, Transfer, Wire
 from peers.errors import PeersError
+from peers.membership.roster import failed
 from peers.options import Options
-from peers.session.roster import failed
-from peers.session.session import Session, names
+from peers.session.session import Session
 from peers.vectors.divergence import Measure, diverged
 from peers.vectors.reduce import is_finite
+from peers.wording import names
 
 # The roster does not announce a lost lease.
 POLL_S = 0.1

@@ -19,10 +19,10 @@ import numpy as np
 from peers.all_reduce.layout import Plan
 from peers.all_reduce.reducer import Result
 from peers.all_reduce.transfer import Term
+from peers.bus.states import Vectors
 from peers.rules.remote import Remote
 from peers.rules.stream import Label, Stream
 from peers.rules.weights import Sent, WeightRule
-from peers.session.states import Vectors
 from peers.types import Buffer, Slice
 from peers.vectors.divergence import Growth
 from peers.vectors.pool import POOL

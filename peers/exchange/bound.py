@@ -5,7 +5,7 @@ at least t - slack. Slack 0 is synchronous training; slack None never waits. Eac
 it has received; there is no coordinator.
 
 In a network partition each side drops the other. With `min_peers`, the smaller side pauses until the others are back.
-`peers.session.sides` decides which side yields.
+`peers.membership.sides` decides which side yields.
 
 Invariants: a peer's clock never decreases while it stays a member. If all workers obey the bound, none leads
 another by more than slack + 1 rounds.
@@ -16,7 +16,7 @@ Source: Ho et al., "More Effective Distributed ML via a Stale Synchronous Parall
 
 from __future__ import annotations
 
-from peers.session.roster import Roster
+from peers.membership.roster import Roster
 
 
 class Bound:

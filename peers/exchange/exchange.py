@@ -28,7 +28,9 @@ from typing import Any
 
 import numpy as np
 
+from peers import activity, timesheet
 from peers.bus.interface import Bus
+from peers.bus.states import Vectors, state_layout
 from peers.errors import StalledError
 from peers.exchange import in_flight
 from peers.exchange.auto import AutoParts, queued_s
@@ -42,16 +44,14 @@ from peers.exchange.parameters import ParameterRule
 from peers.exchange.rule import ExchangeRule, OutgoingPart, Owner
 from peers.exchange.sent import SentRounds
 from peers.exchange.stream import StreamedParameters, label_of
+from peers.membership.join import SECOND, await_state, await_vectors, checking_state
+from peers.membership.rendezvous import Start
+from peers.membership.roster import Roster
 from peers.rules import remote
 from peers.rules.gradients import GradientRule
 from peers.rules.remote import Remote, Vector
 from peers.rules.weights import Sent, WeightRule
-from peers.session import activity, timesheet
-from peers.session.joining import SECOND, await_state, await_vectors, checking_state
-from peers.session.rendezvous import Start
-from peers.session.roster import Roster
 from peers.session.session import Session
-from peers.session.states import Vectors, state_layout
 from peers.types import Buffer, Cursor, PeerMessage
 from peers.vectors import reduce as robust
 from peers.vectors.buffers import BufferPool

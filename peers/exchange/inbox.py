@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from peers.exchange.auto import AutoParts
+from peers.membership.roster import Roster
 from peers.session.mailbox import Mailbox
-from peers.session.roster import Roster
 from peers.types import PeerMessage
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from peers.session.states import Vectors
+from peers.bus.states import Vectors
 from peers.types import Cursor
 
 # Distinguishes the rule's vectors from the caller's in a transferred state.

@@ -36,10 +36,10 @@ from peers.codecs.half import Half
 from peers.codecs.registry import CODECS
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.rule import ExchangeRule, OutgoingPart, Owner, PublishedRounds, State
+from peers.membership.roster import Roster
 from peers.rules import remote
 from peers.rules.remote import Gathered, Remote, Vector
 from peers.rules.weights import Sent, WeightRule
-from peers.session.roster import Roster
 from peers.types import Buffer, PeerMessage, Slice
 from peers.vectors.buffers import BufferPool
 from peers.vectors.divergence import Measure

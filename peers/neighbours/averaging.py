@@ -15,17 +15,17 @@ from peers.codecs.differences import Content, Differences
 from peers.errors import LeaseExpiredError
 from peers.graphs.edges import circulant
 from peers.graphs.graph import Graph
+from peers.membership.join import Give, Take, take_nothing
+from peers.membership.lease import LeaseKeeper
+from peers.membership.rendezvous import Start
+from peers.membership.sides import LEAD_ROUNDS
 from peers.neighbours.differences import DifferenceSharing, renewal_rounds
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.neighbours import Neighbours
 from peers.neighbours.options import Options
 from peers.neighbours.sharing import MODEL, FullSharing
 from peers.neighbours.states import NeighbourState
-from peers.session.joining import Give, Take, take_nothing
-from peers.session.lease import LeaseKeeper
 from peers.session.references import References
-from peers.session.rendezvous import Start
-from peers.session.sides import LEAD_ROUNDS
 from peers.types import Slice
 from peers.vectors.reduce import norm
 

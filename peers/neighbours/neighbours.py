@@ -26,24 +26,25 @@ from typing import Any
 import numpy as np
 
 from peers.bus.interface import Bus
+from peers.bus.states import Vectors, state_layout
 from peers.errors import MessageError
 from peers.graphs.graph import Graph
+from peers.membership.join import await_state
+from peers.membership.lease import LeaseKeeper, heartbeat_s
+from peers.membership.rendezvous import Start
+from peers.membership.roster import Roster
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.options import Options
 from peers.neighbours.reachability import Reachability
 from peers.neighbours.reader import NeighbourReader
 from peers.neighbours.states import NeighbourMailbox, NeighbourState
 from peers.neighbours.weighing import AcceptedStates, StateMixer
-from peers.session.joining import await_state
-from peers.session.lease import LeaseKeeper, heartbeat_s
-from peers.session.rendezvous import Start
-from peers.session.roster import Roster
-from peers.session.session import Session, names
-from peers.session.states import Vectors, state_layout
+from peers.session.session import Session
 from peers.vectors.buffers import BufferPool
 from peers.vectors.divergence import Measure
 from peers.vectors.update_filter import UpdateFilter
 from peers.wire.encode import encode_fields, encode_state
+from peers.wording import names
 
 Load = Callable[[Vectors, dict[str, Any]], None]
 

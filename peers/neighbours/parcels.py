@@ -19,9 +19,9 @@ from functools import partial
 from typing import NamedTuple
 
 from peers.bus.interface import Bus
+from peers.bus.states import Vectors, fetch_state, post_state, state_layout
 from peers.codecs.base import Codec
 from peers.errors import BusError, MessageError
-from peers.session.states import Vectors, fetch_state, post_state, state_layout
 from peers.types import RoundQuery
 
 MAX_THREADS = 8

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from peers.session.lease import EXIT_HEARTBEAT
+from peers.membership.lease import EXIT_HEARTBEAT
 
 
 class Reachability:

@@ -11,9 +11,9 @@ import msgspec
 
 from peers.bus.busy import busy_since
 from peers.errors import MessageError
+from peers.membership.lease import LeaseKeeper
 from peers.neighbours.reachability import Reachability
 from peers.neighbours.states import NeighbourMailbox
-from peers.session.lease import LeaseKeeper
 from peers.session.reader import MAX_DRAIN_READS, ServerReader
 from peers.types import Lease, PostedRound, RoundQuery
 from peers.vectors.pool import POOL

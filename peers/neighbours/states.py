@@ -24,10 +24,10 @@ from typing import NamedTuple
 
 import numpy as np
 
+from peers.membership.roster import Roster
+from peers.membership.state import Peer
 from peers.neighbours.options import Options
 from peers.session.mailbox import Mailbox
-from peers.session.membership import Peer
-from peers.session.roster import Roster
 from peers.types import Lease, PeerMessage, RoundQuery
 from peers.vectors.buffers import MAX_KEPT_BYTES
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable
 
+from peers.membership.roster import Roster
 from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.pace import ENDED
 from peers.session.mailbox import Mailbox
-from peers.session.roster import Roster
 from peers.types import PeerMessage
 
 MAX_KEPT_MESSAGES = 4

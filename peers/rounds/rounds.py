@@ -29,23 +29,24 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from peers import activity, timesheet
 from peers.bus.interface import Bus
+from peers.bus.states import Download, Vectors, read_state
 from peers.errors import BusError, MessageError, StalledError
+from peers.membership.rendezvous import Start
+from peers.membership.roster import Roster, no_progress
 from peers.options import Options
 from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import ANNOUNCEMENTS, RoundLayout
 from peers.rounds.leadership import Leadership
 from peers.rounds.messages import READS, RoundMailbox
 from peers.rounds.pace import ENDED, READING, ReadPace
-from peers.session import activity, timesheet
-from peers.session.rendezvous import Start
-from peers.session.roster import Roster, no_progress
-from peers.session.session import Session, names
-from peers.session.states import Download, Vectors, read_state
+from peers.session.session import Session
 from peers.types import PeerMessage, RoundQuery
 from peers.vectors.buffers import BufferPool
 from peers.vectors.update_filter import UpdateFilter
 from peers.wire.encode import encode_state
+from peers.wording import names
 
 # How many vectors, and how many small messages, a stream retains for a slow reader.
 KEPT_VECTORS = 3

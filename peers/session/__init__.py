@@ -1,1 +1,1 @@
-"""Sessions with peers: reader and sender threads, leases, rendezvous, waiting and state transfer."""
+"""The threads that carry messages between peers: readers, the sender, and the mailbox."""

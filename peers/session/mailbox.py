@@ -17,8 +17,8 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 
 from peers.errors import MessageError
-from peers.session.membership import State
-from peers.session.roster import Roster
+from peers.membership.roster import Roster
+from peers.membership.state import State
 from peers.types import PeerMessage
 
 SESSION_MAPS = frozenset({"hello", "goodbye"})

@@ -17,10 +17,10 @@ from peers.bus.busy import busy_since
 from peers.bus.interface import Bus
 from peers.bus.outage import Outage
 from peers.errors import BusError, MessageError, PeersError
+from peers.membership.lease import heartbeat_s
+from peers.membership.roster import failed
 from peers.session.decode import Decoder
-from peers.session.lease import heartbeat_s
 from peers.session.mailbox import Mailbox
-from peers.session.roster import failed
 from peers.types import MIN_TRANSFER_BYTES, Lease, StreamEntry
 from peers.vectors.pool import POOL
 from peers.wire.header import is_chunk

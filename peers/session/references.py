@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from peers.bus.interface import Bus
+from peers.bus.states import fetch_state
 from peers.codecs.differences import REFERENCE_CODEC, Reference
 from peers.errors import BusError, MessageError, StalledError
-from peers.session.states import fetch_state
 from peers.types import RoundQuery
 from peers.wire.encode import encode_state
 from peers.wire.layout import WholeVectors

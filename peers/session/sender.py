@@ -7,8 +7,8 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 
+from peers import activity, timesheet
 from peers.errors import StalledError
-from peers.session import activity, timesheet
 from peers.types import LOG_AFTER_S
 
 MAX_JOBS = 64

@@ -20,18 +20,19 @@ import numpy as np
 from peers.bus.interface import Bus
 from peers.bus.traffic import moved_bytes
 from peers.errors import StalledError
+from peers.membership.join import JoinStates
+from peers.membership.roster import failed, no_progress
 from peers.options import Options
 from peers.session.decode import Decoder
-from peers.session.joining import JoinStates
 from peers.session.mailbox import Mailbox
 from peers.session.reader import ReaderThreads, ServerReader
-from peers.session.roster import failed, no_progress
 from peers.session.sender import Sender
 from peers.types import Buffer, Slice
 from peers.vectors.buffers import BufferPool
 from peers.vectors.update_filter import UpdateFilter
 from peers.wire.encode import encode_fields, encode_vector
 from peers.wire.layout import Layout
+from peers.wording import names
 
 
 class Session:
@@ -210,8 +211,3 @@ def total(*counts: Mapping[str, int]) -> dict[str, int]:
     for one in counts:
         totals.update(one)
     return dict(totals)
-
-
-def names(workers: Collection[int]) -> str:
-    """Format worker numbers in ascending order, for a message."""
-    return ", ".join(map(str, sorted(workers))) or "nobody"

@@ -17,10 +17,10 @@ from peers.bus.redis.bus import RedisBus
 from peers.chaos.attacks import NAMES
 from peers.exchange.inbox import Inbox
 from peers.exchange.layout import ExchangeLayout
+from peers.membership.rendezvous import Rendezvous
+from peers.membership.roster import Roster
 from peers.options import Options
 from peers.rounds.layout import RoundLayout
-from peers.session.rendezvous import Rendezvous
-from peers.session.roster import Roster
 from peers.types import StreamEntry
 from peers.wire.encode import encode_fields, encode_vector
 from peers.wire.fields import decode_fields

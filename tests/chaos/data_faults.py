@@ -10,8 +10,8 @@ import numpy as np
 from peers.bus.interface import Bus
 from peers.bus.redis.bus import RedisBus
 from peers.errors import SetupError
+from peers.membership.rendezvous import Rendezvous
 from peers.options import Options
-from peers.session.rendezvous import Rendezvous
 from tests.chaos.byzantine_faults import agreed_of
 from tests.chaos.fleet import Fleet
 from tests.chaos.trial import MARGIN_S, Scenario, Trial

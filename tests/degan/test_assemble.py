@@ -27,7 +27,7 @@ UNUSED = (
     "degan.reports",
     "degan.training.task",
     "launch",
-    "peers.session.directory",
+    "peers.membership.directory",
     "peers.rounds",
     "peers.neighbours",
     "peers.graphs",

@@ -20,7 +20,7 @@ import degan
 from degan import user_code
 from degan.errors import UsageError
 from degan.worker import __main__ as program
-from peers.session.rendezvous import Rendezvous
+from peers.membership.rendezvous import Rendezvous
 from tests.support.workers import wait_for
 
 POINTS = TensorDataset(torch.linspace(-1, 1, 600).view(200, 3), torch.arange(200) % 2)

@@ -16,7 +16,7 @@ from degan.features.secure_sum.outgoing import WITH_SECURE_SUM, SecureSumPolicy
 from degan.features.study.outgoing import WITHOUT_TRAINING, EvaluationPolicy, StudyPolicy
 from degan.storage.runs.outgoing import ORDER, MessageKind, OutgoingPolicy, WithNoise
 from degan.storage.runs.outgoing_kinds import BY_NAME, always, combine
-from peers.session.states import METADATA_KIND
+from peers.bus.states import METADATA_KIND
 from peers.wire.header import decode_header
 from tests.support.memory_bus import MemoryHub
 

@@ -5,7 +5,7 @@ from tests.mutants.mutant import Mutant
 TENSORS, AVERAGING = "peers/vectors/tensors.py", "peers/averaging.py"
 OF_TENSORS = "tests/peers/vectors/test_tensors.py::"
 TESTS = "tests/peers/test_averaging.py::"
-HANGS, OF_HANGS = "peers/session/hangs.py", "tests/peers/session/test_hangs.py::"
+HANGS, OF_HANGS = "peers/membership/hangs.py", "tests/peers/membership/test_hangs.py::"
 
 MUTANTS = (
     Mutant(
@@ -66,9 +66,9 @@ MUTANTS = (
     ),
     Mutant(
         "one member suffices to admit a newcomer",
-        "peers/session/enrolment.py",
+        "peers/membership/enrolment.py",
         "ready == listings.keys()",
         "ready",
-        "tests/peers/session/test_drawn_enrolment.py::test_a_newcomer_is_admitted_as_soon_as_all_live_members_reach_it",
+        "tests/peers/membership/test_drawn_enrolment.py::test_a_newcomer_is_admitted_as_soon_as_all_live_members_reach_it",
     ),
 )

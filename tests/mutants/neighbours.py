@@ -69,7 +69,7 @@ MUTANTS = (
     ),
     Mutant(
         "a lease tells of workers that do not exist",
-        "peers/session/lease.py",
+        "peers/membership/lease.py",
         "lease.heard[: self._workers]",
         "lease.heard",
         "tests/peers/neighbours/test_strangers.py::test_workers_outside_the_graph_of_which_a_lease_tells_are_left_out",

@@ -45,9 +45,9 @@ MUTANTS = (
     ),
     Mutant(
         "a state is awaited from a worker that was started again",
-        "peers/session/joining.py",
+        "peers/membership/join.py",
         "lease is not None and lease.incarnation != incarnation",
         "lease is None",
-        "tests/peers/session/test_joining.py::test_the_next_helper_serves_if_the_first_is_lost_in_the_download",
+        "tests/peers/membership/test_joining.py::test_the_next_helper_serves_if_the_first_is_lost_in_the_download",
     ),
 )

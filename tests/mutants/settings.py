@@ -63,7 +63,7 @@ MUTANTS = (
     ),
     Mutant(
         "a released site is taken to have the default rates",
-        "peers/session/rendezvous.py",
+        "peers/membership/rendezvous.py",
         'hello.get("also_agreed", also_agreed)',
         'hello.get("also_agreed", {})',
         f"{UNDIGESTED}::test_a_released_site_and_a_new_one_accept_each_other",

@@ -2,7 +2,7 @@
 
 from tests.mutants.mutant import Mutant
 
-SIDES, TESTS = "peers/session/sides.py", "tests/simulator/test_simulator.py::"
+SIDES, TESTS = "peers/membership/sides.py", "tests/simulator/test_simulator.py::"
 WORKERS = "tests/simulator/test_workers.py::"
 
 MUTANTS = (
@@ -36,14 +36,14 @@ MUTANTS = (
     ),
     Mutant(
         "a newcomer never repeats its claim",
-        "peers/session/directory.py",
+        "peers/membership/directory.py",
         "own not in listing.newcomers",
         "False",
         f"{TESTS}test_planned_workers_without_their_disks_join_the_newcomer",
     ),
     Mutant(
         "a lost claim is never replaced",
-        "peers/session/directory.py",
+        "peers/membership/directory.py",
         "is_held=True",
         "is_held=False",
         f"{TESTS}test_the_invariants_hold[1314]",
@@ -57,14 +57,14 @@ MUTANTS = (
     ),
     Mutant(
         "a displaced newcomer's claim replaces its rival",
-        "peers/session/directory.py",
+        "peers/membership/directory.py",
         " and not self._is_displaced:",
         ":",
         f"{TESTS}test_of_two_newcomers_with_one_number_that_of_the_weaker_side_stops",
     ),
     Mutant(
         "two newcomers keep one number",
-        "peers/session/directory.py",
+        "peers/membership/directory.py",
         "if self._is_displaced:",
         "if False:",
         f"{TESTS}test_of_two_newcomers_with_one_number_that_of_the_weaker_side_stops",
@@ -85,14 +85,14 @@ MUTANTS = (
     ),
     Mutant(
         "a joiner waits for its dead Redis",
-        "peers/session/rendezvous.py",
+        "peers/membership/rendezvous.py",
         "self._bus.worker in self._unplanned and not self.lease",
         "False and not self.lease",
         f"{TESTS}test_the_invariants_hold[3532]",
     ),
     Mutant(
         "a late admission undoes a goodbye",
-        "peers/session/roster.py",
+        "peers/membership/roster.py",
         "if not has_left and ",
         "if ",
         f"{TESTS}test_the_invariants_hold[4310]",
@@ -106,7 +106,7 @@ MUTANTS = (
     ),
     Mutant(
         "all digests are equal",
-        "peers/session/digests.py",
+        "peers/membership/digests.py",
         "np.ascontiguousarray(block).data",
         "b''",
         f"{TESTS}test_a_worker_that_wakes_after_the_end_does_not_pass_its_model_off_as_joint",
@@ -120,14 +120,14 @@ MUTANTS = (
     ),
     Mutant(
         "a thin link is admitted",
-        "peers/session/link_check.py",
+        "peers/membership/link_check.py",
         "least_s > pass_s and",
         "False and",
         f"{TESTS}test_a_newcomers_thin_link_slows_nobody",
     ),
     Mutant(
         "a link as thin as the members' is refused",
-        "peers/session/link_check.py",
+        "peers/membership/link_check.py",
         " and _is_faster(bus, helper, least_s)",
         "",
         f"{TESTS}test_a_newcomer_may_be_as_slow_as_the_members",

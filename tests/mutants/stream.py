@@ -59,10 +59,10 @@ MUTANTS = (
     ),
     Mutant(
         "a leaving worker's transfer counts as a hang",
-        "peers/session/hangs.py",
+        "peers/membership/hangs.py",
         "is not None and not self._lease.is_leaving",
         "is not None",
-        "tests/peers/session/test_hangs.py::test_a_transfer_is_progress_except_during_the_margin_of_a_training_worker",
+        "tests/peers/membership/test_hangs.py::test_a_transfer_is_progress_except_during_the_margin_of_a_training_worker",
     ),
     Mutant(
         "the final mean counts the work of one pass",

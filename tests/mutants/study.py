@@ -4,7 +4,7 @@ from tests.mutants.mutant import Mutant
 
 SITES, SEATS, RELAY = (
     "tests/degan/features/study/test_sites.py::",
-    "tests/peers/session/test_seats.py::",
+    "tests/peers/membership/test_seats.py::",
     "tests/degan/features/study/test_relay.py::",
 )
 CHARGES = "tests/degan/features/privacy/test_lost_charges.py::"
@@ -13,14 +13,14 @@ OLDER = "tests/degan/features/study/service/test_older_relay.py::"
 MUTANTS = (
     Mutant(
         "late sites begin without those that have finished",
-        "peers/session/rendezvous.py",
+        "peers/membership/rendezvous.py",
         " and self.heard.issuperset(self._finished)",
         "",
         SEATS + "test_enough_workers_do_not_begin_without_one_that_has_finished",
     ),
     Mutant(
         "one wrong worker that waits ends a right one",
-        "peers/session/rendezvous.py",
+        "peers/membership/rendezvous.py",
         "is_over = is_timed_out and self._begin_with is None",
         "is_over = is_timed_out",
         SEATS + "test_wrong_workers_do_not_end_a_right_one_that_waits",

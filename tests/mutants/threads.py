@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from tests.mutants.mutant import Mutant
 
-LEASE = "peers/session/lease.py"
+LEASE = "peers/membership/lease.py"
 POOL, OF_POOL = "peers/vectors/pool.py", "tests/peers/vectors/test_pool.py::"
-OF_LEASES = "tests/peers/session/test_leases.py::"
+OF_LEASES = "tests/peers/membership/test_leases.py::"
 
 MUTANTS = (
     Mutant(

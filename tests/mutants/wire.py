@@ -5,12 +5,12 @@ from __future__ import annotations
 from tests.mutants.mutant import Mutant
 
 STATES, RESP, ROBUST = (
-    "tests/peers/session/test_states.py::",
+    "tests/peers/bus/test_states.py::",
     "tests/peers/bus/test_resp.py::",
     "tests/peers/vectors/test_reduce_by_hand.py::",
 )
 LEASES, READER, LAYOUTS = (
-    "tests/peers/session/test_leases.py::",
+    "tests/peers/membership/test_leases.py::",
     "tests/peers/session/test_reader.py::",
     "tests/peers/wire/test_layouts.py::",
 )
@@ -20,17 +20,17 @@ BOARDS = "tests/peers/bus/test_board.py::"
 MUTANTS = (
     Mutant(
         "a joiner takes a state of other vectors",
-        "peers/session/states.py",
+        "peers/bus/states.py",
         "if self._vectors.keys() != set(self._names):",
         "if not self._vectors:",
         f"{STATES}test_other_vectors_than_the_expected_ones_are_refused",
     ),
     Mutant(
         "a given state never goes",
-        "peers/session/joining.py",
+        "peers/membership/join.py",
         "self._bus.clear(incarnation)",
         "pass",
-        "tests/peers/session/test_joining.py::test_a_state_stays_for_as_long_as_its_joiner_needs_it",
+        "tests/peers/membership/test_joining.py::test_a_state_stays_for_as_long_as_its_joiner_needs_it",
     ),
     Mutant(
         "an answer of Redis is accepted by its prefix",
@@ -98,14 +98,14 @@ MUTANTS = (
     ),
     Mutant(
         "a run without some workers goes on with those that lack its step",
-        "peers/session/rendezvous.py",
+        "peers/membership/rendezvous.py",
         "if chosen in steps]",
         "if steps]",
-        "tests/peers/session/test_seats.py::test_a_run_goes_on_from_the_newest_step_and_who_lacks_it_joins",
+        "tests/peers/membership/test_seats.py::test_a_run_goes_on_from_the_newest_step_and_who_lacks_it_joins",
     ),
     Mutant(
         "a joiner takes the state of the peer that is furthest behind",
-        "peers/session/rendezvous.py",
+        "peers/membership/rendezvous.py",
         "helper = max(training_peers, key=lambda peer: (training_peers[peer].step, -peer))",
         "helper = min(training_peers, key=lambda peer: (training_peers[peer].step, -peer))",
         f"{LEASES}test_the_helper_is_the_furthest_peer",

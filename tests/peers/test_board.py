@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from peers.board import Board, Wait
+from peers.bus.states import fetch_state, post_state, state_layout
 from peers.errors import BusError, MessageError
-from peers.session.lease import live_leases
-from peers.session.states import fetch_state, post_state, state_layout
+from peers.membership.lease import live_leases
 from peers.types import Lease, RoundQuery
 from tests.peers.bus.conftest import open_buses  # noqa: F401 (a fixture)
 from tests.support.memory_bus import MemoryHub

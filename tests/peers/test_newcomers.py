@@ -14,8 +14,8 @@ import redis
 from peers.averaging import Averaging
 from peers.bus.redis.url import DatabaseAddress
 from peers.errors import AbsentError, DisagreementError, SetupError, StalledError, UnreachableError
-from peers.session.directory import Directory, Listing, Newcomer
-from peers.session.enrolment import Contact, enrol
+from peers.membership.directory import Directory, Listing, Newcomer
+from peers.membership.enrolment import Contact, enrol
 from tests.support import servers
 from tests.support.fleets import in_threads
 
@@ -223,5 +223,5 @@ def test_a_newcomer_whose_join_the_end_of_the_run_interrupts_is_told_so(urls, ru
         with pytest.raises(AbsentError, match="finished"):
             Averaging(run, None, urls[2:3], join=urls[0], timeout_s=10, **arguments)
 
-    monkeypatch.setattr("peers.session.joining._download", too_late)
+    monkeypatch.setattr("peers.membership.join._download", too_late)
     in_threads([lambda: member(0), lambda: member(1), newcomer])

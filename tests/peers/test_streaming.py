@@ -18,10 +18,10 @@ from torch import nn
 from peers import averaging
 from peers.averaging import Averaging
 from peers.errors import DisagreementError, SetupError
+from peers.membership import join as joining
 from peers.rules.outer import OuterStep
 from peers.rules.stream import Label, Stream
 from peers.rules.weights import Sent, WeightRule
-from peers.session import joining
 from peers.types import Slice
 from tests.peers.draws.sessions import patch_product
 from tests.support.fleets import HANG_S, in_threads

@@ -65,14 +65,14 @@ class Simulation:
             patch.setattr(POOL, "_executor", None)
             patch.setattr("os.urandom", random.Random(self.scenario.seed).randbytes)
             self._program.install(self, patch)
-            patch.setattr("peers.session.enrolment.Visitor", partial(SimulatedVisitor, self.network))
-            patch.setattr("peers.session.lease.this_host", lambda: current().process.identity)
+            patch.setattr("peers.membership.enrolment.Visitor", partial(SimulatedVisitor, self.network))
+            patch.setattr("peers.membership.lease.this_host", lambda: current().process.identity)
             # These polls would take most of the CPU time.
             for name in (
-                "session.rendezvous",
-                "session.joining",
-                "session.enrolment",
-                "session.digests",
+                "membership.rendezvous",
+                "membership.join",
+                "membership.enrolment",
+                "membership.digests",
                 "all_reduce.reducer",
             ):
                 patch.setattr(f"peers.{name}.POLL_S", max(0.4, self.scenario.options.get("seconds", 0) / 15))

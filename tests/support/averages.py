@@ -11,10 +11,10 @@ from peers.bus.interface import Bus
 from peers.bus.redis.bus import RedisBus
 from peers.codecs.registry import CODECS
 from peers.graphs.graph import Graph
+from peers.membership.rendezvous import Rendezvous
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.neighbours import Neighbours
 from peers.neighbours.options import Options
-from peers.session.rendezvous import Rendezvous
 from tests.support.fleets import in_threads
 from tests.support.memory_bus import MemoryHub
 

@@ -17,7 +17,7 @@ from peers.exchange.exchange import Exchange
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
 from peers.graphs.graph import build
-from peers.session.rendezvous import Rendezvous, Start
+from peers.membership.rendezvous import Rendezvous, Start
 from peers.types import PeerMessage, Slice
 from peers.vectors.partition import Schedule
 from peers.vectors.reduce import norm

@@ -12,7 +12,7 @@ from peers.all_reduce.layout import Plan, ReduceLayout, Segment
 from peers.codecs.registry import CODECS
 from peers.errors import BusError
 from peers.exchange.options import Options
-from peers.session.rendezvous import Rendezvous
+from peers.membership.rendezvous import Rendezvous
 from peers.types import Slice
 from peers.vectors.partition import Schedule
 from peers.vectors.reduce import weighted_mean

@@ -17,7 +17,7 @@ from peers.exchange.exchange import Exchange
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
 from peers.graphs.graph import build
-from peers.session.rendezvous import Start
+from peers.membership.rendezvous import Start
 from peers.types import Lease
 from tests.support.fleets import in_threads
 from tests.support.memory_bus import MemoryHub

@@ -29,7 +29,7 @@ from degan.metrics.evaluate import Evaluator
 from degan.metrics.metric import Metric
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
 from degan.training.run_length import RunLength
-from peers.session import activity, timesheet
+from peers import activity, timesheet
 from peers.types import MembershipView
 from tests.support.learner_views import unlabelled
 from tests.support.worker_loop import new_loop

@@ -16,8 +16,8 @@ from degan.core.runtime.deployment import Deployment
 from degan.core.runtime.meeting import Meeting
 from degan.settings import Experiment
 from peers.errors import AbsentError, DisagreementError
+from peers.membership import rendezvous
 from peers.options import Options
-from peers.session import rendezvous
 from tests.support.memory_bus import MemoryHub
 
 LEARNER = SimpleNamespace(facts={}, starts_alike=True, size=1, summed=None, own_pass=None)

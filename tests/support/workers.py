@@ -166,7 +166,7 @@ def _live(
 
 def _note_renewals() -> None:
     """Hold `_RENEWING` in each renewal: one that is frozen halfway would restore the lease afterwards."""
-    from peers.session.lease import LeaseKeeper
+    from peers.membership.lease import LeaseKeeper
 
     renew = LeaseKeeper._renew
 

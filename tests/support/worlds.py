@@ -59,6 +59,9 @@ from peers.exchange.options import Options
 from peers.exchange.parameters import ParameterRule
 from peers.graphs.churn import Churn
 from peers.graphs.graph import Graph, lattice
+from peers.membership.join import JoinStates
+from peers.membership.rendezvous import Rendezvous
+from peers.membership.roster import Roster
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.options import Options as NeighbourOptions
 from peers.neighbours.parcels import Parcels
@@ -67,10 +70,7 @@ from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership
 from peers.rounds.rounds import LeaderRounds
 from peers.rules.gradients import GradientRule
-from peers.session.joining import JoinStates
 from peers.session.reader import ServerReader
-from peers.session.rendezvous import Rendezvous
-from peers.session.roster import Roster
 from peers.session.sender import Sender
 from peers.vectors import reduce as robust
 from peers.vectors.update_filter import UpdateFilter

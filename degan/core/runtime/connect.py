@@ -28,13 +28,13 @@ from peers.chaos.faults import ENV_VARIABLE, WIRE_HOOKS, Faults, attack_of
 from peers.chaos.faulty_bus import FaultyBus, inject
 from peers.doctor.checkup import admit
 from peers.doctor.node import NodeRequirements
+from peers.membership.lease import heartbeat_s
+from peers.membership.processes import is_dead
 from peers.options import Options
-from peers.session.lease import heartbeat_s
-from peers.session.processes import is_dead
 from peers.wire.header import VERSION
 
 if TYPE_CHECKING:
-    from peers.session.directory import Directory
+    from peers.membership.directory import Directory
 
 # The timeout for a worker's own Redis with `bus.on_isolation: wait`: effectively unlimited.
 FOREVER_S = 1e7
@@ -86,7 +86,7 @@ def open_bus(
     if (directory := directory_of(settings, home)) is not None:
         if worker in directory.guests() and home is not None:
             from degan.core.runtime import newcomers
-            from peers.session.enrolment import Contact, find_node
+            from peers.membership.enrolment import Contact, find_node
 
             find_node(Contact(settings.name, "", None, access, run_key, connect_timeout_s), directory, worker, log)
             if directory.newcomers[worker].moves:

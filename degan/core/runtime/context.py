@@ -13,7 +13,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.outgoing import Outgoing
 from degan.training.protocol import Learner
 from peers.chaos.attacks import Attack
-from peers.session.sides import History
+from peers.membership.sides import History
 
 if TYPE_CHECKING:
     from degan.metrics.evaluate import Evaluator

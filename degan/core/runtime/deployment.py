@@ -15,7 +15,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.training.protocol import Learner
 from degan.training.total import Total
 from peers.bus.interface import Bus
-from peers.session.lease import live_leases
+from peers.membership.lease import live_leases
 
 # A fixed sentence, without the error's text, which may quote the data.
 FAILED = "its script has failed before degan.rounds; see its log"
@@ -73,7 +73,7 @@ class Deployment:
     Attributes:
         mark_ttl_s: how long a finish mark lasts; 0 to write none.
         notice_ttl_s: how long a `failure_notice` lasts, if its worker withdraws it at the next start; else None.
-        changed: see `peers.session.rendezvous.Rendezvous`.
+        changed: see `peers.membership.rendezvous.Rendezvous`.
         may_stop_others: whether a stop request ends the run for all workers; otherwise only this worker leaves.
     """
 

@@ -30,8 +30,8 @@ from degan.settings.schema.experiment import Experiment
 from degan.training.run_length import RunLength
 from degan.utils.integer_vectors import pack_integers, unpack_integers
 from degan.utils.seeds import spawn_seed
+from peers import activity, timesheet
 from peers.errors import PeersError
-from peers.session import activity, timesheet
 
 if TYPE_CHECKING:
     from degan.core.runtime.gan import Gan

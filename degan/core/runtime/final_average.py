@@ -23,12 +23,12 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.training import keep_local, names
 from degan.training.protocol import Learner
+from peers import activity
 from peers.board import Board, Post, Wait, transfers
 from peers.bus.interface import Bus
 from peers.bus.parallel import ask_all
-from peers.session import activity
-from peers.session.lease import live_leases
-from peers.session.states import Vectors, state_layout
+from peers.bus.states import Vectors, state_layout
+from peers.membership.lease import live_leases
 from peers.types import Lease
 
 SKETCH_BOARD, BOARD = "ema_sketch", "ema"

@@ -11,12 +11,12 @@ from collections.abc import Callable
 
 from degan.core.runtime.connect import fingerprint
 from degan.core.runtime.final_average import POST_TTL_S
+from peers import activity
 from peers.board import Board, Wait
 from peers.bus.interface import Bus
+from peers.bus.states import state_layout
 from peers.errors import BusError
-from peers.session import activity
-from peers.session.lease import live_leases
-from peers.session.states import state_layout
+from peers.membership.lease import live_leases
 
 # Only for a worker that hangs and keeps its lease; a first evaluation of large images takes minutes on a CPU.
 TIMEOUT_S = 1800.0

@@ -27,8 +27,8 @@ from degan.training import names
 from degan.training.protocol import Learner
 from peers.board import Board
 from peers.bus.interface import Bus
+from peers.bus.states import Vectors, state_layout
 from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError
-from peers.session.states import Vectors, state_layout
 from peers.wire.layout import WholeVectors
 
 BOARD = provenance.RESULT
@@ -457,7 +457,7 @@ class FinishWatch:
         self._next_poll_s = 0.0
 
     def __call__(self) -> Collection[int]:
-        """A `watch` of `peers.session.rendezvous.Rendezvous`, by which the run may restart without any worker.
+        """A `watch` of `peers.membership.rendezvous.Rendezvous`, by which the run may restart without any worker.
 
         Raises:
             LeaseExpiredError: a worker has just finished; the next incarnation takes its model.

@@ -14,10 +14,10 @@ from degan.training.codecs import torch_cast
 from degan.training.protocol import Learner
 from peers.board import Board, Wait, transfers
 from peers.bus.interface import Bus
+from peers.bus.states import POLL_S, state_layout
 from peers.codecs.compact import Compact
 from peers.errors import BusError, StalledError
-from peers.session.lease import live_leases
-from peers.session.states import POLL_S, state_layout
+from peers.membership.lease import live_leases
 
 
 class InitialWeights:

@@ -32,10 +32,10 @@ from degan.storage.runs.audit_log import AuditLog
 from degan.storage.runs.folder import SENT
 from degan.storage.runs.outgoing import Outgoing, Parts
 from peers.bus.interface import Bus
+from peers.bus.states import METADATA_KIND
 from peers.errors import SetupError
+from peers.membership.processes import pseudonym
 from peers.session import references
-from peers.session.processes import pseudonym
-from peers.session.states import METADATA_KIND
 from peers.types import Buffer, Lease
 from peers.wire.header import Header, decode_header
 

@@ -25,11 +25,11 @@ from degan.training.total import Summed
 from peers.board import Wait
 from peers.bus.interface import Bus
 from peers.errors import BusError, PeersError, StalledError
+from peers.membership import lifecycle as healing
+from peers.membership.hangs import HangWatch
+from peers.membership.lease import LeaseKeeper, live_leases
+from peers.membership.rendezvous import POLL_S, Rendezvous, Start
 from peers.options import Options
-from peers.session import healing
-from peers.session.hangs import HangWatch
-from peers.session.lease import LeaseKeeper, live_leases
-from peers.session.rendezvous import POLL_S, Rendezvous, Start
 
 if TYPE_CHECKING:
     from peers.all_reduce.exchange import ReducedExchange
@@ -233,7 +233,7 @@ class Meeting(Generic[Pattern]):
             self._pattern.roster.fail(error)
 
     def joining(self) -> contextlib.AbstractContextManager[None]:
-        """See `peers.session.healing.joining`."""
+        """See `peers.membership.lifecycle.joining`."""
         return healing.joining(self.check)
 
     def check(self) -> None:

@@ -1,4 +1,4 @@
-"""A worker's directory of a run with `bus.max_workers`, which it keeps in its folder; see `peers.session.directory`."""
+"""A worker's directory of a run with `bus.max_workers`, kept in its folder; see `peers.membership.directory`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from degan.errors import UsageError
 from degan.storage.runs.folder import DIRECTORY
 from degan.utils.atomic import write_atomically
 from peers.bus.interface import Bus
-from peers.session.directory import Directory, DirectoryKeeper, Listing
+from peers.membership.directory import Directory, DirectoryKeeper, Listing
 
 
 def read(home: Path | None) -> Listing | None:

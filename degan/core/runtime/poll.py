@@ -17,13 +17,13 @@ from degan.core.runtime.connect import fingerprint
 from degan.settings import between_workers
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.values import Count
+from peers import activity
 from peers.board import Board, Wait
 from peers.bus.interface import Bus
 from peers.bus.parallel import ask_all
+from peers.bus.states import state_layout
 from peers.errors import BusError, MessageError
-from peers.session import activity
-from peers.session.lease import live_leases
-from peers.session.states import state_layout
+from peers.membership.lease import live_leases
 
 # How long the last post stays readable after a worker has exited.
 POST_TTL_S = 600.0

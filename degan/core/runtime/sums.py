@@ -27,10 +27,10 @@ from degan.storage.runs.provenance import seat_of, training_seats
 from degan.training.total import Summed, Total, digest_of
 from peers.board import Board, Wait, transfers
 from peers.bus.interface import Bus
+from peers.bus.states import state_layout
 from peers.errors import AbsentError
-from peers.session.lease import live_leases
-from peers.session.rendezvous import Start
-from peers.session.states import state_layout
+from peers.membership.lease import live_leases
+from peers.membership.rendezvous import Start
 
 # The board of the total. A term's board is `sums.WORKER`.
 BOARD = "sums"

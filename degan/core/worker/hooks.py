@@ -19,7 +19,7 @@ from degan.core.worker.workload import Workload
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.outgoing import Outgoing
 from peers.bus.interface import Bus
-from peers.session.sides import History
+from peers.membership.sides import History
 
 
 @dataclass

@@ -22,8 +22,8 @@ from degan.core.worker.rehearse import rehearse
 from degan.errors import UsageError
 from degan.settings import Experiment
 from peers.errors import BusError, LeaseExpiredError, PeersError, SetupError
-from peers.session.healing import can_heal
-from peers.session.sides import History
+from peers.membership.lifecycle import can_heal
+from peers.membership.sides import History
 
 
 @dataclasses.dataclass(frozen=True)

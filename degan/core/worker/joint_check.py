@@ -1,4 +1,4 @@
-"""Checks the claim that a worker has finished with the joint model; see `peers.session.digests`.
+"""Checks the claim that a worker has finished with the joint model; see `peers.membership.digests`.
 
 A worker that finds a model with more work takes it. Each also records its digest, from which a launcher and the report
 compare the workers that could not reach each other (`degan.storage.runs.final_weights`).
@@ -19,8 +19,8 @@ from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.storage.runs.final_weights import FinalWeights
 from peers.errors import DisagreementError
-from peers.session import digests
-from peers.session.session import names
+from peers.membership import digests
+from peers.wording import names
 
 
 def applies(settings: Experiment) -> bool:

@@ -42,9 +42,9 @@ from degan.training.protocol import LeftError
 from degan.utils import service_terms
 from degan.utils.advancing import advance
 from degan.utils.command_names import resume_option
+from peers import activity, timesheet
 from peers.bus.interface import Bus
 from peers.errors import AbsentError, BusError, LeaseExpiredError, OutrankedError, StalledError
-from peers.session import activity, timesheet
 from peers.vectors.divergence import DivergedError
 
 

@@ -13,9 +13,9 @@ from degan.core.runtime.deployment import Deployment
 from degan.core.runtime.mode import HasLeader, HasRounds, Mode
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import attendance, leader_record, provenance
+from peers import activity, timesheet
 from peers.bus.interface import Bus
 from peers.errors import BusError
-from peers.session import activity, timesheet
 from peers.types import MembershipView
 
 POLL_S = 0.05

@@ -35,7 +35,7 @@ from degan.storage.runs.records import PLANNED_STEPS
 from degan.training.names import CLASSIFIER, MODEL
 from degan.utils.atomic import write_atomically
 from degan.utils.seeds import spawn_seed
-from peers.session import activity, timesheet
+from peers import activity, timesheet
 from peers.types import MembershipView
 
 # Until the first snapshot, sample images are saved after this training time, and again whenever it has doubled.

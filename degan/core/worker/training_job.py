@@ -26,8 +26,8 @@ from degan.storage.artifacts.checkpoints import (
 )
 from degan.storage.runs.folder import MOVED
 from degan.utils import advancing
+from peers import activity
 from peers.errors import DisagreementError, DuplicateError
-from peers.session import activity
 
 # How long a worker that is to stop with its peers waits for them to start.
 STOP_WAIT_S = 20.0

@@ -28,7 +28,7 @@ from degan.features.one_shot.pool import pixels_of
 from degan.utils.atomic import write_atomically
 from peers.bus.interface import Bus
 from peers.errors import BusError, MessageError
-from peers.session.lease import live_leases
+from peers.membership.lease import live_leases
 
 # The field with the number of batches that a student has taken, and the fields of the batches.
 POSITION_FIELD, BATCH_FIELD = "pictures:at", "pictures:{}"

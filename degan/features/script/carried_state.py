@@ -28,7 +28,7 @@ from degan.training import state_tree
 
 # The limit is so many copies of the shared parameters (AMSGrad has three), plus room for all that is small.
 MAX_COPIES, SPARE_BYTES = 4, 2**24
-# Beyond this limit a joiner could not tell in which chunks its state comes; see `peers.session.states.state_layout`.
+# Beyond this limit a joiner could not tell in which chunks its state comes; see `peers.bus.states.state_layout`.
 MAX_BYTES = 2**34
 
 

@@ -47,7 +47,7 @@ from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.artifacts.tensor_file import write_tensors
 from degan.training.protocol import LeftError
 from degan.utils.atomic import write_atomically
-from peers.session import activity
+from peers import activity
 
 # In a worker's folder: the shared weights with which the run has begun. The lone model begins with them too.
 INITIAL = "initial.safetensors"

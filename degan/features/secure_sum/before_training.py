@@ -23,7 +23,7 @@ from degan.features.secure_sum.sites import Sites
 from degan.training.total import Summed, Total, digest_of
 from peers.board import Board
 from peers.bus.interface import Bus
-from peers.session.states import state_layout
+from peers.bus.states import state_layout
 
 BOARD = "masked_sums"
 LIMBS, FRACTION_BITS = 6, 96

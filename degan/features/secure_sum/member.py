@@ -15,8 +15,8 @@ from degan.features.secure_sum.masks import Attempt, Keyring, Masker, RefusedErr
 from degan.features.secure_sum.sites import NOISE, SharedNoise
 from degan.features.secure_sum.vectors import SecureVectors
 from degan.training import names
+from peers import activity, timesheet
 from peers.rounds.rounds import term_of
-from peers.session import activity, timesheet
 from peers.types import PeerMessage
 
 # The message kind of a leader's request for masked vectors or, with `is_open`, for seeds.

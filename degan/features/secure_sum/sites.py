@@ -12,8 +12,8 @@ from degan.features.secure_sum.identities import UntrustedError
 from degan.features.secure_sum.masks import Card, Keyring, RefusedError
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import as_round_settings
-from peers.session.rendezvous import Rendezvous
-from peers.session.roster import Roster
+from peers.membership.rendezvous import Rendezvous
+from peers.membership.roster import Roster
 
 CARD = "card"
 # The field of a hello with a site's `SharedNoise.noise_identity`, and that of an announcement with those of all sites.

@@ -23,8 +23,8 @@ from degan.features.secure_sum.aggregator import SecureAggregator
 from degan.features.secure_sum.masks import sha256
 from degan.training import names
 from degan.training.protocol import Learner
+from peers.bus.states import Vectors
 from peers.codecs.base import as_bytes
-from peers.session.states import Vectors
 from peers.types import PeerMessage
 
 

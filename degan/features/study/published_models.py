@@ -12,8 +12,8 @@ from degan.storage.runs import provenance
 from degan.storage.runs.provenance import FinishMark, Vote
 from degan.training.protocol import Learner
 from peers.bus.interface import Bus
+from peers.bus.states import Vectors, read_state, state_layout
 from peers.errors import MessageError
-from peers.session.states import Vectors, read_state, state_layout
 from peers.types import PostedRound, RoundQuery
 from peers.vectors.buffers import BufferPool
 from peers.wire.header import decode_header

@@ -22,9 +22,9 @@ from degan.storage.runs.provenance import LONE_MODEL, LONE_STATE
 from degan.training.protocol import Learner
 from peers.board import Board, Wait
 from peers.bus.interface import Bus
+from peers.bus.states import state_layout
 from peers.errors import PeersError
-from peers.session.lease import heartbeat_s, live_leases
-from peers.session.states import state_layout
+from peers.membership.lease import heartbeat_s, live_leases
 
 MAX_POLL_S = 1.0
 TRAINING, SHARED, WITHHELD = "training", "shared", "withheld"

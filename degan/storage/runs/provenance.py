@@ -77,7 +77,7 @@ class Provenance(msgspec.Struct, frozen=True, omit_defaults=True):
         epsilon: what its ledger has charged for these sums; None in the mark of an earlier release.
         attendance: the packed `degan.storage.runs.leader_record.LeaderRecord`; "" if it has none.
         rates: the digest of the settings that the other digests omit; "" in a record of degan 0.4.0 or earlier.
-        final: the packed `peers.session.digests.Mark`; empty in a run without a history, such as a study.
+        final: the packed `peers.membership.digests.Mark`; empty in a run without a history, such as a study.
     """
 
     experiment: str

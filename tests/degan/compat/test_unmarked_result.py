@@ -8,7 +8,7 @@ import pytest
 import config
 from degan.assemble import build_setup
 from degan.compat import unmarked_result
-from peers.session.states import post_state, state_layout
+from peers.bus.states import post_state, state_layout
 from peers.types import Lease
 from tests.support.memory_bus import MemoryHub
 

@@ -12,12 +12,12 @@ import pytest
 from degan.core.runtime.on_rounds.recovery import join
 from peers.codecs.registry import CODECS
 from peers.errors import LeaseExpiredError, MessageError
+from peers.membership.rendezvous import Start
 from peers.options import Options
 from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership
 from peers.rounds.rounds import LeaderRounds
-from peers.session.rendezvous import Start
 from peers.types import Lease
 from tests.support.fleets import memory_buses
 from tests.support.gathers import gather

@@ -92,7 +92,7 @@ def test_settings_that_do_not_load_are_shared_without_what_is_private():
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["partial_exchange", "federated", "multi_discriminator", "gossip", "cellular"])
 def test_two_workers_that_differ_in_a_codec_refuse_each_other_by_its_key(mode, monkeypatch):
-    monkeypatch.setattr("peers.session.rendezvous.SEEN_S", 0.0)
+    monkeypatch.setattr("peers.membership.rendezvous.SEEN_S", 0.0)
     waiting = memory_buses(2)
     monkeypatch.setattr("degan.core.runtime.peer_runner.open_bus", lambda settings, worker, *_, **__: waiting[worker])
     said, both_said = [], threading.Barrier(2)

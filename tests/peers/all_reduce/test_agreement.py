@@ -5,7 +5,7 @@ import random
 import pytest
 
 from peers.all_reduce.agreement import Agreement, Ballot, Decision, Operation, Vote
-from peers.session.sides import is_smaller
+from peers.membership.sides import is_smaller
 
 OPERATION = Operation(7)
 

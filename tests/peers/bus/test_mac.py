@@ -13,8 +13,8 @@ from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.cipher import Cipher
 from peers.bus.redis.mac import KEY_BYTES, MAC_PREFIX, Macs
 from peers.errors import DisagreementError, MessageError
+from peers.membership.rendezvous import Rendezvous
 from peers.options import Options
-from peers.session.rendezvous import Rendezvous
 from tests.peers.bus.test_bus import lease, read
 from tests.support.fleets import in_threads
 

@@ -16,9 +16,9 @@ from peers.bus.redis import client, node_client
 from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.tls import Access
 from peers.errors import BusError
+from peers.membership.lease import live_leases
+from peers.membership.rendezvous import Rendezvous
 from peers.options import Options
-from peers.session.lease import live_leases
-from peers.session.rendezvous import Rendezvous
 from peers.types import Lease
 from tests.support.fleets import in_threads
 from tests.support.servers import redis_server

@@ -13,7 +13,7 @@ import redis
 from peers.bus.redis.tls import Access
 from peers.doctor.checkup import look
 from peers.doctor.findings import FAIL, OK, WARN
-from peers.session.processes import is_dead, process_birth, this_host
+from peers.membership.processes import is_dead, process_birth, this_host
 from tests.support import servers
 from tests.support.checkups import (
     BEAT_S,

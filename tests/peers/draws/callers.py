@@ -16,7 +16,7 @@ from peers.averaging import Averaging
 from peers.exchange.exchange import Exchange
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
-from peers.session.rendezvous import Rendezvous
+from peers.membership.rendezvous import Rendezvous
 from peers.types import Cursor
 from peers.vectors.partition import Schedule
 from peers.vectors.reduce import weighted_mean

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from peers.errors import PeersError, StalledError
 from peers.exchange.bound import Bound
 from peers.graphs.graph import build
+from peers.membership.roster import Roster
 from peers.options import Options
-from peers.session.roster import Roster
 from peers.types import MembershipView
 from tests.support.fleets import in_threads
 

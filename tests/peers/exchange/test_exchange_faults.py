@@ -10,9 +10,9 @@ import pytest
 from peers.errors import MessageError, StalledError
 from peers.exchange.inbox import Inbox
 from peers.exchange.parameters import ParameterRule
+from peers.membership.rendezvous import Start
+from peers.membership.roster import Roster
 from peers.options import Options
-from peers.session.rendezvous import Start
-from peers.session.roster import Roster
 from peers.types import Slice, StreamEntry
 from peers.wire.encode import encode_fields, encode_vector
 from tests.support.feeds import Feed

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from peers.session.membership import State
+from peers.membership.state import State
 from peers.types import Lease
 from peers.wire.encode import encode_fields, encode_vector
 from tests.support.fleets import in_threads, make_layout

@@ -14,8 +14,8 @@ from peers.codecs.registry import build
 from peers.exchange.auto import AutoParts
 from peers.exchange.exchange import make_rule
 from peers.exchange.inbox import Inbox
+from peers.membership.roster import Roster
 from peers.options import Options
-from peers.session.roster import Roster
 from peers.types import Slice, StreamEntry
 from peers.vectors.buffers import BufferPool
 from peers.vectors.partition import Schedule
@@ -331,7 +331,7 @@ def test_waiting_time_is_told_from_working_time(monkeypatch):
         rule.collect = clock.after(rule.collect, 2.0)
         return rule
 
-    monkeypatch.setattr("peers.session.roster.BusyTimer", lambda: BusyTimer(clock.monotonic))
+    monkeypatch.setattr("peers.membership.roster.BusyTimer", lambda: BusyTimer(clock.monotonic))
     monkeypatch.setattr("peers.exchange.exchange.time", clock)
     monkeypatch.setattr("peers.exchange.exchange.AutoParts", Measured)
     monkeypatch.setattr("peers.exchange.exchange.make_rule", slow_rule)

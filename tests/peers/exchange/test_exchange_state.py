@@ -8,7 +8,7 @@ import pytest
 from peers.errors import StalledError
 from peers.exchange.exchange import make_rule
 from peers.exchange.rule import PublishedRounds
-from peers.session.rendezvous import Start
+from peers.membership.rendezvous import Start
 from peers.types import Slice
 from peers.vectors.buffers import BufferPool
 from peers.vectors.partition import Schedule

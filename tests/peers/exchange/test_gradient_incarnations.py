@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from peers.exchange.gradients import BLOCK_VALUES, GradientMessages, sum_in_order
+from peers.membership.rendezvous import Start
 from peers.rules.gradients import GradientRule
-from peers.session.rendezvous import Start
 from peers.types import Slice
 from peers.vectors.buffers import BufferPool
 from tests.support.fleets import contribution, in_threads, integers, make_layout

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from peers.exchange.inbox import Inbox
+from peers.membership.roster import Roster
 from peers.options import Options
 from peers.rules.gradients import GradientRule
 from peers.session.mailbox import Mailbox
-from peers.session.roster import Roster
 from peers.types import PeerMessage, Slice, StreamEntry
 from peers.vectors.buffers import BufferPool
 from peers.wire.encode import encode_fields, encode_vector

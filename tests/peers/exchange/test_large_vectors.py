@@ -9,7 +9,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from peers.session.rendezvous import Start
+from peers.membership.rendezvous import Start
 from peers.wire.header import decode_header
 from tests.support.fleets import make_layout
 from tests.support.lockstep import Lockstep, rules

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from peers.exchange.parameters import ParameterRule
-from peers.session.rendezvous import Start
+from peers.membership.rendezvous import Start
 from peers.types import Slice
 from tests.peers.exchange.test_parameter_rule import SIZE, ByHand
 from tests.support.fleets import contribution, in_threads, make_layout

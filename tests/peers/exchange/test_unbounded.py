@@ -7,7 +7,7 @@ import pytest
 
 from peers.codecs.base import round_trip
 from peers.codecs.registry import CODECS
-from peers.session.rendezvous import Start
+from peers.membership.rendezvous import Start
 from peers.vectors.partition import Schedule
 from tests.support.fleets import make_layout
 from tests.support.lockstep import Lockstep, rules

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from peers.membership.lease import EXIT_HEARTBEAT
 from peers.neighbours.reachability import Reachability
-from peers.session.lease import EXIT_HEARTBEAT
 
 
 def test_the_other_side_of_a_cut_is_named_with_this_one_and_named_again_when_it_is_back():

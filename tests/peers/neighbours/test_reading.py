@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 
 from peers.errors import BusError
+from peers.membership.roster import Roster
 from peers.neighbours.options import Options
 from peers.neighbours.reachability import Reachability
 from peers.neighbours.reader import NeighbourReader
 from peers.neighbours.states import NeighbourMailbox
 from peers.session.decode import Decoder
-from peers.session.roster import Roster
 from peers.types import PostedRound, RoundQuery, Slice, StreamEntry
 from peers.vectors.buffers import BufferPool
 from peers.wire.encode import encode_fields, encode_vector

@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from peers.membership.roster import Roster
 from peers.neighbours.options import Options
 from peers.neighbours.states import NeighbourMailbox
-from peers.session.roster import Roster
 from peers.types import Lease, PeerMessage, RoundQuery
 from tests.support.averages import SIZE
 

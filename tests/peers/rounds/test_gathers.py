@@ -9,13 +9,13 @@ import pytest
 
 from peers.codecs.registry import CODECS
 from peers.errors import PeersError
+from peers.membership.rendezvous import Start
 from peers.options import Options
 from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership
 from peers.rounds.pace import ENDED, ENDED_SLOWLY, READING, ReadPace
 from peers.rounds.rounds import LeaderRounds, kept_entries, term_of
-from peers.session.rendezvous import Start
 from peers.types import Lease, Slice, StreamEntry
 from peers.wire.encode import encode_fields
 from tests.support.feeds import Feed

@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 
 from peers.codecs.exact import Raw
+from peers.membership.roster import Roster
 from peers.options import Options
 from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
 from peers.rounds.messages import MAX_TIMED_ROUNDS, RoundMailbox
-from peers.session.roster import Roster
 from peers.types import Slice, StreamEntry
 from peers.wire.encode import encode_fields, encode_vector
 from tests.support.feeds import Feed

@@ -13,14 +13,14 @@ from hypothesis import strategies as st
 from peers.codecs.exact import RAW_CHUNK_BYTES
 from peers.codecs.registry import CODECS
 from peers.errors import BusError, MessageError, StalledError
+from peers.membership.rendezvous import Start
+from peers.membership.roster import Roster
 from peers.options import Options
 from peers.rounds.deadline import MIN_SAMPLES, AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership
 from peers.rounds.messages import MAX_KEPT_MESSAGES, RoundMailbox
 from peers.rounds.rounds import LeaderRounds
-from peers.session.rendezvous import Start
-from peers.session.roster import Roster
 from peers.types import Lease, PostedRound, Slice, StreamEntry
 from peers.wire.encode import encode_fields, encode_vector
 from tests.support.feeds import Feed

@@ -17,11 +17,11 @@ from peers.bus.busy import BusyTimer
 from peers.bus.redis import client
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.keys import Keys
+from peers.bus.states import post_state, read_state, state_layout
 from peers.errors import AbsentError, BusError, DisagreementError, MessageError
+from peers.membership import processes, rendezvous
+from peers.membership.rendezvous import Rendezvous
 from peers.options import Options
-from peers.session import processes, rendezvous
-from peers.session.rendezvous import Rendezvous
-from peers.session.states import post_state, read_state, state_layout
 from peers.types import Lease, PostedRound, RoundQuery
 from peers.vectors.buffers import BufferPool
 from peers.wire.fields import decode_fields

@@ -12,10 +12,10 @@ from peers.bus.redis import client
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.keys import Keys
 from peers.bus.redis.node_client import unlocated_client
+from peers.bus.states import post_state, state_layout
 from peers.exchange.exchange import Exchange
 from peers.exchange.options import Options
-from peers.session.rendezvous import Rendezvous, Start
-from peers.session.states import post_state, state_layout
+from peers.membership.rendezvous import Rendezvous, Start
 from peers.types import Lease, Slice
 from peers.wire.encode import encode_fields, encode_vector
 from tests.degan.modes import test_federated as federated

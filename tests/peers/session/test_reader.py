@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError
+from peers.membership.roster import Roster
 from peers.options import Options
 from peers.session import reader as reader_module
 from peers.session.reader import MAX_DRAIN_READS, ServerReader
-from peers.session.roster import Roster
 from peers.types import Lease, StreamEntry
 
 

@@ -16,10 +16,10 @@ import redis
 from peers.bus.redis import client
 from peers.bus.redis.bus import RedisBus
 from peers.errors import LeaseExpiredError, PeersError
+from peers.membership.roster import Roster
 from peers.options import Options
 from peers.session.mailbox import Mailbox
 from peers.session.reader import ReaderThreads, ServerReader
-from peers.session.roster import Roster
 from peers.types import Lease
 from tests.support.servers import redis_server
 

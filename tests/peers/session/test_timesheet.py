@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from degan.storage.runs import facts
+from peers import activity, timesheet
 from peers.bus import busy
+from peers.membership.roster import Roster
 from peers.options import Options
-from peers.session import activity, timesheet
-from peers.session.roster import Roster
 
 
 class Worker:

@@ -10,9 +10,10 @@ import pytest
 from peers.bus.redis import refusals
 from peers.errors import PeersError, StalledError
 from peers.exchange import auto
+from peers.membership import roster
+from peers.membership.roster import Roster, failed
 from peers.options import Options
-from peers.session import roster, session
-from peers.session.roster import Roster, failed
+from peers.session import session
 from peers.types import Cursor, Slice
 
 # --- cursors ---------------------------------------------------------------------------------------

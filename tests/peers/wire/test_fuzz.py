@@ -17,11 +17,11 @@ from hypothesis import strategies as st
 from peers.bus.redis.cipher import Cipher, ReplayDetector
 from peers.codecs.registry import CODECS
 from peers.exchange.inbox import Inbox
+from peers.membership.roster import Roster
 from peers.options import Options
 from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
 from peers.rounds.messages import RoundMailbox
-from peers.session.roster import Roster
 from peers.types import Slice, StreamEntry
 from peers.wire.encode import encode_vector
 from tests.support.byzantine import Corpus

@@ -156,7 +156,7 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         start = self.meeting.meet(checkpoints, followed)
         is_newcomer = self.bus.worker >= self._settings.workers and not self.context.is_rejoining
         if is_newcomer and self._clock and self._mode.local_time_s:
-            from peers.session.link_check import check_link
+            from peers.membership.link_check import check_link
 
             share = self._settings.bus.share_of(self.bus.worker) if self._mode.traits.all_reduces else None
             part_bytes = self._layout.codec.encoded_bytes(self._layout.largest.size)

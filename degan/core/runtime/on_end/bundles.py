@@ -43,15 +43,15 @@ from degan.training.names import BUFFERS, split
 from degan.training.protocol import stepped
 from degan.utils.atomic import write_atomically
 from degan.utils.integer_vectors import holds_integers
+from peers import activity
 from peers.board import Board
 from peers.bus.interface import Bus
+from peers.bus.states import METADATA_KIND
 from peers.errors import BusError, MessageError
-from peers.session import activity
-from peers.session.lease import live_leases
-from peers.session.session import names
-from peers.session.states import METADATA_KIND
+from peers.membership.lease import live_leases
 from peers.vectors.reduce import weighted_sum
 from peers.wire.layout import WholeVectors
+from peers.wording import names
 
 BOARD = "bundle"
 RECORD_FILE = "exchange.json"

@@ -31,6 +31,7 @@ from degan.settings.schema.modes.gossip import Gossip
 from degan.training import names
 from degan.training.codecs import build_codec, codec_for, model_codec
 from degan.training.protocol import Counters, Learner
+from peers import activity, timesheet
 from peers.bus.interface import Bus
 from peers.codecs.base import Codec
 from peers.codecs.differences import Encoded
@@ -40,7 +41,6 @@ from peers.neighbours.layout import StateLayout
 from peers.neighbours.neighbours import Neighbours, kept_rounds
 from peers.neighbours.parcels import Parcel, Parcels, ParcelVersion
 from peers.neighbours.states import NeighbourState
-from peers.session import activity, timesheet
 from peers.session.references import KEPT_REFERENCES, MissingReferenceError, References
 from peers.vectors.reduce import is_finite, weighted_sum
 from peers.wire.layout import payload_sizes

@@ -14,9 +14,9 @@ from degan.core.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.storage.runs import leader_record
 from degan.storage.runs.attendance import has_dynamic_membership
 from degan.storage.runs.provenance import seat_of
+from peers import activity, timesheet
 from peers.errors import LeaseExpiredError
 from peers.rounds.rounds import term_of
-from peers.session import activity, timesheet
 from peers.types import PeerMessage
 
 # An announcement and its sender.

@@ -13,8 +13,8 @@ from degan.core.runtime.carry import Carry
 from degan.core.runtime.on_rounds.link import Link
 from peers.board import Board
 from peers.bus.interface import Bus
+from peers.bus.states import state_layout
 from peers.errors import BusError, MessageError
-from peers.session.states import state_layout
 from peers.types import PeerMessage
 
 

@@ -16,8 +16,8 @@ from degan.core.runtime.peer_runner import weight_blocks
 from degan.data.base import Batch
 from degan.errors import UsageError
 from degan.settings.schema.modes.federated import Federated
+from peers import activity, timesheet
 from peers.rounds.rounds import AwaitedAnswers, term_of
-from peers.session import activity, timesheet
 from peers.types import PeerMessage
 from peers.vectors.divergence import Growth, rms
 

@@ -11,10 +11,10 @@ from degan.settings.schema.modes import RoundSettings, as_round_settings
 from degan.settings.schema.modes.leader import MAX_PASS_S
 from degan.storage.runs.outgoing import Outgoing
 from peers.errors import LeaseExpiredError
+from peers.membership.rendezvous import Rendezvous
 from peers.rounds.layout import RoundLayout
 from peers.rounds.rounds import LeaderRounds
 from peers.session.references import References
-from peers.session.rendezvous import Rendezvous
 
 
 @dataclass

@@ -20,8 +20,8 @@ from degan.core.runtime.on_rounds.link import Link
 from degan.core.runtime.on_rounds.peer_fields import is_count
 from peers.codecs.base import as_bytes
 from peers.errors import BusError, LeaseExpiredError, MessageError, StalledError
+from peers.membership.rendezvous import Start
 from peers.rounds.rounds import LeaderRounds
-from peers.session.rendezvous import Start
 from peers.types import PeerMessage
 
 # The term of the leader that made a model, and the round.

@@ -73,13 +73,13 @@ from degan.training.protocol import Learner
 from degan.utils.seeds import spawn_seed
 from peers.bus.interface import Bus
 from peers.codecs.base import AGREED
+from peers.membership.rendezvous import Start
 from peers.options import Options
 from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership
 from peers.rounds.rounds import LeaderRounds, term_of
 from peers.session.references import References
-from peers.session.rendezvous import Start
 from peers.types import PeerMessage
 
 

@@ -31,7 +31,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import as_round_settings
 from degan.settings.schema.modes.optional import optional_settings
 from degan.utils.seeds import spawn_seed
-from peers.session.rendezvous import Start
+from peers.membership.rendezvous import Start
 
 Weighting = Literal["uniform", "size", "kl"]
 Scheme = Literal["exp", "linear", "dirac"]

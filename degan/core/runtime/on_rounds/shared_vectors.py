@@ -44,10 +44,10 @@ from degan.settings.schema.modes import as_round_settings
 from degan.training import names
 from degan.training.protocol import stepped
 from degan.utils.allocator import release_freed_blocks
+from peers.bus.states import Vectors
 from peers.codecs.differences import Encoded
 from peers.errors import MessageError
 from peers.session.references import KEY
-from peers.session.states import Vectors
 from peers.types import PeerMessage
 
 # In a checkpoint: the networks with which this worker answers next.

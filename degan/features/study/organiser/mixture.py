@@ -20,8 +20,8 @@ from degan.storage.runs import provenance
 from degan.training import names
 from degan.training.protocol import Learner, stepped
 from peers.bus.interface import Bus
+from peers.bus.states import Vectors, read_state
 from peers.errors import MessageError
-from peers.session.states import Vectors, read_state
 from peers.vectors.buffers import BufferPool
 
 

@@ -24,7 +24,7 @@ from degan.training.total import Total
 from degan.utils.service_terms import absent_workers
 from peers.board import Board
 from peers.bus.interface import Bus
-from peers.session.states import state_layout
+from peers.bus.states import state_layout
 
 BOARD = "sums.vote"
 

@@ -39,7 +39,7 @@ from degan.training.protocol import SteppedLearner
 from peers.board import Wait
 from peers.bus.interface import Bus
 from peers.errors import BusError
-from peers.session.lease import LeaseKeeper, live_leases
+from peers.membership.lease import LeaseKeeper, live_leases
 
 # A key in `Checkpoint.values`: `run.steps` of the run that ended with this model; None for the best model.
 RUN_STEPS_KEY = "final_of_steps"

@@ -22,7 +22,7 @@ from degan.storage.runs.lines import read_lines
 from peers.bus.interface import Bus
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.keys import Keys
-from peers.session.processes import is_dead, this_host
+from peers.membership.processes import is_dead, this_host
 from peers.types import Lease
 from peers.wire.encode import encode_fields
 from peers.wire.layout import WholeVectors

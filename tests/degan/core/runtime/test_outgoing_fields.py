@@ -26,7 +26,7 @@ from degan.storage.runs.lines import read_lines
 from degan.storage.runs.provenance import Provenance
 from degan.storage.runs.values import Comparison
 from degan.worker.__main__ import main
-from peers.session.lease import LeaseKeeper
+from peers.membership.lease import LeaseKeeper
 from peers.types import Lease
 from tests.degan.core.runtime.test_gate import GAN, LEASE, NOISY, ONE_SHOT, Wire, plain
 from tests.degan.features.privacy.test_capture import commands, tap

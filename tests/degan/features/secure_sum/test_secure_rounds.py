@@ -19,7 +19,7 @@ from degan.features.study.disclosure import disclosure
 from degan.settings.schema.privacy import Privacy
 from degan.storage.runs.lines import read_lines
 from peers.chaos.attacks import Attack
-from peers.session.lease import LeaseKeeper
+from peers.membership.lease import LeaseKeeper
 from peers.wire.header import decode_header
 from tests.degan.library.teams import Team, settings_of
 from tests.support.federations import Fleet, assert_same_model, experiment

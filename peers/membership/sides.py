@@ -24,7 +24,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from peers.errors import DisagreementError, LeaseExpiredError, OutrankedError
-from peers.session.membership import Membership, State
+from peers.membership.state import Membership, State
 from peers.types import Lease, Side
 from peers.vectors.divergence import Growth
 

@@ -1,6 +1,6 @@
 """A worker's view of its peers' liveness and progress, and the one place where the main thread waits for them.
 
-The roster guards `peers.session.membership`. The reader threads update it when a peer is admitted, sends a round, says
+The roster guards `peers.membership.state`. The reader threads update it when a peer is admitted, sends a round, says
 goodbye or disappears. The main thread waits until a condition holds.
 
 A transfer takes as long as the model and the link make it take, so a timeout counts from the latest progress: bytes
@@ -24,13 +24,13 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
+from peers import activity
 from peers.bus.busy import BusyTimer
 from peers.errors import PeersError, StalledError
+from peers.membership.sides import NO_HISTORY, Arbiter
+from peers.membership.state import Membership, State
 from peers.options import Options
-from peers.session import activity
-from peers.session.membership import Membership, State
-from peers.session.sides import NO_HISTORY, Arbiter
-from peers.session.timesheet import LINK, OTHER, QUORUM
+from peers.timesheet import LINK, OTHER, QUORUM
 from peers.types import LOG_AFTER_S, MIN_TRANSFER_BYTES, Lease, MembershipView, Side
 from peers.vectors.divergence import Growth, Measure, diverged
 from peers.wording import term

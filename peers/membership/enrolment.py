@@ -1,4 +1,4 @@
-"""How a worker that was not planned gets its number and the others' addresses; see `peers.session.directory`."""
+"""How a worker that was not planned gets its number and the others' addresses; see `peers.membership.directory`."""
 
 from __future__ import annotations
 
@@ -16,11 +16,10 @@ from peers.bus.redis.tls import Access
 from peers.bus.redis.url import RedisUrl
 from peers.bus.redis.visitor import Visitor
 from peers.errors import AbsentError, BusError, SetupError, UnreachableError
-from peers.session.directory import FIELD, Directory, Listing, Newcomer
-from peers.session.processes import is_dead
-from peers.session.session import names
+from peers.membership.directory import FIELD, Directory, Listing, Newcomer
+from peers.membership.processes import is_dead
 from peers.types import decode_record
-from peers.wording import Wording, term, using
+from peers.wording import Wording, names, term, using
 
 POLL_S, LOG_AT_POLL = 0.2, 10
 

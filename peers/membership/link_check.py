@@ -8,12 +8,12 @@ from __future__ import annotations
 import contextlib
 import time
 
+from peers import activity
 from peers.bus.interface import Bus
 from peers.doctor.link import measure_rate
 from peers.errors import BusError, SetupError
-from peers.session import activity
-from peers.session.lease import live_leases
-from peers.session.rendezvous import Start
+from peers.membership.lease import live_leases
+from peers.membership.rendezvous import Start
 
 BLOCK_BYTES, MAX_BLOCKS = 2**12, 1024
 # A round may take a newcomer so many times as long as it takes the members.

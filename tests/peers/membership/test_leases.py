@@ -12,11 +12,11 @@ import pytest
 
 from peers.errors import BusError, DisagreementError, LeaseExpiredError, UnreachableError
 from peers.graphs.graph import build
+from peers.membership import rendezvous
+from peers.membership.lease import LeaseKeeper
+from peers.membership.processes import this_host
+from peers.membership.rendezvous import Rendezvous, heartbeat_s
 from peers.options import Options
-from peers.session import rendezvous
-from peers.session.lease import LeaseKeeper
-from peers.session.processes import this_host
-from peers.session.rendezvous import Rendezvous, heartbeat_s
 from peers.types import Lease
 from tests.support.fleets import in_threads
 from tests.support.memory_bus import MemoryHub

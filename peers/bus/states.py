@@ -3,7 +3,7 @@
     post_state(bus, layout, "a1b2", 7, vectors, facts)             on the sender thread
     fetch_state(bus, layout, 3, RoundQuery("c3d4", 7, 7, "a1b2"))  on any thread, once it is posted
 
-`peers.session.joining` builds the transfer to a joining worker on this.
+`peers.membership.join` builds the transfer to a joining worker on this.
 
 Invariants: a state is either read completely, with the expected vectors, or rejected. Neither side holds more than a
 few of its entries at a time.

@@ -6,7 +6,7 @@
                  unreachable -> lost
 
 Every change names its incarnation, so an old observation cannot remove a new worker. A lost incarnation never returns:
-its worker joins again as a new one. `peers.session.sides` decides when an unreachable peer is lost.
+its worker joins again as a new one. `peers.membership.sides` decides when an unreachable peer is lost.
 """
 
 from __future__ import annotations

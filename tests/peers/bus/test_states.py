@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from peers.bus.states import fetch_state, post_state, read_state, state_layout
 from peers.codecs.exact import Raw
 from peers.codecs.registry import CODECS
 from peers.errors import MessageError
-from peers.session.states import fetch_state, post_state, read_state, state_layout
 from peers.types import Lease, PostedRound, RoundQuery
 from peers.vectors.buffers import BufferPool
 from tests.support.memory_bus import MemoryHub

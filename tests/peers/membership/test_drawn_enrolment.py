@@ -8,8 +8,8 @@ import msgspec
 import pytest
 
 from peers.errors import AbsentError
-from peers.session import enrolment
-from peers.session.directory import Directory, Newcomer
+from peers.membership import enrolment
+from peers.membership.directory import Directory, Newcomer
 from peers.types import decode_record
 
 URLS = [f"redis://node{worker}.invalid:1" for worker in range(3)]

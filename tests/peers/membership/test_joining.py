@@ -7,13 +7,13 @@ import threading
 import numpy as np
 import pytest
 
+from peers.bus.states import fetch_state, post_state, state_layout
 from peers.codecs.exact import Raw
 from peers.errors import BusError, PeersError, StalledError
+from peers.membership import join as joining
+from peers.membership.join import JoinStates, await_state
+from peers.membership.roster import Roster
 from peers.options import Options
-from peers.session import joining
-from peers.session.joining import JoinStates, await_state
-from peers.session.roster import Roster
-from peers.session.states import fetch_state, post_state, state_layout
 from peers.types import Lease, RoundQuery
 from tests.support.memory_bus import MemoryHub
 

@@ -1,4 +1,4 @@
-"""What its history means for a worker in the rendezvous; see `peers.session.sides`. No I/O."""
+"""What its history means for a worker in the rendezvous; see `peers.membership.sides`. No I/O."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from collections.abc import Callable, Collection, Mapping
 from msgspec.structs import replace
 
 from peers.errors import DisagreementError
-from peers.session.membership import Membership
-from peers.session.sides import NO_HISTORY, YOUNG_S, Arbiter, History, are_foreign, foreign_error
+from peers.membership.sides import NO_HISTORY, YOUNG_S, Arbiter, History, are_foreign, foreign_error
+from peers.membership.state import Membership
 from peers.types import Lease, Side
 
 

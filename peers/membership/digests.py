@@ -9,13 +9,13 @@ from collections.abc import Callable, Iterable, Mapping
 import msgspec
 import numpy as np
 
+from peers import activity
 from peers.bus.interface import Bus
 from peers.errors import DisagreementError
-from peers.session import activity
-from peers.session.lease import live_leases
-from peers.session.rendezvous import POLL_S
-from peers.session.session import names
+from peers.membership.lease import live_leases
+from peers.membership.rendezvous import POLL_S
 from peers.types import Side, Work, decode_record
+from peers.wording import names
 
 
 class Mark(msgspec.Struct, frozen=True):

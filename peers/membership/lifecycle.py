@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 
 from peers.errors import BusError, LeaseExpiredError, MessageError, StalledError
-from peers.session.lease import TAKEN_OVER
+from peers.membership.lease import TAKEN_OVER
 
 
 def can_heal(error: BaseException) -> bool:

@@ -1,6 +1,6 @@
 """Progress as a second condition of the lease: a worker whose training hangs gives its lease up.
 
-Only a worker itself knows whether it works, waits or hangs (`peers.session.activity`), so a thread of its own decides:
+Only a worker itself knows whether it works, waits or hangs (`peers.activity`), so a thread of its own decides:
 
     a worker that has waited for longer than its limit           shows in its lease that it is blocked
     a worker without progress for its limit, and a blocked peer  gives up its lease
@@ -19,15 +19,14 @@ import threading
 import time
 from collections.abc import Callable
 
+from peers import activity
 from peers.bus.interface import Bus
 from peers.bus.traffic import moved_bytes
 from peers.errors import LeaseExpiredError
+from peers.membership.lease import LeaseKeeper, heartbeat_s, live_leases
 from peers.options import Options
-from peers.session import activity
-from peers.session.lease import LeaseKeeper, heartbeat_s, live_leases
-from peers.session.session import names
 from peers.types import MIN_TRANSFER_BYTES
-from peers.wording import term
+from peers.wording import names, term
 
 POLL_S = 0.5
 # The polls of both sides, and the last lease of the worker that is left out.

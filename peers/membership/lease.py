@@ -16,13 +16,13 @@ from typing import Any
 
 import msgspec
 
+from peers import activity
 from peers.bus.interface import Bus
 from peers.bus.outage import Outage
 from peers.bus.parallel import ask_all
 from peers.bus.traffic import moved_bytes
 from peers.errors import BusError, DuplicateError, LeaseExpiredError, PeersError, SetupError
-from peers.session import activity
-from peers.session.processes import is_dead, is_same_host, process_birth, this_host
+from peers.membership.processes import is_dead, is_same_host, process_birth, this_host
 from peers.types import BLOCKED_BEAT, MAX_WORKERS, MIN_TRANSFER_BYTES, TRANSFER_BEAT, Lease, Side
 
 CLAIM_POLL_S = 0.2

@@ -1,6 +1,6 @@
 """The rendezvous: each worker reads the leases, checks that all run the same experiment, and decides how to start.
 
-There is no coordinator and no barrier at worker 0. Each worker claims its number with a lease (`peers.session.lease`),
+There is no coordinator and no barrier at worker 0. Each worker claims its number with a lease,
 publishes its experiment, and polls the leases of the workers that it follows, which need not be all. There are three
 cases:
 
@@ -41,18 +41,18 @@ import msgpack
 from peers.bus.interface import Bus
 from peers.bus.parallel import ask_all
 from peers.errors import AbsentError, BusError, DisagreementError, LeaseExpiredError, MessageError
+from peers.membership.arrival import Arrival
+from peers.membership.lease import LeaseKeeper, heartbeat_s, poll_leases
+from peers.membership.processes import is_dead
+from peers.membership.roster import Roster
+from peers.membership.sides import History
 from peers.options import Options
-from peers.session.arrival import Arrival
-from peers.session.lease import LeaseKeeper, heartbeat_s, poll_leases
-from peers.session.processes import is_dead
-from peers.session.roster import Roster
-from peers.session.sides import History
 from peers.types import Lease
 from peers.wire.fields import decode_fields
 from peers.wording import term
 
 if TYPE_CHECKING:
-    from peers.session.directory import DirectoryKeeper
+    from peers.membership.directory import DirectoryKeeper
 
 POLL_S = 0.05
 # Before exiting with an error, give the peers time to read this worker's lease, so that they can report the cause too.

@@ -1,4 +1,4 @@
-"""Divides a training thread's wall time among what it does. No I/O; `peers.session.activity` has each thread's sheet.
+"""Divides a training thread's wall time among what it does. No I/O; `peers.activity` has each thread's sheet.
 
 Invariant: every moment is charged to exactly one entry, the innermost, so the entries add up to the wall time.
 An entry that is not in `WORK` is a cause of waiting; `Roster.awaiting` adds those that name a peer.

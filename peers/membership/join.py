@@ -24,13 +24,13 @@ from typing import Any, NamedTuple
 import msgspec
 
 from peers.bus.interface import Bus
+from peers.bus.states import POLL_S, Download, Vectors, post_state, state_layout
 from peers.errors import BusError, MessageError, PeersError, StalledError
+from peers.membership.lease import heartbeat_s, live_leases
+from peers.membership.processes import is_dead
+from peers.membership.rendezvous import Start
+from peers.membership.roster import Roster
 from peers.options import Options
-from peers.session.lease import heartbeat_s, live_leases
-from peers.session.processes import is_dead
-from peers.session.rendezvous import Start
-from peers.session.roster import Roster
-from peers.session.states import POLL_S, Download, Vectors, post_state, state_layout
 from peers.types import Lease, RoundQuery
 from peers.wire.layout import WholeVectors
 

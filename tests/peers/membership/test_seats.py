@@ -8,9 +8,9 @@ import pytest
 
 from peers.errors import DisagreementError, LeaseExpiredError
 from peers.graphs.graph import build
+from peers.membership import rendezvous
+from peers.membership.rendezvous import Rendezvous
 from peers.options import Options
-from peers.session import rendezvous
-from peers.session.rendezvous import Rendezvous
 from tests.support.fleets import HANG_S, in_threads
 from tests.support.memory_bus import MemoryHub
 

@@ -1,7 +1,7 @@
 """What a training thread is doing: whether it makes progress or waits for peers, and its pace. No I/O.
 
 The thread notes both wherever they happen, so the record belongs to the thread, and outlives its incarnations.
-`peers.session.hangs` acts on it.
+`peers.membership.hangs` acts on it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 
-from peers.session.timesheet import Timesheet
+from peers.timesheet import Timesheet
 
 # Without a fixed limit, a thread hangs after so many times its longest stretch without progress, but no sooner than
 # `MIN_PACED_S`. Until it has finished a pass, the stretches say little, and the floor is `FIRST_PASS_S`.

@@ -29,7 +29,7 @@ from peers.bus.parallel import ask_all
 from peers.bus.redis.tls import Access
 from peers.bus.redis.url import DatabaseAddress, RedisUrl
 from peers.errors import PeersError, SetupError
-from peers.session.lease import live_leases
+from peers.membership.lease import live_leases
 from peers.types import MAX_SEATS, Count, Lease, Short, decode_record
 from peers.wording import term
 

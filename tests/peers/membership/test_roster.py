@@ -8,9 +8,9 @@ import time
 import pytest
 
 from peers.errors import StalledError
+from peers.membership.roster import Roster
 from peers.options import Options
 from peers.session.mailbox import Mailbox
-from peers.session.roster import Roster
 from peers.types import MIN_TRANSFER_BYTES, TRANSFER_BEAT, Lease, MembershipView, PeerMessage
 from tests.support.fleets import in_threads
 

@@ -16,11 +16,11 @@ import pytest
 
 from peers.errors import AbsentError, DisagreementError, DuplicateError, LeaseExpiredError
 from peers.graphs.graph import build
+from peers.membership.lease import LeaseKeeper
+from peers.membership.processes import is_dead, process_birth, this_host
+from peers.membership.rendezvous import Rendezvous
 from peers.neighbours.options import Options as GraphOptions
 from peers.options import Options
-from peers.session.lease import LeaseKeeper
-from peers.session.processes import is_dead, process_birth, this_host
-from peers.session.rendezvous import Rendezvous
 from peers.types import Lease
 from tests.support.fleets import in_threads
 from tests.support.memory_bus import MemoryHub
@@ -265,7 +265,7 @@ def test_the_signs_of_another_list_of_peers_are_in_the_line_and_in_the_error(tow
     # The line is due at 3 s and the error at 3.5 s: only the worker's own pauses advance this clock.
     pauses = []
     monkeypatch.setattr(
-        "peers.session.rendezvous.time", SimpleNamespace(monotonic=lambda: sum(pauses), sleep=pauses.append)
+        "peers.membership.rendezvous.time", SimpleNamespace(monotonic=lambda: sum(pauses), sleep=pauses.append)
     )
     meeting = town.worker(0, timeout_s=3.5)
     asked = []
@@ -299,7 +299,7 @@ def test_a_peer_that_is_slow_to_notice_this_worker_is_not_blamed(town, monkeypat
         if len(pauses) == 45:
             bus.claim(msgspec.structs.replace(lease, seen={0: "a0"}), 60, lambda old: True)
 
-    monkeypatch.setattr("peers.session.rendezvous.time", SimpleNamespace(monotonic=lambda: sum(pauses), sleep=sleep))
+    monkeypatch.setattr("peers.membership.rendezvous.time", SimpleNamespace(monotonic=lambda: sum(pauses), sleep=sleep))
     assert come(town.worker(0, timeout_s=300.0)).kind == "together"
     assert town.lines and not any("address" in line for line in town.lines)
 
@@ -309,7 +309,7 @@ def test_a_peer_that_is_slow_to_notice_this_worker_is_not_blamed(town, monkeypat
     [(None, [80, 100], [47, 100]), (None, [40, 60], [40, 40]), (None, [], None), (2, [80, 100], None)],
 )
 def test_only_workers_without_a_bound_resume_from_different_steps(town, monkeypatch, slack, second, steps):
-    monkeypatch.setattr("peers.session.rendezvous.SEEN_S", 0.0)
+    monkeypatch.setattr("peers.membership.rendezvous.SEEN_S", 0.0)
     for number in (0, 1):
         bus = town.hub.bus(number, (1 - number,), f"a{number}")
         town.open.append(Rendezvous(bus, {}, GraphOptions(slack=slack), town.lines.append, town.fail))

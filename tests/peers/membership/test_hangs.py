@@ -6,10 +6,11 @@ import threading
 
 import pytest
 
+from peers import activity
 from peers.errors import LeaseExpiredError
+from peers.membership import hangs
+from peers.membership.lease import LeaseKeeper, live_leases
 from peers.options import Options
-from peers.session import activity, hangs
-from peers.session.lease import LeaseKeeper, live_leases
 from tests.support.fleets import memory_buses
 
 
