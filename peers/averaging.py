@@ -16,56 +16,42 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import math
 import os
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from types import TracebackType
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 import numpy as np
 
 from peers import activity
 from peers import averaging_arguments as arguments
-from peers.all_reduce.averaging import StaleAverage, SynchronousAverage
-from peers.all_reduce.layout import PROTOCOL, Plan, Segment
-from peers.all_reduce.mean import unweighted
+from peers.averaging_routes import Method, Route
 from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.keys import KEY_TTL_S
 from peers.bus.redis.tls import Access
 from peers.carry import Carry
-from peers.codecs.base import AGREED, Codec
-from peers.codecs.compact import Compact
-from peers.codecs.registry import build as codec_of
 from peers.errors import AbsentError, OutrankedError, PeersError, SetupError
-from peers.exchange.options import Options as ExchangeOptions
 from peers.graphs.graph import build
 from peers.membership import digests
 from peers.membership.directory import DirectoryKeeper
 from peers.membership.enrolment import Contact, find_node
-from peers.membership.hangs import HangWatch
-from peers.membership.join import Give, Take, take_nothing
-from peers.membership.lease import LeaseKeeper
-from peers.membership.lifecycle import can_heal, joining
-from peers.membership.link_check import check_link
-from peers.membership.rendezvous import Rendezvous, Start
-from peers.membership.roster import Roster
+from peers.membership.lifecycle import Lifecycle, heal
+from peers.membership.rendezvous import Policy, Start
 from peers.membership.sides import History
-from peers.neighbours.averaging import GraphAverage, OpenGraph
+from peers.neighbours.averaging import OpenGraph
 from peers.neighbours.options import STALE_GOSSIP, Options
-from peers.rules.outer import OuterStep
-from peers.session.pass_clock import PassClock
-from peers.streaming import LateAverage, StreamedAverage, Streaming
-from peers.types import MAX_SEATS, Slice
+from peers.streaming import StreamedAverage
+from peers.types import MAX_SEATS
 from peers.vectors import divergence
-from peers.vectors.reduce import weighted_mean
+from peers.vectors.reduce import is_finite
 from peers.vectors.tensors import Tensors
 
 __all__ = ["Access", "Averaging"]
 
-# The dense codecs. The others drop so much that the average would need a step size.
-CODECS = ("raw", "float16", "bfloat16", "int8", "int8_zstd")
 # How many checkpointed rounds are remembered. Workers that stop together differ by one or two.
 SAVED = 8
 # How often a join may fail, in addition to once for each worker.
@@ -74,28 +60,8 @@ SPARE_JOINS = 2
 OUTAGE_S = 600.0
 # The default `stall_timeout_s`, as an object of its own: a caller who passes 600 gets a fixed limit.
 PACED = float("600")
-
-
-class Route(Protocol):
-    """How the values travel. They are float32 (size,)."""
-
-    roster: Roster
-
-    def start(self, start: Start, values: np.ndarray, take: Take = take_nothing) -> tuple[int, np.ndarray]:
-        """Return the round after which this worker continues, and its values: for a joiner, those of a peer.
-
-        Args:
-            take: at a join, called with the facts from the helper's `give`.
-        """
-
-    def average(self, round: int, values: np.ndarray, give: Give = dict) -> tuple[np.ndarray, tuple[int, ...]]:
-        """Run a round, and serve joiners. Returns the average, and the peers that have contributed."""
-
-    def finish(self, round: int, update: Callable[[Callable[[np.ndarray], np.ndarray]], None]) -> None:
-        """Say goodbye. If rounds are in flight, call `update` with a function that applies them to the values."""
-
-    def close(self) -> None:
-        """Stop the threads."""
+# Likewise the default `divergence_limit`: a caller who passes 30 has growth alone count as evidence.
+CAUTIOUS = float(str(divergence.LIMIT))
 
 
 class Averaging:
@@ -136,7 +102,8 @@ class Averaging:
         stall_timeout_s: a worker that does not call `average` for this long, while another waits, is left out until it
             does. If it is not given, the limit follows the pace of the run instead; see `peers.activity`.
         divergence_limit: a worker whose update grows so many times, far beyond the others', is left out and takes a
-            peer's values; see `peers.vectors.divergence`. 0 turns that off.
+            peer's values. If it is not given, the update must also be far larger than the weights; see
+            `peers.vectors.divergence`. 0 turns that off.
         access: certificates and a password for every Redis; None to use only the credentials in `urls`.
         take_over: whether to replace a running worker that has the same number.
         resume: the result of `state`, from this worker's checkpoint. Load the checkpoint's weights first.
@@ -185,55 +152,31 @@ class Averaging:
         timeout_s: float = 30.0,
         lease_s: float = 10.0,
         stall_timeout_s: float = PACED,
-        divergence_limit: float = divergence.LIMIT,
+        divergence_limit: float = CAUTIOUS,
         access: Access | None = None,
         take_over: bool = False,
         resume: Mapping[str, Any] | None = None,
         log: Callable[[str], None] = print,
     ):
-        if isinstance(urls, str):
-            # The message omits the value, which may contain a password.
-            raise SetupError("`urls` must be a list with each worker's Redis URL, not a single string")
-        if join is None and worker not in range(len(urls)):
-            raise SetupError(
-                f"`worker` must be at least 0 and less than {len(urls)}, the length of `urls`, but is {worker!r}"
-            )
-        if values is None and module is None:
-            raise SetupError("there is nothing to average: pass a network as `module`, or an array as `values`")
-        if values is not None and module is not None:
-            raise SetupError("`values` and `module` are both given; pass only one of them")
-        if codec not in CODECS:
-            raise SetupError(f"`codec` must be one of {', '.join(CODECS)}, but is {codec!r}")
+        arguments.check_place(worker, urls, join)
+        arguments.check_values(values, module, codec)
         arguments.check_share(route, share)
         arguments.check_divergence_limit(divergence_limit)
-        self._tensors = None if module is None else Tensors(module)
-        self.values = arguments.to_float32(values) if self._tensors is None else self._tensors.values
-        self._streaming = stream = arguments.streaming_of(self.values.size, parts, outer_lr, outer_momentum, seconds)
-        workers = len(urls) if join is None else MAX_SEATS
+        self._run, self._access, self._log = run, access, log
+
+        # What is averaged, and how.
+        self._tensors = tensors = None if module is None else Tensors(module)
+        self.values = arguments.to_float32(values) if tensors is None else tensors.values
+        size, workers = self.values.size, len(urls) if join is None else MAX_SEATS
+        self._streaming = stream = arguments.streaming_of(size, parts, outer_lr, outer_momentum, seconds)
         arguments.check_route(route, graph, weight, reduce, byzantine, slack, workers, is_stream=stream is not None)
-        self._weight = float(weight)
-        self._watch = None if self._tensors is None else self._tensors.watch(log)
-        self.round = 0
-        self.peers: tuple[int, ...] = ()
-        self.has_joined = False
+        self._method = Method(size, tensors, route, graph, codec, slack, stream, reduce, byzantine, float(weight))
+        self._watch = None if tensors is None else tensors.watch(log)
         self._carry = Carry([] if carry is None else carry, self.values.nbytes)
-        self._saved_rounds = arguments.parse_saved_rounds(resume)
-        # Running statistics follow a site's data, whatever its scale.
-        weights = [one.place for one in self._segments(codec_of("raw")) if not one.is_statistic]
-        scale = (
-            0.0
-            if module is None and stream is None
-            else divergence.rms(self.values.reshape(-1)[one] for one in weights)
-        )
-        growth = divergence.Growth(float(divergence_limit) if reduce == "mean" else 0.0, scale)
-        self._history = History(trusts_work=reduce == "mean", growth=growth)
-        self._history.load_state(resume and resume.get("history"))
-        self._work = 1.0
-        self.yielded: np.ndarray | None = None
-        self.joint_with: tuple[int, ...] = ()
-        # The shared weights and the velocity with which a stream's next incarnation begins, unless it joins.
-        self._shared = arguments.parse_shared(resume, self.values.size)
-        self._stream: StreamedAverage | None = None
+        self._load_state(resume)
+        self._watch_divergence(divergence_limit, arguments.parse_sound_magnitude(resume))
+
+        # With whom.
         self._directory = None
         if join is not None or max_workers is not None:
             arguments.check_open_run(graph, urls, max_workers, join)
@@ -242,108 +185,121 @@ class Averaging:
             self._directory.check_secret(access, has_run_key=False)
             urls = self._directory.planned
         assert worker is not None, "checked above"
-        self.worker = worker
-        topology = (
-            build(graph, len(urls), degree=degree) if self._directory is None else OpenGraph(self._directory.seats)
-        )
-        near = topology.rendezvous_peers(worker)
-        later = [peer for peer in topology.all_neighbours(worker) if peer not in near]
-        if min_peers > len(near) + len(later):
+        self.worker, self._urls = worker, urls
+        self._find_neighbours(degree, min_peers)
+        self._set_limits(stall_timeout_s, min_peers=min_peers, lease_s=lease_s, timeout_s=timeout_s, share=float(share))
+
+        self.round = 0
+        self.peers: tuple[int, ...] = ()
+        self.has_joined = False
+        self.yielded: np.ndarray | None = None
+        self.joint_with: tuple[int, ...] = ()
+        self._start(take_over)
+
+    # --- setup --------------------------------------------------------------------------------
+
+    def _load_state(self, state: Mapping[str, Any] | None) -> None:
+        self._saved_rounds = arguments.parse_saved_rounds(state)
+        self._history = History(trusts_work=self._method.reduce == "mean")
+        self._history.load_state(state and state.get("history"))
+        # The shared weights and the velocity with which a stream's next incarnation begins, unless it joins.
+        self._shared = arguments.parse_shared(state, self.values.size)
+
+    def _watch_divergence(self, limit: float, sound_magnitude: float | None) -> None:
+        method, growth, health = self._method, self._history.growth, self._history.health
+        self._parameters = [] if self._tensors is None else self._tensors.parameter_spans()
+        far = divergence.FAR_ARRAYS if self._tensors is None else divergence.FAR_TENSORS
+        growth.set_limit(float(limit), limit is not CAUTIOUS, divergence.FAR_PARAMETERS if self._parameters else far)
+        if method.reduce != "mean":
+            growth.limit = 0.0
+        growth.buffers, growth.inspects_first = method.buffers(), True
+
+        values = self.values.reshape(-1)
+        health.delay = (method.slack or 0) + (method.stream.parts if method.stream else 1)
+        health.adopt(self._magnitude(values), is_initial=not (self._saved_rounds and self._magnitude(values)))
+        if sound_magnitude is not None:
+            health.adopt(sound_magnitude)
+            health.inspect(self._magnitude(values))
+        if health.is_ruined and self._saved_rounds:
+            health.condemn()
+        if self._tensors is not None or method.stream is not None:
+            weights = (values[one.place] for one in method.segments() if not one.is_statistic)
+            growth.scale = health.magnitude if health.is_ruined else divergence.rms(weights)
+
+    def _find_neighbours(self, degree: int | None, min_peers: int) -> None:
+        if self._directory is None:
+            self._graph = build(self._method.graph, len(self._urls), degree=degree)
+        else:
+            self._graph = OpenGraph(self._directory.seats)
+        # Those that this worker meets, and those that it reads only in later rounds.
+        self._near = self._graph.rendezvous_peers(self.worker)
+        self._later = [peer for peer in self._graph.all_neighbours(self.worker) if peer not in self._near]
+        if min_peers > (count := len(self._near) + len(self._later)):
             raise SetupError(
-                f"`min_peers` is {min_peers}, but worker {worker} has only {len(near) + len(later)} neighbours; lower "
-                "it"
+                f"`min_peers` is {min_peers}, but worker {self.worker} has only {count} neighbours; lower it"
             )
-        agreed = {
-            "values": list(self.values.shape) if self._tensors is None else str(self._tensors),
-            "codec": codec,
-            "slack": slack,
-            "graph": f"{graph} of {len(urls)} workers, checksum {topology.digest}",
-        }
-        if route != "direct":
-            agreed |= {"route": route, "reduce": reduce, "byzantine": byzantine, "route protocol": PROTOCOL}
-        if stream is not None:
-            agreed |= {"stream": str(stream), "reduce": reduce, "byzantine": byzantine}
-        elif route == "direct" and graph == "complete" and slack:
-            stream = Streaming(1, OuterStep(), None)
-            agreed["late means"] = "corrected"
-        elif route == "direct" and slack != 0:
-            log(f"warning: with this `slack`, {STALE_GOSSIP}; use slack=0, or a number on the complete graph")
+        if self._method.is_gossip and self._method.slack != 0:
+            self._log(f"warning: with this `slack`, {STALE_GOSSIP}; use slack=0, or a number on the complete graph")
+
+    def _set_limits(self, stall_timeout_s: float, **limits: Any) -> None:
+        limits |= {"slack": self._method.slack, "norm_gate": 0.0}
+        limits |= {"stall_timeout_s": stall_timeout_s, "follows_pace": stall_timeout_s is PACED}
+        if self._streaming is not None and self._streaming.seconds:
+            limits["margin_s"] = self._method.slack * self._streaming.seconds
+        if self._directory is not None:
+            limits["begin_with"] = min(2, len(self._urls))
+        self._limits, self._options = limits, Options(**limits)
+
+    def _describe(self) -> dict[str, Any]:
+        """What all workers must have in common."""
+        agreed = self._method.agreed()
+        agreed["values"] = list(self.values.shape) if self._tensors is None else str(self._tensors)
+        agreed["graph"] = f"{self._method.graph} of {len(self._urls)} workers, checksum {self._graph.digest}"
         if self._directory is not None:
             agreed["max_workers"] = self._directory.seats
         if carried := self._carry.describe():
             agreed["carry"] = carried
-        dtypes = [(self.values.size, "float32")] if self._tensors is None else self._tensors.dtypes
-        encoding = Compact(dtypes) if codec == "raw" else codec_of(codec)
-        agreed |= {} if encoding.is_exact else AGREED
-        limits: dict[str, Any] = {"slack": slack, "min_peers": min_peers, "norm_gate": 0.0, "lease_s": lease_s}
-        limits |= {"timeout_s": timeout_s, "share": float(share)}
-        limits |= {"stall_timeout_s": stall_timeout_s, "follows_pace": stall_timeout_s is PACED}
+        return agreed
 
-        if stream is not None and stream.seconds:
-            limits["margin_s"] = slack * stream.seconds
-        if self._directory is not None:
-            limits["begin_with"] = min(2, len(urls))
+    # --- incarnations -------------------------------------------------------------------------
 
-        def open_route(lease: LeaseKeeper) -> Route:
-            if stream is not None:
-                options = ExchangeOptions(**limits, exchange="parameters", reduce=reduce, byzantine=byzantine)
-                return self._open_stream(stream, None if route == "direct" else len(urls), encoding, options)
-            if route == "direct":
-                on_graph = GraphAverage(self._bus, topology, encoding, dtypes, Options(**limits), lease, log, weights)
-                on_graph.roster.growth = growth.begin()
-                return on_graph
-            plan = Plan(self._segments(encoding), len(urls))
-            rule = weighted_mean if reduce == "mean" else unweighted(reduce, byzantine)
-            shared = self._bus, plan, rule, float(weight), ExchangeOptions(**limits, exchange="parameters"), log
-            if not slack:
-                return SynchronousAverage(*shared)
-            return StaleAverage(*shared, self.values.reshape(-1), may_overwrite=self._tensors is not None)
-
-        def open_bus(
-            connect_timeout_s: float = timeout_s, needs_all: bool = True, may_take_over: bool = False
-        ) -> RedisBus:
-            guests, newcomers = (self._directory.guests(), self._directory.newcomers) if self._directory else ([], {})
-            if self._directory is not None and self.worker in guests:
-                find_node(Contact(run, "", None, access, None, connect_timeout_s), self._directory, self.worker, log)
-            return RedisBus(
-                run,
-                self.worker,
-                urls if self._directory is None else self._directory.urls(),
-                os.urandom(6).hex(),
-                peers=[peer for peer in near if peer < len(urls)],
-                later=later + [peer for peer in near if peer >= len(urls)],
-                connect_timeout_s=connect_timeout_s,
-                patience_s=lease_s if self.worker in guests else max(lease_s, 30.0),
-                log=log,
-                may_take_over=may_take_over,
-                access=access,
-                needs_all=needs_all and self._directory is None,
-                newcomers=newcomers,
-            )
-
-        def check_own_link(start: Start) -> None:
-            if stream is not None and stream.seconds:
-                part_bytes = encoding.encoded_bytes(self.values.size // stream.parts)
-                check_link(self._bus, start, part_bytes, stream.seconds, None if route == "direct" else share)
-
-        self._open_route, self._check_link = open_route, check_own_link
-        self._open_bus = open_bus
-        self._agreed, self._options, self._log = agreed, Options(**limits), log
-        self._workers, self._near = topology.workers, near
+    def _start(self, may_take_over: bool) -> None:
+        """Begin the first incarnation."""
+        self._agreed = self._describe()
+        self._stream: StreamedAverage | None = None
         # The bytes of earlier incarnations.
         self._sent_before = self._received_before = 0
-        self._bus = self._open_bus(may_take_over=take_over)
-
+        self._bus = self._open_bus(self._options.timeout_s, may_take_over=may_take_over)
         self._activity = activity.Activity()
         with activity.using(self._activity):
             start = self._meet(self._saved_rounds, self._options)
-        is_resumed = stream is not None and start.kind == "together" and self.round > 0
+
+        is_resumed = self._stream is not None and start.kind == "together" and self.round > 0
         self._outdated_marks = list(digests.decode_marks(self._bus.finished()).values()) if is_resumed else []
         if start.kind == "together" and self._saved_rounds and self.round < self._saved_rounds[-1]:
-            log(f"resumes after round {self.round}, the newest of which all workers have a checkpoint")
+            self._log(f"resumes after round {self.round}, the newest of which all workers have a checkpoint")
         self._saved_rounds = [round for round in self._saved_rounds if round <= self.round]
 
-    # --- incarnations -------------------------------------------------------------------------
+    def _open_bus(self, timeout_s: float, needs_all: bool = True, may_take_over: bool = False) -> RedisBus:
+        directory, planned, lease_s = self._directory, len(self._urls), self._options.lease_s
+        guests, newcomers = (directory.guests(), directory.newcomers) if directory else ([], {})
+        if directory is not None and self.worker in guests:
+            find_node(Contact(self._run, "", None, self._access, None, timeout_s), directory, self.worker, self._log)
+        return RedisBus(
+            self._run,
+            self.worker,
+            self._urls if directory is None else directory.urls(),
+            os.urandom(6).hex(),
+            peers=[peer for peer in self._near if peer < planned],
+            later=self._later + [peer for peer in self._near if peer >= planned],
+            connect_timeout_s=timeout_s,
+            patience_s=lease_s if self.worker in guests else max(lease_s, 30.0),
+            log=self._log,
+            may_take_over=may_take_over,
+            access=self._access,
+            needs_all=needs_all and directory is None,
+            newcomers=newcomers,
+        )
 
     def _meet(self, rounds: list[int], options: Options) -> Start:
         """Meet the others on the open bus. A join that fails is repeated as a new incarnation.
@@ -351,100 +307,84 @@ class Averaging:
         Args:
             rounds: those after which this worker could continue, if no run is in progress.
         """
-        for _ in range(self._workers + SPARE_JOINS):
-            try:
-                return self._begin(rounds, options)
-            except PeersError as error:
-                if not can_heal(error):
-                    raise
-                self._reconnect(error)
-        return self._begin(rounds, options)
+        return heal(partial(self._begin, rounds, options), self._reconnect, retries=self._graph.workers + SPARE_JOINS)
 
     def _begin(self, rounds: list[int], options: Options) -> Start:
         """Begin the incarnation of the open bus, which is closed if that fails."""
-        # With `begin_with`, workers that all follow each other agree on who begins.
-        follows_all = options.begin_with is not None and len(self._near) + 1 == self._workers
-        is_new = self._directory is not None and self.worker >= len(self._directory.planned) and not any(rounds)
-        keeper = DirectoryKeeper(self._bus, self._directory, options.lease_s, self._log) if self._directory else None
+        is_new = self.worker >= len(self._urls) and not any(rounds)
+        life = self._life = Lifecycle[Route](self._bus, self._agreed, options, self._log, self._policy(options, is_new))
+        with contextlib.ExitStack() as stack:
+            stack.callback(life.close)
+            life.pattern = self._open_route()
+            start = life.meet(rounds)
+            if is_new:
+                self._method.check_link(self._bus, start, options.share)
+            life.attach()
 
+            self.has_joined = start.kind == "join"
+            with life.joining():
+                take = partial(self._carry.take, self._bus)
+                self.round, values = life.pattern.start(start, self.values.reshape(-1), take)
+            if self.has_joined:
+                self._set_values(values)
+                magnitude = self._magnitude(values)
+                self._history.health.adopt(magnitude, is_initial=not magnitude)
+                life.lease.joined(self.round)
+                life.lease.show_health()
+            if self._stream is not None:
+                self._shared = self._stream.exchange.weight_rule.vectors()
+            stack.pop_all()
+        return start
+
+    def _policy(self, options: Options, is_new: bool) -> Policy:
         def check_members() -> Collection[int]:
             # A newcomer without a state never begins by itself.
-            if is_new and time.monotonic() - rendezvous.member_seen_at > max(options.timeout_s, options.lease_s):
+            absent_s = time.monotonic() - self._life.rendezvous.member_seen_at
+            if is_new and absent_s > max(options.timeout_s, options.lease_s):
                 raise AbsentError("the other workers have finished, or become unreachable, before this one could join")
             return ()
 
-        with contextlib.ExitStack() as stack:
-            stack.callback(self._bus.close)
-            rendezvous = Rendezvous(
-                self._bus,
-                self._agreed,
-                options,
-                self._log,
-                self._fail,
-                may_replay=False,
-                workers=None if follows_all else self._workers,
-                peers=self._near,
-                watch=check_members,
-                newcomers=keeper,
-                implied={"route": "direct"},
-                history=self._history if len(self._near) + 1 == self._workers and options.slack is not None else None,
-            )
-            stack.callback(rendezvous.close)
-            self._lease = rendezvous.lease
-            self._route = self._open_route(self._lease)
-            stack.callback(self._route.close)
-            rendezvous.claim(rounds)
-            start = rendezvous.meet(rounds, {})
-            if is_new:
-                self._check_link(start)
-            rendezvous.attach(self._route.roster, options.slack or 0)
-            stack.callback(HangWatch(self._bus, self._lease, options, self._log).close)
+        directory, follows_all = self._directory, len(self._near) + 1 == self._graph.workers
+        return Policy(
+            may_replay=False,
+            # With `begin_with`, workers that all follow each other agree on who begins.
+            workers=None if follows_all and options.begin_with is not None else self._graph.workers,
+            peers=self._near,
+            watch=check_members,
+            newcomers=DirectoryKeeper(self._bus, directory, options.lease_s, self._log) if directory else None,
+            implied={"route": "direct"},
+            history=self._history,
+            slack=options.slack if follows_all else None,
+        )
 
-            self.has_joined = start.kind == "join"
-            with joining(self._lease.check):
-                take = partial(self._carry.take, self._bus)
-                self.round, values = self._route.start(start, self.values.reshape(-1), take)
-            if self.has_joined:
-                self._set_values(values)
-                self._lease.joined(self.round)
-            if self._stream is not None:
-                self._shared = self._stream.exchange.weight_rule.vectors()
-            self._exit_stack = stack.pop_all()
-        return start
+    def _open_route(self) -> Route:
+        if self._method.is_gossip:
+            route = self._method.open_gossip(self._bus, self._graph, self._options, self._life.lease, self._log)
+            route.roster.growth = self._history.growth.begin()
+            return route
 
-    def _open_stream(self, stream: Streaming, seats: int | None, codec: Codec, options: ExchangeOptions) -> Route:
-        exchange = stream.exchange(self._bus, seats, codec, self.values.reshape(-1), options, self._log)
-        exchange.weight_rule.load(exchange.weight_rule.vectors() | self._shared)
-        statistics = [segment.span for segment in self._segments(codec) if segment.is_statistic]
-        clock = PassClock(stream.seconds) if stream.seconds and options.slack else None
-        if self._streaming is None:
-            self._stream = LateAverage(exchange, self.worker, statistics, codec.is_exact)
-        else:
-            self._stream = StreamedAverage(exchange, self.worker, statistics, clock)
-        return self._stream
+        route = self._method.open(self._bus, len(self._urls), self.values.reshape(-1), self._limits, self._log)
+        if isinstance(route, StreamedAverage):
+            self._stream, rule = route, route.exchange.weight_rule
+            rule.load(rule.vectors() | self._shared)
+        return route
 
     def _reconnect(self, error: PeersError) -> None:
         """Replace the closed bus. This worker's own Redis may be away for long, and the others' need not answer."""
         self._log(f"{error}; meeting the others again")
         timeout_s = max(self._options.stall_timeout_s, OUTAGE_S)
-        bus = self._open_bus(connect_timeout_s=timeout_s, needs_all=False)
+        bus = self._open_bus(timeout_s, needs_all=False)
         self._sent_before, self._received_before = self.sent_bytes, self.received_bytes
         self._bus = bus
 
     def _healing(self, action: Callable[[], None]) -> None:
         """Run an action, and again in a new incarnation whenever the others have continued without this worker."""
         with activity.using(self._activity):
-            while True:
-                try:
-                    return action()
-                except PeersError as error:
-                    if not can_heal(error):
-                        raise
-                    self._heal(error)
+            heal(action, self._heal)
 
     def _heal(self, error: PeersError) -> None:
         """Become a new incarnation: join the others, or continue with those that heal too."""
-        self._exit_stack.close()
+        self._life.close()
         self._reconnect(error)
         self.values = self._read_values().reshape(np.shape(self.values))
         if isinstance(error, OutrankedError):
@@ -472,17 +412,15 @@ class Averaging:
             if one.history == self._history.identity and one not in self._outdated_marks
         }
 
-    def _fail(self, error: BaseException) -> None:
-        self._route.roster.fail(error)
-
     # --- the values ---------------------------------------------------------------------------
 
-    def _segments(self, codec: Codec) -> list[Segment]:
-        """The spans of weights and of buffers. A buffer may be a variance, which a difference could make negative."""
-        if self._tensors is None:
-            return [Segment(Slice(0, self.values.size), codec)]
-        exact = codec if codec.is_exact else codec_of("raw")
-        return [Segment(span, exact if is_buffer else codec, is_buffer) for span, is_buffer in self._tensors.spans()]
+    def _magnitude(self, values: np.ndarray) -> float:
+        """That of the weights among float32 (size,); NaN if any value is not finite."""
+        if not self._parameters:
+            return divergence.bulk_magnitude(values)
+        if sum(span.size for span in self._parameters) < values.size and not is_finite(values):
+            return math.nan
+        return divergence.rms(values[span.start : span.stop] for span in self._parameters)
 
     def _read_values(self) -> np.ndarray:
         """The current values, float32 (size,)."""
@@ -512,15 +450,15 @@ class Averaging:
             PeersError: this worker cannot continue.
         """
         if work is not None:
-            arguments.check_work(work, self._weight, self._streaming)
-        self._work = 1.0 if work is None else float(work)
+            arguments.check_work(work, self._method.weight, self._streaming)
+        work = 1.0 if work is None else float(work)
         if self._stream is not None:
-            self._stream.exchange.work = self._weight * self._work
+            self._stream.exchange.work = self._method.weight * work
         self.has_joined = False
         self._activity.has_pace = True
         if self._watch is not None:
             self._watch.end_pass()
-        self._healing(self._run_round)
+        self._healing(partial(self._run_round, work))
         if self._watch is not None:
             self._watch.begin_pass()
         return self.values
@@ -538,27 +476,32 @@ class Averaging:
         while self._stream is not None and self.round < rounds:
             length_s = self._stream.begin_pass(self.round + 1)
             first, ends_s = step, time.monotonic() + (self._streaming.seconds if length_s is None else length_s)
-            while step == first or time.monotonic() < ends_s:
+            overtime = self._stream.overtime(self._options.lease_s)
+            while step == first or time.monotonic() < ends_s or overtime():
                 yield step
                 step += 1
                 self._activity.note_progress()
             self.average(step - first)
 
-    def _run_round(self) -> None:
+    def _run_round(self, work: float) -> None:
         if self.has_joined:
             return
         local_values = self._read_values()
         self._activity.note_progress()
-        roster = self._route.roster
+        self._life.inspect(self._magnitude(local_values))
+        roster = self._life.pattern.roster
         roster.check()
         if not roster.company(self.round).returning:
             self._carry.withdraw(self._bus)
 
-        average, self.peers = self._route.average(self.round + 1, local_values, partial(self._carry.offer, self._bus))
+        average, self.peers = self._life.pattern.average(
+            self.round + 1, local_values, partial(self._carry.offer, self._bus)
+        )
         self.round += 1
         self._set_values(average)
-        roster.note_round(self.round, self._work)
-        self._lease.progress(self.round)
+        roster.note_round(self.round, work)
+        self._life.note_weights(self.round, self._magnitude(average), is_accepted=bool(self.peers))
+        self._life.lease.progress(self.round)
 
     def state(self) -> dict[str, Any]:
         """Return the state to save beside the weights: a small dict that JSON and `torch.save` can serialise.
@@ -569,6 +512,8 @@ class Averaging:
         if self.round not in self._saved_rounds:
             self._saved_rounds = [*self._saved_rounds, self.round][-SAVED:]
         state: dict[str, Any] = {"rounds": list(self._saved_rounds), "history": self._history.state()}
+        if self._history.health.is_ruined:
+            state["sound_magnitude"] = self._history.health.magnitude
         if self._streaming is not None:
             copy = np.copy if self._tensors is None else self._tensors.tensor_of
             state["shared"] = {name: copy(vector) for name, vector in self._shared.items()}
@@ -601,15 +546,15 @@ class Averaging:
             if kind is None:
                 self._healing(self._finish)
         finally:
-            self._exit_stack.close()
+            self._life.close()
 
     def _finish(self) -> None:
         self._activity.note_progress()
-        self._lease.leaving()
-        self._route.finish(self.round, lambda change: self._set_values(change(self._read_values())))
-        if self._streaming is not None and (side := self._history.at_end(self._route.roster.side())) is not None:
-            ours = digests.Mark(
-                self._bus.incarnation, side.history, self.round, side.work, digests.digest_of([self.values])
-            )
+        self._life.lease.leaving()
+        self._life.pattern.finish(self.round, lambda change: self._set_values(change(self._read_values())))
+        if self._streaming is not None and (side := self._history.at_end(self._life.pattern.roster.side())) is not None:
+            self._life.inspect(self._magnitude(self.values.reshape(-1)))
+            digest, is_ruined = digests.digest_of([self.values]), self._history.health.is_ruined
+            ours = digests.Mark.of(self._bus.incarnation, side, self.round, digest, is_ruined)
             self._bus.mark_finished(msgspec.msgpack.encode(ours), KEY_TTL_S)
             self.joint_with = digests.compare(self._bus, side, ours, self._read_marks, self._options.lease_s, self._log)

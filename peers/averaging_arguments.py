@@ -17,10 +17,31 @@ from peers.rules.outer import OuterStep
 from peers.streaming import Streaming
 from peers.types import MAX_SEATS, MAX_WEIGHT
 
+# The dense codecs. The others drop so much that the average would need a step size.
+CODECS = ("raw", "float16", "bfloat16", "int8", "int8_zstd")
 ROUTES = ("direct", "all_reduce")
 REDUCE_RULES = ("mean", "median", "trimmed_mean")
 MAX_PARTS = 1024
 INVALID_STATE = "`resume` is not a valid state; pass the unchanged result of `state` from the checkpoint"
+
+
+def check_place(worker: int | None, urls: Sequence[str], join: str | None) -> None:
+    if isinstance(urls, str):
+        # The message omits the value, which may contain a password.
+        raise SetupError("`urls` must be a list with each worker's Redis URL, not a single string")
+    if join is None and worker not in range(len(urls)):
+        raise SetupError(
+            f"`worker` must be at least 0 and less than {len(urls)}, the length of `urls`, but is {worker!r}"
+        )
+
+
+def check_values(values: Any, module: Any, codec: str) -> None:
+    if values is None and module is None:
+        raise SetupError("there is nothing to average: pass a network as `module`, or an array as `values`")
+    if values is not None and module is not None:
+        raise SetupError("`values` and `module` are both given; pass only one of them")
+    if codec not in CODECS:
+        raise SetupError(f"`codec` must be one of {', '.join(CODECS)}, but is {codec!r}")
 
 
 def check_route(
@@ -144,3 +165,11 @@ def parse_shared(state: Mapping[str, Any] | None, size: int) -> dict[str, np.nda
         return {name: np.asarray(one, np.float32).reshape(size) for name, one in arrays.items()}
     except (AttributeError, TypeError, ValueError):
         raise SetupError(INVALID_STATE) from None
+
+
+def parse_sound_magnitude(state: Mapping[str, Any] | None) -> float | None:
+    """If the weights were ruined when the state was saved, their magnitude before that."""
+    magnitude = None if state is None else state.get("sound_magnitude")
+    if magnitude is not None and not (isinstance(magnitude, int | float) and 0 <= magnitude < math.inf):
+        raise SetupError(INVALID_STATE)
+    return magnitude

@@ -1,4 +1,4 @@
-"""The stream of `peers.averaging.Averaging` on either route; see `peers.averaging.Route` and `peers.rules.stream`.
+"""The stream of `peers.averaging.Averaging` on either route; see its `Route` and `peers.rules.stream`.
 
 Running statistics must not take an outer step or a stale correction, which could make a variance negative. So the
 rounds see the shared values in their place, and only the final mean includes each worker's own.
@@ -26,6 +26,7 @@ from peers.membership.rendezvous import Start
 from peers.rules.outer import OuterStep
 from peers.session.pass_clock import PassClock
 from peers.types import Slice
+from peers.vectors.divergence import require_finite
 from peers.vectors.partition import Schedule
 
 KIND, FINGERPRINT = "values", b"streamed"
@@ -87,10 +88,16 @@ class StreamedAverage:
             return None
         return self._clock.begin(round, time.monotonic(), self.roster.wait_s, self.roster.clocks())
 
+    def overtime(self, lease_s: float) -> Callable[[], bool]:
+        """See `PassClock.overtime`."""
+        return self._clock.overtime(self.roster, self.exchange.is_held_up, lease_s) if self._clock else lambda: False
+
     def start(self, start: Start, values: np.ndarray, take: Take = take_nothing) -> tuple[int, np.ndarray]:
         statistics: list[np.ndarray] = []
 
         def load(vectors: Vectors, facts: dict[str, Any]) -> None:
+            require_finite(self.exchange.weight_rule.shared_in(Slice(0, values.size)))
+            require_finite(vectors[KIND])
             take(facts)
             statistics[:] = np.split(vectors[KIND], np.cumsum([span.size for span in self._statistics]))
 

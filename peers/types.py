@@ -24,6 +24,8 @@ MAX_SEATS = 256
 TRANSFER_BEAT, MIN_TRANSFER_BYTES = 1 << 32, 32 * 1024
 # The bit of `Lease.beat` that is set while the worker is blocked.
 BLOCKED_BEAT = 1 << 31
+# The bit that is set while its weights are ruined.
+RUINED_BEAT = 1 << 30
 # A non-negative integer from another worker, validated on decoding.
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 Short = Annotated[str, msgspec.Meta(max_length=512)]
@@ -84,7 +86,7 @@ class Lease(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         step: the latest step that the worker has finished.
         since: the step at which the worker started or joined its current training history.
         beat: changes with each renewal. If it has changed between two polls, the worker is alive. Its upper bits are
-            `transfers` and `is_blocked`, which cannot have a field: earlier releases reject an unknown one.
+            `transfers`, `is_blocked` and `is_ruined`, which cannot have a field: earlier releases reject a new one.
         seen: worker -> incarnation of the peers with which the worker started.
         term: the highest term in which the worker has followed a leader, or led; 0 in modes without a leader.
         heard: for each worker, the time of its latest known renewal, in seconds on its own clock. It may have been
@@ -119,6 +121,36 @@ class Lease(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def is_blocked(self) -> bool:
         """Whether the worker has waited for its peers for longer than its limit; see `peers.membership.hangs`."""
         return bool(self.beat & BLOCKED_BEAT)
+
+    @property
+    def is_ruined(self) -> bool:
+        """Whether nobody may adopt the worker's weights; see `peers.vectors.divergence.Health`."""
+        return bool(self.beat & RUINED_BEAT)
+
+    @property
+    def is_meeting(self) -> bool:
+        """Whether the worker is still in the rendezvous."""
+        return self.phase in ("waiting", "ready")
+
+    @property
+    def lacks_peers(self) -> bool:
+        return self.phase == "waiting"
+
+    @property
+    def is_joining(self) -> bool:
+        return self.phase == "joining"
+
+    @property
+    def is_training(self) -> bool:
+        return self.phase == "training"
+
+    @property
+    def is_leaving(self) -> bool:
+        return self.phase == "leaving"
+
+    @property
+    def is_hung(self) -> bool:
+        return self.phase == "hung"
 
 
 def decode_record(value: Buffer | None, kind: type[Record]) -> Record | None:

@@ -36,9 +36,9 @@ Section = tuple[int, int]
 # A gradient, float32 (section's size,), and the losses by name. On a CPU these are an array and numbers. On a GPU they
 # are device tensors, so that nothing synchronises until `degan.training.guard` fetches all values of a step at once.
 Step = tuple[np.ndarray | torch.Tensor, dict[str, Any]]
-# Runs one pass of the user's loop, for so many seconds if they are given, and returns its losses and its work: the
-# steps of a pass by the clock, else 1. Raises `LeftError`.
-OwnPass = Callable[[float | None], tuple[dict[str, float], int]]
+# Runs one pass of the user's loop: for so many seconds if they are given, and then while the function returns True.
+# Returns its losses and its work: the steps of a pass by the clock, else 1. Raises `LeftError`.
+OwnPass = Callable[[float | None, Callable[[], bool]], tuple[dict[str, float], int]]
 
 # For `SteppedLearner.sections`: the further steps of `discriminator_steps`.
 DISCRIMINATOR_ONLY = "discriminator_only"

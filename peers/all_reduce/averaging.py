@@ -1,4 +1,4 @@
-"""The all-reduce route of `peers.averaging.Averaging`; see `peers.averaging.Route`.
+"""The all-reduce route of `peers.averaging.Averaging`; see `peers.averaging_routes.Route`.
 
 The workers' values may differ at the start. So with a lossy codec the first round is exact and synchronous, and its
 mean is the reference for the differences of the next.
@@ -22,6 +22,7 @@ from peers.codecs.feedback import ErrorFeedback
 from peers.exchange.options import Options
 from peers.membership.join import Give, Take, take_nothing
 from peers.membership.rendezvous import Start
+from peers.vectors.divergence import require_finite
 
 KIND = "values"
 LAYOUT = ReduceLayout(b"averages")
@@ -43,8 +44,8 @@ class SynchronousAverage:
     def start(self, start: Start, values: np.ndarray, take: Take = take_nothing) -> tuple[int, np.ndarray]:
         def load(vectors: Vectors, facts: dict[str, Any]) -> None:
             nonlocal values
+            values = require_finite(vectors[KIND])
             take(facts)
-            values = vectors[KIND]
             self._reference = values.copy() if facts["is_reference"] else None
 
         return self._group.start(start, start.step, {KIND: values.size}, load), values
@@ -103,8 +104,8 @@ class StaleAverage:
     def start(self, start: Start, values: np.ndarray, take: Take = take_nothing) -> tuple[int, np.ndarray]:
         def load(vectors: Vectors, facts: dict[str, Any]) -> None:
             nonlocal values
+            values = require_finite(vectors[KIND])
             take(facts)
-            values = vectors[KIND]
             self._needs_reference = bool(facts["needs_reference"])
 
         return self._exchange.start(start, start.step, {KIND: values.size}, load), values

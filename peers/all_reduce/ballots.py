@@ -15,7 +15,7 @@ from peers.all_reduce.layout import LANES
 from peers.errors import LeaseExpiredError
 from peers.membership.roster import Roster
 from peers.membership.sides import is_smaller
-from peers.membership.state import State
+from peers.membership.state import Event
 from peers.session.mailbox import Mailbox
 from peers.types import PeerMessage
 from peers.wording import names
@@ -86,7 +86,7 @@ class Ballots(Mailbox):
 
     def restarted(self, sender: int, incarnation: str) -> None:
         with self.roster.lock:
-            self.roster.drop(sender, "", self.roster.peers[sender].followed, State.LOST)
+            self.roster.drop(sender, "", self.roster.peers[sender].followed, Event.IS_GIVEN_UP)
             self.changed.notify_all()
 
     def admit(self, peer: int, incarnation: str, round: int, since: Operation | None = None) -> None:

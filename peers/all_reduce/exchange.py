@@ -80,9 +80,8 @@ class ReducedExchange:
         self.pending: np.ndarray | None = None
         self._rule = self._gradient_rule(options) if is_gradient else self._weight_rule(initial, options)
         self._stream = self._rule if is_stream and isinstance(self._rule, WeightChunks) else None
-        # The results that have arrived during this worker's download, and the last round that the download includes.
+        # The results that have arrived during this worker's download.
         self._missed: list[Result] = []
-        self._downloaded = 0
         self.weight = self.work = 1.0
         self.contributors: tuple[int, ...] = ()
         self._round = self._first_members = 0
@@ -120,9 +119,7 @@ class ReducedExchange:
         sizes = (sizes or {}) | rule_sizes
         # In a stream, the admission of another joiner may come first.
         delay = 3 * self._slack if self._stream else self._slack
-        self._round = self._group.start(start, round, sizes, adopt, delay)
-        if self._stream and start.kind == "join":
-            self._downloaded = self._group.download(start, sizes, adopt, delay, self._follow)
+        self._round = self._group.start(start, round, sizes, adopt, delay, self._follow if self._stream else None)
         self._first_members = 1 + len(self._group.members())
         self._rule.set_in_flight([term for _, term in self._restored])
         while self._restored:
@@ -131,7 +128,7 @@ class ReducedExchange:
 
     def _follow(self) -> None:
         """Pass the rounds that a member has reached, with empty terms."""
-        while self._group.has_begun(round := self._round + 1):
+        while self._group.has_begun(round := self._group.started_after + 1):
             self._round = round
             self._group.announce(round, is_following=True)
             self._missed += self._group.collect(round - self._slack)
@@ -141,10 +138,10 @@ class ReducedExchange:
         if self._stream:
             whole = Slice(0, values.size)
             remote.write(values, whole, self._stream.weights.shared_in(whole))
-            results = self._missed + self._group.collect(self._downloaded)
+            results = self._missed + self._group.collect(self._group.downloaded)
             self._missed = []
-            self._stream.ahead_until = self._downloaded + self._slack
-            self._stream.apply(values, [one for one in results if one.operation.round > self._downloaded])
+            self._stream.ahead_until = self._group.downloaded + self._slack
+            self._stream.apply(values, [one for one in results if one.operation.round > self._group.downloaded])
 
     def admit_alone(self) -> None:
         """For a worker that runs no round without a peer: admit joiners without one. Call `serve` afterwards."""
@@ -160,6 +157,10 @@ class ReducedExchange:
             self._group.serve_stream(lambda results: with_rule(stream.shared_after(results)))
         else:
             self._group.serve(lambda: with_rule(self._rule.shared()))
+
+    def is_held_up(self) -> bool:
+        due = self._round + 1 - self._slack
+        return any(one.result is None and one.operation.round <= due for one in self._group.pending)
 
     # --- one round ----------------------------------------------------------------------------
 
@@ -188,6 +189,7 @@ class ReducedExchange:
     def align(self, values: np.ndarray) -> bool:
         """Run a synchronous round that sends all weights exactly; returns whether the workers hold the same now."""
         self._round += 1
+        self._rule.growth = self.roster.growth
         results: list[Result] = []
 
         def submit(term: Term) -> list[Result]:

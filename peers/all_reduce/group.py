@@ -31,9 +31,9 @@ from peers.all_reduce.layout import LANES, ReduceLayout
 from peers.all_reduce.reducer import Pending, Reducer, Result, measures_of
 from peers.all_reduce.transfer import Residuals, Term, WeightedReduce, Wire
 from peers.bus.interface import Bus
-from peers.bus.states import Vectors, state_layout
+from peers.bus.states import Vectors
 from peers.codecs.registry import CODECS
-from peers.membership.join import SECOND, await_state, await_vectors, checking_state
+from peers.membership.join import SECOND, Joiner, JoinState
 from peers.membership.rendezvous import Start
 from peers.membership.roster import Roster
 from peers.options import Options
@@ -64,7 +64,7 @@ class Welcome(msgspec.Struct, forbid_unknown_fields=True):
     values: dict[str, Any]
 
 
-class _Joiner(NamedTuple):
+class _Admission(NamedTuple):
     """A worker's incarnation that takes part after a round, and after the operation `since`."""
 
     peer: int
@@ -79,13 +79,15 @@ class Group:
     Args:
         bus: this worker's bus, which follows all others. Call the rendezvous's `claim` and `meet` before `start`.
         reduce: reduces the terms of a chunk; it must work coordinate by coordinate.
-        stream_slack: the slack of a stream, in which a joiner calls `download` after `start`; else None.
+        stream_slack: the slack of a stream; else None.
 
     Attributes:
         roster: the peers; the main thread waits on it.
         seats: the number of workers that the run has room for.
         pending: the submitted operations that have not been collected, oldest first.
         residuals: this worker's as an owner, after the latest collected operation.
+        started_after: this worker's last round without a term.
+        downloaded: the last round in the vectors with which it has joined.
     """
 
     def __init__(
@@ -98,7 +100,7 @@ class Group:
         stream_slack: int | None = None,
     ):
         self._is_stream = stream_slack is not None
-        self._bus, self._layout, self._options, self._log = bus, layout, options, log
+        self._bus, self._log = bus, log
         self.worker = bus.worker
         self.roster = Roster([peer for group in bus.servers for peer in group], options, log)
         self.seats = 1 + len(self.roster.peers)
@@ -112,77 +114,79 @@ class Group:
         self.pending: deque[Pending] = deque()
         self.residuals: Residuals = {}
         # The admitted joiners that wait for this worker's state, and in a stream those that wait for its second one.
-        self._unserved: list[_Joiner] = []
-        self._welcomed: list[_Joiner] = []
-        # The round of the latest admission, and this worker's last round without a term.
-        self._admitted_after = self._started_after = 0
+        self._unserved: list[_Admission] = []
+        self._welcomed: list[_Admission] = []
+        # The round of the latest admission.
+        self._admitted_after = 0
+        self.started_after = self.downloaded = 0
         self._latest = self._collected = Operation(0)
         state_payloads = payload_sizes(layout.state_size, CODECS["raw"])
         bus.configure(OUTBOX_VOTES + 4 * len(state_payloads), max(MIN_PAYLOAD_BYTES, *state_payloads))
 
     # --- start --------------------------------------------------------------------------------
 
-    def start(self, start: Start, round: int, sizes: dict[str, int], load: Load, delay: int = 0) -> int:
+    def start(
+        self,
+        start: Start,
+        round: int,
+        sizes: dict[str, int],
+        load: Load,
+        delay: int = 0,
+        follow: Callable[[], None] | None = None,
+    ) -> int:
         """Follow the peers and publish hello. Returns the round after which this worker takes part.
 
         Args:
             round: the last round of the loaded checkpoint; 0 for a fresh start.
             sizes, load: for a join, the sizes of the helper's vectors by name, and the function that adopts them.
             delay: how many rounds after its submission a member collects an operation.
+            follow: in a stream, called often during a joiner's download.
 
         Raises:
             StalledError, BusError, MessageError: for a join, the helper's state did not arrive. The members may wait
                 for this incarnation, so repeat the rendezvous with a new one.
         """
-        is_joining = start.kind == "join"
-        members = dict(start.incarnations)
-        self._session.hello(round, is_joining)
-        if is_joining:
-            round, members = self._join(start, {} if self._is_stream else sizes, load, delay)
-        self._started_after = round
+        self._session.hello(round, start.kind == "join")
+        self.started_after = round
+        if start.kind == "join":
+            self._join(start, sizes, load, delay, follow)
+        else:
+            self._read_members(start.incarnations)
+        return self.started_after
+
+    def _read_members(self, members: dict[int, str]) -> None:
         self._reducer.since, self._reducer.residuals = self._latest, self.residuals
         with self.roster.lock:
             for peer, incarnation in members.items():
                 self._bus.follow(peer, incarnation)
-                self._ballots.admit(peer, incarnation, round)
+                self._ballots.admit(peer, incarnation, self.started_after)
         self._session.read(members)
-        if is_joining:
-            self._session.hello(round, is_joining=False)
-        return round
 
-    def _join(self, start: Start, sizes: dict[str, int], load: Load, delay: int) -> tuple[int, dict[int, str]]:
-        assert start.helper is not None, "a join needs a helper"
-        helper, vectors, facts = await_state(
-            self._bus,
-            state_layout(self._layout.fingerprint, sizes),
-            self.roster,
-            self._options,
-            {start.helper: start.incarnations[start.helper]},
-            lambda helper: self._session.send(helper, "want", 0, {}),
-            self._log,
-            delay,
-        )
-        with checking_state(helper):
-            welcome = msgspec.convert(facts, Welcome)
-            members = {peer: incarnation for peer, incarnation in welcome.members if peer in self.roster.peers}
-            if not self._is_stream:
-                load(vectors, welcome.values)
-                self._log(f"took the state of worker {helper} at round {welcome.round}")
-        self._latest, self._admitted_after = welcome.latest, welcome.round
-        if welcome.stop_at is not None:
-            self.roster.stop(welcome.stop_at)
-        return welcome.round, members
+    def _join(
+        self, start: Start, sizes: dict[str, int], load: Load, delay: int, follow: Callable[[], None] | None
+    ) -> None:
+        members: dict[int, str] = {}
 
-    def download(self, start: Start, sizes: dict[str, int], load: Load, delay: int, follow: Callable[[], None]) -> int:
-        """Load the helper's vectors, calling `follow` meanwhile; returns the last round in them. See `start`."""
-        assert start.helper is not None, "a join needs a helper"
-        layout = state_layout(self._layout.fingerprint, sizes)
-        vectors, facts = await_vectors(self._bus, layout, self.roster, self._options, start, delay, follow)
-        with checking_state(start.helper):
-            welcome = msgspec.convert(facts, Welcome)
-            load(vectors, welcome.values)
-        self._log(f"took the state of worker {start.helper} at round {self._started_after}")
-        return welcome.round
+        def welcome(state: JoinState) -> None:
+            facts = msgspec.convert(state.facts, Welcome)
+            members.update(one for one in facts.members if one[0] in self.roster.peers)
+            self._latest = facts.latest
+            self._admitted_after = self.started_after = facts.round
+            if facts.stop_at is not None:
+                self.roster.stop(facts.stop_at)
+
+        def adopt(state: JoinState) -> int:
+            facts = msgspec.convert(state.facts, Welcome)
+            load(state.vectors, facts.values)
+            self.downloaded = facts.round
+            return self.started_after
+
+        def enter() -> None:
+            self._read_members(members)
+            self._session.hello(self.started_after, is_joining=False)
+
+        joiner = Joiner(sizes, self._session.ask_for_state, adopt, welcome, enter, follow, delay)
+        self._session.handshake.join(start, joiner)
 
     def has_begun(self, round: int) -> bool:
         """Whether a member that is not following has announced a round."""
@@ -195,7 +199,7 @@ class Group:
         """Publish that this worker has reached a round; its vote may have to wait for earlier operations."""
         self._session.publish("clock", round, {"is_following": is_following})
         if is_following:
-            self._started_after = round
+            self.started_after = round
 
     # --- operations ---------------------------------------------------------------------------
 
@@ -248,7 +252,7 @@ class Group:
             peers = set(self._ballots.live_members()) & set(self.roster.members(round))
             return [peer for peer in peers if self._ballots.get("state", peer, round) is None]
 
-        if round > self._started_after:
+        if round > self.started_after:
             with self.roster.awaiting(missing):
                 self.roster.until(lambda: not missing(), lambda: f"the buffers of worker {names(missing())}")
         states = {item.sender: item.values for item in self._ballots.take("state", round) if item.round == round}
@@ -296,7 +300,7 @@ class Group:
                 self._ballots.admit(peer, incarnation, round, since)
                 self._admitted_after = round
                 if helper == self.worker:
-                    self._unserved.append(_Joiner(peer, incarnation, round, since))
+                    self._unserved.append(_Admission(peer, incarnation, round, since))
 
     def serve(self, make_state: MakeState) -> None:
         """Send this worker's state to the admitted joiners that have asked it. Call it before the next `submit`.
@@ -327,13 +331,12 @@ class Group:
                     [joiner._replace(round=max(joiner.round, self._collected.round))], make_state(results), SECOND
                 )
 
-    def _post(self, joiners: list[_Joiner], state: tuple[Vectors, dict[str, Any]], number: int = 0) -> None:
-        put = partial(self._session.join_states.put, self._layout.fingerprint)
+    def _post(self, joiners: list[_Admission], state: tuple[Vectors, dict[str, Any]], number: int = 0) -> None:
         for joiner in joiners:
             with self.roster.lock:
                 members = [*self._ballots.members.items(), (self.worker, self._bus.incarnation)]
             facts = msgspec.to_builtins(Welcome(joiner.round, joiner.since, members, self.roster.stop_at, state[1]))
-            self._session.submit(partial(put, joiner.peer, joiner.incarnation, state[0], facts, number))
+            self._session.handshake.give(joiner.peer, joiner.incarnation, state[0], facts.copy, number)
 
     # --- end ----------------------------------------------------------------------------------
 

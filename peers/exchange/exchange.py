@@ -30,7 +30,7 @@ import numpy as np
 
 from peers import activity, timesheet
 from peers.bus.interface import Bus
-from peers.bus.states import Vectors, state_layout
+from peers.bus.states import Vectors
 from peers.errors import StalledError
 from peers.exchange import in_flight
 from peers.exchange.auto import AutoParts, queued_s
@@ -44,7 +44,7 @@ from peers.exchange.parameters import ParameterRule
 from peers.exchange.rule import ExchangeRule, OutgoingPart, Owner
 from peers.exchange.sent import SentRounds
 from peers.exchange.stream import StreamedParameters, label_of
-from peers.membership.join import SECOND, await_state, await_vectors, checking_state
+from peers.membership.join import SECOND, Joiner, JoinState
 from peers.membership.rendezvous import Start
 from peers.membership.roster import Roster
 from peers.rules import remote
@@ -59,7 +59,6 @@ from peers.vectors.partition import Schedule
 from peers.vectors.turns import VECTOR_LOCK
 from peers.vectors.update_filter import UpdateFilter
 from peers.wire.header import MAX_ROUND
-from peers.wire.layout import WholeVectors
 
 Load = Callable[[Vectors, dict[str, Any]], None]
 
@@ -155,25 +154,23 @@ class Exchange:
         for earlier, entries in repeated.items():
             self._session.submit(partial(self._append, earlier, entries))
         if is_joining:
-            progress, vectors = self._ask_to_join(start, sizes or {})
-            if not self._stream:
-                self._take_state(start, progress, vectors, load)
-        elif start.kind == "together" or not self._cursors:
+            assert load is not None, "a join needs a load function"
+            self._join(start, sizes or {}, load)
+            return self._round
+
+        if start.kind == "together" or not self._cursors:
             self._cursors = {
                 peer: Cursor(incarnation, self._received_before(peer, round), 0)
                 for peer, incarnation in start.incarnations.items()
             }
+        self._read_peers()
+        return self._round
+
+    def _read_peers(self) -> None:
         for peer, cursor in self._cursors.items():
             self._bus.follow(peer, cursor.incarnation, cursor.sequence)
             self.roster.admit(peer, cursor.round, cursor.incarnation)
         self._session.read({peer: cursor.incarnation for peer, cursor in self._cursors.items()})
-        if is_joining:
-            self._session.hello(self._round, is_joining=False)
-        if is_joining and self._stream:
-            layout = self._state_layout(sizes or {})
-            vectors, _ = await_vectors(self._bus, layout, self.roster, self._options, start, 0, self._follow)
-            self._take_state(start, progress, vectors, load)
-        return self._round
 
     def _received_before(self, peer: int, round: int) -> int:
         """The peer's last round that this worker has from its checkpoint; the peer's hello says what it repeats."""
@@ -181,38 +178,32 @@ class Exchange:
             return round
         return min(round, max(self._cursors[peer].round, round - (self._options.slack or 0)))
 
-    def _state_layout(self, sizes: dict[str, int]) -> WholeVectors:
-        return state_layout(self._layout.fingerprint, merge_rule_vectors(sizes, self._rule.shared_sizes()))
+    def _join(self, start: Start, sizes: dict[str, int], load: Load) -> None:
+        progress: HelperProgress
 
-    def _ask_to_join(self, start: Start, sizes: dict[str, int]) -> tuple[HelperProgress, Vectors]:
-        """Request the helper's state, and adopt its round and cursors. In a stream it has no vectors yet."""
-        assert start.helper is not None, "a join needs a helper"
-        helper = start.helper
-        incarnation = start.incarnations[start.helper]
-        layout = state_layout(self._layout.fingerprint, {}) if self._stream else self._state_layout(sizes)
-
-        def ask(helper: int) -> None:
-            self._session.send(helper, "want", 0, {})
-
-        # After the helper's `admit` the others wait for this incarnation, so only a new one can ask another helper.
-        helpers = {helper: incarnation}
-        _, vectors, metadata = await_state(self._bus, layout, self.roster, self._options, helpers, ask, self._log)
-        with checking_state(helper):
-            progress = HelperProgress.from_plain(metadata, helper, incarnation, self._bus.worker)
+        def welcome(state: JoinState) -> None:
+            nonlocal progress
+            incarnation = start.incarnations[state.helper]
+            progress = HelperProgress.from_plain(state.facts, state.helper, incarnation, self._bus.worker)
             self._load_parts(progress.parts)
-        self._round, self._cursors = progress.round, progress.cursors
-        if progress.stop_at is not None:
-            self.roster.stop(progress.stop_at)
-        return progress, vectors
+            self._round, self._cursors = progress.round, progress.cursors
+            if progress.stop_at is not None:
+                self.roster.stop(progress.stop_at)
 
-    def _take_state(self, start: Start, progress: HelperProgress, vectors: Vectors, load: Load | None) -> None:
-        assert start.helper is not None and load is not None, "a join needs a helper and a load function"
-        with checking_state(start.helper):
-            caller_vectors, rule_vectors = split_rule_vectors(vectors)
-            self._rule.load_shared(rule_vectors, progress.rule, start.helper, self._round, progress.applied)
+        def adopt(state: JoinState) -> int:
+            caller_vectors, rule_vectors = split_rule_vectors(state.vectors)
+            self._rule.load_shared(rule_vectors, progress.rule, state.helper, self._round, progress.applied)
             load(caller_vectors, progress.values)
-        self._sent.newest = self._round
-        self._log(f"took the state of worker {start.helper} at round {self._round}")
+            self._sent.newest = self._round
+            return self._round
+
+        def enter() -> None:
+            self._read_peers()
+            self._session.hello(self._round, is_joining=False)
+
+        sizes = merge_rule_vectors(sizes, self._rule.shared_sizes())
+        follow = self._follow if self._stream else None
+        self._session.handshake.join(start, Joiner(sizes, self._session.ask_for_state, adopt, welcome, enter, follow))
 
     def _follow(self) -> None:
         """Pass the rounds that a member has published, without a term. The members' terms stay in the inbox."""
@@ -273,16 +264,19 @@ class Exchange:
             # All workers wait for the peer from the next round on, because they read `admit` before that round.
             self._session.publish("admit", self._round, {"worker": peer, "incarnation": incarnation})
             self.roster.admit(peer, self._round, incarnation, is_late=True)
-            self._session.submit(partial(self._post_join_state, peer, incarnation, vectors, progress))
+            give = partial(self._session.handshake.give, peer, incarnation)
+            give({} if self._stream else vectors, partial(self._welcome, progress))
+            if self._stream:
+                give(vectors, dict, SECOND)
 
-    def _post_join_state(self, peer: int, joiner: str, vectors: Vectors, progress: HelperProgress) -> None:
-        """Post the state, with this outbox's cursor behind the last applied part. Runs on the sender thread."""
+    def _welcome(self, progress: HelperProgress) -> dict[str, Any]:
+        """Add this outbox's cursor behind the last applied part. Runs on the sender thread."""
         # From there the joiner also reads the `admit` of every member that has no cursor yet.
-        sequence = self._sent.ends.get(progress.applied, 0)
-        put = partial(self._session.join_states.put, self._layout.fingerprint, peer, joiner)
-        put({} if self._stream else vectors, progress.to_plain() | {"sequence": sequence})
-        if self._stream:
-            put(vectors, {}, SECOND)
+        return progress.to_plain() | {"sequence": self._sent.ends.get(progress.applied, 0)}
+
+    def is_held_up(self) -> bool:
+        """Whether the next round would wait for a peer."""
+        return bool(self.bound.awaited(self._round + 1))
 
     # --- one round ----------------------------------------------------------------------------
 

@@ -19,7 +19,7 @@ from peers.rules.weights import Sent, WeightRule
 from peers.types import MAX_WEIGHT, PeerMessage, Slice
 from peers.vectors.buffers import BufferPool
 from peers.vectors.divergence import Measure
-from peers.vectors.reduce import Reduce, distance, is_finite, mean, norm, weighted_mean
+from peers.vectors.reduce import Reduce, distance, is_finite, mean, weighted_mean
 from peers.vectors.update_filter import UpdateFilter
 
 # An update counts as at least this share of the weights. Beside a mere rounding error, any step would seem to diverge.
@@ -86,8 +86,10 @@ class StreamedParameters(ParameterRule):
             weights = values.read(part)()
         measure = Measure()
         if self.roster is not None and self.roster.growth.limit:
-            update = distance(weights, shared := self.weights.shared_in(part))
-            measure = self.roster.growth.measure(part, update and max(update, ROUNDING * norm(shared)), label.weight)
+            growth, shared = self.roster.growth, self.weights.shared_in(part)
+            update = growth.distance(part, weights, shared)
+            update = update and max(update, ROUNDING * growth.distance(part, shared, None))
+            measure = growth.measure(part, update, label.weight)
         if label.sent is Sent.DIFFERENCES:
             in_flight = [(own.sent, one.values) for one in earlier if (own := label_of(one)) and own.weight]
             with np.errstate(over="ignore", invalid="ignore"):

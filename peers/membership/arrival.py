@@ -32,6 +32,7 @@ class Arrival:
         self._chosen: Side | None = None
         # The sides at the latest poll, this worker's included; empty unless all have one.
         self._sides: dict[int, Side] = {}
+        self._ruined: set[int] = set()
         self._before: tuple[str, float, float] | None = None
 
     def side(self) -> Side | None:
@@ -45,17 +46,21 @@ class Arrival:
     def note(self, leases: Mapping[int, Lease]) -> None:
         shown = {peer: lease.side for peer, lease in leases.items()} | {self._worker: self.side()}
         self._sides = {worker: side for worker, side in shown.items() if side} if all(shown.values()) else {}
+        self._ruined = {peer for peer, lease in leases.items() if lease.is_ruined}
+        if self._history is not None and self._history.health.is_ruined:
+            self._ruined.add(self._worker)
         self.broken_link = ""
 
     def strongest(self, workers: Collection[int]) -> int | None:
-        """The one with the most work."""
-        sides = self._sides
+        """The one with the most work, of those whose weights are sound if there are any."""
+        sides, workers = self._sides, set(workers) - self._ruined or workers
         return max(sides.keys() & workers, key=lambda one: (sides[one].work + sides[one].lead, -one), default=None)
 
     def outranks(self, peer: int) -> bool:
         """Whether a training peer should take this worker's model. Raises DisagreementError: neither may be lost."""
         ours, theirs = self._sides[self._worker], self._sides[peer]
         has_more = self._history is not None and self._history.trusts_work and ours.work > theirs.work + theirs.lead
+        has_more &= self._worker not in self._ruined
         if are_foreign(ours, theirs) and not ours.is_young and not (has_more and theirs.is_young):
             raise foreign_error(self._worker, ours, peer, theirs)
         return has_more
@@ -70,13 +75,14 @@ class Arrival:
         return None
 
     def without_weaker(self, held: dict[int, list[int]]) -> dict[int, list[int]]:
-        """The workers' checkpoint steps, without those of another history, or with more steps but less work."""
+        """The workers' checkpoint steps, without ruined or foreign ones, and those with more steps but less work."""
         if (top := self.strongest(held)) is None:
             return held
         return {
             worker: steps
             for worker, steps in held.items()
             if not are_foreign(self._sides[worker], self._sides[top])
+            and (worker not in self._ruined or top in self._ruined)
             and not (max(steps) > max(held[top]) and 0 < self._sides[worker].work < self._sides[top].work)
         }
 

@@ -18,12 +18,18 @@ from peers.types import Side, Work, decode_record
 from peers.wording import names
 
 
-class Mark(msgspec.Struct, frozen=True):
+class Mark(msgspec.Struct, frozen=True, omit_defaults=True):
     incarnation: str
     history: str
     round: int
     work: Work
     digest: bytes
+    is_ruined: bool = False
+
+    @classmethod
+    def of(cls, incarnation: str, side: Side, round: int, digest: bytes, is_ruined: bool) -> Mark:
+        """Ruined weights claim no work, which is all that 0.5.0 and the reports compare."""
+        return cls(incarnation, side.history, round, 0.0 if is_ruined else side.work, digest, is_ruined)
 
 
 def decode_marks(values: Mapping[int, bytes]) -> dict[int, Mark]:
@@ -43,7 +49,8 @@ def compare(
     """Once this worker's mark is written: return the peers that have finished the same round with the same weights.
 
     Raises:
-        DisagreementError: its `peer` has finished with a model that has more work, or that more workers hold.
+        DisagreementError: its `peer` has finished with a better model: the sound one of the two, else the one with more
+            work, else the one that more workers hold.
     """
     round = ours.round
     marks: dict[int, Mark] = {}
@@ -54,7 +61,7 @@ def compare(
         leaving = {
             peer: one.incarnation
             for peer, one in live_leases(bus).items()
-            if one.phase == "leaving" or side.members.get(peer) == one.incarnation and one.step <= round
+            if one.is_leaving or side.members.get(peer) == one.incarnation and one.step <= round
         }
         marks |= read()
         if all(peer in marks and marks[peer].incarnation == one for peer, one in leaving.items()):
@@ -70,7 +77,9 @@ def compare(
     for others in sorted(holders.values(), key=lambda others: -marks[others[0]].work):
         line = f"worker {names(others)} has finished round {round} with other weights than worker {names(same)}"
         more_work = marks[others[0]].work - side.work
-        if more_work > side.lead or more_work >= -side.lead and (len(others), -others[0]) > (len(same), -same[0]):
+        has_more_holders = (len(others), -others[0]) > (len(same), -same[0])
+        is_better = more_work > side.lead or more_work >= -side.lead and has_more_holders
+        if not marks[others[0]].is_ruined and (ours.is_ruined or is_better):
             error = DisagreementError(f"{line}; the model of worker {others[0]} is the result")
             error.peer = others[0]
             raise error

@@ -1,16 +1,17 @@
-"""The transfer of a state from a helper to a worker that joins a running group.
+"""The handshake by which a worker joins a running group. Each pattern has its own payload, and its own admission.
 
-    helper, on the sender thread:  join_states.put(fingerprint, peer, incarnation, vectors, facts)
-    joiner:                        helper, vectors, facts = await_state(bus, layout, roster, options, helpers, ask, log)
+    joiner:  request -> read the welcome -> load the vectors -> enter the rounds        `Handshake.join`
+    helper:  admit the joiner between two rounds -> post the state                      `Handshake.give`
 
 The state is on a board named after the joiner's incarnation, and the joiner reads it while it is being written. The
 joiner's lease has the phase `joining` until it has the state (`LeaseKeeper.joined`).
 
 In a stream nobody waits for a download. The first state has no vectors, and only tells the joiner its round. It then
-follows the rounds without contributing, while it reads the vectors from a second state (`await_vectors`).
+follows the rounds without contributing, while it reads the vectors from a second state.
 
 Invariants: a state stays as long as its joiner lives and needs it, and no longer. No limit applies to the duration of
-a transfer, only to the time without progress. A broken connection loses no entry that has arrived.
+a transfer, only to the time without progress. A broken connection loses no entry that has arrived. Ruined weights are
+never posted.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import msgspec
@@ -56,6 +58,86 @@ class JoinState(NamedTuple):
     helper: int
     vectors: Vectors
     facts: dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Joiner:
+    """A pattern's part in a join. `welcome` and `load` raise the usual errors of invalid data, such as KeyError.
+
+    Attributes:
+        sizes: of the helper's vectors, by name.
+        ask: requests the state of a helper.
+        load: adopts the vectors, and returns the round after which this worker takes part.
+        welcome: adopts the round and the members, from the first state.
+        enter: begins to read the members, and tells them that this worker has arrived.
+        follow: in a stream, passes the rounds during the download; else None.
+        delay: how many further steps a helper takes before it serves a request.
+        may_ask_others: whether nobody waits for this incarnation once it has asked; see `await_state`.
+    """
+
+    sizes: Mapping[str, int]
+    ask: Callable[[int], None]
+    load: Callable[[JoinState], int]
+    welcome: Callable[[JoinState], None] = lambda state: None
+    enter: Callable[[], None] = lambda: None
+    follow: Callable[[], None] | None = None
+    delay: int = 0
+    may_ask_others: bool = False
+
+
+class Handshake:
+    """Both sides of a join, for one incarnation. `submit` queues a job for the sender thread."""
+
+    def __init__(
+        self,
+        bus: Bus,
+        fingerprint: bytes,
+        roster: Roster,
+        options: Options,
+        log: Callable[[str], None],
+        submit: Callable[[Callable[[], None]], None],
+    ):
+        self._bus, self._fingerprint, self._roster = bus, fingerprint, roster
+        self._options, self._log, self._submit = options, log, submit
+        self._states = JoinStates(bus, options.lease_s)
+
+    def join(self, start: Start, joiner: Joiner) -> None:
+        """Raises StalledError, BusError, MessageError: no usable state has arrived; repeat the rendezvous."""
+        assert start.helper is not None, "a join needs a helper"
+        bus, roster, options = self._bus, self._roster, self._options
+        helpers = {start.helper: start.incarnations[start.helper]}
+        helpers |= start.incarnations if joiner.may_ask_others else {}
+        layout = state_layout(self._fingerprint, joiner.sizes)
+        first = layout if joiner.follow is None else state_layout(self._fingerprint, {})
+
+        state = await_state(bus, first, roster, options, helpers, joiner.ask, self._log, joiner.delay)
+        with _checking_state(state.helper):
+            joiner.welcome(state)
+        if joiner.follow is None:
+            self._load(joiner, state)
+            joiner.enter()
+            return
+
+        joiner.enter()
+        source = state.helper, helpers[state.helper]
+        second = _download(bus, layout, roster, options, source, joiner.delay, SECOND, joiner.follow)
+        self._load(joiner, JoinState(state.helper, *second))
+
+    def _load(self, joiner: Joiner, state: JoinState) -> None:
+        with _checking_state(state.helper):
+            round = joiner.load(state)
+        self._log(f"took the state of worker {state.helper} at round {round}")
+
+    def give(self, peer: int, incarnation: str, vectors: Vectors, facts: Give, number: int = 0) -> None:
+        """Post a state for an incarnation of a peer, after all earlier messages. The sender thread calls `facts`."""
+        if self._roster.health.is_ruined:
+            # The members may already wait for the joiner. Every release rejects an empty state at once.
+            vectors, facts = {}, dict
+            self._log(f"worker {peer} gets no state from this worker, whose training has diverged")
+        self._submit(lambda: self._states.put(self._fingerprint, peer, incarnation, vectors, facts(), number))
+
+    def close(self) -> None:
+        self._states.close()
 
 
 def await_state(
@@ -99,21 +181,6 @@ def await_state(
             failure = error
     assert failure is not None, "a join needs a helper"
     raise failure
-
-
-def await_vectors(
-    bus: Bus,
-    layout: WholeVectors,
-    roster: Roster,
-    options: Options,
-    start: Start,
-    delay: int,
-    follow: Callable[[], None],
-) -> tuple[Vectors, dict[str, Any]]:
-    """Download the second state of the helper of `start`, and call `follow` often. Raises as `await_state`."""
-    assert start.helper is not None, "a join needs a helper"
-    helper = start.helper, start.incarnations[start.helper]
-    return _download(bus, layout, roster, options, helper, delay, SECOND, follow)
 
 
 def _download(
@@ -169,7 +236,7 @@ def _download(
 
 
 @contextlib.contextmanager
-def checking_state(helper: int) -> Iterator[None]:
+def _checking_state(helper: int) -> Iterator[None]:
     """Wrap the use of a helper's state. Raises MessageError: it is invalid."""
     try:
         yield
@@ -183,7 +250,7 @@ def _read_lease(bus: Bus, peer: int) -> Lease | None:
 
 
 def _is_training(lease: Lease | None, incarnation: str) -> bool:
-    return lease is not None and lease.incarnation == incarnation and lease.phase == "training" and not is_dead(lease)
+    return lease is not None and lease.incarnation == incarnation and lease.is_training and not is_dead(lease)
 
 
 class JoinStates:
@@ -220,7 +287,7 @@ class JoinStates:
                 is_needed = time.monotonic() - seen_at <= self._lease_s
             else:
                 seen_at = time.monotonic()
-                is_asked = lease.phase == "joining" and lease.helper in (None, self._bus.worker)
+                is_asked = lease.is_joining and lease.helper in (None, self._bus.worker)
                 is_needed = lease.incarnation == incarnation and is_asked
             if not is_needed:
                 # The heartbeat and the sender thread report a failure of this worker's node.

@@ -23,7 +23,8 @@ from peers.bus.parallel import ask_all
 from peers.bus.traffic import moved_bytes
 from peers.errors import BusError, DuplicateError, LeaseExpiredError, PeersError, SetupError
 from peers.membership.processes import is_dead, is_same_host, process_birth, this_host
-from peers.types import BLOCKED_BEAT, MAX_WORKERS, MIN_TRANSFER_BYTES, TRANSFER_BEAT, Lease, Side
+from peers.membership.state import OwnEvent, next_phase
+from peers.types import BLOCKED_BEAT, MAX_WORKERS, MIN_TRANSFER_BYTES, RUINED_BEAT, TRANSFER_BEAT, Lease, Side
 
 CLAIM_POLL_S = 0.2
 # The value in `heard` for a worker that is exiting.
@@ -43,7 +44,7 @@ class LeaseKeeper:
 
     Attributes:
         replaced: the lease of a dead predecessor, once `claim` has replaced it.
-        side: returns what each renewal shows as `Lease.side`.
+        side, is_ruined: return what each renewal shows under these names.
     """
 
     def __init__(
@@ -77,6 +78,7 @@ class LeaseKeeper:
         self._moved_bytes = 0
         self._is_blocked = self._is_busy = False
         self.side: Callable[[], Side | None] = lambda: None
+        self.is_ruined: Callable[[], bool] = lambda: False
         self._renewed_at, self._renewed_at_wall = now(), time.time()
         self._outage = Outage("own Redis", log, now)
         self._failure: PeersError | None = None
@@ -127,11 +129,11 @@ class LeaseKeeper:
     @property
     def is_leaving(self) -> bool:
         """Whether this worker has published that it is exiting."""
-        return self._lease.phase == "leaving"
+        return self._lease.is_leaving
 
     @property
     def is_joining(self) -> bool:
-        return self._lease.phase == "joining"
+        return self._lease.is_joining
 
     def merge_heartbeats(self, leases: Iterable[Lease]) -> frozenset[int]:
         """Merge the heartbeats that these leases relay, and return the workers with a known heartbeat.
@@ -163,11 +165,11 @@ class LeaseKeeper:
 
     def progress(self, step: int) -> None:
         """Publish the latest finished step."""
-        self.show(is_urgent=False, step=step, phase="training")
+        self.move(OwnEvent.TRAINS, is_urgent=False, step=step)
 
     def joined(self, step: int) -> None:
         """Publish that this worker has adopted a helper's state, and trains from this step."""
-        self.show(phase="training", step=step, since=step)
+        self.move(OwnEvent.TRAINS, step=step, since=step)
 
     def follow_term(self, term: int) -> None:
         """Publish the term of the current leader."""
@@ -175,7 +177,11 @@ class LeaseKeeper:
 
     def leaving(self) -> None:
         """Publish that this worker is exiting. Call it before the goodbye, so that no peer requests its state."""
-        self.show(phase="leaving")
+        self.move(OwnEvent.LEAVES)
+
+    def move(self, event: OwnEvent, is_urgent: bool = True, **changes: Any) -> None:
+        """Like `show`, with the phase that follows an event. Only the training thread calls it."""
+        self.show(is_urgent, phase=next_phase(self._lease.phase, event), **changes)
 
     def show(self, is_urgent: bool = True, **changes: Any) -> None:
         """Change fields of the lease; at once if urgent, else with the next heartbeat."""
@@ -192,6 +198,11 @@ class LeaseKeeper:
         if not self._outage.is_on:
             self._renew()
 
+    def show_health(self) -> None:
+        """Renew at once if `is_ruined` has changed."""
+        if self._lease.is_ruined != self.is_ruined():
+            self.show_side()
+
     def show_activity(self, is_blocked: bool, is_busy: bool) -> None:
         """Publish whether this worker has waited for too long, and whether its long work counts as a transfer."""
         self._is_busy = is_busy
@@ -206,7 +217,8 @@ class LeaseKeeper:
                 return
             self._closing.set()
             with contextlib.suppress(PeersError):
-                last = msgspec.structs.replace(self._next_lease(self.side()), phase="hung")
+                last = self._next_lease(self.side())
+                last = msgspec.structs.replace(last, phase=next_phase(last.phase, OwnEvent.HANGS))
                 self._bus.renew(last, min(self._lease_s, HUNG_LEASE_S), may_restore=False)
         self._fail(error)
 
@@ -267,11 +279,12 @@ class LeaseKeeper:
         """Return the lease with an incremented beat, which also shows a transfer, and the current time."""
         me = self._lease.worker
         heard = [*self._lease.heard, *[0] * (me + 1 - len(self._lease.heard))]
-        heard[me] = EXIT_HEARTBEAT if self._lease.phase == "leaving" else int(time.time())
+        heard[me] = EXIT_HEARTBEAT if self._lease.is_leaving else int(time.time())
         before, self._moved_bytes = self._moved_bytes, moved_bytes(self._bus)
         is_transfer = self._is_busy or self._moved_bytes - before >= MIN_TRANSFER_BYTES
-        beat = (self._lease.beat & ~BLOCKED_BEAT) + 1 + (TRANSFER_BEAT if is_transfer else 0)
+        beat = (self._lease.beat & ~(BLOCKED_BEAT | RUINED_BEAT)) + 1 + (TRANSFER_BEAT if is_transfer else 0)
         beat |= BLOCKED_BEAT if self._is_blocked else 0
+        beat |= RUINED_BEAT if self.is_ruined() else 0
         return msgspec.structs.replace(self._lease, beat=beat, heard=heard, side=side)
 
     def _fail(self, error: PeersError) -> None:

@@ -11,6 +11,7 @@ cases:
   checkpoint.
 * Join: the others are already training. This worker adopts the state of the most advanced peer. With a
   history it first waits until it and all members hear each other, and it starts alone if its own model has more work.
+  It never asks a peer whose weights are ruined.
 
 Membership spreads from lease to lease. Each worker acknowledges in its lease the incarnations that it has seen. From a
 peer that has acknowledged it, a worker merges the set of known workers, and intersects the checkpoints. It starts once
@@ -33,7 +34,6 @@ import math
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
-from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgpack
@@ -46,6 +46,7 @@ from peers.membership.lease import LeaseKeeper, heartbeat_s, poll_leases
 from peers.membership.processes import is_dead
 from peers.membership.roster import Roster
 from peers.membership.sides import History
+from peers.membership.state import OwnEvent
 from peers.options import Options
 from peers.types import Lease
 from peers.wire.fields import decode_fields
@@ -95,12 +96,11 @@ class MismatchedPeer(NamedTuple):
     said: str
 
 
-class Rendezvous:
-    """Brings the workers together.
+@dataclass(frozen=True)
+class Policy:
+    """Whom a worker meets, and what it may conclude from their absence.
 
-    Args:
-        agreed: the settings and versions that must be the same everywhere; plain values by path.
-        on_failure: called from the heartbeat thread if the lease is lost.
+    Attributes:
         peer_info: plain values to publish for the peers.
         may_replay: whether missed entries can be read again, so that a restart need not be a join.
         places: the address of each worker's node, for the log.
@@ -115,7 +115,33 @@ class Rendezvous:
         newcomers: in a run that takes workers which were not planned; it needs `begin_with`. They are not awaited.
         implied: the values of keys that `agreed` may omit. Other keys depend on them, so an error names only these.
         also_agreed: like `agreed`, but not compared with a peer of an earlier release, which does not publish them.
-        history: for workers that follow all others and share one model; it becomes that of the start. Call `attach`.
+        history: what this worker knows of its model.
+        slack: for workers that follow all others and share one model, their staleness bound. Only they compare their
+            histories.
+    """
+
+    peer_info: dict[str, Any] | None = None
+    may_replay: bool = True
+    places: Mapping[int, str] = field(default_factory=dict)
+    workers: int | None = None
+    peers: Collection[int] | None = None
+    watch: Callable[[], Collection[int]] = tuple
+    changed: Collection[str] | None = None
+    absent: Callable[[], Collection[int]] = tuple
+    failed: Callable[[], Collection[int]] = tuple
+    newcomers: DirectoryKeeper | None = None
+    implied: Mapping[str, Any] = field(default_factory=dict)
+    also_agreed: dict[str, Any] | None = None
+    history: History = field(default_factory=History)
+    slack: int | None = None
+
+
+class Rendezvous:
+    """Brings the workers together.
+
+    Args:
+        agreed: the settings and versions that must be the same everywhere; plain values by path.
+        on_failure: called from the heartbeat thread if the lease is lost.
 
     Attributes:
         heard: the workers known to be present, including those that are not direct peers.
@@ -130,39 +156,22 @@ class Rendezvous:
         options: Options,
         log: Callable[[str], None],
         on_failure: Callable[[BaseException], None],
-        peer_info: dict[str, Any] | None = None,
-        may_replay: bool = True,
-        places: Mapping[int, str] = MappingProxyType({}),
-        workers: int | None = None,
-        peers: Collection[int] | None = None,
-        watch: Callable[[], Collection[int]] = tuple,
-        changed: Collection[str] | None = None,
-        absent: Callable[[], Collection[int]] = tuple,
-        failed: Callable[[], Collection[int]] = tuple,
-        newcomers: DirectoryKeeper | None = None,
-        implied: Mapping[str, Any] = MappingProxyType({}),
-        also_agreed: dict[str, Any] | None = None,
-        history: History | None = None,
+        policy: Policy | None = None,
     ):
+        policy = self._policy = policy or Policy()
+        peers, workers, newcomers = policy.peers, policy.workers, policy.newcomers
         self.member_seen_at = self.awaits_links_until = time.monotonic()
-        self._arrival = Arrival(bus.worker, bus.incarnation, history, may_replay)
-        self._newcomers = newcomers
+        history = None if policy.slack is None else policy.history
+        self._arrival = Arrival(bus.worker, bus.incarnation, history, policy.may_replay)
         self._unplanned = range(len(newcomers.directory.planned), newcomers.directory.seats) if newcomers else range(0)
-        self._known_absent = absent
-        self._known_failed = failed
         self._bus = bus
         self._agreed = agreed
-        self._also_agreed = also_agreed
-        self._implied = implied
         self._peers = tuple(peer for group in bus.servers for peer in group if peers is None or peer in peers)
         self._all_workers = frozenset({bus.worker, *self._peers} if workers is None else range(workers))
-        self._peer_info = peer_info or {}
-        self._may_replay = may_replay
-        self._addresses = places
         self._peer_infos: dict[int, dict[str, Any]] = {}
         self._mismatched: dict[int, MismatchedPeer] = {}
-        self._watch = watch
-        self._changed = changed
+        # When to give up, while only peers with ruined weights are training.
+        self._awaits_sound_until = math.inf
         self._finished: Collection[int] = ()
         self._lease_s, self._timeout_s, self._begin_with = options.lease_s, options.timeout_s, options.begin_with
         self._checkpoint_lag = options.checkpoint_lag
@@ -171,6 +180,7 @@ class Rendezvous:
         self._log = log
         self.lease = LeaseKeeper(bus, options.lease_s, log, on_failure, 1 + max(self._all_workers))
         self.lease.side = self._arrival.side
+        self.lease.is_ruined = lambda: self._policy.history.health.is_ruined
         # By peer: the incarnation and beat of its lease when first seen.
         self._beats: dict[int, tuple[str, int]] = {}
         self._last_hints: list[str] = []
@@ -182,19 +192,19 @@ class Rendezvous:
 
     def claim(self, checkpoints: list[int]) -> None:
         """Claim this worker's number, and publish its experiment and checkpoints. Raises DuplicateError."""
-        hello = {"agreed": self._agreed, "checkpoints": checkpoints, "peer_info": self._peer_info}
-        if self._also_agreed is not None:
-            hello["also_agreed"] = self._also_agreed
+        hello = {"agreed": self._agreed, "checkpoints": checkpoints, "peer_info": self._policy.peer_info or {}}
+        if self._policy.also_agreed is not None:
+            hello["also_agreed"] = self._policy.also_agreed
         self.lease.claim(msgpack.packb(hello), checkpoints or [0])
         self._arrival.replays_until = time.monotonic() + (
-            self._lease_s if self._may_replay and self.lease.replaced else 0.0
+            self._lease_s if self._policy.may_replay and self.lease.replaced else 0.0
         )
-        if self._newcomers is not None:
-            self._newcomers.start()
+        if self._policy.newcomers is not None:
+            self._policy.newcomers.start()
 
-    def attach(self, roster: Roster, slack: int) -> None:
+    def attach(self, roster: Roster) -> None:
         """After `meet`: let work decide who yields, if this worker and its peers keep a history."""
-        roster.arbiter = self._arrival.arbiter(roster.table, slack, self._lease_s, self._log)
+        roster.arbiter = self._arrival.arbiter(roster.table, self._policy.slack or 0, self._lease_s, self._log)
         if roster.arbiter is not None:
             roster.growth, roster.publish_side = roster.arbiter.history.growth.begin(), self.lease.show_side
         self.lease.side = roster.side
@@ -204,7 +214,7 @@ class Rendezvous:
         peers, self._started_with = self._started_with, {}
         while peers and time.monotonic() < self._started_at + PEER_START_TIMEOUT_S:
             if not any(
-                lease is not None and lease.incarnation == peers.get(peer) and lease.phase in ("waiting", "ready")
+                lease is not None and lease.incarnation == peers.get(peer) and lease.is_meeting
                 for peer, lease in self._read_leases().items()
             ):
                 return
@@ -212,8 +222,8 @@ class Rendezvous:
 
     def close(self) -> None:
         """Stop the heartbeat and release the lease."""
-        if self._newcomers is not None:
-            self._newcomers.close()
+        if self._policy.newcomers is not None:
+            self._policy.newcomers.close()
         self.lease.close()
         if self.lease.is_joining:
             self._arrival.undo()
@@ -241,7 +251,7 @@ class Rendezvous:
             if self._bus.worker in self._unplanned and not self.lease.is_held:
                 # Only a new incarnation can move to another member's Redis.
                 raise LeaseExpiredError(f"this worker's Redis has not answered for {self._lease_s:g} s")
-            self._finished = self._watch()
+            self._finished = self._policy.watch()
             leases = self._read_leases()
             self._check_ended(leases)
             current = {peer: lease.incarnation for peer, lease in leases.items() if lease is not None}
@@ -306,14 +316,14 @@ class Rendezvous:
 
     def _are_all_others_absent(self, leases: Mapping[int, Lease | None]) -> bool:
         """Whether every missing worker is known not to start, so that waiting for the timeout is pointless."""
-        unawaited = (*self._known_absent(), *self._known_failed(), *self._unplanned)
+        unawaited = (*self._policy.absent(), *self._policy.failed(), *self._unplanned)
         absent = {worker for worker in unawaited if leases.get(worker) is None}
         return self._begin_with is not None and bool(absent) and self._all_workers <= self.heard | absent
 
     def _check_failed(self, leases: Mapping[int, Lease | None], missing: list[int]) -> None:
         """Raise AbsentError if the run needs all workers and one has failed, unless there may be a run to join."""
-        has_begun = any(lease is not None and lease.phase not in ("waiting", "ready") for lease in leases.values())
-        failed = sorted(set(self._known_failed()).intersection(missing))
+        has_begun = any(lease is not None and not lease.is_meeting for lease in leases.values())
+        failed = sorted(set(self._policy.failed()).intersection(missing))
         if failed and self._begin_with is None and not has_begun:
             raise AbsentError(
                 f"worker {_names(failed)} has failed before the start, and the run needs all workers; start it again "
@@ -334,7 +344,7 @@ class Rendezvous:
         return f"until {self._begin_with} workers are here ({term('begin_with')}); now {present_count}"
 
     def _describe_awaited(self, missing: list[int]) -> str:
-        addresses = ", ".join(self._addresses[peer] for peer in missing if peer in self._addresses)
+        addresses = ", ".join(self._policy.places[peer] for peer in missing if peer in self._policy.places)
         if missing:
             return f" for worker {_names(missing)} to start{f' (at {addresses})' if addresses else ''}"
         unheard = self._unreported_workers()
@@ -352,17 +362,20 @@ class Rendezvous:
         training_peers = {
             peer: lease
             for peer, lease in present.items()
-            if lease.phase == "training" and self._is_beating(lease) and lease.seen.get(me) != own_incarnation
+            if lease.is_training and self._is_beating(lease) and lease.seen.get(me) != own_incarnation
         }
         replaced, arrival = self.lease.replaced, self._arrival
         if replaced is not None and self._can_replay(replaced, checkpoints, followed, training_peers):
             step = checkpoints[-1] if checkpoints else 0
             seen = {peer: lease.incarnation for peer, lease in training_peers.items()}
             arrival.replay(seen, step)
-            self.lease.show(phase="training", step=step, since=replaced.since, seen=seen)
+            self.lease.move(OwnEvent.TRAINS, step=step, since=replaced.since, seen=seen)
             return Start("replay", step, seen)
         if not training_peers:
             return None
+        if all(lease.is_ruined for lease in training_peers.values()):
+            return self._pass_over_ruined(checkpoints, present, sorted(training_peers))
+        self._awaits_sound_until = math.inf
 
         if (top := arrival.strongest(training_peers)) is not None:
             if checkpoints and arrival.outranks(top):
@@ -373,13 +386,32 @@ class Rendezvous:
                 return None
             present = {peer: one for peer, one in present.items() if members.get(peer) == one.incarnation}
             training_peers = {peer: one for peer, one in training_peers.items() if peer in present}
-        helper = max(training_peers, key=lambda peer: (training_peers[peer].step, -peer))
+        failed = self._policy.history.failed_helpers
+        helper = min(
+            training_peers,
+            key=lambda peer: (present[peer].is_ruined, present[peer].incarnation in failed, -present[peer].step, peer),
+        )
         # A waiting worker that finds itself in `seen` would take this for a common start.
-        self.lease.show(phase="joining", step=0, seen={})
+        self.lease.move(OwnEvent.ASKS, step=0, seen={})
         furthest = max(lease.step for lease in training_peers.values())
         term = max(lease.term for lease in training_peers.values())
         seen = {peer: lease.incarnation for peer, lease in present.items()}
         return Start("join", 0, seen, helper, furthest, term, self._peer_infos)
+
+    def _pass_over_ruined(self, checkpoints: list[int], present: dict[int, Lease], ruined: list[int]) -> Start | None:
+        """Start alone from a checkpoint, so that the ruined peers join this worker. Raises AbsentError without one."""
+        if not all(map(self._is_beating, present.values())):
+            # A sound peer may not have shown yet that it lives.
+            return None
+        what = f"the training of worker {_names(ruined)} has diverged"
+        if checkpoints:
+            self._log(f"{what}; continuing with this worker's own weights")
+            return self._start_together(checkpoints[-1], {})
+
+        self._awaits_sound_until = min(self._awaits_sound_until, time.monotonic() + self._timeout_s / 2)
+        if time.monotonic() >= self._awaits_sound_until:
+            raise AbsentError(f"{what}, and nobody else has weights to give; resume from an earlier checkpoint")
+        return None
 
     def _begin(
         self,
@@ -402,9 +434,8 @@ class Rendezvous:
         aware = {peer: lease for peer, lease in present.items() if lease.seen.get(me) == own_incarnation}
         seen = {peer: lease.incarnation for peer, lease in present.items()}
         common = set(checkpoints or [0]).intersection(*(lease.common for lease in aware.values()))
-        self.lease.show(
-            phase="ready" if len(present) == len(self._peers) else "waiting", seen=seen, common=sorted(common)
-        )
+        event = OwnEvent.SEES_ALL if len(present) == len(self._peers) else OwnEvent.MISSES_PEERS
+        self.lease.move(event, seen=seen, common=sorted(common))
         self.heard = self.lease.merge_heartbeats(aware.values())
         if error := self._arrival.foreign(aware, needs_all=self._begin_with is None):
             time.sleep(SEEN_S)
@@ -434,7 +465,7 @@ class Rendezvous:
 
     def _start_together(self, step: int, seen: dict[int, str]) -> Start:
         self._arrival.begin(seen, step)
-        self.lease.show(phase="training", step=step, since=step, seen=seen)
+        self.lease.move(OwnEvent.TRAINS, step=step, since=step, seen=seen)
         self._started_with = seen
         self._started_at = time.monotonic()
         return Start("together", step, seen, peer_infos=self._peer_infos)
@@ -443,7 +474,7 @@ class Rendezvous:
         self, leases: dict[int, Lease | None], aware: dict[int, Lease], agreeing: dict[int, tuple[str, list[int]]]
     ) -> Start | None:
         """Start with the workers and the step that another worker has chosen; None until one has."""
-        started = [lease for lease in aware.values() if lease.phase == "training"]
+        started = [lease for lease in aware.values() if lease.is_training]
         if not started:
             return None
         first = min(started, key=lambda lease: lease.worker)
@@ -481,7 +512,7 @@ class Rendezvous:
         )
 
     def _absent_error(self, leases: dict[int, Lease | None], missing: list[int]) -> AbsentError:
-        leaving = [str(peer) for peer, lease in leases.items() if lease and lease.phase == "leaving"]
+        leaving = [str(peer) for peer, lease in leases.items() if lease and lease.is_leaving]
         if leaving:
             return AbsentError(
                 f"worker {self._bus.worker} came too late: worker {', '.join(leaving)} is ending the run"
@@ -507,7 +538,7 @@ class Rendezvous:
         return [
             peer
             for peer, lease in leases.items()
-            if lease is not None and lease.phase == "waiting" and lease.seen.get(me) != own_incarnation
+            if lease is not None and lease.lacks_peers and lease.seen.get(me) != own_incarnation
         ]
 
     def _address_hints(self, leases: dict[int, Lease | None], missing: list[int]) -> list[str]:
@@ -555,15 +586,15 @@ class Rendezvous:
 
     def _check_ended(self, leases: Mapping[int, Lease | None]) -> None:
         """Raise LeaseExpiredError once the last workers of a finishing run are gone: they may have left a result."""
-        phases = {lease.phase for lease in leases.values() if lease is not None}
-        self._saw_end = self._saw_end or "leaving" in phases
-        if self._begin_with is not None and self._saw_end and phases <= {"waiting", "ready"}:
+        held = [lease for lease in leases.values() if lease is not None]
+        self._saw_end |= any(lease.is_leaving for lease in held)
+        if self._begin_with is not None and self._saw_end and all(lease.is_meeting for lease in held):
             raise LeaseExpiredError(f"worker {self._bus.worker} started while the other workers were finishing the run")
 
     @property
     def _is_tolerant(self) -> bool:
         """Whether a mismatch may be the peer's fault, and so is not immediately fatal for this worker."""
-        return self._begin_with is not None or self._changed is not None
+        return self._begin_with is not None or self._policy.changed is not None
 
     def _check_run_keys(self, alike: int, is_timed_out: bool) -> None:
         """Raise DisagreementError if a peer has a different run key.
@@ -591,7 +622,7 @@ class Rendezvous:
 
     def _check(self, peer: int, lease: Lease, hello: dict[str, Any]) -> list[int] | None:
         """Return the checkpoints of a peer with the same experiment; None if it differs or has not published yet."""
-        also_agreed = self._also_agreed or {}
+        also_agreed = self._policy.also_agreed or {}
         try:
             theirs = {**hello["agreed"], **hello.get("also_agreed", also_agreed)}
             checkpoints = [int(step) for step in hello["checkpoints"]]
@@ -600,16 +631,16 @@ class Rendezvous:
             return None
         if not all(isinstance(key, str) for key in theirs):
             return None
-        ours, theirs = {**self._implied, **self._agreed, **also_agreed}, {**self._implied, **theirs}
+        ours, theirs = {**self._policy.implied, **self._agreed, **also_agreed}, {**self._policy.implied, **theirs}
         different = sorted(key for key in ours.keys() | theirs.keys() if ours.get(key) != theirs.get(key))
         if different:
-            named = [key for key in different if key in self._implied] or different[:3]
+            named = [key for key in different if key in self._policy.implied] or different[:3]
             differences = "; ".join(f"{key} is {ours.get(key)!r} here and {theirs.get(key)!r} there" for key in named)
             message = (
                 f"worker {self._bus.worker} and worker {peer} ({lease.host.split('/', 1)[0]}, process "
                 f"{lease.pid}) have different experiments: {differences}"
             )
-            if not self._is_tolerant or set(different) & set(self._changed or ()):
+            if not self._is_tolerant or set(different) & set(self._policy.changed or ()):
                 time.sleep(SEEN_S)
                 raise self._disagreement(peer, {key: theirs.get(key) for key in different}, message)
             self._log(f"{message}; starting without worker {peer}, unless the majority agrees with it")
@@ -622,7 +653,7 @@ class Rendezvous:
     def _disagreement(self, peer: int, theirs: Mapping[str, Any], message: str) -> DisagreementError:
         error = DisagreementError(message)
         error.peer = peer
-        ours = self._agreed | (self._also_agreed or {})
+        ours = self._agreed | (self._policy.also_agreed or {})
         error.ours = {key: ours.get(key) for key in theirs}
         error.theirs = theirs
         return error
@@ -650,7 +681,7 @@ class Rendezvous:
         must_yield = False
         for peer, (mismatch, _) in present.items():
             group = [lease for other, lease in present.values() if other.values == mismatch.values]
-            training = [lease for lease in group if lease.phase == "training" and self._is_beating(lease)]
+            training = [lease for lease in group if lease.is_training and self._is_beating(lease)]
             is_over = is_timed_out and self._begin_with is None
             if is_over or len(training) >= min_training or 2 * len(group) > len(self._all_workers):
                 time.sleep(SEEN_S)
@@ -685,7 +716,7 @@ class Rendezvous:
         followed: dict[int, tuple[str, int]],
         training_peers: dict[int, Lease],
     ) -> bool:
-        if not self._may_replay or old.phase != "training":
+        if not self._policy.may_replay or not old.is_training:
             return False
         if (checkpoints[-1] if checkpoints else 0) < old.since:
             return False

@@ -28,11 +28,11 @@ from peers import activity
 from peers.bus.busy import BusyTimer
 from peers.errors import PeersError, StalledError
 from peers.membership.sides import NO_HISTORY, Arbiter
-from peers.membership.state import Membership, State
+from peers.membership.state import RETURNING, Event, Membership, State
 from peers.options import Options
 from peers.timesheet import LINK, OTHER, QUORUM
 from peers.types import LOG_AFTER_S, MIN_TRANSFER_BYTES, Lease, MembershipView, Side
-from peers.vectors.divergence import Growth, Measure, diverged
+from peers.vectors.divergence import Growth, Health, Measure, diverged, unusual, unusual_warning
 from peers.wording import term
 
 
@@ -93,6 +93,8 @@ class Roster:
         stop_at: the step after which the run stops; None to run to the end.
         moved_bytes: returns the bytes that this worker has read and written; the session sets it.
         growth: measures this worker's terms, if its peers can judge them.
+        health: that of this worker's weights.
+        on_leases: called with each poll of the peers' leases, and with the lock.
         diverging: how many terms were left out because their worker had diverged, by a reason that names it.
     """
 
@@ -113,6 +115,8 @@ class Roster:
         self.stop_at: int | None = None
         self.moved_bytes: Callable[[], int] = lambda: 0
         self.growth, self.diverging = Growth(), Counter[str]()
+        self.health = Health()
+        self.on_leases: Callable[[Mapping[int, Lease | None]], None] = lambda leases: None
         self._options = options
         self._log = log
         self._now = now
@@ -121,15 +125,9 @@ class Roster:
         # The condition for which the main thread waits.
         self._awaited: Callable[[], Any] = _never
         self._note_progress: Callable[[], object] = _never
-        # The peers that have not contributed since they joined or returned, and whether each was lost before.
-        self._returning: dict[int, bool] = {}
-        # Those of them whose incarnation was only unreachable for a while.
-        self._reconnected: set[int] = set()
         # By peer: the incarnation and `transfers` of its latest lease; and how often any of these has changed.
         self._transfers: dict[int, tuple[str, int]] = {}
         self._transfer_count = 0
-        # The peers whose latest lease says that they hang.
-        self._hung: set[int] = set()
         self._transferred_at: dict[int, float] = {}
 
     # --- called by the reader threads ---------------------------------------------------------
@@ -145,29 +143,24 @@ class Roster:
         """
         with self.lock:
             peer, clock = self.peers[number], since if clock is None else clock
-            was_lost, is_returning = peer.is_lost, (is_late or peer.incarnation) and not peer.takes_part
-            has_left = is_late and self.table.state(number, incarnation) is State.LEFT
-            if not has_left and self.table.move(number, incarnation, State.MEMBER):
+            if self.table.admit(number, incarnation, is_late):
                 peer.since, peer.clock, peer.clock_at_s = since, clock, math.inf
-                # The peers that start the run count at once.
-                if is_returning:
-                    self._await_contribution(number, was_lost)
             elif peer.takes_part and peer.incarnation == incarnation:
                 peer.clock = max(peer.clock, clock)
             self.touch()
 
     def join(self, number: int, incarnation: str) -> None:
         """Record that a peer has restarted, and is fetching another worker's state."""
-        with self.lock:
-            peer = self.peers[number]
-            was_lost = peer.is_lost or peer.takes_part and peer.incarnation != incarnation
-            if self.table.move(number, incarnation, State.ASKING):
-                self._await_contribution(number, was_lost)
-            self.touch()
+        self._apply(number, incarnation, Event.ASKS)
 
-    def _await_contribution(self, number: int, was_lost: bool) -> None:
-        self._returning[number] = self._returning.get(number, False) or was_lost
-        self._reconnected.discard(number)
+    def replay(self, number: int, incarnation: str) -> None:
+        """Record that a peer has restarted, and remains a member: it publishes its lost rounds again."""
+        self._apply(number, incarnation, Event.STARTS)
+
+    def _apply(self, number: int, incarnation: str, event: Event) -> None:
+        with self.lock:
+            if self.table.apply(number, incarnation, event):
+                self.touch()
 
     def note(self, number: int, round: int) -> None:
         """Record that a peer's round has arrived, which is a contribution."""
@@ -188,21 +181,21 @@ class Roster:
     def note_contribution(self, number: int, round: int) -> None:
         """Record that a peer has contributed to a round. If it has joined or returned, it is back now."""
         with self.lock:
-            if number in self._returning and self.peers[number].takes_part:
-                del self._returning[number]
-                how = "is back" if number in self._reconnected else f"takes part from round {round}"
+            peer = self.peers[number]
+            was_reconnected = peer.state is State.RECONNECTED
+            if self.table.apply(number, peer.incarnation, Event.CONTRIBUTES):
+                how = "is back" if was_reconnected else f"takes part from round {round}"
                 self._log(f"worker {number} {how}")
 
     def is_returning(self, number: int) -> bool:
         """Whether a peer is here, but has not contributed since it joined or returned."""
-        return number in self._returning
+        return self.peers[number].state in RETURNING
 
     def note_leases(self, leases: Mapping[int, Lease | None]) -> None:
         """Record the transfers that the peers' leases show."""
         with self.lock:
             for number, lease in leases.items():
                 if lease is not None:
-                    self._hung = self._hung | {number} if lease.phase == "hung" else self._hung - {number}
                     shown = lease.incarnation, lease.transfers
                     if lease.transfers and self._transfers.get(number) != shown:
                         self._transfer_count += 1
@@ -213,6 +206,7 @@ class Roster:
     def judge(self, leases: Mapping[int, Lease | None]) -> None:
         """Let the arbiter act on a poll. A peer of an earlier release shows no side, and ends the arbitration."""
         with self.lock:
+            self.on_leases(leases)
             if self.arbiter and any(lease is not None and lease.side is None for lease in leases.values()):
                 self._log(NO_HISTORY)
                 self.arbiter, self.growth = None, Growth()
@@ -222,7 +216,7 @@ class Roster:
             try:
                 for number, lease in leases.items():
                     if lease is not None and self.arbiter.is_excluded(lease):
-                        self.drop(number, "it trains without this worker", lease.incarnation, State.LOST)
+                        self.drop(number, "it trains without this worker", lease.incarnation, Event.IS_GIVEN_UP)
                     self.arbiter.judge(number, lease)
             except PeersError as error:
                 self.fail(error)
@@ -269,37 +263,27 @@ class Roster:
             peer = self.peers[number]
             if peer.incarnation and incarnation not in (None, peer.incarnation):
                 return
-            should_log = self.table.move(number, peer.incarnation, State.LEFT)
+            should_log = self.table.apply(number, peer.incarnation, Event.LEAVES)
             peer.last = last if peer.state is State.LEFT else None
-            self._returning.pop(number, None)
             self.touch()
         if should_log:
             self._log(f"worker {number} left after round {last}")
 
-    def drop(self, number: int, reason: str, incarnation: str | None = None, state: State = State.UNREACHABLE) -> None:
+    def drop(self, number: int, reason: str, incarnation: str | None = None, event: Event = Event.VANISHES) -> None:
         """Record that a peer, or only this incarnation of it, has disappeared without a goodbye."""
         with self.lock:
             peer = self.peers[number]
             was_here = peer.is_here
-            if not self.table.move(number, peer.incarnation if incarnation is None else incarnation, state):
+            if not self.table.apply(number, peer.incarnation if incarnation is None else incarnation, event):
                 return
             self.sent_at.pop(number, None)
-            self._returning.pop(number, None)
             self.touch()
         if was_here and reason:
-            reason = "its training hangs" if number in self._hung else reason
             self._log(f"worker {number} is gone: {reason}; continuing without it")
 
     def back(self, number: int, incarnation: str = "") -> None:
         """Record that the same incarnation of a peer has a lease again: only the connection was interrupted."""
-        with self.lock:
-            peer = self.peers[number]
-            if peer.state is State.UNREACHABLE and peer.incarnation == (incarnation or peer.incarnation):
-                self.table.move(number, peer.incarnation, State.ASKING if peer.is_joining else State.MEMBER)
-                self._await_contribution(number, was_lost=True)
-                if not peer.is_joining:
-                    self._reconnected.add(number)
-                self.touch()
+        self._apply(number, incarnation or self.peers[number].incarnation, Event.REAPPEARS)
 
     def stop(self, step: int) -> None:
         """Record a proposal that all workers stop after a step. The earliest step wins."""
@@ -340,6 +324,8 @@ class Roster:
         for number in found:
             self.diverging[f"worker {number} diverged"] += 1
             self._log(f"round {round}: the training of worker {number} has diverged; left out")
+        for number in filter(self.growth.is_first_warning, unusual(measures)):
+            self._log(unusual_warning(number, round))
         return found
 
     def live(self) -> tuple[int, ...]:
@@ -384,10 +370,10 @@ class Roster:
     def company(self, last: int) -> MembershipView:
         """Return the live and the lost peers of a run whose last round is `last`."""
         with self.lock:
-            lost = tuple(number for number, peer in self.peers.items() if peer.is_lost or self._returning.get(number))
+            lost = tuple(number for number, peer in self.peers.items() if peer.is_missed)
             has_finished = any(peer.last is not None and peer.last >= last for peer in self.peers.values())
-            live = tuple(number for number in self.live() if number not in self._returning)
-            return MembershipView(live, lost, has_finished, tuple(sorted(self._returning)))
+            live = tuple(self.table.having(State.MEMBER))
+            return MembershipView(live, lost, has_finished, tuple(self.table.having(*RETURNING)))
 
     def missing_peer_count(self, round: int) -> int:
         """Return how many more peers are needed in `round` to reach `min_peers`."""
@@ -404,6 +390,10 @@ class Roster:
     @property
     def wait_s(self) -> float:
         return self.waiting.total_s
+
+    @property
+    def has_failed(self) -> bool:
+        return self._failure is not None
 
     def check(self) -> None:
         """Raise the first failure of any thread."""
@@ -463,7 +453,7 @@ class Roster:
             finished_at.update({number: self.sent_at.get(number, self._now()) for number in blocked - blocking | lost})
 
         with self.lock:
-            blocking, members, joiners = set(unfinished()), set(self.members()), set(self._returning)
+            blocking, members, joiners = set(unfinished()), set(self.members()), self.table.having(*RETURNING)
             lacks_quorum = len(self.live_or_finished(0)) < self._options.min_peers
             self._note_progress = note_progress
         try:
@@ -476,7 +466,7 @@ class Roster:
             seconds[OTHER] = before_s
             if finished_at:
                 last = max(finished_at, key=finished_at.__getitem__)
-                is_lost = self.peers[last].is_lost or last in self._returning
+                is_lost = self.peers[last].is_lost or self.is_returning(last)
                 link_s = min(waited_s, self._now() - finished_at[last])
                 seconds[f"{'joining' if last in joiners else 'lost' if is_lost else 'slow'}.{last}"] += (
                     waited_s - link_s

@@ -8,6 +8,8 @@ workers that train together. Each lease shows its worker's `peers.types.Side`, a
     a side of another history has more work        yield if this one has only just begun; else stop
     the members still hear a peer that is lost     yield if this worker has lost more of them than that peer has
 
+Ruined weights enter no contest: their worker yields to any sound one (`peers.membership.lifecycle`).
+
 A worker compares its current work with a lease, which is older, so two close sides would each see themselves ahead.
 Both therefore show a bid, their work when they met, and the bids decide. A bid includes the next few rounds, so that
 the larger side wins a close contest.
@@ -24,9 +26,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from peers.errors import DisagreementError, LeaseExpiredError, OutrankedError
-from peers.membership.state import Membership, State
+from peers.membership.state import SILENT, TAKING_PART, Event, Membership, State
 from peers.types import Lease, Side
-from peers.vectors.divergence import Growth
+from peers.vectors.divergence import Growth, Health
 
 # For so long, a history that began without a checkpoint may be given up for another.
 YOUNG_S = 120.0
@@ -52,6 +54,7 @@ class History:
         young_until: on the monotonic clock.
         is_left_out: whether the worker's latest attempt to join has failed for a broken link.
         trusts_work: False with robust aggregation, where a compromised worker could claim any work.
+        failed_helpers: the incarnations that have sent it an unusable state. It prefers others.
     """
 
     identity: str = ""
@@ -60,6 +63,11 @@ class History:
     is_left_out: bool = False
     trusts_work: bool = True
     growth: Growth = field(default_factory=Growth)
+    failed_helpers: set[str] = field(default_factory=set)
+
+    @property
+    def health(self) -> Health:
+        return self.growth.health
 
     def at_end(self, side: Side | None) -> Side | None:
         """The side for `digests.compare`. If no claim of work is trusted, the number of holders decides."""
@@ -125,7 +133,6 @@ class Arbiter:
         self._shown: object = None
         # By peer: its latest lease, if its node has one.
         self._leases: dict[int, Lease] = {}
-        self._excluded: dict[tuple[int, str], float] = {}
         # By member and lost peer: since when the member has kept that peer, and in how many renewals.
         self._kept: dict[int, dict[int, tuple[float, int]]] = {}
 
@@ -153,12 +160,12 @@ class Arbiter:
 
     def highest_term(self) -> int:
         """That of the leaders whom the members follow."""
-        members = self._table.having(State.MEMBER).items()
+        members = self._table.having(*TAKING_PART).items()
         return max((one.term for peer, one in self._leases.items() if (peer, one.incarnation) in members), default=0)
 
     def _members(self) -> dict[int, str]:
         unknown = {peer: one for peer, one in self._expected.items() if self._table.state(peer, one) is State.UNKNOWN}
-        return unknown | self._table.having(State.MEMBER) | {self._worker: self._incarnation}
+        return unknown | self._table.having(*TAKING_PART) | {self._worker: self._incarnation}
 
     def _round_work(self) -> float:
         work = self._pace
@@ -170,20 +177,21 @@ class Arbiter:
 
     def note_round(self, step: int, work: float) -> None:
         """Record a round with so much work of this worker. Whoever is unreachable has missed it."""
-        for peer, incarnation in self._table.having(State.UNREACHABLE).items():
-            self._table.move(peer, incarnation, State.LOST)
+        for peer, incarnation in self._table.having(*SILENT).items():
+            self._table.apply(peer, incarnation, Event.IS_GIVEN_UP)
         rounds, self._step, self._pace = max(0, step - self._step), step - 1, work
         self.history.work += rounds * self._round_work()
         self._step, self._expected = step, {}
 
     def exclude(self, peer: int, incarnation: str) -> None:
         """Record that an all-reduce was decided without a peer. Its goodbye may still be on its way."""
-        self._excluded.setdefault((peer, incarnation), self._now() + self._lease_s / 2)
+        self._table.expect_goodbye(peer, incarnation, self._now() + self._lease_s / 2)
 
     def is_excluded(self, lease: Lease) -> bool:
         """Whether a peer trains on, although it has lost this worker, or a round was decided without it."""
-        if lease.phase == "training" and (lease.worker, lease.incarnation) in self._excluded:
-            return self._now() >= self._excluded[lease.worker, lease.incarnation]
+        peer = self._table.peers.get(lease.worker)
+        if lease.is_training and peer and peer.incarnation == lease.incarnation and peer.goodbye_due_s is not None:
+            return self._now() >= peer.goodbye_due_s
         if (side := lease.side) is None:
             return False
         # It may have joined others just when this worker chose to start with it.
@@ -211,12 +219,12 @@ class Arbiter:
             return
         self._leases[peer] = lease
         # Only a renewal shows that the worker lives.
-        if before is None or before.beat == lease.beat or lease.phase != "training":
+        if before is None or before.beat == lease.beat or not lease.is_training:
             return
-        if self._table.state(peer, lease.incarnation) is State.MEMBER:
+        if self._table.state(peer, lease.incarnation) in TAKING_PART:
             self._follow(peer, theirs)
             self._check_hearing(peer, theirs)
-        elif self.is_apart(lease) and self._is_other(theirs):
+        elif self.is_apart(lease) and self._is_other(theirs) and not (lease.is_ruined or self.history.health.is_ruined):
             self._contest(peer, theirs)
 
     def _follow(self, peer: int, theirs: Side) -> None:
@@ -257,7 +265,7 @@ class Arbiter:
         missed = self._table.lost
         if self.silent and max(theirs.step, self._leases[member].step - 1) > self._step:
             # A follower that cannot hear its leader takes no round, in which it would lose it.
-            missed = missed | self._table.having(State.UNREACHABLE).items()
+            missed = missed | self._table.having(*SILENT).items()
         for peer, incarnation in sorted(theirs.members.items() & missed):
             may_live = peer in self.silent or peer in self._leases and self._leases[peer].incarnation == incarnation
             if may_live and peer not in theirs.silent:
@@ -274,5 +282,5 @@ class Arbiter:
 
     def _count_without(self, peer: int, incarnations: Mapping[int, str]) -> int:
         """How many other members have lost a peer."""
-        sides = (self._leases[one].side for one in self._table.having(State.MEMBER) if one in self._leases)
+        sides = (self._leases[one].side for one in self._table.having(*TAKING_PART) if one in self._leases)
         return sum(side is not None and side.lost.get(peer) == incarnations[peer] for side in sides)

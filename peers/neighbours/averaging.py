@@ -27,7 +27,7 @@ from peers.neighbours.sharing import MODEL, FullSharing
 from peers.neighbours.states import NeighbourState
 from peers.session.references import References
 from peers.types import Slice
-from peers.vectors.reduce import norm
+from peers.vectors.divergence import require_finite
 
 KIND = "values"
 
@@ -44,11 +44,10 @@ class OpenGraph(Graph):
 
 
 class GraphAverage:
-    """See `peers.averaging.Route`.
+    """See `peers.averaging_routes.Route`.
 
     Args:
         dtypes: the size and dtype of each tensor in the values.
-        weights: where the values are no running statistics.
     """
 
     def __init__(
@@ -60,14 +59,12 @@ class GraphAverage:
         options: Options,
         lease: LeaseKeeper,
         log: Callable[[str], None],
-        weights: list[slice],
     ):
         self._bus, self._graph, self._codec, self._dtypes = bus, graph, codec, dtypes
         self._size = sum(size for size, _ in dtypes)
         self._layout = StateLayout(b"averages", {KIND: (self._size, codec)})
         self._neighbours = Neighbours(bus, self._layout, graph, options, lease, log)
         self.roster = self._neighbours.roster
-        self._weights = weights
         hops = graph.diameter if graph.is_directed or graph.is_dynamic else 1
         self._lead = math.inf if options.slack is None else (1 + options.slack) * hops + LEAD_ROUNDS
         self._sharing = FullSharing(self._size, codec)
@@ -75,8 +72,8 @@ class GraphAverage:
     def start(self, start: Start, values: np.ndarray, take: Take = take_nothing) -> tuple[int, np.ndarray]:
         def load(vectors: Mapping[str, np.ndarray], facts: dict[str, Any]) -> None:
             nonlocal values
+            values = require_finite(vectors[KIND])
             take(facts)
-            values = vectors[KIND]
 
         round = self._neighbours.start(start, start.step, {KIND: self._size}, load)
         if not self._codec.is_exact:
@@ -91,8 +88,8 @@ class GraphAverage:
         return self._sharing.read(peer, state._replace(vectors={MODEL: state.vectors[KIND]}))
 
     def average(self, round: int, values: np.ndarray, give: Give = dict) -> tuple[np.ndarray, tuple[int, ...]]:
-        total = math.hypot(*(norm(values[one]) for one in self._weights))
-        measure = self.roster.growth.measure_weights(Slice(0, self._size), total)
+        growth, whole = self.roster.growth, Slice(0, self._size)
+        measure = growth.measure_weights(whole, growth.distance(whole, values, None))
         offer = self._sharing.offer(round, values)
         self._neighbours.post(round, {KIND: offer.vectors[MODEL]}, {**offer.extras, **measure.extras()})
         accepted = self._neighbours.take(round, offer.public, self._read)

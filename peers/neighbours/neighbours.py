@@ -26,13 +26,13 @@ from typing import Any
 import numpy as np
 
 from peers.bus.interface import Bus
-from peers.bus.states import Vectors, state_layout
-from peers.errors import MessageError
+from peers.bus.states import Vectors
 from peers.graphs.graph import Graph
-from peers.membership.join import await_state
+from peers.membership.join import Joiner, JoinState
 from peers.membership.lease import LeaseKeeper, heartbeat_s
 from peers.membership.rendezvous import Start
 from peers.membership.roster import Roster
+from peers.membership.state import OwnEvent
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.options import Options
 from peers.neighbours.reachability import Reachability
@@ -145,7 +145,7 @@ class Neighbours:
         if start.kind == "join":
             furthest = start.furthest * self._options.rounds_per_step
             if not round or furthest - round > (self._options.slack or 0):
-                self._round = self._load_helper_state(start, sizes or {}, load)
+                self._join(start, sizes or {}, load)
             self.states.is_behind = True
             self._lease.joined(self._round // self._options.rounds_per_step)
         else:
@@ -159,26 +159,21 @@ class Neighbours:
         self._session.read(start.incarnations, reader)
         return self._round
 
-    def _load_helper_state(self, start: Start, sizes: Mapping[str, int], load: Load | None) -> int:
-        assert start.helper is not None and load is not None, "a join needs a helper and a load function"
+    def _join(self, start: Start, sizes: Mapping[str, int], load: Load | None) -> None:
+        assert load is not None, "a join needs a load function"
 
         def ask(helper: int) -> None:
             # The helper reads the request from this worker's lease.
-            self._lease.show(phase="joining", helper=helper)
+            self._lease.move(OwnEvent.ASKS, helper=helper)
 
-        layout = state_layout(self._layout.fingerprint, sizes)
-        helpers = {start.helper: start.incarnations[start.helper], **start.incarnations}
-        helper, vectors, metadata = await_state(self._bus, layout, self.roster, self._options, helpers, ask, self._log)
-        try:
-            round = int(metadata["round"])
-            stop_at = metadata["stop_at"]
-            load(vectors, dict(metadata["values"]))
+        def adopt(state: JoinState) -> int:
+            self._round, stop_at = int(state.facts["round"]), state.facts["stop_at"]
+            load(state.vectors, dict(state.facts["values"]))
             if stop_at is not None:
                 self.roster.stop(int(stop_at))
-        except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
-            raise MessageError("malformed", f"the state of worker {helper} is invalid: {error}") from None
-        self._log(f"took the state of worker {helper} at round {round}")
-        return round
+            return self._round
+
+        self._session.handshake.join(start, Joiner(sizes, ask, adopt, may_ask_others=True))
 
     def serve(self, make_state: Callable[[], tuple[Vectors, dict[str, Any]]]) -> None:
         """Send this worker's state to the neighbours that requested it. Call it between two steps.
@@ -190,9 +185,8 @@ class Neighbours:
         for peer, incarnation in self.states.requests().items():
             vectors, values = make_state()
             metadata = {"round": self._round, "stop_at": self.roster.stop_at, "values": values}
-            put = partial(self._session.join_states.put, self._layout.fingerprint, peer, incarnation)
             self._log(f"sending this worker's state to worker {peer}")
-            self._session.submit(partial(put, vectors, metadata))
+            self._session.handshake.give(peer, incarnation, vectors, metadata.copy)
 
     # --- one round ----------------------------------------------------------------------------
 

@@ -216,17 +216,17 @@ class NeighbourMailbox(Mailbox):
             for number, lease in leases.items():
                 # A worker that is still in the rendezvous will start together with this one.
                 is_apart = lease is not None and self.roster.is_apart(lease)
-                if lease is None or is_apart or lease.phase not in ("waiting", "ready"):
+                if lease is None or is_apart or not lease.is_meeting:
                     self._lease_unread.discard(number)
                 if lease is None or is_apart:
                     continue
                 peer = self.roster.peers[number]
                 # A finished worker's states may still be needed.
-                if lease.phase in ("training", "leaving"):
+                if lease.is_training or lease.is_leaving:
                     if peer.incarnation != lease.incarnation or peer.is_joining:
                         self._ahead.pop(number, None)
                         self.roster.admit(number, lease.since * self._rounds_per_step, lease.incarnation, clock=-1)
-                elif lease.phase == "joining":
+                elif lease.is_joining:
                     self.roster.join(number, lease.incarnation)
                     if lease.helper == self._worker:
                         self._requests[number] = lease.incarnation

@@ -18,7 +18,7 @@ from collections.abc import Callable
 
 from peers.errors import MessageError
 from peers.membership.roster import Roster
-from peers.membership.state import State
+from peers.membership.state import TAKING_PART, State
 from peers.types import PeerMessage
 
 SESSION_MAPS = frozenset({"hello", "goodbye"})
@@ -73,13 +73,12 @@ class Mailbox:
         elif fields["is_joining"]:
             self.roster.join(sender, incarnation)
         elif fields["is_replaying"]:
-            # The peer republishes its lost rounds, and remains a member.
-            self.roster.table.move(sender, incarnation, State.MEMBER)
+            self.roster.replay(sender, incarnation)
         else:
             self.roster.admit(sender, received.round, incarnation)
 
     def is_from_member(self, received: PeerMessage) -> bool:
-        return self.roster.table.state(received.sender, received.incarnation) is State.MEMBER
+        return self.roster.table.state(received.sender, received.incarnation) in TAKING_PART
 
     def keep(self, received: PeerMessage) -> None:
         self._messages[received.kind].setdefault(received.sender, deque(maxlen=self._max_messages)).append(received)

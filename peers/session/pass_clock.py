@@ -2,12 +2,24 @@
 
 Workers that drift apart use up the slack: the fastest ends at the staleness bound, and has no margin left for a death.
 So a pass and its exchange last `time_s` on average, and a worker that is behind its peers takes shorter passes.
+
+It takes about a lease to leave out a dead or hung peer, which is longer than the slack hides. A worker does not idle
+meanwhile: its pass goes into overtime, and counts by its work as any other.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+import time
+from collections.abc import Callable, Iterable
+
+from peers import activity
+from peers.membership.roster import Roster
+
+# A peer is silent if no round of it has arrived for so many passes.
+SILENT_PASSES = 1.5
+# The models drift apart during overtime, so after so many passes a worker waits instead.
+MAX_OVERTIME_PASSES = 10
 
 
 class PassClock:
@@ -37,6 +49,29 @@ class PassClock:
             if newest == step - 1:
                 length_s = min(length_s, self._time_s - (self._ended_s - arrived_s))
         return max(0.0, length_s)
+
+    def overtime(self, roster: Roster, is_held_up: Callable[[], bool], lease_s: float) -> Callable[[], bool]:
+        """For one pass: a function that says, once the time is over, whether to take another step.
+
+        Args:
+            is_held_up: whether the next round would wait for a peer.
+        """
+        # A script calls the function from another thread.
+        own = activity.current()
+        began_s = math.inf
+
+        def continues() -> bool:
+            nonlocal began_s
+            now_s = time.monotonic()
+            is_silent = any(now_s - at_s > SILENT_PASSES * self._time_s for _, at_s in roster.clocks())
+            if not (is_silent or began_s <= now_s) or not is_held_up() or roster.has_failed:
+                return False
+            began_s = min(began_s, now_s)
+            # A hung peer gives up only if somebody waits for it.
+            own.note_waiting(now_s - began_s)
+            return now_s - began_s < min(MAX_OVERTIME_PASSES * self._time_s, 2 * lease_s)
+
+        return continues
 
     def end(self, now_s: float) -> None:
         self._ended_s = now_s

@@ -19,6 +19,7 @@ from peers.bus.outage import Outage
 from peers.errors import BusError, MessageError, PeersError
 from peers.membership.lease import heartbeat_s
 from peers.membership.roster import failed
+from peers.membership.state import DEPARTURES, Poll
 from peers.session.decode import Decoder
 from peers.session.mailbox import Mailbox
 from peers.types import MIN_TRANSFER_BYTES, Lease, StreamEntry
@@ -203,36 +204,35 @@ class ServerReader:
         self._roster.note_leases(leases)
         self._roster.judge(leases)
         for peer, lease in leases.items():
-            if lease is None:
-                if time.monotonic() >= self._grace_until and self._roster.peers[peer].is_here:
-                    self._drain()
-                    self._drop(peer, "its lease has expired", known.get(peer, ""))
+            poll = self._roster.peers[peer].interpret(lease, lease is not None and self._roster.is_apart(lease))
+            if poll is Poll.NOTHING or poll is Poll.EXPIRED and time.monotonic() < self._grace_until:
                 continue
-            if self._roster.is_apart(lease):
-                if self._roster.peers[peer].is_here and not (lease.side and lease.side.may_replay):
-                    self._drain()
-                    self._drop(peer, "it is starting again", known.get(peer, ""))
-                continue
-
-            is_same_process = self._processes.get(peer) == (lease.host, lease.pid, lease.birth)
-            self._processes[peer] = lease.host, lease.pid, lease.birth
-            record = self._roster.peers[peer]
-            if record.followed != lease.incarnation:
-                if record.followed:
-                    how = "has reconnected" if is_same_process else "was restarted"
-                    self._log(f"worker {peer} {how} on {lease.host.split('/', 1)[0]}")
-                    self._drain()
-                    self._mailbox.restarted(peer, lease.incarnation)
-                record.followed = lease.incarnation
-                self._follow(peer, lease.incarnation)
+            if lease is None or poll in DEPARTURES:
+                self._drain()
+                self._drop(peer, str(poll.value), known.get(peer, ""))
             else:
-                self._roster.back(peer, lease.incarnation)
-                self._note_unheard(peer, lease)
+                self._note_present(peer, lease, poll)
+
+    def _note_present(self, peer: int, lease: Lease, poll: Poll) -> None:
+        is_same_process = self._processes.get(peer) == (lease.host, lease.pid, lease.birth)
+        self._processes[peer] = lease.host, lease.pid, lease.birth
+        if poll is Poll.RENEWED:
+            self._roster.back(peer, lease.incarnation)
+            self._note_unheard(peer, lease)
+            return
+
+        if poll is Poll.REPLACED:
+            how = "has reconnected" if is_same_process else "was restarted"
+            self._log(f"worker {peer} {how} on {lease.host.split('/', 1)[0]}")
+            self._drain()
+            self._mailbox.restarted(peer, lease.incarnation)
+        self._roster.peers[peer].followed = lease.incarnation
+        self._follow(peer, lease.incarnation)
 
     def _note_unheard(self, peer: int, lease: Lease) -> None:
         """Count a returning peer that contributes only to others as back, once it has finished a step."""
         # In a mode with rounds, a lease shows a step from its beginning.
-        has_finished_step = lease.phase == "training" and lease.step > lease.since + 1
+        has_finished_step = lease.is_training and lease.step > lease.since + 1
         with self._roster.lock:
             if has_finished_step and self._roster.is_returning(peer) and not self._mailbox.hears(peer):
                 self._roster.note_contribution(peer, self._roster.peers[peer].since + 1)

@@ -20,7 +20,7 @@ import numpy as np
 from peers.bus.interface import Bus
 from peers.bus.traffic import moved_bytes
 from peers.errors import StalledError
-from peers.membership.join import JoinStates
+from peers.membership.join import Handshake
 from peers.membership.roster import failed, no_progress
 from peers.options import Options
 from peers.session.decode import Decoder
@@ -43,7 +43,7 @@ class Session:
         mailbox: receives the peers' messages; the main thread waits on its roster.
 
     Attributes:
-        join_states: the states that this worker posts for joining peers.
+        handshake: by which this worker joins, and helps others to.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class Session:
         self._decoder = Decoder(layout, buffers)
         self._roster.moved_bytes = lambda: moved_bytes(bus)
         self._sender = Sender(lambda error: self._roster.fail(failed(error, "publishing")), lambda: bus.written_bytes)
-        self.join_states = JoinStates(bus, options.lease_s)
+        self.handshake = Handshake(bus, layout.fingerprint, self._roster, options, log, self.submit)
         self._readers: ReaderThreads | None = None
 
     # --- start and end ------------------------------------------------------------------------
@@ -72,6 +72,9 @@ class Session:
     def hello(self, round: int, is_joining: bool, is_replaying: bool = False) -> None:
         """Announce to all peers that this worker starts after this round."""
         self.publish("hello", round, {"is_joining": is_joining, "is_replaying": is_replaying})
+
+    def ask_for_state(self, helper: int) -> None:
+        self.send(helper, "want", 0, {})
 
     def read(self, incarnations: Mapping[int, str], make_reader: Callable[..., ServerReader] = ServerReader) -> None:
         """Start the reader threads. The bus must already follow these incarnations of the peers.
@@ -120,7 +123,7 @@ class Session:
         if self._readers is not None:
             self._readers.close()
         self._sender.close()
-        self.join_states.close()
+        self.handshake.close()
 
     # --- publishing ---------------------------------------------------------------------------
 

@@ -1,24 +1,29 @@
 """Finds a worker whose training diverges. No I/O.
 
-Each term travels with its norm, and with the growth of that norm over its sender's usual one. A worker has diverged if
-its growth exceeds the limit, and both figures are `APART` times the median of the others'. So a site that always sends
-larger updates passes, and so does a change at all workers, such as the end of a warm-up.
+`Growth` compares workers. Each term travels with its norm, and with the growth of that norm over its sender's usual
+one. A worker has diverged if its growth exceeds the limit, and both are `APART` times the median of the others'. So a
+site that always sends larger updates passes, and so does a change at all workers, such as the end of a warm-up.
+
+Honest updates grow too, as when one site unfreezes a layer. So unless the user has set the limit, a sender reports
+growth beyond it only for an update that is far larger than the weights themselves.
+
+`Health` compares a worker's weights with its own earlier ones, so it also works during a partition.
 
 The sender measures itself, so this is no defence against a compromised worker; see `peers.vectors.update_filter`.
 
-Invariant: the verdict is a function of one round's measures, so all workers that have them agree.
+Invariant: the verdict is a function of one round's measures, so all workers that have them agree, also those of 0.5.0.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from statistics import median_low
 from typing import NamedTuple
 
 import numpy as np
 
-from peers.errors import LeaseExpiredError, PeersError
+from peers.errors import LeaseExpiredError, MessageError, PeersError
 from peers.types import MAX_WEIGHT, Slice
 from peers.vectors import reduce
 
@@ -36,6 +41,17 @@ MAX_RISE = 1.2
 FEW_VALUES = 100
 # A worker stops when it diverges so often, each time within `CALM_ROUNDS` of the last.
 MAX_RESETS, CALM_ROUNDS = 5, 100
+# "Far larger" is this factor: for parameters, for tensors that may include buffers, and for arrays that may be counts.
+FAR_PARAMETERS, FAR_TENSORS, FAR_ARRAYS = 10.0, 1e3, 1e5
+# Without a peer's term to compare with, weights must grow at least so many times; initial ones by the square of that.
+FAR_ALONE = 100.0
+# Weights that begin at zero, such as LoRA's, count as having this magnitude.
+MIN_MAGNITUDE = 0.05
+# The sound magnitude follows a rise only by this factor a round, so that an explosion cannot raise its own baseline.
+MAX_WEIGHT_RISE = 1.5
+SAMPLED_VALUES = 1024
+# A few large values may be variances or counts, but not if they are so many times the others.
+MAX_SPREAD = 1e12
 
 
 class Measure(NamedTuple):
@@ -76,6 +92,26 @@ def diverged(measures: Mapping[int, Measure]) -> list[int]:
     return found
 
 
+def unusual(measures: Mapping[int, Measure]) -> list[int]:
+    """The workers at the limit of growth, whose terms count because the weights are not far smaller."""
+    usual = [one.norm for one in measures.values() if one.norm > 0 and one.growth < 1]
+    return [worker for worker, one in measures.items() if one.growth == 1 and usual and one.norm > APART * max(usual)]
+
+
+def unusual_warning(worker: int, round: int) -> str:
+    return (
+        f"warning: in round {round} the update of worker {worker} is unusually large, but counts; if its training "
+        "has not changed on purpose, check its learning rate and its data"
+    )
+
+
+def require_finite(weights: np.ndarray) -> np.ndarray:
+    """Return a peer's weights, which this worker is about to adopt. Raises MessageError."""
+    if not reduce.is_finite(weights):
+        raise MessageError("not_finite", "a peer has sent weights with NaN or infinite values")
+    return weights
+
+
 class DivergedError(LeaseExpiredError):
     """This worker must replace its weights by a peer's, because its term of `round` has diverged."""
 
@@ -94,19 +130,88 @@ def rms(blocks: Iterable[np.ndarray]) -> float:
     return norm / math.sqrt(max(1, size))
 
 
+def bulk_magnitude(values: np.ndarray) -> float:
+    """Replaces `rms` where a minority of the values may be of any scale: the magnitude that 60% of them reach."""
+    sample = np.sort(np.abs(values[:: values.size // SAMPLED_VALUES | 1]))
+    return float(sample[int(0.4 * sample.size)]) + rms([values]) / MAX_SPREAD
+
+
+class Health:
+    """Whether one worker's weights are ruined: not finite, or suddenly far larger. It outlives the incarnations.
+
+    A jump that the peers accept in their means is part of the training, and becomes the baseline.
+
+    Attributes:
+        far: one of the `FAR_` factors; infinite to check only that the weights are finite.
+        delay: after how many rounds the peers have judged all of a step, and their mean has replaced a NaN.
+        magnitude: that of the sound weights.
+        has_jumped: whether the weights are `far` times that, or not finite.
+    """
+
+    def __init__(self, far: float = FAR_PARAMETERS, delay: int = 1):
+        self.far, self.delay = far, delay
+        self.adopt(0.0, is_initial=True)
+
+    def adopt(self, magnitude: float, is_initial: bool = False) -> None:
+        """Begin with other weights: initial ones, a checkpoint's or a peer's."""
+        self.is_ruined = self.has_jumped = not math.isfinite(magnitude)
+        self.magnitude = 0.0 if self.is_ruined else magnitude
+        self._is_initial = is_initial
+        self._ruined_rounds = self._accepted_rounds = 0
+
+    @property
+    def needs_reset(self) -> bool:
+        """Whether the rounds cannot repair the weights any more."""
+        return self.is_ruined and self._ruined_rounds > self.delay
+
+    def condemn(self) -> None:
+        """Record that the weights are known to be ruined."""
+        self.is_ruined, self._ruined_rounds = True, self.delay + 1
+
+    def ratio(self, magnitude: float) -> float:
+        return magnitude / max(self.magnitude, MIN_MAGNITUDE)
+
+    def inspect(self, magnitude: float) -> None:
+        """Judge the current weights."""
+        limit = max(self.far, FAR_ALONE)
+        self.has_jumped = not self.ratio(magnitude) < self.far
+        self.is_ruined = not self.ratio(magnitude) < (limit * limit if self._is_initial else limit)
+
+    def end_round(self, magnitude: float, is_accepted: bool) -> None:
+        """Judge the weights after a round. `is_accepted`: whether peers have averaged them with their own."""
+        self.inspect(magnitude)
+        self._ruined_rounds = self._ruined_rounds + 1 if self.is_ruined else 0
+        self._accepted_rounds = self._accepted_rounds + 1 if self.has_jumped and is_accepted else 0
+        if self._accepted_rounds > self.delay and math.isfinite(magnitude):
+            self.adopt(magnitude)
+        elif not self.is_ruined:
+            # The first steps, and anything that begins at zero, may take the values to a scale of their own.
+            highest = MAX_WEIGHT_RISE * max(self.magnitude, MIN_MAGNITUDE)
+            self.magnitude = magnitude if self._is_initial and not self.has_jumped else min(magnitude, highest)
+            self._is_initial &= self.has_jumped or not magnitude
+
+
 class Growth:
     """One worker's usual norms.
 
     Attributes:
         limit: 0 turns the check off.
         scale: the `rms` of the initial weights; 0 for values that may rightly be of any size.
+        health: that of the weights to which the terms belong.
+        is_strict: whether growth alone is evidence, because the user has set the limit.
+        inspects_first: whether `health` sees the weights before each term is measured.
+        buffers: the spans that `distance` leaves out.
     """
 
-    def __init__(self, limit: float = 0.0, scale: float = 0.0):
-        self.limit, self.scale = limit, scale
+    def __init__(self, limit: float = 0.0, scale: float = 0.0, health: Health | None = None):
+        self.limit, self.scale, self.health = limit, scale, health or Health()
+        self.is_strict = limit != LIMIT
+        self.inspects_first = False
+        self.buffers: Sequence[Slice] = ()
         self._usual: dict[Slice, float] = {}
         self._before_rise: dict[Slice, float] = {}
         self._weights: dict[Slice, float] = {}
+        self._warned: set[int] = set()
         self._resets = self._calm_rounds = 0
 
     def begin(self) -> Growth:
@@ -114,17 +219,34 @@ class Growth:
         self._weights = {}
         return self
 
+    def set_limit(self, limit: float, is_strict: bool, far: float = FAR_PARAMETERS) -> None:
+        """A limit that tolerates more growth than `far` also raises that."""
+        self.limit, self.is_strict = limit, is_strict
+        self.health.far = max(far, limit or math.inf) if is_strict else far
+
+    def distance(self, span: Slice, values: np.ndarray, other: np.ndarray | None) -> float:
+        """Between two versions of a span, or with None from zero."""
+        edges = (min(max(edge - span.start, 0), span.size) for one in self.buffers for edge in one)
+        bounds = [0, *edges, span.size]
+        pieces = (slice(start, stop) for start, stop in zip(bounds[::2], bounds[1::2], strict=True) if start < stop)
+        return math.hypot(
+            *(reduce.norm(values[one]) if other is None else reduce.distance(values[one], other[one]) for one in pieces)
+        )
+
     def measure(self, span: Slice, norm: float, work: float = 1.0) -> Measure:
         """Record an update's norm. Steps add up roughly as a random walk, so it counts by the root of their number."""
         if not (self.limit and 0 < norm < math.inf and work):
-            return Measure()
-        excess, norm = self._excess(span, norm), min(norm / math.sqrt(max(1.0, work)), MAX_WEIGHT)
+            return self._weigh_evidence(Measure(), span, norm)
+        per_step = min(norm / math.sqrt(max(1.0, work)), MAX_WEIGHT)
         self._calm_rounds += 1
         if (usual := self._usual.get(span)) is None:
-            self._usual |= {} if excess else {span: norm}
-            return Measure(norm, 0.0, True, excess)
-        self._usual[span], self._before_rise = min(max(usual, norm), MAX_RISE * usual), {span: usual}
-        return Measure(norm, norm / usual / self.limit / (1 + FEW_VALUES / span.size), self._calm_rounds <= EARLY_TERMS)
+            measure = self._weigh_evidence(Measure(per_step, 0.0, True, self._excess(span, norm)), span, norm)
+            self._usual |= {} if measure.excess else {span: per_step}
+            return measure
+
+        self._usual[span], self._before_rise = min(max(usual, per_step), MAX_RISE * usual), {span: usual}
+        growth = per_step / usual / self.limit / (1 + FEW_VALUES / span.size)
+        return self._weigh_evidence(Measure(per_step, growth, self._calm_rounds <= EARLY_TERMS), span, norm)
 
     def measure_weights(self, span: Slice, norm: float) -> Measure:
         """Like `measure`, from the norm of the weights: it has changed by no more than the update's."""
@@ -136,7 +258,8 @@ class Growth:
         if span in self._weights:
             measure = self.measure(span, change)
         else:
-            measure = Measure(min(change, MAX_WEIGHT), 0.0, True, self._excess(span, change))
+            first = Measure(min(change, MAX_WEIGHT), 0.0, True, self._excess(span, change))
+            measure = self._weigh_evidence(first, span, change)
         if measure.growth <= 1 and not measure.excess:
             self._weights[span] = norm
         return measure
@@ -145,9 +268,31 @@ class Growth:
         initial = self.scale * math.sqrt(span.size)
         return min(norm / initial, MAX_WEIGHT) if 0 < APART * initial < norm else 0.0
 
+    def _weigh_evidence(self, measure: Measure, span: Slice, norm: float) -> Measure:
+        """What to report of an update with this norm, given the weights."""
+        health = self.health
+        if self.limit and health.needs_reset:
+            return Measure(MAX_WEIGHT, MAX_WEIGHT)
+        if self.is_strict or not measure.norm:
+            return measure
+        if self.inspects_first and health.is_ruined:
+            return measure._replace(growth=MAX_WEIGHT)
+
+        # A small model may reach its optimum in the first pass, wherever that is.
+        far = FAR_PARAMETERS * (1 + FEW_VALUES / span.size if measure.excess else 1)
+        if health.ratio(norm / math.sqrt(span.size)) > far and (health.has_jumped or not self.inspects_first):
+            return measure
+        return Measure(measure.norm, min(measure.growth, 1.0))
+
+    def is_first_warning(self, worker: int) -> bool:
+        """True once for each worker: an `unusual` update is followed by more of its size."""
+        is_first = worker not in self._warned
+        self._warned.add(worker)
+        return is_first
+
     def note_diverged(self, measures: Mapping[int, Measure]) -> None:
         """A term that has diverged must not become the usual one, also if it was the first."""
-        most = EARLY_APART * min(one.norm for one in measures.values() if one.norm > 0)
+        most = EARLY_APART * min((one.norm for one in measures.values() if one.norm > 0), default=math.inf)
         self._usual = {span: norm for span, norm in (self._usual | self._before_rise).items() if norm < most}
         self._resets = 1 + (self._resets if self._calm_rounds < CALM_ROUNDS else 0)
         self._calm_rounds = 0
@@ -155,6 +300,7 @@ class Growth:
     def error(self, round: int, measures: Mapping[int, Measure]) -> PeersError:
         """Record that this worker has diverged, and return what ends its incarnation."""
         self.note_diverged(measures)
+        self.health.condemn()
         what = f"this worker's training has diverged in round {round}, and its update is left out"
         if self._resets < MAX_RESETS:
             return DivergedError(what, round)

@@ -73,6 +73,18 @@ class Tensors:
             spans.append((Slice(start, start + sum(self._parts[name].numel() for name in names)), is_buffer))
         return spans
 
+    def parameter_spans(self) -> list[Slice]:
+        """The spans of `values` that are known to hold weights. A `state_dict` does not tell them from buffers."""
+        spans: list[Slice] = []
+        start = 0
+        for tensor in self._originals().values():
+            # A frozen parameter may be trained later.
+            if tensor.requires_grad or any(kind.__name__ == "Parameter" for kind in type(tensor).__mro__):
+                first = spans.pop().start if spans and spans[-1].stop == start else start
+                spans.append(Slice(first, start + tensor.numel()))
+            start += tensor.numel()
+        return spans
+
     def watch(self, warn: Callable[[str], None]) -> DiscardWatch:
         """Return a watch for copies of these tensors."""
         weights = self._module.parameters() if _is_module(self._module) else self._tensors().values()
@@ -112,7 +124,10 @@ class Tensors:
         return tensors
 
     def _tensors(self) -> dict[str, Any]:
-        """Return the detached floating-point tensors by name. A shared tensor appears under its first name.
+        return {name: tensor.detach() for name, tensor in self._originals().items()}
+
+    def _originals(self) -> dict[str, Any]:
+        """Return the floating-point tensors by name. A shared tensor appears under its first name.
 
         They are looked up on every call, because moving a module to another device or dtype replaces its buffers.
         """
@@ -130,7 +145,7 @@ class Tensors:
             _check_tensor(name, tensor)
             if tensor.is_floating_point() and id(tensor) not in seen_ids:
                 seen_ids.add(id(tensor))
-                tensors[name] = tensor.detach()
+                tensors[name] = tensor
         return tensors
 
 

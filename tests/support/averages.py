@@ -11,7 +11,7 @@ from peers.bus.interface import Bus
 from peers.bus.redis.bus import RedisBus
 from peers.codecs.registry import CODECS
 from peers.graphs.graph import Graph
-from peers.membership.rendezvous import Rendezvous
+from peers.membership.rendezvous import Policy, Rendezvous
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.neighbours import Neighbours
 from peers.neighbours.options import Options
@@ -69,8 +69,7 @@ class Member:
         self.options, self.layout = Options(**options), layout(size)
         self.meeting = Rendezvous(
             *(bus, {"graph": graph.digest}, self.options, self.lines.append, self._fail),
-            workers=graph.workers,
-            peers=graph.rendezvous_peers(bus.worker),
+            Policy(workers=graph.workers, peers=graph.rendezvous_peers(bus.worker)),
         )
         self.states: Neighbours | None = None
         self.values = vector(bus.worker, size)

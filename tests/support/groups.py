@@ -12,7 +12,7 @@ from peers.all_reduce.layout import Plan, ReduceLayout, Segment
 from peers.codecs.registry import CODECS
 from peers.errors import BusError
 from peers.exchange.options import Options
-from peers.membership.rendezvous import Rendezvous
+from peers.membership.rendezvous import Policy, Rendezvous
 from peers.types import Slice
 from peers.vectors.partition import Schedule
 from peers.vectors.reduce import weighted_mean
@@ -49,7 +49,7 @@ class Cluster:
     @contextlib.contextmanager
     def live(self, bus, pattern, checkpoints=()):
         """Meet the others; yields the start and the lease."""
-        rendezvous = Rendezvous(bus, {}, self.options, self.lines.append, pattern.roster.fail, may_replay=False)
+        rendezvous = Rendezvous(bus, {}, self.options, self.lines.append, pattern.roster.fail, Policy(may_replay=False))
         with contextlib.ExitStack() as stack:
             stack.callback(bus.close)
             stack.callback(rendezvous.close)

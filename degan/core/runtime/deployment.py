@@ -119,4 +119,4 @@ class Deployment:
         return None if self._is_outdated(bus) else final_model.take(bus, self._settings, learner, facts, prepare, board)
 
     def _is_outdated(self, bus: Bus) -> bool:
-        return any(lease.phase == "training" for lease in live_leases(bus).values())
+        return any(lease.is_training for lease in live_leases(bus).values())

@@ -89,9 +89,9 @@ class FinalAverage:
 
     def _is_ending(self, lease: Lease) -> bool:
         """Whether a peer is at the last step too. Without a bound, one that still trains has been given up."""
-        if lease.phase == "leaving":
+        if lease.is_leaving:
             return lease.step >= self._step
-        return lease.phase == "training" and self._settings.mode_as(PartialExchange).slack is not None
+        return lease.is_training and self._settings.mode_as(PartialExchange).slack is not None
 
     def _gather(self, board: Board, peers: Mapping[int, str]) -> dict[int, Post]:
         """The posts of these incarnations, without those that end or time out first."""

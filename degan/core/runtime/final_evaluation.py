@@ -48,7 +48,7 @@ class FinalEvaluation:
             self._board.post({}, keep_s=POST_TTL_S)
 
     def _awaited(self) -> bool:
-        return any(lease.phase == "leaving" for lease in live_leases(self._bus, self._lower).values())
+        return any(lease.is_leaving for lease in live_leases(self._bus, self._lower).values())
 
     def _is_done(self) -> bool:
         return any(map(self._board.read_latest, self._lower))

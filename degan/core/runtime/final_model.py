@@ -29,6 +29,7 @@ from peers.board import Board
 from peers.bus.interface import Bus
 from peers.bus.states import Vectors, state_layout
 from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError
+from peers.vectors.reduce import is_finite
 from peers.wire.layout import WholeVectors
 
 BOARD = provenance.RESULT
@@ -359,6 +360,8 @@ def take_from(
 
 
 def _load(offer: OfferedModel, learner: Learner, prepare: Callable[[], object] | None) -> ModelOrigin | None:
+    if not all(is_finite(vector) for name, vector in offer.vectors.items() if name == names.network_of(name)):
+        return None
     try:
         if prepare is not None:
             prepare()

@@ -1,15 +1,9 @@
-"""A worker's session, from rendezvous to shutdown: its lease, the failures of its threads, and cleanup.
-
-A pattern is the object that exchanges vectors, such as `Exchange` or `LeaderRounds`. The lease begins before the
-pattern exists, because the pattern needs the result of the rendezvous. A failure in between is stored, and raised as
-soon as the pattern has started.
-"""
+"""A worker's `Lifecycle`: its policy from the settings, and the sums and initial weights that precede training."""
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Collection, Sequence
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any
 
 from degan.core.runtime.connect import directory_of, fingerprint, node_addresses
 from degan.core.runtime.context import Context
@@ -24,21 +18,12 @@ from degan.storage.runs.provenance import INITIAL, digested, undigested
 from degan.training.total import Summed
 from peers.board import Wait
 from peers.bus.interface import Bus
-from peers.errors import BusError, PeersError, StalledError
-from peers.membership import lifecycle as healing
-from peers.membership.hangs import HangWatch
-from peers.membership.lease import LeaseKeeper, live_leases
-from peers.membership.rendezvous import POLL_S, Rendezvous, Start
+from peers.errors import BusError, StalledError
+from peers.membership.lease import live_leases
+from peers.membership.lifecycle import Lifecycle, Pattern
+from peers.membership.rendezvous import POLL_S, Policy, Start
+from peers.membership.sides import History
 from peers.options import Options
-
-if TYPE_CHECKING:
-    from peers.all_reduce.exchange import ReducedExchange
-    from peers.all_reduce.group import Group
-    from peers.exchange.exchange import Exchange
-    from peers.neighbours.neighbours import Neighbours
-    from peers.rounds.rounds import LeaderRounds
-
-Pattern = TypeVar("Pattern", bound="Exchange | Neighbours | LeaderRounds | Group | ReducedExchange")
 
 # Smaller initial weights stay at the node, for a worker that starts again without its folder.
 KEPT_INITIAL_BYTES = 2**26
@@ -58,7 +43,7 @@ def peers_met(start: Start) -> str:
     return f"worker {', '.join(map(str, sorted(start.incarnations)))}" if start.incarnations else "no peer"
 
 
-class Meeting(Generic[Pattern]):
+class Meeting(Lifecycle[Pattern]):
     """The rendezvous of one worker, and the pattern that follows it.
 
     Args:
@@ -93,24 +78,18 @@ class Meeting(Generic[Pattern]):
         assert context.deployment is not None, "assemble has chosen one"
         settings, deployment = context.settings, context.deployment
         follows_all = follows_all or settings.bus.max_workers is not None
-        self._bus, self._log, self._is_awaited = bus, context.log, is_awaited
-        self._options, self._follows_all = options, follows_all
+        self._is_awaited, self._follows_all = is_awaited, follows_all
         self._first = (
             None if context.learner.starts_alike else InitialWeights(bus, context.learner, fingerprint(agreed))
         )
         # In these patterns a joiner gets a whole state at any step, so only its verdict needs the initial weights.
         has_join_states = may_replay or settings.mode.traits.all_reduces
         self._deletes_initial = has_join_states and 4 * context.learner.size > KEPT_INITIAL_BYTES
-        self._slack = slack or 0
         self._workers = settings.max_workers
-        self._may_be_joined = settings.max_workers > 1
-        self._pattern: Pattern | None = None
-        self._failure: BaseException | None = None
-        self._hang_watch: HangWatch | None = None
         summed = context.learner.summed
         self._sum = None if summed is None or summed.term is None else sum_of(context, bus, agreed, summed)
         if has_unchecked_range(agreed):
-            self._log(
+            context.log(
                 "data: warning: this worker scales its images by their own range, which with mode.noise it does not "
                 "compare with its peers'; declare data.window, so that all scale alike"
             )
@@ -129,12 +108,7 @@ class Meeting(Generic[Pattern]):
             from degan.core.runtime.newcomers import keeper_of
 
             keeper = keeper_of(directory, context.home, bus, settings.bus.lease_s, context.log)
-        self.rendezvous = Rendezvous(
-            bus,
-            digested(agreed),
-            options,
-            context.log,
-            self._fail,
+        policy = Policy(
             peer_info=peer_info,
             may_replay=may_replay,
             places=node_addresses(settings),
@@ -146,31 +120,24 @@ class Meeting(Generic[Pattern]):
             failed=lambda: deployment.failed(bus),
             newcomers=keeper,
             also_agreed=undigested(agreed),
-            history=None if slack is None or settings.seats else context.history,
+            history=context.history or History(),
+            slack=None if settings.seats or context.history is None else slack,
         )
+        super().__init__(bus, digested(agreed), options, context.log, policy)
+        self._may_be_joined = settings.max_workers > 1
         if context.is_rejoining:
             self.rendezvous.awaits_links_until += REJOIN_TIMEOUTS * options.timeout_s
 
-    @property
-    def lease(self) -> LeaseKeeper:
-        return self.rendezvous.lease
-
-    def meet(self, checkpoints: list[int], followed: dict[int, tuple[str, int]] | None = None) -> Start:
-        """Claim this worker's number, wait for the peers, and compute the sum over all sites that the network may need.
-
-        Arguments and errors as for `Rendezvous.meet`; errors also as for `SumOverSites.gather`.
-        """
-        self.rendezvous.claim(checkpoints)
+    def _await_peers(self, checkpoints: list[int], followed: dict[int, tuple[str, int]]) -> Start:
+        """Also raises as `SumOverSites.gather`."""
         if self._sum is not None:
             self._sum.offer(is_resumed=bool(checkpoints))
-        start = self.rendezvous.meet(checkpoints, followed or {})
+        start = super()._await_peers(checkpoints, followed)
         if self._sum is not None:
             self._sum.gather(start, self.lease.check)
         if self._first is not None and not step_to_load(start, checkpoints):
             with self.joining():
                 self._sync_initial_weights(self._first, start)
-        if self._may_be_joined:
-            self._hang_watch = HangWatch(self._bus, self.lease, self._options, self._log)
         return start
 
     def _sync_initial_weights(self, weights: InitialWeights, start: Start) -> None:
@@ -210,51 +177,8 @@ class Meeting(Generic[Pattern]):
     def _known_others(self, start: Start) -> set[int]:
         return {*start.incarnations, *self.rendezvous.heard} - {self._bus.worker}
 
-    @property
-    def pattern(self) -> Pattern:
-        """The exchange with the peers."""
-        assert self._pattern is not None, "begin comes first"
-        return self._pattern
-
-    @pattern.setter
-    def pattern(self, pattern: Pattern) -> None:
-        self._pattern = pattern
-
-    def attach(self) -> None:
-        """After `meet`, and before the pattern starts; see `Rendezvous.attach`."""
-        self.rendezvous.attach(self.pattern.roster, self._slack)
-
     def _fail(self, error: BaseException) -> None:
-        if not self._is_awaited:
+        if self._is_awaited:
+            super()._fail(error)
+        else:
             self._log(f"{error}; continuing, as no peer waits for this worker's steps")
-            return
-        self._failure = error
-        if self._pattern is not None:
-            self._pattern.roster.fail(error)
-
-    def joining(self) -> contextlib.AbstractContextManager[None]:
-        """See `peers.membership.lifecycle.joining`."""
-        return healing.joining(self.check)
-
-    def check(self) -> None:
-        """Raise the failure of another thread, if there was one."""
-        if self._failure is not None:
-            raise self._failure
-
-    def stop_watching(self) -> None:
-        """From now on no peer needs this worker, so no work of it counts as a hang."""
-        watch, self._hang_watch = self._hang_watch, None
-        if watch is not None:
-            watch.close()
-
-    def close(self) -> None:
-        """Release the pattern, the lease and the bus."""
-        try:
-            self.stop_watching()
-            if self._pattern is not None:
-                self._pattern.close()
-            with contextlib.suppress(PeersError):
-                self.rendezvous.wait_for_peers_to_start()
-            self.rendezvous.close()
-        finally:
-            self._bus.close()

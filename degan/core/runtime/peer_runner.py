@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from typing import Generic
 
@@ -10,13 +11,15 @@ import numpy as np
 from degan.core.runtime.carry import Carry
 from degan.core.runtime.connect import injected_attack, open_bus
 from degan.core.runtime.context import Context
-from degan.core.runtime.meeting import Meeting, Pattern
+from degan.core.runtime.meeting import Meeting
 from degan.core.runtime.mode import Runner
-from degan.training.names import BATCHES
+from degan.settings.schema.experiment import Experiment
+from degan.training.names import BATCHES, network_of
 from degan.training.protocol import Counters, Learner, Vectors
 from peers.bus.interface import Bus
+from peers.membership.lifecycle import Pattern
 from peers.types import MembershipView
-from peers.vectors.divergence import Growth, rms
+from peers.vectors.divergence import LIMIT, Growth, require_finite, rms
 
 BLOCK_VALUES = 2**22
 
@@ -25,6 +28,19 @@ def weight_blocks(learner: Learner) -> Iterator[np.ndarray]:
     """The exchanged weights, without a copy of all at once."""
     for start in range(0, learner.size, BLOCK_VALUES):
         yield learner.parameters((start, min(start + BLOCK_VALUES, learner.size)))
+
+
+def weight_magnitude(learner: Learner) -> float:
+    """The root mean square of the exchanged weights. They stay on their device."""
+    if (tensors := learner.device_tensors()) is not None:
+        return float(tensors[0].norm()) / math.sqrt(max(1, learner.size))
+    return rms(weight_blocks(learner))
+
+
+def watches_health(settings: Experiment) -> bool:
+    """Whether a lease shows ruined weights. That would bypass noise, and a study's sites have not agreed to it."""
+    is_private = settings.mode.traits.has_noise or settings.has_epsilon or settings.privacy.has_secure_sum
+    return settings.max_workers > 1 and not settings.seats and not is_private
 
 
 def connect(context: Context, peers: Sequence[int] | None = None, later: Sequence[int] = ()) -> Bus:
@@ -65,21 +81,55 @@ class PeerRunner(Runner, Generic[Pattern]):
         self._settings, self._learner, self._log = context.settings, context.learner, context.log
         self.carry = Carry(context.settings, context.learner)
         self.attack = context.attack or injected_attack(bus, context.log)
+        self._watches_health = False
 
     @property
     def bus(self) -> Bus:
         return self._bus
 
-    def watch_divergence(self, reduce: str = "mean") -> Growth:
-        """Leave out a worker that diverges, unless the aggregation is robust. An attacker does not measure itself."""
-        growth = Growth() if self.context.history is None else self.context.history.growth
-        growth.limit = self._settings.bus.divergence_limit if reduce in ("mean", "sum") and not self.attack else 0.0
-        growth.scale = growth.scale or rms(weight_blocks(self._learner))
+    def watch_divergence(self, reduce: str = "mean", delay: int = 1) -> Growth:
+        """Leave out a worker that diverges, unless the aggregation is robust. An attacker does not measure itself.
+
+        Args:
+            delay: see `Health`.
+        """
+        growth, limit = self.meeting.history.growth, self._settings.bus.divergence_limit
+        # A run's stored settings list every default, so the default's value cannot mean that the user has chosen it.
+        growth.set_limit(limit, is_strict=limit != LIMIT)
+        if reduce not in ("mean", "sum") or self.attack:
+            growth.limit = 0.0
+        growth.scale = growth.scale or weight_magnitude(self._learner)
+        growth.health.delay = delay
+        growth.health.adopt(growth.scale, is_initial=True)
+        self._watches_health = watches_health(self._settings) and not self.attack
         return growth.begin()
 
+    def _magnitude(self) -> float:
+        """That of the weights which this worker would give to a peer."""
+        return weight_magnitude(self._learner)
+
+    def note_adopted(self) -> None:
+        """After a `begin` that has loaded the weights of a checkpoint or of a peer."""
+        if self._watches_health:
+            self.meeting.history.health.adopt(self._magnitude())
+
+    def note_weights(self, step: int, are_averaged: bool = True) -> None:
+        """Judge the weights after a step, before a joiner or a checkpoint gets them."""
+        if self._watches_health:
+            is_accepted = are_averaged and bool(self.meeting.pattern.roster.members())
+            self.meeting.note_weights(step * self.rounds_per_step, self._magnitude(), is_accepted)
+
+    def inspect_weights(self) -> None:
+        """Judge the weights after the final exchange."""
+        if self._watches_health:
+            self.meeting.inspect(self._magnitude())
+
     def take_over(self, vectors: Vectors, counters: Counters) -> None:
-        """Load the state that a peer has sent to this joiner. Raises KeyError, ValueError."""
+        """Load the state that a peer has sent to this joiner. Raises KeyError, ValueError, MessageError."""
         own = [name for name in vectors if name not in self.carry.sizes]
+        for name in own:
+            if name == network_of(name):
+                require_finite(vectors[name])
         known = self._learner.state(own)[1].keys() | (counters.keys() & {BATCHES})
         self.carry.load(vectors, {name: counters[name] for name in known})
 

@@ -148,7 +148,7 @@ class Poll(Generic[Choice, Figure]):
 
     def _peers(self) -> dict[int, bool]:
         """The workers that this one can read, and whether each is training."""
-        training = {peer for peer, lease in live_leases(self._bus).items() if lease.phase in ("training", "leaving")}
+        training = {peer for peer, lease in live_leases(self._bus).items() if lease.is_training or lease.is_leaving}
         return {peer: peer in training for peers in self._bus.servers for peer in peers}
 
     def _read_all(self, peers: dict[int, bool]) -> list[PollPost[Choice, Figure] | None]:

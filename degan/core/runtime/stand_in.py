@@ -31,7 +31,7 @@ class StandIn(SteppedLearner):
         self._batch_size = settings.data.batch_size
         self._has_ratings = settings.data.name == "movielens"
         self.samples, self._layers = learner.samples, learner.layers
-        self.own_pass = None if learner.own_pass is None else lambda seconds: ({}, 1)
+        self.own_pass = None if learner.own_pass is None else lambda seconds, overtime: ({}, 1)
         self.drawn = 0
 
     @property

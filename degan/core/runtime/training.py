@@ -54,6 +54,7 @@ class Training:
 
     Attributes:
         steps, time_s: how many local steps one `train` takes or, if `time_s` is not None, for how long it trains.
+        overtime: whether it takes another step although that time is over.
         total_steps: the local steps of all calls of `train`.
         vectors: in rounds, the names of the learner's vectors that `model` has; else None.
         size, samples, sample_shape: the learner's attributes of these names.
@@ -102,6 +103,7 @@ class Training:
         self._lookahead_scale = mode.lookahead_scale if isinstance(mode, PartialExchange) else 1.0
         self.steps: int = steps or options.local_steps
         self.time_s = options.local_time_s
+        self.overtime: Callable[[], bool] = lambda: False
         self.total_steps = 0
         self.copies = True
         self._allocate = allocate
@@ -291,7 +293,7 @@ class Training:
         """The next batches, until `seconds` have passed; at least one."""
         started_s = time.monotonic()
         yield from self._batches(1)
-        while time.monotonic() - started_s < seconds:
+        while time.monotonic() - started_s < seconds or self.overtime():
             yield from self._batches(1)
 
     def train(self, correct: Correct | None = None, on_device: bool = False) -> int:
@@ -301,7 +303,7 @@ class Training:
         self.writes.before_change()
         if self.learner.own_pass is not None and correct is None:
             self.is_in_pass = True
-            figures, work = self.learner.own_pass(self.time_s)
+            figures, work = self.learner.own_pass(self.time_s, self.overtime)
             self.losses.update(figures | self._notes)
             self.is_in_pass = False
             self.work += work

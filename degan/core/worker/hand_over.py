@@ -66,6 +66,9 @@ class HandOver:
         settings = self._settings
 
         def publish(final: bytes = b"") -> None:
+            if self._site.history.health.is_ruined:
+                # A worker that returns late takes whichever final model it finds.
+                return
             self._final = final
             saved = mode.state()[0] if settings.mode.traits.has_noise else {}
             self._publish_final(step, saved, is_needed=mode.is_first() or not mode.is_shared)

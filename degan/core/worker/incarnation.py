@@ -22,8 +22,12 @@ from degan.core.worker.rehearse import rehearse
 from degan.errors import UsageError
 from degan.settings import Experiment
 from peers.errors import BusError, LeaseExpiredError, PeersError, SetupError
-from peers.membership.lifecycle import can_heal
+from peers.membership.lifecycle import can_heal, heal
 from peers.membership.sides import History
+
+
+class RejoinError(PeersError):
+    """The worker must begin another incarnation. The log has the cause."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -80,14 +84,18 @@ class Incarnation:
     def run(self) -> int:
         """Work in this incarnation and those after it; returns the exit code. Raises as `live`."""
         incarnation = self
-        while (code := incarnation.live()) is None:
-            incarnation = incarnation.next()
-        return code
 
-    def live(self) -> int | None:
-        """Do the job; returns the exit code, or None if the worker must begin another incarnation.
+        def renew(error: PeersError) -> None:
+            nonlocal incarnation
+            incarnation = incarnation.next()
+
+        return heal(lambda: incarnation.live(), renew, lambda error: isinstance(error, RejoinError))
+
+    def live(self) -> int:
+        """Do the job; returns the exit code.
 
         Raises:
+            RejoinError: the worker must begin another incarnation.
             UsageError, OSError, MemoryError: the user must fix something; see `degan.core.worker.failures`.
             IsolatedError: the worker has lost all its peers.
         """
@@ -110,13 +118,17 @@ class Incarnation:
             stack.enter_context(home.locked(self.folder, self.worker, self.console))
             try:
                 with contextlib.closing(site.workload):
-                    return self._work(site, job)
+                    code = self._work(site, job)
             except (Exception, SystemExit) as error:
                 # A refused worker may not hold its place, and one that has lost its node cannot report.
                 if self.signals.has_begun and not isinstance(error.__context__, SetupError):
                     for hook in plan.hooks:
                         hook.failed(site)
                 raise
+        if code is None:
+            # Only here, because to the hooks this is no failure.
+            raise RejoinError
+        return code
 
     def _set_up(self) -> Site:
         """Build the worker's data and networks. Raises UsageError."""
@@ -142,7 +154,7 @@ class Incarnation:
         return site
 
     def _work(self, site: Site, job: Job) -> int | None:
-        """The part of `live` that holds the folder."""
+        """The part of `live` that holds the folder. Returns None if the worker must rejoin."""
         try:
             outcome = job.run()
         except StopRequestedError as error:
@@ -165,7 +177,7 @@ class Incarnation:
         return directory is not None and self.worker in directory.guests()
 
     def _after_losing_peers(self, error: PeersError | RecoverableIsolationError) -> int | None:
-        """Log the consequence of a communication error; the return value is as for `live`."""
+        """Log the consequence of a communication error; the return value is as for `_work`."""
         is_leaving = self.signals.is_leaving
         may_wait = isinstance(error, BusError | RecoverableIsolationError) and self.settings.bus.on_isolation == "wait"
         if isinstance(error, LeaseExpiredError):

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from degan.core.runtime import final_model
-from degan.core.runtime.peer_runner import PeerRunner, weight_blocks
+from degan.core.runtime.peer_runner import PeerRunner, weight_blocks, weight_magnitude
 from degan.core.worker.hooks import Site
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.federated import Federated
@@ -20,6 +20,7 @@ from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.storage.runs.final_weights import FinalWeights
 from peers.errors import DisagreementError
 from peers.membership import digests
+from peers.types import Side
 from peers.wording import names
 
 
@@ -60,6 +61,7 @@ class JointCheck:
         final_model.take_from_worker(bus, workload.settings, workload.learner, workload.facts, peer)
         if self._digest() != theirs.digest:
             return False
+        self._history.health.adopt(weight_magnitude(workload.learner))
         # Only the first post on a board counts.
         bus.clear(final_model.BOARD)
         self._publish(msgspec.msgpack.encode(msgspec.structs.replace(theirs, incarnation=bus.incarnation)))
@@ -68,8 +70,8 @@ class JointCheck:
 
     def _compare(self) -> None:
         side, bus = self._history.at_end(self._runner.meeting.pattern.roster.side()), self._workload.settings.bus
-        history, work = (side.history, side.work) if side else ("", 0.0)
-        ours = digests.Mark(self._runner.bus.incarnation, history, self._step, work, self._digest())
+        is_ruined = self._history.health.is_ruined
+        ours = digests.Mark.of(self._runner.bus.incarnation, side or Side({}), self._step, self._digest(), is_ruined)
         self._publish(msgspec.msgpack.encode(ours) if side else b"")
 
         same: tuple[int, ...] = ()

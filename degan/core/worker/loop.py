@@ -45,7 +45,11 @@ from degan.utils.command_names import resume_option
 from peers import activity, timesheet
 from peers.bus.interface import Bus
 from peers.errors import AbsentError, BusError, LeaseExpiredError, OutrankedError, StalledError
+from peers.membership.lifecycle import RUINED_WARNING
 from peers.vectors.divergence import DivergedError
+
+# In a checkpoint's values: its weights were ruined, so no run resumes from it.
+RUINED_KEY = "is_ruined"
 
 
 class Loop:
@@ -254,6 +258,8 @@ class Loop:
         mode = self._mode
         monitor = self._monitor
         mode.finish()
+        if isinstance(mode, PeerRunner):
+            mode.inspect_weights()
         difference = self._hand_over.give_final(step, self._save_yielded)
         turn = FinalEvaluation(mode.bus, step) if mode.bus is not None and self._settings.evaluates_once else None
         is_chosen = None if turn is None else turn.is_first
@@ -267,6 +273,8 @@ class Loop:
         self._best.end(self._site.console.warn_launcher)
         self._budget.end(step, self._site.console.warn_launcher)
         self._warn_if_never_asked()
+        if self._site.history.health.is_ruined:
+            self._site.console.warn_launcher(RUINED_WARNING)
         self._hand_over.publish_best(step)
         if difference:
             raise IsolatedError(difference)
@@ -299,6 +307,8 @@ class Loop:
 
         self._site.history.load_state(self._newest_values().get("history"))
         step = self._mode.begin(self._resume_from, self._newest_values().get("mode", {}), self._load)
+        if step and isinstance(self._mode, PeerRunner):
+            self._mode.note_adopted()
         self._membership.begin(step)
         self._monitor.forget_after(step)
         self._checkpoints.forget_after(step)
@@ -354,10 +364,14 @@ class Loop:
             values["score"] = score
         if self._site.history.work:
             values["history"] = self._site.history.state()
+        if is_ruined := self._site.history.health.is_ruined:
+            values[RUINED_KEY] = True
         checkpoint = self._workload.checkpoint(step, self._mode.state(), **values)
-        self._checkpoints.save(checkpoint, self._stop.isolation.may_prune)
+        self._checkpoints.save(checkpoint, self._stop.isolation.may_prune and not is_ruined)
 
     def _try_to_save(self, step: int) -> None:
+        if self._site.history.health.needs_reset:
+            return
         try:
             self._save(step)
         except UsageError as error:

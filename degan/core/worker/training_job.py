@@ -11,14 +11,16 @@ import degan.settings
 from degan.core.runtime.checkpoint_lag import kept_checkpoints
 from degan.core.runtime.final_model import StopRequestedError
 from degan.core.runtime.mode import Runner
+from degan.core.runtime.peer_runner import watches_health
 from degan.core.worker.faults import FaultInjector, parse
 from degan.core.worker.hooks import Outcome, Site
-from degan.core.worker.loop import Loop
+from degan.core.worker.loop import RUINED_KEY, Loop
 from degan.core.worker.plan import Plan
 from degan.core.worker.progress import WorkerProgress
 from degan.errors import UsageError
 from degan.storage.artifacts.checkpoints import (
     WORKER_COUNT_KEY,
+    Checkpoint,
     Checkpoints,
     check_same_data,
     check_same_experiment,
@@ -111,6 +113,14 @@ class TrainingJob:
             activity.current().on_hang = lambda is_hung: None
 
 
+def _is_ruined(checkpoint: Checkpoint, site: Site) -> bool:
+    """Earlier releases mark no checkpoint. A buffer that the model is built with may rightly have a NaN."""
+    tensors = checkpoint.model.items()
+    with_nan = [name for name, one in tensors if one.is_floating_point() and one.isnan().any()]
+    built = site.workload.learner.live_tensors() if with_nan else {}
+    return RUINED_KEY in checkpoint.values or any(name in built and not built[name].isnan().any() for name in with_nan)
+
+
 def resumable_steps(site: Site, checkpoints: Checkpoints) -> list[int]:
     """The steps that a worker may resume from, newest last. Raises UsageError for another run's checkpoints."""
     workload = site.workload
@@ -134,6 +144,14 @@ def resumable_steps(site: Site, checkpoints: Checkpoints) -> list[int]:
 
     newest = checkpoints.load(steps[-1])
     check_same_experiment(newest, degan.settings.agreed(settings), str(checkpoints.folder / f"{newest.step:06d}"))
+    while watches_health(settings) and _is_ruined(newest, site):
+        what = f"{checkpoints.path(steps.pop())} has the weights of a training that diverged"
+        if site.resume != "latest":
+            raise UsageError(f"{what}; resume from an earlier checkpoint, or with --resume latest")
+        site.console.warn_launcher(f"warning: {what}, and is not resumed")
+        if not steps:
+            return []
+        newest = checkpoints.load(steps[-1])
     previous_workers = newest.agreed.get(WORKER_COUNT_KEY, settings.workers)
     if previous_workers != settings.workers:
         note = "; the samples are split again" if settings.splits_one_dataset else ""

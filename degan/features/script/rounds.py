@@ -282,7 +282,7 @@ class WorkerRounds(Rounds):
         if not isinstance(message, Train | Finished):
             return STOP, 0, None
         if self.clock is not None and isinstance(message, Train):
-            self.clock.start(self.clock.seconds if message.seconds is None else message.seconds)
+            self.clock.start(self.clock.seconds if message.seconds is None else message.seconds, message.overtime)
 
         restored, site.restored = site.restored, None
         return (TRAIN, message.step - 1, restored) if isinstance(message, Train) else (FINISH, message.step, restored)

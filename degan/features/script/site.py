@@ -271,8 +271,8 @@ class ScriptSite:
         except OSError as error:
             self.console.warn(f"warning: cannot keep the initial weights for the verdict: {error}")
 
-    def _run_pass(self, seconds: float | None) -> tuple[dict[str, float], int]:
-        answer = self._turns.to_script(Train(self.next_step, seconds))
+    def _run_pass(self, seconds: float | None, overtime: Callable[[], bool]) -> tuple[dict[str, float], int]:
+        answer = self._turns.to_script(Train(self.next_step, seconds, overtime))
         if not isinstance(answer, Trained):
             raise LeftError("the script has left its loop")
         if not self._has_trained:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import queue
+from collections.abc import Callable
 from typing import NamedTuple
 
 # If another thread receives a signal, its handler runs only when the main thread wakes up.
@@ -14,6 +15,7 @@ class Train(NamedTuple):
 
     step: int
     seconds: float | None = None
+    overtime: Callable[[], bool] | None = None
 
 
 class Finished(NamedTuple):

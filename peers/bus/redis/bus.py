@@ -212,7 +212,7 @@ class RedisBus:
         except redis.RedisError:
             return False
         leases = (self._authenticator.open_lease(peer, value) for peer, value in zip(peers, values, strict=True))
-        return any(lease is not None and lease.phase == "training" for lease in leases)
+        return any(lease is not None and lease.is_training for lease in leases)
 
     @property
     def here(self) -> Collection[int]:

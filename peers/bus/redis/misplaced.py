@@ -36,7 +36,6 @@ from peers.wording import term
 EXTRA_WORKER_NUMBERS = 8
 SCAN_TIMEOUT_S, MAX_LINES = 0.3, 4
 CLAIMED = "+lease"
-WAITING_PHASES = ("waiting", "ready")
 
 
 def client_name(run: str, worker: int, has_claimed: bool = False) -> str:
@@ -131,7 +130,7 @@ class MisplacedWorkers:
                     continue
                 value: Any = client.get(key)
                 lease = decode_record(value, Lease)  # Not authenticated, so for display only.
-                if lease is not None and lease.phase in WAITING_PHASES:
+                if lease is not None and lease.is_meeting:
                     line = (
                         f"worker {number} of the run {printable(run, 60)} ({_describe_process(lease)}) waits on {node}"
                     )

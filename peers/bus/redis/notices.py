@@ -56,7 +56,7 @@ class Notices:
         peer = lease.worker
         is_renewed = self._beats.get(peer, lease.beat) != lease.beat
         self._beats[peer] = lease.beat
-        if not is_renewed or peer in self._skewed_peers or lease.phase == "leaving" or peer >= len(lease.heard):
+        if not is_renewed or peer in self._skewed_peers or lease.is_leaving or peer >= len(lease.heard):
             return
         ahead_s = lease.heard[peer] - self._now()
         if abs(ahead_s) > MAX_CLOCK_SKEW_S:

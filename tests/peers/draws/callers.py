@@ -16,7 +16,7 @@ from peers.averaging import Averaging
 from peers.exchange.exchange import Exchange
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
-from peers.membership.rendezvous import Rendezvous
+from peers.membership.rendezvous import Policy, Rendezvous
 from peers.types import Cursor
 from peers.vectors.partition import Schedule
 from peers.vectors.reduce import weighted_mean
@@ -196,7 +196,7 @@ class ExchangeCaller:
             bus = node.bus(node.run, worker, node.urls, os.urandom(6).hex())
             stack.callback(bus.close)
             self._exchange = exchange = self._open(bus, options, node.log)
-            rendezvous = Rendezvous(bus, {}, options, node.log, exchange.roster.fail, may_replay=False)
+            rendezvous = Rendezvous(bus, {}, options, node.log, exchange.roster.fail, Policy(may_replay=False))
             stack.callback(rendezvous.close)
             stack.callback(exchange.close)
             self._lease = rendezvous.lease

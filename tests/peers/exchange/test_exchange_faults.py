@@ -10,6 +10,7 @@ import pytest
 from peers.errors import MessageError, StalledError
 from peers.exchange.inbox import Inbox
 from peers.exchange.parameters import ParameterRule
+from peers.membership.join import JoinState
 from peers.membership.rendezvous import Start
 from peers.membership.roster import Roster
 from peers.options import Options
@@ -129,7 +130,7 @@ def test_a_peer_that_does_not_finish_is_awaited_until_the_time_out_and_counted(m
 def test_a_state_without_sense_is_malformed(monkeypatch, meta):
     """The error is none of our own, so that the worker asks another peer."""
     fleet = Lockstep(monkeypatch, 2, make_layout(SIZE), SIZE, rules(slack=1), first=[0])
-    monkeypatch.setattr("peers.exchange.exchange.await_state", lambda *args: (0, {}, meta))
+    monkeypatch.setattr("peers.membership.join.await_state", lambda *args: JoinState(0, {}, meta))
     with pytest.raises(MessageError, match="^malformed: .*worker 0"):
         fleet.join(1, 0, {}, lambda *state: None)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from peers.membership.state import State
+from peers.membership.state import Event
 from peers.types import Lease
 from peers.wire.encode import encode_fields, encode_vector
 from tests.support.fleets import in_threads, make_layout
@@ -101,7 +101,7 @@ def test_a_joiner_does_not_apply_the_last_part_of_an_incarnation_that_its_helper
     fleet = Lockstep(monkeypatch, 3, layout, SIZE, rules(slack=0, own="delayed"), first=[0, 1])
     fleet.together(lambda _, exchange: exchange.exchange(ONES.copy()), [0, 1])
     helper, lost = fleet.exchanges[0], fleet.buses[1]
-    helper.roster.drop(1, "its lease has expired", state=State.LOST)
+    helper.roster.drop(1, "its lease has expired", event=Event.IS_GIVEN_UP)
     lost.publish(encode_vector(layout, "part", 2, layout.schedule.whole, 1000 * ONES))
     for _ in range(3):
         helper.exchange(ONES.copy())

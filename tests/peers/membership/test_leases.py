@@ -15,7 +15,7 @@ from peers.graphs.graph import build
 from peers.membership import rendezvous
 from peers.membership.lease import LeaseKeeper
 from peers.membership.processes import this_host
-from peers.membership.rendezvous import Rendezvous, heartbeat_s
+from peers.membership.rendezvous import Policy, Rendezvous, heartbeat_s
 from peers.options import Options
 from peers.types import Lease
 from tests.support.fleets import in_threads
@@ -49,7 +49,7 @@ class Town:
     def worker(self, number=0, timeout_s=20.0, lease_s=20.0, **more):
         self.bus = self.hub.bus(number, build("complete", self.workers).neighbours(number), f"life{number}")
         limits = Options(lease_s=lease_s, timeout_s=timeout_s)
-        found = Rendezvous(self.bus, AGREED, limits, self.lines.append, self.failures.append, **more)
+        found = Rendezvous(self.bus, AGREED, limits, self.lines.append, self.failures.append, Policy(**more))
         self.open.append(found)
         return found
 

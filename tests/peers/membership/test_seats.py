@@ -9,7 +9,7 @@ import pytest
 from peers.errors import DisagreementError, LeaseExpiredError
 from peers.graphs.graph import build
 from peers.membership import rendezvous
-from peers.membership.rendezvous import Rendezvous
+from peers.membership.rendezvous import Policy, Rendezvous
 from peers.options import Options
 from tests.support.fleets import HANG_S, in_threads
 from tests.support.memory_bus import MemoryHub
@@ -24,7 +24,7 @@ class Town:
         time.sleep(delay_s)
         bus = self.hub.bus(number, build(graph, self.workers).neighbours(number), f"{life}{number}")
         more |= {} if graph == "complete" else {"workers": self.workers}
-        meeting = Rendezvous(bus, {"seed": seed}, self.limits, self.lines.append, self.lines.append, **more)
+        meeting = Rendezvous(bus, {"seed": seed}, self.limits, self.lines.append, self.lines.append, Policy(**more))
         self.open.append(meeting)
         meeting.claim(list(steps))
         all_claimed()

@@ -15,7 +15,7 @@ from peers.bus.redis.node_client import unlocated_client
 from peers.bus.states import post_state, state_layout
 from peers.exchange.exchange import Exchange
 from peers.exchange.options import Options
-from peers.membership.rendezvous import Rendezvous, Start
+from peers.membership.rendezvous import Policy, Rendezvous, Start
 from peers.types import Lease, Slice
 from peers.wire.encode import encode_fields, encode_vector
 from tests.degan.modes import test_federated as federated
@@ -236,7 +236,7 @@ def test_the_hello_of_a_worker_before_it_begins():
     hub = MemoryHub()
     bus = hub.bus(0, (1,), "life-0")
     meeting = Rendezvous(
-        bus, {"seed": 3, "mode": "x"}, Options(lease_s=20, timeout_s=1), print, print, peer_info={"samples": 7}
+        bus, {"seed": 3, "mode": "x"}, Options(lease_s=20, timeout_s=1), print, print, Policy(peer_info={"samples": 7})
     )
     meeting.claim([4, 8])
     meeting.close()

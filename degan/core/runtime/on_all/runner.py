@@ -54,6 +54,7 @@ from peers.wire.layout import payload_sizes
 if TYPE_CHECKING:
     from peers.all_reduce.exchange import ReducedExchange
 
+INSPECT_EVERY = 32
 # An upper bound on the magnitude of an honest worker's weights.
 MAX_HONEST_WEIGHT = 1e6
 # In a checkpoint: the running statistics with which this worker continues training.
@@ -121,7 +122,8 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         self.meeting = Meeting(
             context, bus, agreed, self._options, follows_all=True, may_replay=self.may_replay, slack=self._options.slack
         )
-        self.watch_divergence(self._mode.reduce)
+        parts = max(self._layout.parts, default=self._layout.schedule.parts)
+        self.watch_divergence(self._mode.reduce, parts + (self._options.slack or 0))
 
     def _describe(self) -> str:
         """The exchange's traffic and requirements, for the log."""
@@ -196,12 +198,21 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         if self._clock is not None:
             roster = self._exchange.roster
             self._training.time_s = self._clock.begin(step, time.monotonic(), roster.wait_s, roster.clocks())
+            self._training.overtime = self._clock.overtime(roster, self._exchange.is_held_up, self._options.lease_s)
         losses = self._run_step(step, next_batch)
         self._full_exchange_bytes += 4 * self._learner.size * max(1, len(self._exchange.roster.live()))
+        if is_sync_point or self._is_inspection_due(step):
+            self.note_weights(step, are_averaged=self._mode.exchange == "parameters")
         self._exchange.serve(self._joiner_state)
         self._exchange.roster.note_round(step, self._exchange.work)
         self.meeting.lease.progress(step)
         return losses
+
+    def _is_inspection_due(self, step: int) -> bool:
+        """An accelerator must wait for the weights' norm, so between single steps it computes that only at times."""
+        if self._options.outer is not None or self._learner.device_tensors() is None:
+            return True
+        return step % INSPECT_EVERY == 0 or self.meeting.history.health.has_jumped or bool(self.company().returning)
 
     def serve(self, step: int) -> bool:
         self._exchange.roster.check()

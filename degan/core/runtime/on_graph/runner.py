@@ -225,9 +225,10 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         start = self.meeting.meet(checkpoints)
         lease = self.meeting.lease
         self.meeting.pattern = Neighbours(self.bus, self._layout, self.graph, self._options, lease, self._log)
+        self.meeting.attach()
         # A norm would pass the noise by, and the sites of a study have not agreed to send it.
         if isinstance(transport, Averages) and not (self._settings.mode.traits.has_noise or self._settings.seats):
-            transport.growth = self._states.roster.growth = self.watch_divergence()
+            transport.growth = self._states.roster.growth = self.watch_divergence(delay=1 + (self._options.slack or 0))
         step = step_to_load(start, checkpoints)
         arrays, values = load(step) if step else ({}, {})
         keeps_checkpoint = step > 0 and transport.keeps_own
@@ -270,6 +271,7 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
                 f"{self.rehearsal.exchanges}; each step must have the same number, because the neighbours wait for each"
             )
         self.after_step(step)
+        self.note_weights(step)
         self._states.serve(self._joiner_state)
         self.meeting.lease.progress(step)
         return losses

@@ -41,6 +41,7 @@ from peers.all_reduce.mean import unweighted
 from peers.all_reduce.reducer import Result
 from peers.bus.interface import Bus
 from peers.options import Options
+from peers.vectors.divergence import require_finite
 from peers.vectors.reduce import weighted_mean
 
 # In a joiner's state: the concatenated shared vectors.
@@ -129,7 +130,7 @@ class ReducedRoundsRunner(PeerRunner[Group]):
 
     def _adopt(self, vectors: Vectors, values: dict[str, Any]) -> None:
         """The inverse of `_joiner_state`. Raises KeyError, TypeError, ValueError."""
-        self._shared.model, self._steps = vectors.pop(SHARED), int(values["steps"])
+        self._shared.model, self._steps = require_finite(vectors.pop(SHARED)), int(values["steps"])
         self.carry.load(vectors, values["counters"])
 
     # --- a round ------------------------------------------------------------------------------
@@ -153,6 +154,7 @@ class ReducedRoundsRunner(PeerRunner[Group]):
         self._merge(step, result, is_sync_point)
         self._round = step
         group.roster.note_round(step)
+        self.note_weights(step)
         if step < self.length.last:
             group.admit(results, step)
             group.serve(self._joiner_state)

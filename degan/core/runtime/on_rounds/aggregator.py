@@ -33,7 +33,7 @@ from degan.training import names
 from peers.types import PeerMessage, Slice
 from peers.vectors import reduce as robust
 from peers.vectors.buffers import BufferPool
-from peers.vectors.divergence import Growth, Measure, diverged
+from peers.vectors.divergence import Growth, Measure, diverged, unusual, unusual_warning
 from peers.vectors.update_filter import UpdateFilter
 
 NO_VALUES = np.zeros(0, np.float32)
@@ -158,6 +158,9 @@ class PlainAggregator(Aggregator):
             if worker in usable:
                 usable.remove(worker)
                 self._screen.counts[f"worker {worker} diverged"] += 1
+        for worker in sorted(usable.intersection(unusual(self._measures))):
+            if self._growths[worker].is_first_warning(worker):
+                self._log(unusual_warning(worker, self._answers[worker].round))
         return usable
 
     def _counted_weights(self) -> dict[int, float]:

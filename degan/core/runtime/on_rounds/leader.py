@@ -12,14 +12,14 @@ from degan.core.runtime.on_rounds.aggregator import Aggregation, Aggregator
 from degan.core.runtime.on_rounds.member import UNREAD, Member, RoundParts
 from degan.core.runtime.on_rounds.peer_fields import mean_losses
 from degan.core.runtime.on_rounds.reminders import DECLINE
-from degan.core.runtime.peer_runner import weight_blocks
+from degan.core.runtime.peer_runner import weight_magnitude
 from degan.data.base import Batch
 from degan.errors import UsageError
 from degan.settings.schema.modes.federated import Federated
 from peers import activity, timesheet
 from peers.rounds.rounds import AwaitedAnswers, term_of
 from peers.types import PeerMessage
-from peers.vectors.divergence import Growth, rms
+from peers.vectors.divergence import Growth, Health
 
 # How many times as long as the leader a member may take to evaluate.
 MAX_EVALUATION_RATIO = 20
@@ -81,9 +81,13 @@ class Leader:
         # The feedback of discriminators and the stages of a private recipe have no usual size.
         has_updates = isinstance(self._mode, Federated) and self._mode.reduce == "mean" and not settings.has_epsilon
         learner = parts.driver.training.learner
-        scale = rms(weight_blocks(learner)) if has_updates else 0.0
+        scale = weight_magnitude(learner) if has_updates else 0.0
+        self._baseline = Health()
+        self._baseline.adopt(scale, is_initial=True)
         growths = {
-            one: Growth(settings.bus.divergence_limit, scale) for one in range(settings.max_workers) if has_updates
+            one: Growth(settings.bus.divergence_limit, scale, self._baseline)
+            for one in range(settings.max_workers)
+            if has_updates
         }
         self._aggregation = Aggregation(
             settings, link.rehearsal, rounds.screen, cohort, rounds.buffers, link.log, growths, learner.size
@@ -166,6 +170,8 @@ class Leader:
         if own_answer is not None and round.is_swap:
             self._swaps.begin(round.step, round.cohort, round.deadline_s, self._incarnations)
 
+        if self._aggregation.growths:
+            self._baseline.end_round(self._shared.magnitude(), is_accepted=True)
         aggregator = self._aggregation.begin(self._shared.model, round.cohort, self._driver.needs_only_means)
         awaited = self._awaited_answers(round)
         if own_answer is not None:

@@ -167,6 +167,8 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
             slack=slack,
         )
         self.meeting.pattern = rounds
+        if may_split:
+            self.watch_divergence()
         references = References(bus, rounds.session.submit, layout.fingerprint)
         rendezvous, outgoing = self.meeting.rendezvous, self.context.outgoing
         return Link(
@@ -261,7 +263,12 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
     def step(self, step: int, next_batch: Callable[[], Batch], is_sync_point: bool) -> dict[str, float]:
         losses = self._run_round(step, next_batch, is_sync_point)
         self._rounds.roster.note_round(step)
+        self.note_weights(step)
         return losses
+
+    def _magnitude(self) -> float:
+        # The learner may hold this worker's answer, which the leader judges.
+        return self._shared.magnitude()
 
     def _run_round(self, step: int, next_batch: Callable[[], Batch], is_sync_point: bool) -> dict[str, float]:
         self._state.move_to(step)

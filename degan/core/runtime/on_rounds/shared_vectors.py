@@ -49,6 +49,7 @@ from peers.codecs.differences import Encoded
 from peers.errors import MessageError
 from peers.session.references import KEY
 from peers.types import PeerMessage
+from peers.vectors.divergence import rms
 
 # In a checkpoint: the networks with which this worker answers next.
 OWN_NETWORKS_PREFIX = "trained"
@@ -137,6 +138,13 @@ class HeldVectors:
             elif self._is_network(name):
                 self._training.load(name, vector)
         self._training.variances.check()
+
+    def magnitude(self) -> float:
+        """The root mean square of the shared vectors that are weights, without their running statistics."""
+        vectors = names.split(self.model, self._found.given, self._found.given)
+        if MODEL in vectors and vectors[MODEL].size == self._model_size:
+            return rms([vectors[MODEL][: self._learner.size]])
+        return rms(one[: self._learner.sizes[name]] for name, one in vectors.items() if name in self._learner.sizes)
 
     def release(self) -> None:
         """Before an answer: restore the networks to how this worker's last answer left them, undoing `hold`."""

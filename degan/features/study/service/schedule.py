@@ -132,10 +132,10 @@ def awaited_by(
     """The seats that a seat's worker waits for, as the leases of the training seats show; none while it works."""
     own = leases.get(seat)
     others = [other for other in submission.seats[: submission.trainers] if other != seat]
-    present = {other for other, lease in leases.items() if lease.phase != "hung"}
-    if own is None or own.phase == "leaving":
+    present = {other for other, lease in leases.items() if not lease.is_hung}
+    if own is None or own.is_leaving:
         return ()
-    if own.phase == "training" and has_quorum(submission, states, present, least):
+    if own.is_training and has_quorum(submission, states, present, least):
         working = [other for other in others if other in present and not leases[other].is_blocked]
         return tuple(working or others) if own.is_blocked else ()
 
