@@ -97,12 +97,14 @@ class Exchange:
         self._rule = make_rule(options, bus.worker, layout, initial, self._buffers, log)
         self.pending = self._rule.pending
         self._stream = self._rule if isinstance(self._rule, StreamedParameters) else None
-        if isinstance(self._rule, ParameterRule):
+        if isinstance(self._rule, ParameterRule | GradientMessages):
             self._rule.roster = self.roster
         self._inbox = Inbox(bus.worker, self.roster, self._auto, self._rule.screen.note_invalid, self._rule.shrink)
         self._session = Session(bus, layout, self._inbox, options, log, self._buffers)
         self.work = 1.0
         self._round = 0
+        # The round of the last call of `serve`.
+        self._served_after = -1
         # How far each peer's messages have been applied.
         self._cursors: dict[int, Cursor] = {}
         # The round of the last `complete` call, and the peers' and this worker's in-flight parts from a checkpoint.
@@ -203,7 +205,10 @@ class Exchange:
 
         sizes = merge_rule_vectors(sizes, self._rule.shared_sizes())
         follow = self._follow if self._stream else None
-        self._session.handshake.join(start, Joiner(sizes, self._session.ask_for_state, adopt, welcome, enter, follow))
+        # A lost worker may have been ahead of the helper; see `_due_requests`.
+        delay = 2 * (self._options.slack or 0)
+        joiner = Joiner(sizes, self._session.ask_for_state, adopt, welcome, enter, follow, delay)
+        self._session.handshake.join(start, joiner)
 
     def _follow(self) -> None:
         """Pass the rounds that a member has published, without a term. The members' terms stay in the inbox."""
@@ -236,8 +241,8 @@ class Exchange:
 
     @property
     def contributors(self) -> tuple[int, ...]:
-        """The workers in the latest mean of a stream."""
-        return self._stream.contributors if self._stream else ()
+        """The workers in the latest mean of a stream, or of delayed gradients."""
+        return self._rule.contributors if isinstance(self._rule, StreamedParameters | GradientMessages) else ()
 
     def serve(self, make_state: Callable[[], tuple[Vectors, dict[str, Any]]]) -> None:
         """Send this worker's state to the peers that requested it, and admit them. Call it between two steps.
@@ -246,7 +251,7 @@ class Exchange:
             make_state: returns float32 vectors by name, whose ownership passes to this object, and a small dict of
                 values.
         """
-        for peer, incarnation in self._inbox.take_requests().items():
+        for peer, incarnation in self._due_requests().items():
             caller_vectors, values = make_state()
             rule_vectors, rule_values = self._rule.shared()
             members, lost = set(self.roster.members()) - {peer}, self.roster.table.lost
@@ -268,6 +273,20 @@ class Exchange:
             give({} if self._stream else vectors, partial(self._welcome, progress))
             if self._stream:
                 give(vectors, dict, SECOND)
+
+    def _due_requests(self) -> dict[int, str]:
+        """The requests to serve now. They wait until this worker has applied the parts that a joiner cannot read.
+
+        Without those parts the joiner's weights would differ from the members'.
+        """
+        is_paused, self._served_after = self._served_after == self._round, self._round
+        with self.roster.lock:
+            if self._rule.applied(self._round) < self._round and (orphans := self._inbox.orphans(bool(self._stream))):
+                if not is_paused:
+                    return {}
+                # This worker takes no round until a peer has joined.
+                self._inbox.discard(orphans)
+            return self._inbox.take_requests()
 
     def _welcome(self, progress: HelperProgress) -> dict[str, Any]:
         """Add this outbox's cursor behind the last applied part. Runs on the sender thread."""

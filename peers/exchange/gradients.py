@@ -3,18 +3,26 @@
 Contributions that the update filter rejects are excluded from the sum and from the divisor of a mean. Robust
 aggregation needs `own: delayed`, because it must compare gradients of the same round and slice. Both discard
 gradients, so that less is delivered than was produced.
+
+With `own: delayed` the replicas stay equal only if all apply the same terms, and a dying worker's last part may reach
+only some. So a part carries a checksum of the incomplete rounds so far (its lineage). The workers in the minority join
+again, which gives them the others' weights and optimiser state. A run that lacks nobody sends no checksum.
 """
 
 from __future__ import annotations
 
+import zlib
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any
 
 import numpy as np
 
+from peers.errors import LeaseExpiredError
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.rule import ExchangeRule, OutgoingPart, Owner, PublishedRounds, State
+from peers.membership.roster import Roster
 from peers.rules import remote
 from peers.rules.gradients import GradientRule
 from peers.rules.remote import Remote, Vector
@@ -27,6 +35,7 @@ from peers.wire.encode import decode_own_entries, encode_vector
 from peers.wire.header import MAX_ROUND
 
 BLOCK_VALUES = 64 * 1024
+LINEAGE = "lineage"
 
 
 class GradientMessages(ExchangeRule):
@@ -34,7 +43,13 @@ class GradientMessages(ExchangeRule):
 
     Args:
         reduce: a robust aggregation instead of mean or sum; needs `own: delayed`.
+
+    Attributes:
+        contributors: with `own: delayed`, the workers in the latest round that was applied.
     """
+
+    # None for no comparison of the lineages.
+    roster: Roster | None = None
 
     def __init__(
         self,
@@ -55,7 +70,10 @@ class GradientMessages(ExchangeRule):
         size = layout.schedule.whole.size
         rule.feedback.reserve(layout.codec.is_exact)
         self._scratch = np.empty(min(rule.feedback.residual.size, layout.codec.chunk_values), np.float32)
-        self._has_applied = False
+        self._has_applied = self._is_flushing = False
+        self.contributors: tuple[int, ...] = ()
+        # None after a join whose helper has kept none.
+        self._lineage: int | None = 0
         # Accumulates sums for a `Remote`. Only the memory pages of the due parts are touched.
         self._sums = np.zeros(size, np.float32)
 
@@ -64,10 +82,11 @@ class GradientMessages(ExchangeRule):
         owner = Owner.RULE if self._rule.is_delayed and self._layout.codec.is_exact else Owner.POOL
         # Without slack, the whole vector is published before any received part is added, so no copy is needed.
         taken = self._rule.take(part, values, may_borrow=self._lag == 0)
+        extras = {LINEAGE: float(self._lineage)} if self._lineage and not self._is_flushing else {}
         if callable(taken):
             buffer = self._buffers.take(part.size)
-            return OutgoingPart(round, part, buffer, {}, owner=owner, complete=lambda: np.copyto(buffer, taken()))
-        return OutgoingPart(round, part, taken, {}, owner=Owner.CALLER if taken is values else owner)
+            return OutgoingPart(round, part, buffer, extras, owner=owner, complete=lambda: np.copyto(buffer, taken()))
+        return OutgoingPart(round, part, taken, extras, owner=Owner.CALLER if taken is values else owner)
 
     def encode(self, leaving: OutgoingPart, extras: dict[str, float]) -> Iterable[tuple[bytes, Buffer]]:
         """Encode a part, including the residual from earlier rounds."""
@@ -99,6 +118,7 @@ class GradientMessages(ExchangeRule):
 
     def _keep(self, outgoing: OutgoingPart, decoded: np.ndarray, part_norm: float) -> None:
         own = PeerMessage("part", self._worker, "", outgoing.round, outgoing.part, decoded, norm=part_norm)
+        own.extras = outgoing.extras
         self._outgoing.add(own)
 
     def shrink(self, received: PeerMessage) -> None:
@@ -174,7 +194,10 @@ class GradientMessages(ExchangeRule):
             terms = [item for item in items if item.round == round]
             if round in mine:
                 terms.append(mine[round])
-            terms = self._filter_contributions(sorted(terms, key=lambda term: term.sender))
+            terms.sort(key=lambda term: term.sender)
+            self._compare_lineages(round, terms)
+            terms = self._filter_contributions(terms)
+            self.contributors = tuple(term.sender for term in terms)
             if self._reduce is not None:
                 for part in dict.fromkeys(term.slice for term in terms):
                     aggregate = self._reduce([term.values for term in terms if term.slice == part])
@@ -182,6 +205,20 @@ class GradientMessages(ExchangeRule):
                 continue
             scale = np.float32(1 / self._rule.divisor(len(terms)))
             POOL.map_slices(partial(_add_overlap, values=values, items=terms, share=scale), values.size)
+
+    def _compare_lineages(self, round: int, terms: list[PeerMessage]) -> None:
+        """Raises LeaseExpiredError: most senders have another replica. In a tie the first sender's stays."""
+        if self.roster is None or self.roster.arbiter is None or self._lineage is None:
+            return
+        senders = [term.sender for term in terms]
+        if senders != sorted([self._worker, *self.roster.peers]):
+            self._lineage = zlib.crc32(repr((round, senders)).encode(), self._lineage)
+
+        lineages = {term.sender: term.extras[LINEAGE] for term in terms if LINEAGE in term.extras}
+        if self._worker in lineages and not self._is_flushing:
+            ((commonest, _),) = Counter(lineages.values()).most_common(1)
+            if lineages[self._worker] != commonest:
+                raise LeaseExpiredError(f"before round {round}, a lost worker's gradients have reached only some peers")
 
     def _filter_contributions(self, items: list[PeerMessage]) -> list[PeerMessage]:
         accepted: dict[tuple[int, Slice], set[int]] = {}
@@ -191,6 +228,7 @@ class GradientMessages(ExchangeRule):
         return [item for item in items if item.sender in accepted[item.round, item.slice]]
 
     def begin_flush(self) -> int:
+        self._is_flushing = True
         # Flush every part except the last one sent; right after a schedule change, flush all of them.
         parts = self._schedule.parts
         return parts - (self._newest - self._schedule.since >= parts)
@@ -204,10 +242,13 @@ class GradientMessages(ExchangeRule):
         arrays = self._rule.state()
         arrays["kept"] = arrays.pop("residual").copy()
         filter_arrays, values = self.shared()
+        if self._lineage == 0:
+            del values[LINEAGE]
         return arrays | filter_arrays, values
 
     def load_state(self, arrays: State, values: dict[str, Any]) -> None:
         self._rule.load_state(arrays | {"residual": arrays["kept"]})
+        self._lineage = values.get(LINEAGE, 0)
         self.screen.load_state(self._schedule, arrays, values.get("offences", []))
 
     def applied(self, round: int) -> int:
@@ -215,11 +256,12 @@ class GradientMessages(ExchangeRule):
 
     def shared(self) -> tuple[State, dict[str, Any]]:
         arrays, offences = self.screen.state(self._schedule, self._layout.parts)
-        return arrays, {"offences": offences}
+        return arrays, {"offences": offences, LINEAGE: self._lineage}
 
     def load_shared(self, arrays: State, values: dict[str, Any], helper: int, round: int, applied: int) -> None:
         self.begin(round)
         self._applied = applied
+        self._lineage = None if values.get(LINEAGE) is None else int(values[LINEAGE])
         self.screen.load_state(self._schedule, arrays, values.get("offences", []))
 
 

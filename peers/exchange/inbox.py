@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 from peers.exchange.auto import AutoParts
 from peers.membership.roster import Roster
+from peers.membership.state import TAKING_PART, State
 from peers.session.mailbox import Mailbox
 from peers.types import PeerMessage
 
@@ -46,6 +47,28 @@ class Inbox(Mailbox):
         with self.roster.lock:
             requests, self._requests = self._requests, {}
             return requests
+
+    def orphans(self, reads_finished: bool) -> list[PeerMessage]:
+        """If a peer asks to join: the kept parts of incarnations that it will not follow. Hold the roster's lock.
+
+        Args:
+            reads_finished: whether a joiner reads the last parts of a worker that has said goodbye.
+        """
+        if not self._requests:
+            return []
+        followed = (*TAKING_PART, State.LEFT) if reads_finished else TAKING_PART
+        parts = (one for some in self.messages_by_sender("part").values() for one in some)
+        return [
+            one
+            for one in parts
+            if one.sender in self._requests or self.roster.table.state(one.sender, one.incarnation) not in followed
+        ]
+
+    def discard(self, parts: list[PeerMessage]) -> None:
+        """Hold the roster's lock."""
+        for one in parts:
+            self._messages["part"][one.sender].remove(one)
+        self.count("late", len(parts))
 
     def feed(self, received: PeerMessage) -> None:
         if received.kind == "part":

@@ -92,6 +92,8 @@ class StreamedParameters(ParameterRule):
             measure = growth.measure(part, update, label.weight)
         if label.sent is Sent.DIFFERENCES:
             in_flight = [(own.sent, one.values) for one in earlier if (own := label_of(one)) and own.weight]
+            # A term that is not finite enters no mean. Subtracted here, it would ruin each later one in turn.
+            in_flight = [(sent, term) for sent, term in in_flight if is_finite(term)]
             with np.errstate(over="ignore", invalid="ignore"):
                 self.weights.difference(part, weights, in_flight, buffer)
         else:

@@ -30,7 +30,10 @@ def violation(seed):
     except Exception as error:
         scenario = draw(seed)
         kinds = ", ".join(fault.kind for fault in scenario.faults)
-        name, route = scenario.options.get("name", "Averaging"), scenario.options.get("route", "ring")
+        name, route = (
+            scenario.options.get("name", scenario.options.get("own", "Averaging")),
+            scenario.options.get("route", "ring"),
+        )
         return f"seed {seed} ({name}, {route}; {kinds}): {(str(error) or repr(error)).splitlines()[0]}"
     return None
 

@@ -14,14 +14,18 @@ class Host:
         worker, round, peers: as the running program has last shown them; `worker` is None until it has started.
         outcome: None while it runs, then "finished" or an error.
         weights, joint_with: with which it has finished, and the workers that it claims to have the same.
+        has_diverged: whether its weights are ruined by a fault of its own. That excuses no weights which it adopts.
+        stops: the rounds after which it has obeyed a request to stop or to leave.
     """
 
     def __init__(self, simulation, step_s):
         self._simulation, self.step_s = simulation, step_s
-        self.name = f"host{len(simulation.hosts)}"
+        self.number = len(simulation.hosts)
+        self.name = f"host{self.number}"
         self.process = self.outcome = self.worker = self.weights = None
         self.hangs_s, self.added_at_s, self.killed_at_s = 0.0, simulation.scheduler.now, math.inf
-        self.diverges = self.has_diverged = False
+        self.factor, self.has_diverged = 1.0, False
+        self.stops, self.away_s, self.lonely_rounds = [], 0.0, 0
         self.peers = self.joint_with = ()
         self.lines = []
         self.round = self.joins = self.calm_rounds = 0
@@ -33,6 +37,7 @@ class Host:
     def boot(self):
         self.process = Process(self._simulation.scheduler, self.name)
         self.worker, self.outcome, self.peers, self.calm_rounds = None, None, (), 0
+        self.has_had_peers = False
         Task(self.process, self._main)
 
     def log(self, line):
@@ -43,9 +48,16 @@ class Host:
         """Take the time of some steps. Returns the factor by which they multiply the weights."""
         hangs_s, self.hangs_s = self.hangs_s, 0.0
         sleep(steps * self.step_s + hangs_s)
-        diverges, self.diverges = self.diverges, False
-        self.has_diverged |= diverges
-        return 1e8 if diverges else 1.0
+        factor, self.factor = self.factor, 1.0
+        self.has_diverged |= factor != 1
+        return factor
+
+    def return_later(self):
+        """After a stop: start again from the checkpoint."""
+        self.stops.append(self.round)
+        self.calm_rounds = 0
+        sleep(self.away_s)
+        self.boot()
 
     def check_weights(self, weights):
         self._simulation.check(self.has_diverged or abs(weights).max() < MAX_WEIGHT, "ruined weights")

@@ -26,6 +26,8 @@ class Scenario:
     options: for `Averaging`, or with a `name` the mode of whole workers, which also take `bus`.
     step_s: how long a step takes on each planned host.
     last_round: where the run ends whatever the faults do; None to end once all have recovered.
+    is_weighted: whether the hosts that run a loop count unequally.
+    has_known_steps: whether whole workers add a constant to their weights instead of learning.
     """
 
     options: dict
@@ -37,6 +39,8 @@ class Scenario:
     last_round: int | None = None
     bus: dict = field(default_factory=dict)
     size: int = 12
+    is_weighted: bool = False
+    has_known_steps: bool = False
 
     @property
     def has_workers(self):
@@ -49,7 +53,26 @@ class Scenario:
     @property
     def stall_s(self):
         """After a partition a worker that is ahead waits: on a graph for the other side, else for 3 deadlines."""
-        return STALL_S * (5 if "graph" in self.options else 1.5 if self.options.get("route") == "leader" else 1)
+        waits_long = "graph" in self.options or self.min_peers
+        return STALL_S * (5 if waits_long else 1.5 if self.options.get("route") == "leader" else 1)
+
+    @property
+    def min_peers(self):
+        return (self.bus if self.has_workers else self.options).get("min_peers", 0)
+
+    @property
+    def kinds(self):
+        return [fault.kind for fault in self.faults]
+
+    @property
+    def aligning_rounds(self):
+        """Outside a stream the workers may begin with different values, so with a slack they first align them."""
+        return 2 * self.slack + 1 if self.slack and "parts" not in self.options else 0
+
+    def mixes_at_once(self, workers):
+        """Whether a mean of so many workers is the same at all. In gossip each keeps the share of the absent ones."""
+        is_gossip = self.options["route"] == "direct" and not self.slack and "parts" not in self.options
+        return self.has_history and (not is_gossip or "max_workers" in self.options or workers == len(self.step_s))
 
     @property
     def calm_at_s(self):
@@ -67,10 +90,12 @@ class Scenario:
     def compares_weights(self):
         if self.has_workers:
             return self.has_history and self.options.get("exchange") != "gradients"
-        return "parts" in self.options
+        return "parts" in self.options and "own" not in self.options
 
     @property
     def ends_equal(self):
+        if "own" in self.options:
+            return True
         return (
             self.compares_weights or not self.has_workers and (self.options["route"], self.slack) == ("all_reduce", 0)
         )
@@ -82,6 +107,56 @@ class Scenario:
 
 
 def draw(seed):
+    """The further draws have a generator of their own, so that `draw_basic` keeps the seeds that have found a bug."""
+    scenario, draws = draw_basic(seed), random.Random(f"further {seed}")
+    (_vary_workers if scenario.has_workers else _vary_loop)(scenario, draws)
+    if scenario.has_history and draws.random() < 0.15:
+        limits = scenario.bus if scenario.has_workers else scenario.options
+        limits["min_peers"] = draws.randint(1, len(scenario.step_s) // 2)
+    if draws.random() < 0.1:
+        scenario.faults, scenario.last_round = [], draws.randint(10, 16)
+    else:
+        _vary_faults(scenario, draws)
+    return scenario
+
+
+def _vary_loop(scenario, draws):
+    options = scenario.options
+    if scenario.has_history and "diverge" not in scenario.kinds and draws.random() < 0.2:
+        options = {name: value for name, value in options.items() if name not in ("seconds", "outer_momentum")}
+        scenario.options = options | {"own": draws.choice(["delayed", "lookahead"]), "parts": draws.randint(1, 3)}
+        return
+    if "parts" in options:
+        options["outer_lr"] = draws.choice([1.0, 1.0, 0.7])
+    scenario.is_weighted = ("parts" in options or options["route"] == "all_reduce") and draws.random() < 0.4
+
+
+def _vary_workers(scenario, draws):
+    options = scenario.options
+    if options.get("exchange") == "gradients":
+        options |= draws.choice([{}, {"own": "delayed"}, {"own": "lookahead"}])
+    else:
+        scenario.has_known_steps = True
+        options |= {"outer_momentum": 0.0} if options["name"] == "streaming_diloco" else {}
+    scenario.bus["on_isolation"] = draws.choice(["stop", "go_on"])
+
+
+def _vary_faults(scenario, draws):
+    faults, workers = scenario.faults, len(scenario.step_s)
+    if draws.random() < 0.25:
+        index = draws.randrange(len(faults))
+        kind = draws.choice(["leave", "blackout", *(["stop"] * 3 if scenario.has_workers else ["restart"])])
+        faults[index] = Fault(faults[index].at_s + 10, kind, faults[index].who[:1], faults[index].seconds)
+    can_diverge = scenario.has_workers or "own" not in scenario.options
+    if can_diverge and "diverge" not in scenario.kinds and draws.random() < 0.3:
+        # Mostly just before, during or just after another fault.
+        near = draws.choice(faults)
+        at_s = max(7.0, near.at_s + draws.uniform(-8, near.seconds + 8))
+        who = draws.choice([near.who[0], draws.randrange(workers)])
+        faults.append(Fault(round(at_s, 2), draws.choice(["diverge", "nan"]), (who,)))
+
+
+def draw_basic(seed):
     draws = random.Random(seed)
     workers = draws.randint(6, 16) if draws.random() < 0.02 else draws.choice([2, 2, 3, 3, 3, 4, 5])
     options = {
@@ -99,8 +174,6 @@ def draw(seed):
 
     faults, at_s = [], 8.0
     if draws.random() < 0.1:
-        # Only a worker with peers can be found to diverge, so the other faults come later. The first
-        # round of plain arrays is not checked.
         faults, at_s = [Fault(max(7, round(draws.uniform(5, 15), 2)), "diverge", (draws.randrange(workers),))], 40.0
     for _ in range(draws.choice([1, 1, 2, 2, 3])):
         at_s += draws.choice([1, 10, 25]) * draws.random()

@@ -3,9 +3,12 @@
 1. `joint_with` is never wrong. After a recovery all workers end with equal weights, where the mode promises that.
 2. A worker gives up work only if it was in flight, or for a model with more.
 3. `RECOVERY_S` after the last fault, every living worker averages with all others, in rounds that are not void.
-4. No healthy worker fails, has ruined weights, or waits for ever.
+4. No healthy worker fails, has ruined weights, or waits for ever. Nobody adopts ruined weights.
+5. The arithmetic is right; see `tests.simulator.ledger`. A round is void only if a fault can explain that.
+6. A worker does not train on with fewer peers than `min_peers`, nor alone with `on_isolation: stop`.
+7. After a request to stop, all stop at the same step.
 
-The work in each model is counted here, independently of the product.
+The work in each model, and who can reach whom, are recorded here, independently of the product.
 """
 
 from __future__ import annotations
@@ -21,12 +24,14 @@ import numpy as np
 
 from degan.core.worker.isolation import IsolatedError
 from degan.errors import UsageError
-from peers.errors import AbsentError, SetupError
+from peers.bus.redis.client import SOCKET_TIMEOUT_S
+from peers.errors import SetupError, StalledError
 from peers.vectors.pool import POOL
 from tests.simulator.host import MAX_WEIGHT
+from tests.simulator.ledger import Ledger
 from tests.simulator.loop_host import LoopHost
 from tests.simulator.network import Network, SimulatedVisitor, url_of
-from tests.simulator.scenario import PASS_S
+from tests.simulator.scenario import LEASE_S, PASS_S, TIMEOUT_S
 from tests.simulator.scheduler import Scheduler, Task, current, installed, sleep
 
 RECOVERY_S = 180.0
@@ -36,6 +41,10 @@ SPARE_ROUNDS = 6
 # The length of a run of whole workers is a setting, so it has these rounds after the last fault.
 CALM_ROUNDS = 32
 TIMELINE_LINES = 40
+# A worker has noticed a loss after so long.
+NOTICE_S = LEASE_S + SOCKET_TIMEOUT_S + 2
+# After one of these faults, all members still read the same terms.
+CLEAN_FAULTS = {"restart", "hang", "newcomer", "guest", "diverge", "nan"}
 
 
 class ViolationError(AssertionError):
@@ -49,13 +58,16 @@ class Simulation:
         self.network = Network(self.scheduler, scenario.delay_s, scenario.bytes_per_s)
         self.last_round = scenario.last_round or math.inf
         self.hosts, self.timeline = [], []
-        self._struck_before_reset = set()
+        self.ledger = Ledger(scenario, self.check)
+        # By reader and peer: when the peer last ran, and could be reached.
+        self._reached_at_s = {}
         self._program = LoopHost
         if scenario.has_workers:
             from tests.simulator.worker_host import WorkerHost
 
             self._program = WorkerHost
             self.last_round = scenario.last_round or int(scenario.calm_at_s / (4 * min(scenario.step_s))) + CALM_ROUNDS
+        self.steps = self.last_round
 
     def run(self, folder=None):
         """`folder` keeps the workers' run folder. Raises ViolationError, with the end of the timeline."""
@@ -90,6 +102,7 @@ class Simulation:
             self._add(step_s, worker=number, urls=urls)
         for fault in self.scenario.faults:
             Task(current().process, partial(self._strike, fault))
+        Task(current().process, self._watch_links)
         sleep(self.scenario.calm_at_s + 1)
 
         if self.scenario.last_round is None:
@@ -117,9 +130,6 @@ class Simulation:
     def _strike(self, fault):
         sleep(fault.at_s)
         self.log(f"{fault.kind} {fault.who} for {fault.seconds} s")
-        self._struck_before_reset |= {
-            one for one in self.hosts if one.is_running and one.has_diverged and not one.joins
-        }
         getattr(self, fault.kind)(fault.seconds, *(self.hosts[number] for number in fault.who))
 
     def _hold(self, faults, keys, seconds):
@@ -184,7 +194,26 @@ class Simulation:
         self.network.starved[host.name] = seconds
 
     def diverge(self, seconds, host):
-        host.diverges = True
+        host.factor = 1e8
+
+    def nan(self, seconds, host):
+        host.factor = math.nan
+
+    def blackout(self, seconds, host):
+        """All programs die, and start again from their checkpoints."""
+        for one in self.hosts:
+            Task(current().process, partial(self.restart, seconds, one))
+
+    def leave(self, seconds, host):
+        """The program says goodbye, and is started again."""
+        host.away_s = seconds
+        host.leave()
+
+    def stop(self, seconds, host):
+        """A whole worker is asked to stop the run. Each is started again, when the others have had time to stop."""
+        for one in self.hosts:
+            one.away_s = 20 + seconds
+        host.stop()
 
     def newcomer(self, seconds, member, step_s=0.5):
         self._add(step_s, worker=None, urls=[url_of(f"host{len(self.hosts)}")], join=url_of(member.name))
@@ -212,7 +241,40 @@ class Simulation:
             not self.scenario.has_history or after >= before - in_flight, f"lost work: {before:g} fell to {after:g}"
         )
 
+    def check_resume(self, saved, claimed):
+        """Workers that resume together may go back a few rounds, but keep their claim of the work."""
+        self.check(claimed > 0 or not saved, f"forgotten work: the checkpoint had {saved:g}")
+
+    def _watch_links(self):
+        while self.scenario.min_peers or self.scenario.bus.get("on_isolation") == "stop":
+            for reader, peer in itertools.permutations(self.hosts, 2):
+                is_open = not self.network.down[peer.name] and not self.network.cuts[reader.name, peer.name]
+                is_up = peer.is_running and peer.process.resumes_at <= self.scheduler.now
+                # A newcomer may publish on any node.
+                if is_open and is_up or peer.number >= len(self.scenario.step_s):
+                    self._reached_at_s[reader, peer] = self.scheduler.now
+            sleep(1.0)
+
+    def check_round(self, host, is_void=False):
+        scenario = self.scenario
+        is_clean = CLEAN_FAULTS.issuperset(scenario.kinds) and len(set(scenario.kinds) - {"newcomer", "guest"}) <= 1
+        if is_void and is_clean and scenario.kinds.count("restart") <= 1 and host.round > scenario.aligning_rounds:
+            self.check(False, "a void round without a cause")
+
+        needed, grace_s = scenario.min_peers, NOTICE_S
+        if not needed and scenario.bus.get("on_isolation") == "stop" and host.has_had_peers:
+            needed, grace_s = 1, NOTICE_S + TIMEOUT_S + 4 * host.step_s
+        host.has_had_peers |= bool(host.peers)
+        if needed and not any(one.outcome == "finished" or one.stops for one in self.hosts):
+            since_s = self.scheduler.now - grace_s
+            count = sum(self._reached_at_s.get((host, peer), 0) > since_s for peer in self.hosts if peer is not host)
+            host.lonely_rounds = host.lonely_rounds + 1 if count < needed else 0
+            self.check(host.lonely_rounds <= scenario.slack + 2, f"training with {count} of {needed} required peers")
+
     def _are_together(self):
+        # Ruined workers that find no sound one do not recover.
+        if all(host.has_diverged for host in self._running()):
+            return True
         workers = {host.worker for host in self._running()}
         # The latest average may be of a round before the last fault.
         least = 2 * self.scenario.slack + 4
@@ -232,10 +294,18 @@ class Simulation:
         for host in self.hosts:
             if isinstance(host.outcome, Exception):
                 self.check(self._may_fail(host), f"a healthy worker failed: {host.outcome}")
-            elif host.outcome == "finished":
-                self.check(abs(host.weights).max() < MAX_WEIGHT, "a diverged worker was not reset")
-        is_calm = self.scenario.last_round is None
-        for one, other in itertools.permutations([host for host in self.hosts if host.outcome == "finished"], 2):
+        is_calm = self.scenario.last_round is None or not self.scenario.faults
+        finished = [host for host in self.hosts if host.outcome == "finished"]
+        sound = [host for host in finished if abs(host.weights).max() < MAX_WEIGHT]
+        for host in finished:
+            is_excused = host.has_diverged and not (is_calm and sound)
+            self.check(host in sound or is_excused, "a worker has finished with ruined weights")
+        if self.scenario.kinds == ["stop"] and is_calm:
+            stops = [host.stops for host in self.hosts]
+            self.check(stops[0] and stops.count(stops[0]) == len(stops), f"no common stop: {stops}")
+        self._program.check_arithmetic(self, sound)
+
+        for one, other in itertools.permutations(sound, 2):
             are_equal = np.array_equal(one.weights, other.weights)
             self.check(are_equal or other.worker not in one.joint_with, "a false claim")
             if is_calm and self.scenario.ends_equal:
@@ -248,10 +318,16 @@ class Simulation:
         if self.scenario.has_workers and f"{host.name} has not answered" in str(host.outcome):
             # Unlike `Averaging`, a worker waits for its own Redis only for `connect_timeout_s`.
             return True
-        if host in self._struck_before_reset and not host.joins and isinstance(host.outcome, AbsentError):
-            # It has diverged, and a second fault has kept it from new weights. It must not continue with its own.
+        kinds, is_calm = self.scenario.kinds, self.scenario.last_round is None or not self.scenario.faults
+        if host.has_diverged and len(kinds) > 1 and isinstance(host.outcome, SetupError | UsageError):
+            # A second fault has kept it from new weights. It must not continue with its own.
             return True
-        kinds, is_calm = [fault.kind for fault in self.scenario.faults], self.scenario.last_round is None
+        others = [one for one in self.hosts if one is not host]
+        is_stalled = isinstance(host.outcome, StalledError) or "min_peers" in str(host.outcome)
+        if self.scenario.min_peers and is_stalled:
+            return not is_calm or sum(one.outcome == "finished" for one in others) < self.scenario.min_peers
+        if self.scenario.bus.get("on_isolation") == "stop" and isinstance(host.outcome, IsolatedError):
+            return not is_calm or any(one.kind == "kill" or one.seconds > LEASE_S for one in self.scenario.faults)
         is_refused = host.worker is None and (len(kinds) > 1 or "thin" in kinds)
         peers = [one for one in self.hosts if one.worker in self.scenario.peers_of(host.worker)]
         is_alone = self.scenario.has_workers and not any(one.outcome == "finished" for one in peers)

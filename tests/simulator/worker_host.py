@@ -6,6 +6,8 @@ import pkgutil
 import shutil
 from functools import partial
 
+import numpy as np
+
 import degan.core
 import degan.settings
 from degan.assemble import assemble
@@ -29,6 +31,7 @@ for module in pkgutil.walk_packages(degan.core.__path__, "degan.core."):
     importlib.import_module(module.name)
 
 STEPS = 4
+KNOWN_STEP = 0.01
 EXPERIMENT = {
     "name": "run",
     "device": "cpu",
@@ -59,11 +62,13 @@ class WorkerHost(Host):
         scenario = simulation.scenario
         bus = {"lease_s": LEASE_S, "stall_timeout_s": scenario.stall_s, "on_isolation": "go_on"} | scenario.bus
         run = RUN | {"steps": simulation.last_round}
+        frozen = {"optimiser": {"generator_lr": 1e-12, "discriminator_lr": 1e-12}} if scenario.has_known_steps else {}
         self._settings = degan.settings.build(
-            EXPERIMENT | {"peers": urls, "mode": scenario.options, "bus": bus, "run": run}
+            EXPERIMENT | {"peers": urls, "mode": scenario.options, "bus": bus, "run": run} | frozen
         )
         self._number, self._home = worker, simulation.folder / f"w{worker}"
-        self._learner = None
+        self._learner = self._loop = self._initial = None
+        self._signals = Signals()
         # The work in this worker's model, after each of its steps.
         self.work = {0: 0}
 
@@ -97,14 +102,39 @@ class WorkerHost(Host):
             patch.setattr(f"degan.core.worker.{name}", lambda *_, **__: None)
         after(Meeting, "meet", WorkerHost._note_start)
         after(Loop, "__init__", WorkerHost._note_learner)
+        after(Loop, "_begin", WorkerHost._note_begun)
         after(Loop, "_next_batch", WorkerHost._note_batch)
         after(Monitor, "note_step", WorkerHost._note_step)
 
     def wipe(self):
         shutil.rmtree(self._home, ignore_errors=True)
 
+    def leave(self):
+        self._signals.is_leaving = True
+
+    def stop(self):
+        self._signals.is_together = True
+
+    @staticmethod
+    def check_arithmetic(simulation, finished):
+        """Each step adds to a coordinate of its worker, and to a common one, which so counts the rounds."""
+        scenario, steps = simulation.scenario, simulation.steps
+        if not scenario.has_known_steps or not finished or not scenario.has_history and scenario.slack:
+            return
+        workers = len(simulation.hosts)
+        *own, common = np.mean([host.weights - host._initial for host in finished], axis=0)[: workers + 1] / KNOWN_STEP
+        what = f"{steps} rounds have added {common:.2f}, by worker {np.round(own, 2)}"
+        simulation.check(abs(sum(own) - common) < 0.3, f"wrong arithmetic: {what}")
+        if set(scenario.kinds) <= {"stop"} and len(finished) == workers:
+            simulation.check(np.allclose(own, steps / workers, atol=0.1), f"wrong arithmetic: {what}")
+        elif scenario.has_history:
+            in_flight = scenario.slack + scenario.options.get("parts", 1) + 2
+            simulation.check(common < steps + 0.3, f"work counted twice: {what}")
+            simulation.check(common > steps - in_flight * len(scenario.faults), f"lost work: {what}")
+
     def _main(self):
-        signals, console = ThreadSignals(Signals()), HostConsole(self)
+        self._signals, self._loop = Signals(), None
+        signals, console = ThreadSignals(self._signals), HostConsole(self)
         origin = ProcessContext(signals=signals)
         first = Incarnation(
             self._settings, self._number, assemble, self._home.parent, signals, console, origin, "latest"
@@ -116,6 +146,12 @@ class WorkerHost(Host):
             self.outcome = error
         finally:
             console.close_log()
+        is_asked = signals.is_leaving or signals.is_together
+        has_ended = any(line.startswith("finished after") for line in self.lines[-8:])
+        if self.outcome == "finished" and not has_ended and self.away_s and (is_asked or self._loop.has_left):
+            self.outcome = None
+            self.return_later()
+            return
         self.weights = self._learner and self._parameters().copy()
         self.joint_with = final.joint_with if (final := final_weights.read(self._home)) else ()
         self.log(f"ends: {self.outcome!r}")
@@ -125,6 +161,11 @@ class WorkerHost(Host):
 
     def _note_learner(self, loop, _, site, *rest):
         self._learner, self.calm_rounds = site.workload.learner, 0
+        self._loop, self._history, self._initial = loop, site.history, self._parameters().copy()
+
+    def _note_begun(self, loop, step):
+        self.has_diverged = self.has_had_peers = False
+        self.check_weights(self._parameters())
 
     def _note_start(self, meeting, start, *_):
         before, source = self.work[self.round], self if start.helper is None else self._simulation.hosts[start.helper]
@@ -132,15 +173,20 @@ class WorkerHost(Host):
         self.work[self.round] = source.work.get(self.round, 0)
         if self.worker is not None and source is not self:
             self.joins += 1
-            self._simulation.check_join(before, self.work[self.round])
+            self._simulation.check_join(0 if self.has_diverged else before, self.work[self.round])
+        elif start.kind == "together" and self._history.identity:
+            self._simulation.check_resume(start.step, self._history.work)
         self.worker, self.calm_rounds, self.peers = self._number, 0, ()
 
     def _note_batch(self, loop, batch):
-        if (factor := self.compute(STEPS)) > 1:
-            self._learner.load_parameters((0, self._learner.size), factor * self._parameters())
+        weights = self.compute(STEPS) * self._parameters()
+        if self._simulation.scenario.has_known_steps:
+            weights[[self._number, len(self._simulation.hosts)]] += KNOWN_STEP
+        self._learner.load_parameters((0, self._learner.size), weights)
 
     def _note_step(self, monitor, _, step, losses, company):
         self.peers, self.calm_rounds = company.live, self.calm_rounds + 1
         self.work[step] = self.work[self.round] + (step - self.round) * (1 + len(self.peers))
         self.round = step
+        self._simulation.check_round(self)
         self.check_weights(self._parameters())

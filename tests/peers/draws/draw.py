@@ -172,6 +172,11 @@ def draw_of(seed):
         dtype = pick("dtype", "float32", "bfloat16", "float16")
         tensors = Tensor(size, dtype), Tensor(70, pick("norm", dtype, "float32")), Tensor(9, "float32", True)
 
+    sessions = _sessions(pick, workers, parts, slack)
+    if is_averaging and any(one.death and one.death.rejoins for one in sessions):
+        # A helper refuses to give NaN to a joiner, which the simulator checks.
+        sessions = tuple(Session(one.rounds, one.death, (0, ())) for one in sessions)
+
     return Draw(
         seed=seed,
         route=route,
@@ -194,7 +199,7 @@ def draw_of(seed):
         averages_buffers=not is_averaging and pick("averages", True, False, False, False),
         replay_rounds=pick("replay", None, 0, 1),
         is_large=pick("large", True, False, False),
-        sessions=_sessions(pick, workers, parts, slack),
+        sessions=sessions,
     )
 
 
