@@ -476,7 +476,8 @@ class Averaging:
         while self._stream is not None and self.round < rounds:
             length_s = self._stream.begin_pass(self.round + 1)
             first, ends_s = step, time.monotonic() + (self._streaming.seconds if length_s is None else length_s)
-            overtime = self._stream.overtime(self._options.lease_s)
+            with activity.using(self._activity):
+                overtime = self._stream.overtime(self._options.lease_s)
             while step == first or time.monotonic() < ends_s or overtime():
                 yield step
                 step += 1

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+# The models drift apart while a pass by the clock is in overtime, so after so many passes a worker waits instead.
+MAX_OVERTIME_PASSES = 10
+
 
 @dataclass(frozen=True)
 class Options:

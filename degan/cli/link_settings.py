@@ -16,12 +16,14 @@ import math
 from collections.abc import Collection
 from typing import Any, NamedTuple
 
+from degan.settings.schema.bus import STREAM_LEASE_S
 from degan.settings.schema.modes import Mode
 from degan.settings.schema.modes.all_reduce import ALL_REDUCE
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.settings.schema.modes.streaming_diloco import StreamingDiLoCo
 from peers.doctor.link import Link
+from peers.options import MAX_OVERTIME_PASSES
 
 # The all-reduce costs votes; the busiest worker must receive this much less. It takes 80 ms at 100 Mbit/s.
 MIN_SAVED_BYTES = 1_000_000
@@ -98,7 +100,8 @@ def recommend(links: Collection[Link], workers: int, values: int, step_s: float,
         outlook = f"above {MAX_DELAY_STEPS}, one machine may learn faster; train fewer weights, or use faster links"
     mode = recipe | {"slack": SLACK, "local_time_s": pass_s, "route": route}
     reason = f"{times}; sent in parts, means have a delay of {delay_steps:,} steps; {outlook}"
-    reason += "; a dead worker can pause the others for about a lease"
+    if (SLACK + MAX_OVERTIME_PASSES) * pass_s <= STREAM_LEASE_S:
+        reason += "; a dead worker can pause the others for up to a lease"
     return Advice(mode, reason, delay_steps > MAX_DELAY_STEPS)
 
 

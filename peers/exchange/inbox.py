@@ -46,7 +46,8 @@ class Inbox(Mailbox):
         """Return the peers that have requested this worker's state since the last call, with their incarnations."""
         with self.roster.lock:
             requests, self._requests = self._requests, {}
-            return requests
+            # A peer may have given up meanwhile, and asked another member as a new incarnation.
+            return {peer: one for peer, one in requests.items() if self.roster.peers[peer].followed in ("", one)}
 
     def orphans(self, reads_finished: bool) -> list[PeerMessage]:
         """If a peer asks to join: the kept parts of incarnations that it will not follow. Hold the roster's lock.
@@ -61,7 +62,8 @@ class Inbox(Mailbox):
         return [
             one
             for one in parts
-            if one.sender in self._requests or self.roster.table.state(one.sender, one.incarnation) not in followed
+            if self._requests.get(one.sender, one.incarnation) != one.incarnation
+            or self.roster.table.state(one.sender, one.incarnation) not in followed
         ]
 
     def discard(self, parts: list[PeerMessage]) -> None:
@@ -79,6 +81,9 @@ class Inbox(Mailbox):
         match received.kind:
             case "part":
                 self._accept_part(received)
+            case "want" if self.is_from_member(received):
+                # It has asked this worker's predecessor.
+                pass
             case "want":
                 self._requests[received.sender] = received.incarnation
             case "admit":

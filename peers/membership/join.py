@@ -104,9 +104,16 @@ class Handshake:
     def join(self, start: Start, joiner: Joiner) -> None:
         """Raises StalledError, BusError, MessageError: no usable state has arrived; repeat the rendezvous."""
         assert start.helper is not None, "a join needs a helper"
-        bus, roster, options = self._bus, self._roster, self._options
         helpers = {start.helper: start.incarnations[start.helper]}
-        helpers |= start.incarnations if joiner.may_ask_others else {}
+        try:
+            self._join(helpers | (start.incarnations if joiner.may_ask_others else {}), joiner)
+        except MessageError:
+            if (lease := _read_lease(self._bus, start.helper)) is not None and lease.is_ruined:
+                raise MessageError("refused", f"the training of worker {start.helper} has diverged") from None
+            raise
+
+    def _join(self, helpers: dict[int, str], joiner: Joiner) -> None:
+        bus, roster, options = self._bus, self._roster, self._options
         layout = state_layout(self._fingerprint, joiner.sizes)
         first = layout if joiner.follow is None else state_layout(self._fingerprint, {})
 
@@ -133,7 +140,6 @@ class Handshake:
         if self._roster.health.is_ruined:
             # The members may already wait for the joiner. Every release rejects an empty state at once.
             vectors, facts = {}, dict
-            self._log(f"worker {peer} gets no state from this worker, whose training has diverged")
         self._submit(lambda: self._states.put(self._fingerprint, peer, incarnation, vectors, facts(), number))
 
     def close(self) -> None:

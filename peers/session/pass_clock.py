@@ -15,11 +15,10 @@ from collections.abc import Callable, Iterable
 
 from peers import activity
 from peers.membership.roster import Roster
+from peers.options import MAX_OVERTIME_PASSES
 
 # A peer is silent if no round of it has arrived for so many passes.
 SILENT_PASSES = 1.5
-# The models drift apart during overtime, so after so many passes a worker waits instead.
-MAX_OVERTIME_PASSES = 10
 
 
 class PassClock:

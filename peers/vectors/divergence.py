@@ -43,12 +43,14 @@ FEW_VALUES = 100
 MAX_RESETS, CALM_ROUNDS = 5, 100
 # "Far larger" is this factor: for parameters, for tensors that may include buffers, and for arrays that may be counts.
 FAR_PARAMETERS, FAR_TENSORS, FAR_ARRAYS = 10.0, 1e3, 1e5
-# Without a peer's term to compare with, weights must grow at least so many times; initial ones by the square of that.
+# Without a peer's term to compare with, weights must grow at least so many times; initial ones as much again.
 FAR_ALONE = 100.0
 # Weights that begin at zero, such as LoRA's, count as having this magnitude.
 MIN_MAGNITUDE = 0.05
 # The sound magnitude follows a rise only by this factor a round, so that an explosion cannot raise its own baseline.
 MAX_WEIGHT_RISE = 1.5
+# A part that has not moved reports this share of the weights, or nobody could judge a peer's explosion in it.
+IDLE_SHARE = 0.5
 SAMPLED_VALUES = 1024
 # A few large values may be variances or counts, but not if they are so many times the others.
 MAX_SPREAD = 1e12
@@ -174,8 +176,10 @@ class Health:
     def inspect(self, magnitude: float) -> None:
         """Judge the current weights."""
         limit = max(self.far, FAR_ALONE)
+        if self._is_initial:
+            limit *= FAR_ALONE if self.magnitude else limit
         self.has_jumped = not self.ratio(magnitude) < self.far
-        self.is_ruined = not self.ratio(magnitude) < (limit * limit if self._is_initial else limit)
+        self.is_ruined = not self.ratio(magnitude) < limit
 
     def end_round(self, magnitude: float, is_accepted: bool) -> None:
         """Judge the weights after a round. `is_accepted`: whether peers have averaged them with their own."""
@@ -273,8 +277,10 @@ class Growth:
         health = self.health
         if self.limit and health.needs_reset:
             return Measure(MAX_WEIGHT, MAX_WEIGHT)
-        if self.is_strict or not measure.norm:
+        if self.is_strict or not self.limit or not math.isfinite(norm):
             return measure
+        if not measure.norm:
+            return Measure(min(IDLE_SHARE * max(health.magnitude, MIN_MAGNITUDE) * math.sqrt(span.size), MAX_WEIGHT))
         if self.inspects_first and health.is_ruined:
             return measure._replace(growth=MAX_WEIGHT)
 

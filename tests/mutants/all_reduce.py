@@ -61,7 +61,7 @@ MUTANTS = (
     ),
     Mutant(
         "a variance is sent as a difference",
-        "peers/averaging.py",
+        "peers/averaging_routes.py",
         "Segment(span, exact if is_buffer else codec, is_buffer)",
         "Segment(span, codec)",
         f"{AVERAGING}test_a_variance_stays_positive",

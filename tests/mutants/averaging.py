@@ -39,8 +39,8 @@ MUTANTS = (
     Mutant(
         "a write is hidden from autograd",
         TENSORS,
-        "tensors[name] = tensor.detach()",
-        "tensors[name] = tensor.data",
+        "name: tensor.detach() for",
+        "name: tensor.data for",
         f"{OF_TENSORS}test_a_write_between_forward_and_backward_is_seen_by_autograd",
     ),
     Mutant(
@@ -53,8 +53,8 @@ MUTANTS = (
     Mutant(
         "nobody waits for company",
         AVERAGING,
-        '"min_peers": min_peers,',
-        '"min_peers": 0,',
+        "min_peers=min_peers,",
+        "min_peers=0,",
         f"{TESTS}test_a_worker_without_company_waits_for_min_peers",
     ),
     Mutant(

@@ -41,9 +41,9 @@ MUTANTS = (
     ),
     Mutant(
         "a worker's own failure counts as a failed join",
-        "degan/core/runtime/meeting.py",
-        "healing.joining(self.check)",
-        "healing.joining(lambda: None)",
+        "peers/membership/lifecycle.py",
+        "self.check()",
+        "pass",
         f"{RUNNER_TEST}a_failure_of_the_heartbeat_ends_every_wait_and_is_no_failed_join",
     ),
     Mutant(

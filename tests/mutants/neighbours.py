@@ -49,8 +49,8 @@ MUTANTS = (
     Mutant(
         "a worker that is done is not met",
         STATES,
-        'lease.phase in ("training", "leaving")',
-        'lease.phase == "training"',
+        "lease.is_training or lease.is_leaving",
+        "lease.is_training",
         f"{OF_STATES}test_a_neighbour_is_met_in_the_middle_of_the_run_and_at_its_end",
     ),
     Mutant(

@@ -46,8 +46,8 @@ MUTANTS = (
     Mutant(
         "work replaces a worker's weight",
         "peers/averaging.py",
-        "self._weight * self._work",
-        "self._weight if work is None else float(work)",
+        "self._method.weight * work",
+        "self._method.weight if work == 1 else work",
         "tests/peers/test_streaming.py::test_every_round_equals_the_reference_and_all_end_with_the_same_weights",
     ),
     Mutant(

@@ -85,15 +85,15 @@ MUTANTS = (
     Mutant(
         "a peer is dropped before its last entries are read",
         "peers/session/reader.py",
-        'self._drain()\n                    self._drop(peer, "its',
-        'self._drop(peer, "its',
+        "self._drain()\n                self._drop(peer",
+        "self._drop(peer",
         f"{READER}test_a_peer_without_a_lease_is_dropped_once_after_all_its_entries",
     ),
     Mutant(
         "an old poll drops a peer's new incarnation",
         "peers/session/reader.py",
-        'expired", known.get(peer, ""))',
-        'expired")',
+        'str(poll.value), known.get(peer, ""))',
+        "str(poll.value))",
         f"{READER}test_a_missing_lease_does_not_drop_an_incarnation_that_is_admitted_after_the_poll",
     ),
     Mutant(
@@ -106,8 +106,8 @@ MUTANTS = (
     Mutant(
         "a joiner takes the state of the peer that is furthest behind",
         "peers/membership/rendezvous.py",
-        "helper = max(training_peers, key=lambda peer: (training_peers[peer].step, -peer))",
-        "helper = min(training_peers, key=lambda peer: (training_peers[peer].step, -peer))",
+        "-present[peer].step",
+        "present[peer].step",
         f"{LEASES}test_the_helper_is_the_furthest_peer",
     ),
     Mutant(

@@ -81,7 +81,7 @@ class Ledger:
         return update.reshape(-1)
 
     def lives_in_mean(self, own, peers, round):
-        """Of this worker and each of the peers, the newest life that has sent a term for the mean which is applied in a round."""
+        """The lives whose terms are in the mean that a round applies: of each peer, the newest that has sent one."""
         sent = round - self._scenario.slack
         if own.is_resumed and sent <= own.since:
             return frozenset()
@@ -132,6 +132,9 @@ class Ledger:
             if found.min() < low - self._tolerance:
                 self._check(False, f"lost work: {what.format(found)}, below {low:.3f}")
 
+    def has_joint_resume(self):
+        return sum(life.is_resumed and life.since > 0 for life in self.lives) > 1
+
     def _bounds(self, one, lineage):
         """The least and the most that a pass may have added to the model with this lineage."""
         slack, lr, momentum = (
@@ -143,6 +146,9 @@ class Ledger:
         while any(lineage[round].is_void for round in range(last - self._parts - slack, last) if round in lineage):
             last += 1
         rounds = range(one.round + slack, last)
+        if self._scenario.admits_synchronously:
+            # Such a round applies several means, and shows only the last one's workers.
+            rounds = range(max(one.round - 1, 1 + slack), last + slack)
         seen = [lineage.get(round) for round in rounds]
         is_delivered = all(other and one.life in other.means for other in seen)
         most = max(gain, 1)
@@ -152,16 +158,19 @@ class Ledger:
             return -most, most
         if not self._scenario.mixes_at_once(min(len(other.means) if other else 0 for other in seen)):
             return 0.0, most
-        if not all(round in lineage for round in range(max(one.round, 1 + slack), last)):
+        if not all(round in lineage for round in range(max(one.round - 1, 1 + slack), rounds.stop)):
             return 0.0, most
         if not is_delivered and any(life.parent is one.life and life.is_resumed for life in self.lives):
             # It enters from a checkpoint, with the share of a later round.
             return 0.0, most
 
         lives = {one.life}.union(*(other.means for other in seen))
+        lives |= {life for life in self.lives if life.parent in lives and one.round - slack <= life.since < last}
         seen = [other for life in lives for round in rounds if (other := life.passes.get(round)) and other.means] + seen
         shares = [self._share(one.life, other) for other in seen]
-        if len({(other.round, other.means) for other in seen}) > self._parts or any(other.is_void for other in seen):
+        earlier = (life.passes.get(round) for life in lives for round in nearby)
+        is_aligned = any(other and other.is_void for other in (*seen, *earlier))
+        if len({(other.round, other.means) for other in seen}) > len(rounds) or is_aligned:
             # A broken link has let only some members apply a mean. The alignment mixes their weights with those of
             # the worker, which still has the whole pass.
             return 0.0, most * min(1, 2 * max(shares))

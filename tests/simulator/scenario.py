@@ -69,6 +69,10 @@ class Scenario:
         """Outside a stream the workers may begin with different values, so with a slack they first align them."""
         return 2 * self.slack + 1 if self.slack and "parts" not in self.options else 0
 
+    @property
+    def admits_synchronously(self):
+        return self.options["route"] == "all_reduce" and self.slack and not self.compares_weights
+
     def mixes_at_once(self, workers):
         """Whether a mean of so many workers is the same at all. In gossip each keeps the share of the absent ones."""
         is_gossip = self.options["route"] == "direct" and not self.slack and "parts" not in self.options
@@ -143,12 +147,13 @@ def _vary_workers(scenario, draws):
 
 def _vary_faults(scenario, draws):
     faults, workers = scenario.faults, len(scenario.step_s)
-    if draws.random() < 0.25:
+    # Only whole workers save and restore the gradients in flight, and watch their replica.
+    is_gradient_loop = "own" in scenario.options and not scenario.has_workers
+    if draws.random() < 0.25 and not is_gradient_loop:
         index = draws.randrange(len(faults))
         kind = draws.choice(["leave", "blackout", *(["stop"] * 3 if scenario.has_workers else ["restart"])])
         faults[index] = Fault(faults[index].at_s + 10, kind, faults[index].who[:1], faults[index].seconds)
-    can_diverge = scenario.has_workers or "own" not in scenario.options
-    if can_diverge and "diverge" not in scenario.kinds and draws.random() < 0.3:
+    if not is_gradient_loop and "diverge" not in scenario.kinds and draws.random() < 0.3:
         # Mostly just before, during or just after another fault.
         near = draws.choice(faults)
         at_s = max(7.0, near.at_s + draws.uniform(-8, near.seconds + 8))

@@ -61,22 +61,22 @@ class Simulation:
         self.ledger = Ledger(scenario, self.check)
         # By reader and peer: when the peer last ran, and could be reached.
         self._reached_at_s = {}
-        self._program = LoopHost
+        self.program = LoopHost
         if scenario.has_workers:
             from tests.simulator.worker_host import WorkerHost
 
-            self._program = WorkerHost
+            self.program = WorkerHost
             self.last_round = scenario.last_round or int(scenario.calm_at_s / (4 * min(scenario.step_s))) + CALM_ROUNDS
         self.steps = self.last_round
 
     def run(self, folder=None):
         """`folder` keeps the workers' run folder. Raises ViolationError, with the end of the timeline."""
-        modules = "peers.", "tests.support.memory_bus", *self._program.MODULES
+        modules = "peers.", "tests.support.memory_bus", *self.program.MODULES
         with tempfile.TemporaryDirectory() as scratch, installed(*modules) as patch, np.errstate(all="ignore"):
             self.folder = folder or Path(scratch) / "run"
             patch.setattr(POOL, "_executor", None)
             patch.setattr("os.urandom", random.Random(self.scenario.seed).randbytes)
-            self._program.install(self, patch)
+            self.program.install(self, patch)
             patch.setattr("peers.membership.enrolment.Visitor", partial(SimulatedVisitor, self.network))
             patch.setattr("peers.membership.lease.this_host", lambda: current().process.identity)
             # These polls would take most of the CPU time.
@@ -110,13 +110,15 @@ class Simulation:
                 host.calm_rounds = 0
             self._await(self._are_together, RECOVERY_S, "no recovery")
             self.last_round = max((host.round for host in self._running()), default=0) + 2
-        self._await(
-            lambda: not self._running(), END_S + self.last_round * self.scenario.options.get("seconds", 0), "no end"
-        )
+        # On a thin link a round takes as long as its transfer.
+        round_s = self.scenario.options.get("seconds", 0) + 4 * self.scenario.size / self.scenario.bytes_per_s
+        # Workers that have missed the end wait for `min_peers` one after the other.
+        stalls_s = len(self.hosts) * self.scenario.stall_s if self.scenario.min_peers else 0
+        self._await(lambda: not self._running(), END_S + stalls_s + self.last_round * round_s, "no end")
         self._check_end()
 
     def _add(self, step_s, **place):
-        self.hosts.append(self._program(self, step_s, **place))
+        self.hosts.append(self.program(self, step_s, **place))
         self.hosts[-1].boot()
 
     def _running(self):
@@ -303,12 +305,14 @@ class Simulation:
         if self.scenario.kinds == ["stop"] and is_calm:
             stops = [host.stops for host in self.hosts]
             self.check(stops[0] and stops.count(stops[0]) == len(stops), f"no common stop: {stops}")
-        self._program.check_arithmetic(self, sound)
+        self.program.check_arithmetic(self, sound)
 
+        # Unlike a whole worker, a loop resumes with its newest replica, and not with that of the common round.
+        began_apart = "own" in self.scenario.options and self.ledger.has_joint_resume()
         for one, other in itertools.permutations(sound, 2):
             are_equal = np.array_equal(one.weights, other.weights)
             self.check(are_equal or other.worker not in one.joint_with, "a false claim")
-            if is_calm and self.scenario.ends_equal:
+            if is_calm and self.scenario.ends_equal and not began_apart:
                 self.check(are_equal, "different models")
             if is_calm and self.scenario.compares_weights:
                 self.check(other.worker in one.joint_with, "equal models were not compared")

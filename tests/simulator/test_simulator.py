@@ -6,14 +6,16 @@ import sys
 
 import pytest
 
+from peers.averaging import PACED
 from peers.errors import AbsentError, DisagreementError, SetupError
 from tests.simulator.churn import churn, goodput
-from tests.simulator.scenario import PASS_S, Fault, Scenario, draw
+from tests.simulator.scenario import PASS_S, Fault, Scenario, draw, draw_basic
 from tests.simulator.simulation import Simulation, ViolationError
 
 STREAM = {"parts": 2, "slack": 2, "seconds": PASS_S}
-# Seeds that have found a bug.
-FOUND = [112, 153, 183, 254, 334, 380, 478, 499, 1264, 1314, 1447, 1481, 2900, 2986, 3314, 3532, 3905, 4310, 5633, 9349]
+# Seeds of `draw` and of `draw_basic` that have found a bug.
+FOUND = [106, 131, 205, 909]
+BASIC = [112, 153, 183, 254, 334, 380, 478, 499, 1264, 1314, 1447, 1481, 2900, 2986, 3314, 3532, 3905, 4310, 5633, 9349]
 on_both_routes = pytest.mark.parametrize("route", ["direct", "all_reduce"])
 
 
@@ -30,6 +32,12 @@ def simulated(route, step_s, *faults, last_round=None, size=12, **options):
 @pytest.mark.parametrize("seed", [*range(100), *FOUND])
 def test_the_invariants_hold(seed):
     Simulation(draw(seed)).run()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", BASIC)
+def test_earlier_bugs_stay_away(seed):
+    Simulation(draw_basic(seed)).run()
 
 
 @pytest.mark.parametrize("seed", [38, pytest.param(254, marks=pytest.mark.slow)])
@@ -59,7 +67,7 @@ def test_a_diverging_worker_is_reset(route, at_s):
 
 
 def test_a_diverged_worker_that_is_cut_off_during_its_reset_fails():
-    healthy, diverged = Simulation(draw(7946)).run().hosts
+    healthy, diverged = Simulation(draw_basic(7946)).run().hosts
     assert healthy.outcome == "finished" and isinstance(diverged.outcome, AbsentError)
 
 
@@ -150,9 +158,10 @@ def test_a_newcomers_thin_link_slows_nobody(route, model_s, is_admitted):
     assert first.passes[0][-1][0] < 32 * PASS_S
 
 
-def test_a_newcomer_may_be_as_slow_as_the_members():
-    options = STREAM | {"route": "direct", "timeout_s": 100, "max_workers": 3, "lease_s": 60, "stall_timeout_s": 600}
-    scenario = Scenario(options, (0.5, 0.5), [Fault(6, "thin", (0,), 3)], bytes_per_s=9000, last_round=30, size=2**15)
+@on_both_routes
+def test_a_newcomer_may_be_as_slow_as_the_members(route):
+    options = STREAM | {"route": route, "max_workers": 3, "lease_s": 60, "stall_timeout_s": 600}
+    scenario = Scenario(options, (0.5, 0.5), [Fault(6, "thin", (0,), 6)], bytes_per_s=3000, last_round=25, size=2**15)
     assert Simulation(scenario).run().hosts[2].joint_with == (0, 1)
 
 
@@ -168,7 +177,7 @@ def test_on_a_ring_a_worker_that_is_far_behind_takes_a_neighbours_values():
 
 
 def test_an_old_poll_does_not_drop_a_new_incarnation():
-    hosts = simulated("direct", (0.5,) * 3, (5, "starve", (1,), 12), (10, "freeze", (2,), 10), slack=12)
+    hosts = simulated("direct", (0.5,) * 3, (5, "starve", (1,), 18), (10, "freeze", (2,), 10), slack=12)
     assert [host.joins for host in hosts] == [0, 0, 1]
     assert not any("worker 2 is gone" in line for line in hosts[1].lines)
 
@@ -177,3 +186,28 @@ def test_a_worker_that_hangs_until_after_the_end_says_so_and_ends_alone():
     scenario = Scenario({"route": "all_reduce", "slack": 1}, (0.5, 0.5), [Fault(5, "hang", (1,), 90)], last_round=10)
     late = Simulation(scenario).run().hosts[1]
     assert (late.outcome, late.peers) == ("finished", ()) and any("alone" in line for line in late.lines)
+
+
+@pytest.mark.parametrize("who", [0, 2])
+def test_a_joiner_misses_no_part_of_a_lost_incarnation(who):
+    """The fast worker is ahead when it dies, so its helper has not applied its last parts when it is back."""
+    step_s = tuple(0.4 if worker == who else 1.0 for worker in range(3))
+    scenario = Scenario({"route": "direct", "parts": 2, "slack": 4}, step_s, [Fault(25, "restart", (who,), 1)])
+    hosts = Simulation(scenario).run().hosts
+    assert len(hosts[who].passes) == 2 and all(steps for host in hosts for _, _, steps in host.passes[-1])
+
+
+@pytest.mark.parametrize("own", ["delayed", "lookahead"])
+def test_replicas_become_equal_again_after_gradients_that_reached_only_some(own):
+    faults = [Fault(10, "cut", (1, 2), 30), Fault(15, "kill", (2,))]
+    scenario = Scenario({"route": "direct", "parts": 2, "slack": 2, "own": own}, (0.5,) * 3, faults)
+    first, second, _ = Simulation(scenario).run().hosts
+    assert (first.joins, second.joins) == (0, 1) and (first.weights == second.weights).all()
+
+
+@on_both_routes
+@pytest.mark.parametrize("fault", [(11, "kill", (2,)), (11, "hang", (2,), 60)], ids=["death", "hang"])
+def test_workers_by_the_clock_train_on_until_a_silent_peer_is_left_out(route, fault):
+    first, *_ = simulated(route, (0.2,) * 3, fault, last_round=20, stall_timeout_s=PACED)
+    (passes,) = first.passes
+    assert 0.2 * sum(steps for _, _, steps in passes) > passes[-1][0] - 2.5 and passes[-1][0] < 28 * PASS_S

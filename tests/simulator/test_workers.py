@@ -116,3 +116,21 @@ def test_a_second_succession(tmp_path):
 def test_with_robust_aggregation_no_single_workers_claim_of_work_is_trusted(reduce, joins):
     hosts = simulated(STREAM | {"reduce": reduce}, (10, "partition", (2,), 30), step_s=(1, 1, 0.2), last_round=50)
     assert [host.joins for host in hosts] == joins
+
+
+class Unfreezing(Simulation):
+    def unfreeze(self, seconds, host):
+        host.drift = 1.5
+
+
+@pytest.mark.parametrize("mode", [STREAM, STREAM | REDUCED, LEADER, LEADER | REDUCED, WEIGHTS, GOSSIP])
+def test_only_a_limit_that_the_user_has_set_leaves_out_an_update_as_large_as_the_weights(mode):
+    def run(**bus):
+        faults = [Fault(9, "unfreeze", (1,))]
+        scenario = Scenario(mode | {"slack": 0} if "slack" in mode else mode, (0.5, 0.5), faults, last_round=7)
+        scenario.bus = {"norm_gate": 0} | bus
+        return Unfreezing(scenario).run().hosts[0]
+
+    default, unchecked, strict = run(), run(divergence_limit=0), run(divergence_limit=29)
+    assert np.array_equal(default.weights, unchecked.weights) and not np.array_equal(strict.weights, default.weights)
+    assert sum("unusually large" in line for line in default.lines) == 1

@@ -69,6 +69,8 @@ class WorkerHost(Host):
         self._number, self._home = worker, simulation.folder / f"w{worker}"
         self._learner = self._loop = self._initial = None
         self._signals = Signals()
+        # What each step adds to all weights.
+        self.drift = 0.0
         # The work in this worker's model, after each of its steps.
         self.work = {0: 0}
 
@@ -179,7 +181,7 @@ class WorkerHost(Host):
         self.worker, self.calm_rounds, self.peers = self._number, 0, ()
 
     def _note_batch(self, loop, batch):
-        weights = self.compute(STEPS) * self._parameters()
+        weights = self.compute(STEPS) * self._parameters() + self.drift
         if self._simulation.scenario.has_known_steps:
             weights[[self._number, len(self._simulation.hosts)]] += KNOWN_STEP
         self._learner.load_parameters((0, self._learner.size), weights)

@@ -11,7 +11,7 @@ from degan.settings.schema.base import Added, Name, Natural, Positive, Private, 
 
 # As `peers.types.MAX_SEATS`; importing that would load NumPy into every command.
 MAX_SEATS = 256
-# A stream pauses at a death for as long as the lease outlasts its slack, and nobody waits for a rejoin.
+# After a death a stream has no means until the lease expires, and nobody waits for a rejoin.
 STREAM_LEASE_S = 10.0
 
 
@@ -63,7 +63,8 @@ class Bus(Settings, frozen=True):
     [workers that were not planned](newcomers.md) can join, and `begin_with` defaults to 2."""
     divergence_limit: Private[Weight] = 30.0
     """A worker whose update grows this many times, far beyond the others', is left out and reset. 0 disables the check.
-    See [Divergence](reliability.md#divergence)."""
+    With the default, the update must also be far larger than the weights. See
+    [Divergence](reliability.md#divergence)."""
 
     def share_of(self, worker: int) -> float:
         """A worker's share of the chunks. A list has none for a worker that was not planned, which gets 1."""

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from peers.types import Slice
-from peers.vectors.divergence import LIMIT, MAX_RESETS, DivergedError, Growth, Measure, diverged, rms
+from peers.vectors.divergence import LIMIT, MAX_RESETS, DivergedError, Growth, Health, Measure, diverged, rms, unusual
 
 COURSES = {
     "a site with larger updates": (lambda t: 1000, lambda t: 1, None),
@@ -19,9 +19,16 @@ COURSES = {
 }
 
 
+def strict(scale=0.0):
+    """As with a limit that the user has set."""
+    growth = Growth(scale=scale)
+    growth.set_limit(LIMIT, is_strict=True)
+    return growth
+
+
 @pytest.mark.parametrize(("first", "others", "expected"), COURSES.values(), ids=COURSES)
 def test_the_round_of_the_verdict(first, others, expected):
-    workers = [(Growth(LIMIT), course) for course in (first, others, others)]
+    workers = [(strict(), course) for course in (first, others, others)]
     verdicts = {
         t: diverged({k: growth.measure(Slice(0, 10**6), course(t)) for k, (growth, course) in enumerate(workers)})
         for t in range(1, 50)
@@ -38,7 +45,7 @@ def test_a_worker_that_keeps_diverging_stops():
 
 def verdicts(method, first, others):
     """For initial weights with the norm 10."""
-    measures = [getattr(Growth(LIMIT, scale=0.01), method) for _ in range(2)]
+    measures = [getattr(strict(scale=0.01), method) for _ in range(2)]
     rounds = (
         {k: measures[k](Slice(0, 10**6), norms[k]) for k in range(2)} for norms in zip(first, others, strict=True)
     )
@@ -64,3 +71,43 @@ def test_the_rms_of_unequal_blocks_is_that_of_all_values():
     values = np.arange(10, dtype=np.float32)
     assert rms(np.split(values, [3])) == pytest.approx(np.sqrt(np.mean(values**2)))
     assert rms([]) == 0
+
+
+@pytest.mark.parametrize(
+    ("weights", "update", "is_left_out"), [(1, 9, False), (1, 11, True), (0, 0.4, False), (0, 0.6, True)]
+)
+def test_by_default_growth_counts_only_beyond_ten_times_the_weights(weights, update, is_left_out):
+    """All are root mean squares."""
+    workers, span = [Growth(LIMIT), Growth(LIMIT)], Slice(0, 10**6)
+    for growth in workers:
+        growth.health.adopt(weights)
+        growth.measure(span, 0.1)
+    measures = {0: workers[0].measure(span, 1000 * update), 1: workers[1].measure(span, 0.1)}
+    assert (diverged(measures), unusual(measures)) == (([0], []) if is_left_out else ([], [0]))
+
+
+def test_a_distance_leaves_the_buffers_out():
+    growth, values = Growth(), np.array([1e9, 3, 1e9, 4, 1e9], np.float32)
+    growth.buffers = [Slice(0, 2), Slice(8, 11), Slice(12, 13), Slice(14, 20), Slice(30, 31)]
+    assert growth.distance(Slice(10, 15), values, None) == growth.distance(Slice(10, 15), values, 2 * values) == 5
+
+
+@pytest.mark.parametrize(
+    ("magnitudes", "is_accepted", "needs_reset"),
+    [
+        pytest.param([1, *[1e3] * 3], False, True, id="an explosion alone"),
+        pytest.param([4.0**t for t in range(9)], False, True, id="a gradual one"),
+        pytest.param([1, *[1e3] * 3], True, False, id="a jump that the peers accept"),
+        pytest.param([1e3] * 30, False, False, id="a first pass to another scale"),
+        pytest.param([1 + 20 * t for t in range(99)], False, False, id="a steady rise"),
+        pytest.param([1, np.nan, np.nan, 1], True, False, id="a NaN that a mean replaces"),
+        pytest.param([1, *[np.nan] * 3], True, True, id="one that stays"),
+    ],
+)
+def test_which_weights_need_a_reset(magnitudes, is_accepted, needs_reset):
+    health, verdicts = Health(delay=2), []
+    health.adopt(1.0, is_initial=True)
+    for magnitude in magnitudes:
+        health.end_round(magnitude, is_accepted)
+        verdicts.append(health.needs_reset)
+    assert any(verdicts) == health.is_ruined == needs_reset

@@ -17,6 +17,7 @@ from peers.exchange.auto import INITIAL_PARTS, PART_COUNTS
 from peers.exchange.exchange import make_rule
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
+from peers.options import MAX_OVERTIME_PASSES
 from peers.rules.outer import OuterStep
 from peers.vectors.buffers import BufferPool
 from peers.vectors.partition import Schedule
@@ -71,11 +72,14 @@ def outer_step(mode: PartialExchange) -> OuterStep | None:
 
 def margin_warning(options: Options, default_lease_s: float) -> str:
     """A warning if a stream by the clock pauses at a death, and its lease is longer than the default; else ""."""
-    if options.margin_s is None or options.margin_s > options.lease_s or options.lease_s <= default_lease_s:
+    if options.margin_s is None or options.lease_s <= default_lease_s:
+        return ""
+    trains_s = options.margin_s * (1 + MAX_OVERTIME_PASSES / (options.slack or 1))
+    if trains_s > options.lease_s:
         return ""
     return (
-        f"warning: mode.slack x mode.local_time_s is {options.margin_s:g} s, no more than bus.lease_s "
-        f"({options.lease_s:g} s), so the workers pause if one dies; raise one of the two, or lower bus.lease_s"
+        f"warning: the workers train on for {trains_s:g} s if one dies, and then pause until bus.lease_s "
+        f"({options.lease_s:g} s) has passed; raise mode.slack or mode.local_time_s, or lower bus.lease_s"
     )
 
 

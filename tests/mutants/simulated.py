@@ -1,0 +1,37 @@
+"""Mutants of the arithmetic and of joining, which the simulator's drawn seeds alone must catch."""
+
+from tests.mutants.mutant import Mutant
+
+SEEDS = "tests/simulator/test_simulator.py::test_the_invariants_hold"
+
+MUTANTS = (
+    Mutant(
+        "a stream's means are zero",
+        "peers/exchange/stream.py",
+        "sent, average, term)",
+        "sent, 0 * average, term)",
+        SEEDS,
+    ),
+    Mutant(
+        "a joiner lacks the outer momentum",
+        "peers/exchange/parameters.py",
+        "{name: arrays[name].copy() for",
+        "{name: arrays[name] * (name != 'velocity') for",
+        SEEDS,
+    ),
+    Mutant(
+        "a joiner of an all-reduce lacks the outer momentum",
+        "peers/all_reduce/rules.py",
+        "return rule.vectors()",
+        "return {name: one * (name != 'velocity') for name, one in rule.vectors().items()}",
+        SEEDS,
+    ),
+    Mutant("a restart forgets its work", "peers/membership/sides.py", 'float(state["work"])', "0.0", SEEDS),
+    Mutant(
+        "min_peers counts lost peers",
+        "peers/membership/roster.py",
+        "min_peers - len(self.live_or_finished(0))",
+        "min_peers - len(self.incarnations())",
+        SEEDS,
+    ),
+)
