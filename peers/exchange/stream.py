@@ -105,6 +105,10 @@ class StreamedParameters(ParameterRule):
     def _apply(
         self, round: int, values: np.ndarray | Remote, mine: PeerMessage | None, items: list[PeerMessage]
     ) -> None:
+        if mine is None and round <= self._applied:
+            # A joiner reads a peer from its beginning if the helper has lost that peer. These steps are in its weights.
+            self.counts["late"] += len(items)
+            return
         part = self._schedule.slice(round)
         own = None if mine is None else label_of(mine)
         is_final = own is not None and own.sent is Sent.FINAL

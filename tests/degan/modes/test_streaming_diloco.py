@@ -211,8 +211,8 @@ def test_a_custom_algorithm_that_declares_the_time_of_a_pass_stays_no_stream(lin
 
 
 def test_a_margin_below_the_lease_is_warned_of():
-    assert "bus.lease_s" in margin_warning(Options(margin_s=30.0, lease_s=30.0), 10)
-    assert not margin_warning(Options(margin_s=32.0, lease_s=30.0), 10) and not margin_warning(Options(), 10)
+    assert "bus.lease_s" in margin_warning(Options(margin_s=5.0, slack=2, lease_s=30.0), 10)
+    assert not margin_warning(Options(margin_s=5.2, slack=2, lease_s=30.0), 10) and not margin_warning(Options(), 10)
 
 
 # --- the clock ------------------------------------------------------------------------------------
