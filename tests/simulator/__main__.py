@@ -1,34 +1,34 @@
-"""`python -m tests.simulator SEED` prints one timeline; `python -m tests.simulator FIRST STOP` searches a range."""
+"""`python -m tests.simulator SEED` prints its timelines; `python -m tests.simulator FIRST STOP` searches a range."""
 
 import argparse
 import multiprocessing
 import signal
 import sys
 
-from tests.simulator.scenario import draw
+from tests.simulator.scenario import draw_all
 from tests.simulator.simulation import Simulation
 
 # A thread that blocks on something real, or never blocks, stops the virtual clock.
 MAX_WALL_S = 120
 
 
-def simulate(seed):
+def simulate(scenario):
     def interrupt(*_):
         raise TimeoutError(f"no end after {MAX_WALL_S} real seconds")
 
     signal.signal(signal.SIGALRM, interrupt)
     signal.alarm(MAX_WALL_S)
     try:
-        return Simulation(draw(seed)).run()
+        return Simulation(scenario).run()
     finally:
         signal.alarm(0)
 
 
 def violation(seed):
     try:
-        simulate(seed)
+        for scenario in draw_all(seed):
+            simulate(scenario)
     except Exception as error:
-        scenario = draw(seed)
         kinds = ", ".join(fault.kind for fault in scenario.faults)
         name, route = (
             scenario.options.get("name", scenario.options.get("own", "Averaging")),
@@ -44,7 +44,8 @@ def main():
     parser.add_argument("stop", type=int, nargs="?")
     options = parser.parse_args()
     if options.stop is None:
-        print(draw(options.first), *simulate(options.first).timeline, sep="\n")
+        for scenario in draw_all(options.first):
+            print(scenario, *simulate(scenario).timeline, sep="\n")
         return 0
 
     failures = 0

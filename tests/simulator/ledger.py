@@ -1,7 +1,7 @@
 """Checks the arithmetic of the hosts that run a loop. It imports nothing of the product.
 
-All weights begin at 1. Each pass adds 1 to a coordinate of its own in every part, and a step of its host to a common
-one. So a final model shows the share with which each pass has entered it.
+All weights begin at 1. Each pass adds 1 to a coordinate of its own in every part, and a pattern of its host to the
+common ones. So a final model shows the share with which each pass has entered it.
 
 Until the first fault, every round must equal `Reference`. After it, a pass's share must be that of its worker in the
 means of the next few rounds: more means that it was counted twice. It may be less only if its worker's terms stopped
@@ -10,6 +10,7 @@ reaching that model within those rounds, as after a death, or on a side that has
 
 from __future__ import annotations
 
+import itertools
 import math
 from dataclasses import dataclass, field
 
@@ -17,9 +18,8 @@ import numpy as np
 
 from tests.simulator.reference import Reference
 
-# The least number of coordinates in a part. Passes beyond them change only the common one, which is the first.
-WIDTH = 960
-COMMON_STEP = 0.01
+# The least number of coordinates in a part. Passes beyond them change only the common ones, which come first.
+WIDTH, COMMON = 960, 32
 
 
 @dataclass
@@ -61,24 +61,29 @@ class Ledger:
         self._width = max(WIDTH, scenario.size // self._parts)
         self._tolerance = 1e-4 if self._options.get("codec", "raw") == "raw" else 0.02
         self.initial = np.ones(self._parts * self._width, np.float32)
-        self.lives, self._passes = [], []
+        self.lives, self._passes, self._void_rounds = [], [], set()
 
     def begin_life(self, host, since, parent, is_resumed):
         self.lives.append(Life(host, since, parent, is_resumed))
         return self.lives[-1]
 
     def begin_pass(self, life, round):
-        slot = 1 + len(self._passes)
+        slot = COMMON + len(self._passes)
         life.passes[round] = Pass(life, round, slot if slot < self._width else None)
         self._passes.append(life.passes[round])
         return life.passes[round]
 
-    def update(self, one):
+    def pattern(self, host):
+        """A lossy codec rounds it the same way each time, so an error that is not fed back adds up."""
         update = np.zeros((self._parts, self._width), np.float32)
-        update[:, 0] = COMMON_STEP * (1 + one.life.host.number % 3)
-        if one.slot:
-            update[:, one.slot] = 1
+        update[:, :COMMON] = 0.1 * np.sin(np.arange(self._parts * COMMON) * (1 + host.number)).reshape(self._parts, -1)
         return update.reshape(-1)
+
+    def update(self, one):
+        update = self.pattern(one.life.host)
+        if one.slot:
+            update[one.slot :: self._width] = 1
+        return update
 
     def lives_in_mean(self, own, peers, round):
         """The lives whose terms are in the mean that a round applies: of each peer, the newest that has sent one."""
@@ -102,15 +107,28 @@ class Ledger:
             return
 
         reference = Reference(self.initial, workers, self._options)
-        for round in lives[0].passes:
+        hosts = [life.host for life in lives]
+        patterns = np.stack([*map(self.pattern, hosts)])
+        if scenario.begins_apart:
+            reference.add(patterns)
+        for round in itertools.count(1):
+            if round - 1 == scenario.resumes_after:
+                lives = [host.life for host in hosts]
+                if "own" not in self._options:
+                    reference.resume()
             passes = [life.passes.get(round) for life in lives]
             if not all(one and one.ended_s < until_s for one in passes):
                 break
             expected = reference.run_round(np.stack([*map(self.update, passes)]), [one.work for one in passes])
-            if round > scenario.aligning_rounds:
+            # Gradients that are applied on arrival have only a known sum.
+            if not scenario.is_aligning(round - lives[0].since) and self._options.get("own") != "immediate":
                 self._compare([one.weights for one in passes], expected, f"round {round}")
+
+        if scenario.trains_after_the_end:
+            reference.add(patterns)
         if not scenario.faults:
-            self._compare([life.host.weights for life in lives], reference.finish(), "the final model")
+            self._check(round == scenario.last_round + 1, f"not all workers have run round {round}")
+            self._compare([host.weights for host in hosts], reference.finish(), "the final model")
 
     def _compare(self, found, expected, what):
         error = np.abs(np.subtract(found, expected)).max()
@@ -120,10 +138,11 @@ class Ledger:
 
     def check_final(self, life, weights):
         lineage = life.lineage()
+        self._void_rounds = {one.round for one in self._passes if one.is_void}
         entries = (weights - self.initial).reshape(self._parts, self._width)
-        unused = np.abs(entries[:, 1 + len(self._passes) :]).max(initial=0)
+        unused = np.abs(entries[:, COMMON + len(self._passes) :]).max(initial=0)
         self._check(unused < self._tolerance, "wrong arithmetic: a weight has changed that nobody has trained")
-        for one in self._passes[: self._width - 1]:
+        for one in self._passes[: self._width - COMMON]:
             low, high = self._bounds(one, lineage)
             found = entries[:, one.slot]
             what = f"round {one.round} of {one.life.host.name} has the shares {{}} at {life.host.name}"
@@ -179,7 +198,7 @@ class Ledger:
 
         # The momentum adds to a share for as long as no alignment resets it.
         calm = last
-        while calm in lineage and not lineage[calm].is_void and calm < last + 10 * self._parts:
+        while calm in lineage and calm not in self._void_rounds and calm < last + 10 * self._parts:
             calm += 1
         return gain * (1 - momentum ** (2 + (calm - last) // self._parts)) * min(shares), gain * max(shares)
 

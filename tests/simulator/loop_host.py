@@ -9,16 +9,24 @@ import numpy as np
 
 from peers.averaging import Averaging
 from peers.errors import PeersError
-from tests.simulator.gradient_loop import GradientLoop
+from tests.simulator.exchange_loop import ExchangeLoop
 from tests.simulator.host import MAX_WEIGHT, Host
 from tests.simulator.network import SimulatedBus
 from tests.simulator.scenario import LEASE_S, TIMEOUT_S
+from tests.simulator.scheduler import sleep
 
 STEPS, CHECKPOINT_EVERY = 4, 3
 
 
+class CrashError(Exception):
+    """Ends a loop without a goodbye."""
+
+
 class LoopHost(Host):
-    """`passes` has the end, the round and the steps of each pass, in one list for each incarnation."""
+    """`passes` has the end, the round and the steps of each pass, in one list for each incarnation.
+
+    `work` is that in its last model: as counted here, and as the product claims.
+    """
 
     MODULES = ()
 
@@ -27,12 +35,15 @@ class LoopHost(Host):
         self._place = place
         self.weight = 1 + self.number % 3 if simulation.scenario.is_weighted else 1
         self._is_leaving = False
-        self.mean = self.checkpoint = self.life = self.last_worker = None
+        self.mean = self.checkpoint = self.life = self.last_worker = self.work = None
         self.passes = []
 
     @staticmethod
     def install(simulation, patch):
         patch.setattr("peers.averaging.RedisBus", partial(SimulatedBus, simulation.network))
+
+    def work_in(self, round):
+        return 1 + (round * (2 + self.number)) % 5 if self._simulation.scenario.varies_work else 1
 
     def wipe(self):
         self.checkpoint = None
@@ -43,7 +54,7 @@ class LoopHost(Host):
     @staticmethod
     def check_arithmetic(simulation, finished):
         simulation.ledger.check_reference()
-        for host in {host.weights.tobytes(): host for host in finished}.values():
+        for host in {host.weights.tobytes(): host for host in finished if simulation.scenario.faults}.values():
             simulation.ledger.check_final(host.life, host.weights)
 
     def _main(self):
@@ -54,10 +65,12 @@ class LoopHost(Host):
             np.array([0.0, -1]),
             None,
         )
+        if scenario.begins_apart and state is None:
+            values = values + simulation.ledger.pattern(self)
         self.has_diverged, self._is_leaving = not abs(values).max() < MAX_WEIGHT, False
         options = {"lease_s": LEASE_S, "timeout_s": TIMEOUT_S, "stall_timeout_s": scenario.stall_s}
         options |= scenario.options | self._place | {"weight": self.weight, "resume": state, "log": self.log}
-        saved_work, program = carried[0], GradientLoop if "own" in options else Averaging
+        saved_work, program = carried[0], ExchangeLoop if "own" in options else Averaging
         try:
             with program("run", values=values, carry=[carried], **options) as self.mean:
                 self.worker = self.last_worker = self.mean.worker
@@ -65,12 +78,17 @@ class LoopHost(Host):
                 if state is not None and self.mean.round and not self.mean.has_joined and not self.has_diverged:
                     simulation.check_resume(state["history"]["work"], self.mean._history.work)
                 self._train(self.mean, carried)
-                self.mean.has_joined = False
+                self.mean.has_joined, self.work = False, (carried[0], self.mean._history.work)
+                if scenario.trains_after_the_end:
+                    self.mean.values += simulation.ledger.pattern(self)
             if self.mean.has_joined:
                 self._begin_life(carried, 0)
             if self._is_leaving and self.round < simulation.last_round:
                 return self.return_later()
             self.outcome, self.weights, self.joint_with = "finished", self.mean.values, self.mean.joint_with
+        except CrashError:
+            sleep(3.0)
+            return self.boot()
         except PeersError as error:
             self.outcome = error
         return self.log(f"ends: {self.outcome!r}")
@@ -106,23 +124,30 @@ class LoopHost(Host):
                 one.means = ledger.lives_in_mean(self.life, mean.peers, mean.round)
                 self.passes[-1].append((one.ended_s, mean.round, 0 if one.is_void else steps))
                 simulation.check_round(self, one.is_void)
-            if mean.round % CHECKPOINT_EVERY == 0:
+            if mean.round % CHECKPOINT_EVERY == 0 or mean.round == simulation.scenario.resumes_after:
                 self.checkpoint = getattr(mean, "replica", mean.values).copy(), carried.copy(), mean.state()
             self.check_weights(mean.values)
+            if mean.round == simulation.scenario.resumes_after:
+                self.checkpoint[2].update(mean.exchange_state() if isinstance(mean, ExchangeLoop) else {})
+                # The peers need this worker for their own last round.
+                sleep(3.0)
+                raise CrashError
 
     def _run_pass(self, mean, one):
         """Returns the number of steps."""
-        mean.values = mean.values + self._simulation.ledger.update(one)
+        mean.values += self._simulation.ledger.update(one)
         if "seconds" not in self._simulation.scenario.options:
             self._step(mean, one, STEPS)
-            mean.average()
+            work = self.work_in(one.round)
+            one.work *= work
+            mean.average(work if self._simulation.scenario.varies_work else None)
             return STEPS
         round, bus = mean.round, mean._bus
         steps = itertools.takewhile(lambda _: mean.round == round and mean._bus is bus, mean.steps(round + 1))
         return sum(self._step(mean, one) for _ in steps)
 
     def _step(self, mean, one, count=1):
-        mean.values = self.compute(count) * mean.values
+        mean.values *= self.compute(count)
         one.is_ruined = not abs(mean.values).max() < MAX_WEIGHT
         one.work += self.weight * count
         return count

@@ -34,6 +34,16 @@ class Reference:
             self._apply(*self._in_flight.pop(0))
         return self._shared + (np.zeros_like(updates) if self._is_delayed else self._unapplied)
 
+    def add(self, updates):
+        """Steps outside the rounds: different initial weights, or training after the last round."""
+        self._unsent += updates
+        self._unapplied += updates
+
+    def resume(self):
+        """From checkpoints without the rounds in flight: their steps are sent again, and count by later work."""
+        self._unsent, self._in_flight = self._unapplied.copy(), []
+        self._works = [np.zeros_like(works) for works in self._works]
+
     def finish(self):
         """The rounds in flight take their outer step, and the remaining steps enter by a plain mean."""
         if self._is_ring:

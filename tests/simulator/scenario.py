@@ -28,6 +28,8 @@ class Scenario:
     last_round: where the run ends whatever the faults do; None to end once all have recovered.
     is_weighted: whether the hosts that run a loop count unequally.
     has_known_steps: whether whole workers add a constant to their weights instead of learning.
+    varies_work, begins_apart, trains_after_the_end: how a loop uses `Averaging`.
+    resumes_after: the round after which all loops save, die and resume.
     """
 
     options: dict
@@ -41,6 +43,10 @@ class Scenario:
     size: int = 12
     is_weighted: bool = False
     has_known_steps: bool = False
+    varies_work: bool = False
+    begins_apart: bool = False
+    trains_after_the_end: bool = False
+    resumes_after: int | None = None
 
     @property
     def has_workers(self):
@@ -64,10 +70,10 @@ class Scenario:
     def kinds(self):
         return [fault.kind for fault in self.faults]
 
-    @property
-    def aligning_rounds(self):
+    def is_aligning(self, round):
         """Outside a stream the workers may begin with different values, so with a slack they first align them."""
-        return 2 * self.slack + 1 if self.slack and "parts" not in self.options else 0
+        first = self.slack + 2 if self.options["route"] == "direct" else 1
+        return self.slack and "parts" not in self.options and first <= round <= 2 * self.slack + 1
 
     @property
     def admits_synchronously(self):
@@ -99,7 +105,7 @@ class Scenario:
     @property
     def ends_equal(self):
         if "own" in self.options:
-            return True
+            return self.options["own"] != "immediate"
         return (
             self.compares_weights or not self.has_workers and (self.options["route"], self.slack) == ("all_reduce", 0)
         )
@@ -110,6 +116,47 @@ class Scenario:
         return set(range(self.options.get("max_workers", len(self.step_s)))) - {worker}
 
 
+def draw_all(seed):
+    """One seed's scenarios. The simpler ones are cheap, and more is known of their outcome."""
+    return [_draw_calm(seed, turn) for turn in range(2)] + [_draw_single_fault(seed), draw(seed)]
+
+
+def _draw_small(seed, draws, owns):
+    options = {"route": draws.choice(["direct", "all_reduce"]), "codec": draws.choice(["raw", "int8"])}
+    options["slack"] = draws.choice([0, 0, 1, 2, 3])
+    parts = {"parts": draws.randint(1, 3)}
+    stream = parts | {"outer_momentum": draws.choice([0, 0.5, 0.5]), "outer_lr": draws.choice([1.0, 0.7])}
+    options |= draws.choice([{}, stream, parts | {"own": draws.choice(owns)}])
+    scenario = Scenario(options, tuple(draws.choice([0.3, 0.4, 0.5]) for _ in range(3)), [], seed)
+    scenario.varies_work = scenario.compares_weights
+    may_weigh = scenario.compares_weights or options["route"] == "all_reduce" and "own" not in options
+    scenario.is_weighted = may_weigh and draws.random() < 0.7
+    return scenario
+
+
+def _draw_calm(seed, turn):
+    draws = random.Random(f"calm {seed} {turn}")
+    scenario = _draw_small(seed, draws, ["immediate", "delayed", "lookahead", "parameters", "parameters"])
+    options, slack = scenario.options, scenario.slack
+    scenario.step_s = tuple(step_s / 10 for step_s in scenario.step_s)
+    scenario.resumes_after = draws.choice([None, slack + draws.randint(3, 5)])
+    scenario.last_round = (scenario.resumes_after or 4) + 2 * slack + draws.randint(4, 6)
+    scenario.begins_apart = "parts" not in options and draws.random() < 0.5
+    has_final_mean = slack and "own" not in options and ("parts" in options or options["route"] == "direct")
+    scenario.trains_after_the_end = bool(has_final_mean) and draws.random() < 0.5
+    return scenario
+
+
+def _draw_single_fault(seed):
+    draws = random.Random(f"single {seed}")
+    scenario = _draw_small(seed, draws, ["delayed", "lookahead"])
+    kinds = ["restart", "wipe", "freeze", "hang", "cut", "partition", "partition"]
+    kind = draws.choice(kinds if "own" in scenario.options else [*kinds, "leave", "blackout", "diverge", "nan"])
+    who = tuple(draws.sample(range(3), 2 if kind == "cut" else 1))
+    scenario.faults = [Fault(round(draws.uniform(10, 16), 2), kind, who, draws.choice([2, 14, 18, 30]))]
+    return scenario
+
+
 def draw(seed):
     """The further draws have a generator of their own, so that `draw_basic` keeps the seeds that have found a bug."""
     scenario, draws = draw_basic(seed), random.Random(f"further {seed}")
@@ -117,7 +164,7 @@ def draw(seed):
     if scenario.has_history and draws.random() < 0.15:
         limits = scenario.bus if scenario.has_workers else scenario.options
         limits["min_peers"] = draws.randint(1, len(scenario.step_s) // 2)
-    if draws.random() < 0.1:
+    if draws.random() < 0.2 and scenario.has_workers:
         scenario.faults, scenario.last_round = [], draws.randint(10, 16)
     else:
         _vary_faults(scenario, draws)

@@ -7,6 +7,7 @@
 5. The arithmetic is right; see `tests.simulator.ledger`. A round is void only if a fault can explain that.
 6. A worker does not train on with fewer peers than `min_peers`, nor alone with `on_isolation: stop`.
 7. After a request to stop, all stop at the same step.
+8. A single fault costs no bystander its model, and a short one costs nobody's. The claimed work is about right.
 
 The work in each model, and who can reach whom, are recorded here, independently of the product.
 """
@@ -41,6 +42,7 @@ SPARE_ROUNDS = 6
 # The length of a run of whole workers is a setting, so it has these rounds after the last fault.
 CALM_ROUNDS = 32
 TIMELINE_LINES = 40
+MEAN_VARIED_WORK = 3
 # A worker has noticed a loss after so long.
 NOTICE_S = LEASE_S + SOCKET_TIMEOUT_S + 2
 # After one of these faults, all members still read the same terms.
@@ -234,7 +236,7 @@ class Simulation:
     def work_of(self, workers):
         """The work of these workers in one round."""
         if "seconds" not in self.scenario.options:
-            return len(workers)
+            return len(workers) * (MEAN_VARIED_WORK if self.scenario.varies_work else 1)
         return sum(PASS_S / host.step_s for host in self.hosts if host.worker in workers)
 
     def check_join(self, before, after):
@@ -260,7 +262,12 @@ class Simulation:
     def check_round(self, host, is_void=False):
         scenario = self.scenario
         is_clean = CLEAN_FAULTS.issuperset(scenario.kinds) and len(set(scenario.kinds) - {"newcomer", "guest"}) <= 1
-        if is_void and is_clean and scenario.kinds.count("restart") <= 1 and host.round > scenario.aligning_rounds:
+        if (
+            is_void
+            and is_clean
+            and scenario.kinds.count("restart") <= 1
+            and not scenario.is_aligning(host.round - host.life.since)
+        ):
             self.check(False, "a void round without a cause")
 
         needed, grace_s = scenario.min_peers, NOTICE_S
@@ -306,6 +313,8 @@ class Simulation:
             stops = [host.stops for host in self.hosts]
             self.check(stops[0] and stops.count(stops[0]) == len(stops), f"no common stop: {stops}")
         self.program.check_arithmetic(self, sound)
+        if is_calm and len(self.scenario.faults) == 1 and self.scenario.has_history and not self.scenario.has_workers:
+            self._check_single_fault(sound)
 
         # Unlike a whole worker, a loop resumes with its newest replica, and not with that of the common round.
         began_apart = "own" in self.scenario.options and self.ledger.has_joint_resume()
@@ -316,6 +325,24 @@ class Simulation:
                 self.check(are_equal, "different models")
             if is_calm and self.scenario.compares_weights:
                 self.check(other.worker in one.joint_with, "equal models were not compared")
+
+    def _check_single_fault(self, finished):
+        scenario = self.scenario
+        for host in finished if "seconds" not in scenario.options and "own" not in scenario.options else ():
+            counted, claimed = host.work
+            margin = 0.2 * counted + (2 * scenario.slack + 3) * self.work_of(self.hosts)
+            self.check(abs(claimed - counted) <= margin, f"a false claim of work: {claimed:g} for {counted:g}")
+
+        joiners = {host.number for host in self.hosts if host.joins}
+        for fault in scenario.faults:
+            if fault.kind in ("freeze", "hang", "cut", "partition") and fault.seconds <= LEASE_S / 4:
+                self.check(not joiners, f"a needless join of {joiners}")
+            # A partition is a contest, which two workers win against one that is not much faster.
+            is_even = len(self.hosts) > 2 * len(fault.who) == 2 and max(scenario.step_s) < 1.4 * min(scenario.step_s)
+            # But if its last gradients reach only one of the two, their replicas differ.
+            is_even &= "own" not in scenario.options
+            if fault.kind in CLEAN_FAULTS | {"leave"} or fault.kind in ("partition", "freeze") and is_even:
+                self.check(joiners <= set(fault.who), f"a bystander has lost its model: {joiners}")
 
     def _may_fail(self, host):
         """A worker may miss the end of the run, or end alone. A start may be refused if peers are away."""

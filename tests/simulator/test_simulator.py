@@ -9,7 +9,7 @@ import pytest
 from peers.averaging import PACED
 from peers.errors import AbsentError, DisagreementError, SetupError
 from tests.simulator.churn import churn, goodput
-from tests.simulator.scenario import PASS_S, Fault, Scenario, draw, draw_basic
+from tests.simulator.scenario import PASS_S, Fault, Scenario, draw, draw_all, draw_basic
 from tests.simulator.simulation import Simulation, ViolationError
 
 STREAM = {"parts": 2, "slack": 2, "seconds": PASS_S}
@@ -31,7 +31,8 @@ def simulated(route, step_s, *faults, last_round=None, size=12, **options):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(100), *FOUND])
 def test_the_invariants_hold(seed):
-    Simulation(draw(seed)).run()
+    for scenario in draw_all(seed):
+        Simulation(scenario).run()
 
 
 @pytest.mark.slow
