@@ -20,7 +20,7 @@ import degan.settings
 from degan.errors import UsageError, os_errors
 from degan.settings import Experiment, newcomers
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.storage.runs.folder import DIRECTORY, MOVED, REGROUPED, SETTINGS, SHARDS, worker_folders
+from degan.storage.runs.folder import DIRECTORY, MOVED, REGROUPED, RUINED_KEY, SETTINGS, SHARDS, worker_folders
 from degan.storage.runs.lines import read_object
 
 # In a run folder: the workers that take no part any more, as `1/w2`, `2/w0` and so on.
@@ -52,6 +52,7 @@ class SavedWorker(NamedTuple):
     @classmethod
     def read(cls, run: Path, home: Path) -> SavedWorker:
         saved = {step: read_object(one / MANIFEST).get("values", {}) for step, one in checkpoints_of(home).items()}
+        saved = {step: values for step, values in saved.items() if RUINED_KEY not in values}
         # A final model that was fetched from a peer lacks the mode's state.
         steps = tuple(step for step, values in saved.items() if not values.get("is_taken")) or (0,)
         machine = (home / MACHINE).read_text(encoding="utf-8") if (home / MACHINE).exists() else HERE

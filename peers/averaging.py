@@ -39,7 +39,7 @@ from peers.graphs.graph import build
 from peers.membership import digests
 from peers.membership.directory import DirectoryKeeper
 from peers.membership.enrolment import Contact, find_node
-from peers.membership.lifecycle import Lifecycle, heal
+from peers.membership.lifecycle import RUINED_WARNING, Lifecycle, heal
 from peers.membership.rendezvous import Policy, Start
 from peers.membership.sides import History
 from peers.neighbours.averaging import OpenGraph
@@ -208,8 +208,9 @@ class Averaging:
     def _watch_divergence(self, limit: float, sound_magnitude: float | None) -> None:
         method, growth, health = self._method, self._history.growth, self._history.health
         self._parameters = [] if self._tensors is None else self._tensors.parameter_spans()
-        far = divergence.FAR_ARRAYS if self._tensors is None else divergence.FAR_TENSORS
-        growth.set_limit(float(limit), limit is not CAUTIOUS, divergence.FAR_PARAMETERS if self._parameters else far)
+        self._sizes = [method.size] if self._tensors is None else [size for size, _ in self._tensors.dtypes if size]
+        far = divergence.FAR_PARAMETERS if self._parameters or len(self._sizes) > 2 else divergence.FAR_ARRAYS
+        growth.set_limit(float(limit), limit is not CAUTIOUS, far)
         if method.reduce != "mean":
             growth.limit = 0.0
         growth.buffers, growth.inspects_first = method.buffers(), True
@@ -417,7 +418,7 @@ class Averaging:
     def _magnitude(self, values: np.ndarray) -> float:
         """That of the weights among float32 (size,); NaN if any value is not finite."""
         if not self._parameters:
-            return divergence.bulk_magnitude(values)
+            return divergence.bulk_magnitude(values, self._sizes)
         if sum(span.size for span in self._parameters) < values.size and not is_finite(values):
             return math.nan
         return divergence.rms(values[span.start : span.stop] for span in self._parameters)
@@ -489,7 +490,7 @@ class Averaging:
             return
         local_values = self._read_values()
         self._activity.note_progress()
-        self._life.inspect(self._magnitude(local_values))
+        self._life.inspect(magnitude := self._magnitude(local_values))
         roster = self._life.pattern.roster
         roster.check()
         if not roster.company(self.round).returning:
@@ -501,7 +502,10 @@ class Averaging:
         self.round += 1
         self._set_values(average)
         roster.note_round(self.round, work)
-        self._life.note_weights(self.round, self._magnitude(average), is_accepted=bool(self.peers))
+        # A mean replaces a NaN in the weights, but only a join replaces one in the optimiser state.
+        if math.isfinite(magnitude) or "carry" not in self._agreed:
+            magnitude = self._magnitude(average)
+        self._life.note_weights(self.round, magnitude, is_accepted=bool(self.peers))
         self._life.lease.progress(self.round)
 
     def state(self) -> dict[str, Any]:
@@ -553,8 +557,11 @@ class Averaging:
         self._activity.note_progress()
         self._life.lease.leaving()
         self._life.pattern.finish(self.round, lambda change: self._set_values(change(self._read_values())))
+        if self._stream is not None or self._history.health.is_ruined:
+            self._life.inspect(self._magnitude(np.ravel(self.values).astype(np.float32, copy=False)))
+        if self._history.health.is_ruined:
+            self._log(RUINED_WARNING)
         if self._streaming is not None and (side := self._history.at_end(self._life.pattern.roster.side())) is not None:
-            self._life.inspect(self._magnitude(self.values.reshape(-1)))
             digest, is_ruined = digests.digest_of([self.values]), self._history.health.is_ruined
             ours = digests.Mark.of(self._bus.incarnation, side, self.round, digest, is_ruined)
             self._bus.mark_finished(msgspec.msgpack.encode(ours), KEY_TTL_S)

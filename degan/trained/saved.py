@@ -29,7 +29,7 @@ from degan.storage.artifacts.description import Description, TrainingOrigin
 from degan.storage.artifacts.learner_state import strip_prefix
 from degan.storage.artifacts.rebuilding import load_export, load_settings, load_student, rebuild, run_generator
 from degan.storage.runs import choice, model_names, named_classes, polled
-from degan.storage.runs.folder import DATA
+from degan.storage.runs.folder import DATA, RUINED_KEY
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.model_names import Name
 from degan.storage.runs.records import planned_steps
@@ -37,6 +37,7 @@ from degan.trained import describing
 from degan.training import device_memory
 from degan.training.names import MIXTURE
 from degan.training.task import has_classes
+from degan.user_code import warn
 
 Metrics = TypeVar("Metrics")
 _BATCH_SIZE = 256
@@ -218,6 +219,8 @@ class Saved:
     @classmethod
     def _build(cls, settings: Experiment, worker: int, checkpoint: Checkpoint) -> Saved:
         values = checkpoint.values
+        if RUINED_KEY in values:
+            warn(f"the training of worker {worker} had diverged by step {checkpoint.step}; use an earlier checkpoint")
         try:
             shape = tuple(int(n) for n in values["sample_shape"])
             classes = int(values["classes"]) if settings.classifier or settings.conditional else 1

@@ -41,14 +41,15 @@ MAX_RISE = 1.2
 FEW_VALUES = 100
 # A worker stops when it diverges so often, each time within `CALM_ROUNDS` of the last.
 MAX_RESETS, CALM_ROUNDS = 5, 100
-# "Far larger" is this factor: for parameters, for tensors that may include buffers, and for arrays that may be counts.
-FAR_PARAMETERS, FAR_TENSORS, FAR_ARRAYS = 10.0, 1e3, 1e5
+# "Far larger" is this factor: for a network, and for one or two arrays, which may be counts and sums.
+FAR_PARAMETERS, FAR_ARRAYS = 10.0, 1e5
 # Without a peer's term to compare with, weights must grow at least so many times; initial ones as much again.
 FAR_ALONE = 100.0
 # Weights that begin at zero, such as LoRA's, count as having this magnitude.
 MIN_MAGNITUDE = 0.05
 # The sound magnitude follows a rise only by this factor a round, so that an explosion cannot raise its own baseline.
-MAX_WEIGHT_RISE = 1.5
+# Small weights may rise to the usual magnitude at once.
+MAX_WEIGHT_RISE, USUAL_MAGNITUDE = 1.5, 0.5
 # A part that has not moved reports this share of the weights, or nobody could judge a peer's explosion in it.
 IDLE_SHARE = 0.5
 SAMPLED_VALUES = 1024
@@ -132,10 +133,12 @@ def rms(blocks: Iterable[np.ndarray]) -> float:
     return norm / math.sqrt(max(1, size))
 
 
-def bulk_magnitude(values: np.ndarray) -> float:
-    """Replaces `rms` where a minority of the values may be of any scale: the magnitude that 60% of them reach."""
-    sample = np.sort(np.abs(values[:: values.size // SAMPLED_VALUES | 1]))
-    return float(sample[int(0.4 * sample.size)]) + rms([values]) / MAX_SPREAD
+def bulk_magnitude(values: np.ndarray, sizes: Sequence[int]) -> float:
+    """Replaces `rms` where a minority may be of any scale: what 60% of the values reach, and 60% of the tensors."""
+    by_value = np.sort(np.abs(values[:: values.size // SAMPLED_VALUES | 1]))
+    by_tensor = np.sort([rms([one]) for one in np.split(values, np.cumsum(sizes)[:-1])])
+    # A NaN is sorted last.
+    return min(float(one[int(0.4 * one.size)]) for one in (by_value, by_tensor)) + float(by_tensor[-1]) / MAX_SPREAD
 
 
 class Health:
@@ -190,7 +193,8 @@ class Health:
             self.adopt(magnitude)
         elif not self.is_ruined:
             # The first steps, and anything that begins at zero, may take the values to a scale of their own.
-            highest = MAX_WEIGHT_RISE * max(self.magnitude, MIN_MAGNITUDE)
+            highest = max(MAX_WEIGHT_RISE * self.magnitude, 0.0 if self.has_jumped else USUAL_MAGNITUDE)
+            highest = max(highest, MIN_MAGNITUDE)
             self.magnitude = magnitude if self._is_initial and not self.has_jumped else min(magnitude, highest)
             self._is_initial &= self.has_jumped or not magnitude
 

@@ -25,6 +25,8 @@ ROUTES = [
 class Training:
     """A site's regression by an MLP. Only the odd site changes its training, from the round `CHANGE` on."""
 
+    EXPLOSION = 1e3
+
     def __init__(self, is_odd):
         torch.manual_seed(0)
         self.is_odd, self.net = is_odd, self.build()
@@ -55,7 +57,7 @@ class Training:
 
     def explode(self, mean):
         for weights in self.net.parameters():
-            weights.data.mul_(1e7)
+            weights.data.mul_(self.EXPLOSION)
 
 
 class WarmRestart(Training):
@@ -105,8 +107,24 @@ class UnlikeBatchNorm(Training):
 
 
 class StateDictList(UnlikeBatchNorm):
+    # In a list, the other site's variances count in the update with which an explosion is compared.
+    EXPLOSION = 1e7
+
     def averaged(self):
         return {"module": list(self.net.state_dict().values())}
+
+
+class MostlyBuffers(Training):
+    def averaged(self):
+        self.net.register_buffer("counts", torch.ones(20_000))
+        return {"module": self.net.state_dict()}
+
+    def change(self):
+        self.net.counts += 1e4
+
+    def explode(self, mean):
+        super().explode(mean)
+        self.net.counts *= 1e3
 
 
 class WarmStartedGan(Training):
@@ -201,3 +219,12 @@ def test_a_limit_that_the_user_has_set_counts_growth_alone(kind):
     """This also shows that the trainings are hard cases."""
     with pytest.raises(PeersError, match="diverged"):
         train(kind, {"route": "direct", "parts": 1, "slack": 2}, divergence_limit=30.0)
+
+
+def test_a_nan_in_a_carried_optimiser_is_replaced_although_each_mean_repairs_the_weights():
+    class Poisoned(WarmRestart):
+        def explode(self, mean):
+            for state in self.optimiser.state.values():
+                state["exp_avg"].fill_(np.nan)
+
+    assert [host.joins for host in train(Poisoned, {"route": "all_reduce"}, explodes=True)] == [1, 0]

@@ -183,6 +183,10 @@ class Ledger:
             # It enters from a checkpoint, with the share of a later round.
             return 0.0, most
 
+        if self.has_joint_resume() and any(len(other.means) < len(self._scenario.step_s) for other in seen):
+            # Sides that have trained apart average their checkpoints.
+            return 0.0, most
+
         lives = {one.life}.union(*(other.means for other in seen))
         lives |= {life for life in self.lives if life.parent in lives and one.round - slack <= life.since < last}
         seen = [other for life in lives for round in rounds if (other := life.passes.get(round)) and other.means] + seen

@@ -34,6 +34,8 @@ class LoopHost(Host):
         super().__init__(simulation, step_s)
         self._place = place
         self.weight = 1 + self.number % 3 if simulation.scenario.is_weighted else 1
+        # Its mean work in a round.
+        self.pace = (2, 8, 8)[self.number] if simulation.scenario.varies_work else 1
         self._is_leaving = False
         self.mean = self.checkpoint = self.life = self.last_worker = self.work = None
         self.passes = []
@@ -43,7 +45,7 @@ class LoopHost(Host):
         patch.setattr("peers.averaging.RedisBus", partial(SimulatedBus, simulation.network))
 
     def work_in(self, round):
-        return 1 + (round * (2 + self.number)) % 5 if self._simulation.scenario.varies_work else 1
+        return self.pace + (round + self.number) % 3 - 1 if self._simulation.scenario.varies_work else 1
 
     def wipe(self):
         self.checkpoint = None

@@ -154,6 +154,10 @@ def _draw_single_fault(seed):
     kind = draws.choice(kinds if "own" in scenario.options else [*kinds, "leave", "blackout", "diverge", "nan"])
     who = tuple(draws.sample(range(3), 2 if kind == "cut" else 1))
     scenario.faults = [Fault(round(draws.uniform(10, 16), 2), kind, who, draws.choice([2, 14, 18, 30]))]
+    if kind == "leave" and draws.random() < 0.5:
+        # The worker that has left still counts for `min_peers`, but one that is lost afterwards does not.
+        scenario.options["min_peers"] = 2
+        scenario.faults = [Fault(8, kind, who, 60), Fault(20, "freeze", ((who[0] + 1) % 3,), 36)]
     return scenario
 
 

@@ -42,7 +42,6 @@ SPARE_ROUNDS = 6
 # The length of a run of whole workers is a setting, so it has these rounds after the last fault.
 CALM_ROUNDS = 32
 TIMELINE_LINES = 40
-MEAN_VARIED_WORK = 3
 # A worker has noticed a loss after so long.
 NOTICE_S = LEASE_S + SOCKET_TIMEOUT_S + 2
 # After one of these faults, all members still read the same terms.
@@ -110,7 +109,12 @@ class Simulation:
         if self.scenario.last_round is None:
             for host in self.hosts:
                 host.calm_rounds = 0
-            self._await(self._are_together, RECOVERY_S, "no recovery")
+            # A worker that lacks `min_peers` for good ends after its stall timeout.
+            self._await(
+                self._are_together,
+                RECOVERY_S + (self.scenario.stall_s if self.scenario.min_peers else 0),
+                "no recovery",
+            )
             self.last_round = max((host.round for host in self._running()), default=0) + 2
         # On a thin link a round takes as long as its transfer.
         round_s = self.scenario.options.get("seconds", 0) + 4 * self.scenario.size / self.scenario.bytes_per_s
@@ -235,8 +239,10 @@ class Simulation:
 
     def work_of(self, workers):
         """The work of these workers in one round."""
+        if self.scenario.varies_work:
+            return sum(self.hosts[worker].pace for worker in workers)
         if "seconds" not in self.scenario.options:
-            return len(workers) * (MEAN_VARIED_WORK if self.scenario.varies_work else 1)
+            return len(workers)
         return sum(PASS_S / host.step_s for host in self.hosts if host.worker in workers)
 
     def check_join(self, before, after):
@@ -254,8 +260,8 @@ class Simulation:
             for reader, peer in itertools.permutations(self.hosts, 2):
                 is_open = not self.network.down[peer.name] and not self.network.cuts[reader.name, peer.name]
                 is_up = peer.is_running and peer.process.resumes_at <= self.scheduler.now
-                # A newcomer may publish on any node.
-                if is_open and is_up or peer.number >= len(self.scenario.step_s):
+                # A peer that has said goodbye is not lost, and a newcomer may publish on any node.
+                if is_open and is_up or peer.stops or peer.number >= len(self.scenario.step_s):
                     self._reached_at_s[reader, peer] = self.scheduler.now
             sleep(1.0)
 
@@ -274,7 +280,7 @@ class Simulation:
         if not needed and scenario.bus.get("on_isolation") == "stop" and host.has_had_peers:
             needed, grace_s = 1, NOTICE_S + TIMEOUT_S + 4 * host.step_s
         host.has_had_peers |= bool(host.peers)
-        if needed and not any(one.outcome == "finished" or one.stops for one in self.hosts):
+        if needed and not any(one.outcome == "finished" for one in self.hosts):
             since_s = self.scheduler.now - grace_s
             count = sum(self._reached_at_s.get((host, peer), 0) > since_s for peer in self.hosts if peer is not host)
             host.lonely_rounds = host.lonely_rounds + 1 if count < needed else 0
@@ -330,7 +336,7 @@ class Simulation:
         scenario = self.scenario
         for host in finished if "seconds" not in scenario.options and "own" not in scenario.options else ():
             counted, claimed = host.work
-            margin = 0.2 * counted + (2 * scenario.slack + 3) * self.work_of(self.hosts)
+            margin = 0.2 * counted + (2 * scenario.slack + 3) * self.work_of(range(len(self.hosts)))
             self.check(abs(claimed - counted) <= margin, f"a false claim of work: {claimed:g} for {counted:g}")
 
         joiners = {host.number for host in self.hosts if host.joins}
@@ -340,7 +346,7 @@ class Simulation:
             # A partition is a contest, which two workers win against one that is not much faster.
             is_even = len(self.hosts) > 2 * len(fault.who) == 2 and max(scenario.step_s) < 1.4 * min(scenario.step_s)
             # But if its last gradients reach only one of the two, their replicas differ.
-            is_even &= "own" not in scenario.options
+            is_even &= "own" not in scenario.options and (not scenario.varies_work or fault.who == (0,))
             if fault.kind in CLEAN_FAULTS | {"leave"} or fault.kind in ("partition", "freeze") and is_even:
                 self.check(joiners <= set(fault.who), f"a bystander has lost its model: {joiners}")
 

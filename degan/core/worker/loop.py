@@ -37,7 +37,7 @@ from degan.errors import UsageError
 from degan.settings.schema.modes.federated import Federated
 from degan.storage.artifacts.checkpoints import WORKER_COUNT_KEY, Checkpoints, check_same_experiment
 from degan.storage.runs import attendance, choice, leader_record
-from degan.storage.runs.folder import YIELDED
+from degan.storage.runs.folder import RUINED_KEY, YIELDED
 from degan.training.protocol import LeftError
 from degan.utils import service_terms
 from degan.utils.advancing import advance
@@ -47,9 +47,6 @@ from peers.bus.interface import Bus
 from peers.errors import AbsentError, BusError, LeaseExpiredError, OutrankedError, StalledError
 from peers.membership.lifecycle import RUINED_WARNING
 from peers.vectors.divergence import DivergedError
-
-# In a checkpoint's values: its weights were ruined, so no run resumes from it.
-RUINED_KEY = "is_ruined"
 
 
 class Loop:

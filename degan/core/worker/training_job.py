@@ -14,7 +14,7 @@ from degan.core.runtime.mode import Runner
 from degan.core.runtime.peer_runner import watches_health
 from degan.core.worker.faults import FaultInjector, parse
 from degan.core.worker.hooks import Outcome, Site
-from degan.core.worker.loop import RUINED_KEY, Loop
+from degan.core.worker.loop import Loop
 from degan.core.worker.plan import Plan
 from degan.core.worker.progress import WorkerProgress
 from degan.errors import UsageError
@@ -26,7 +26,7 @@ from degan.storage.artifacts.checkpoints import (
     check_same_experiment,
     read,
 )
-from degan.storage.runs.folder import MOVED
+from degan.storage.runs.folder import MOVED, RUINED_KEY
 from degan.utils import advancing
 from peers import activity
 from peers.errors import DisagreementError, DuplicateError

@@ -51,6 +51,8 @@ CODE = "code"
 NEAREST = "nearest.png"
 # The model that a worker has given up after a partition. It may have trained on that worker's data alone.
 YIELDED = "yielded"
+# In a checkpoint's values: its weights were ruined, so no run resumes from it.
+RUINED_KEY = "is_ruined"
 # In a worker's folder: the confusion matrix of a classifier's newest evaluation.
 CONFUSION = "confusion.json"
 # In the folder of a worker with a student.

@@ -111,3 +111,11 @@ def test_which_weights_need_a_reset(magnitudes, is_accepted, needs_reset):
         health.end_round(magnitude, is_accepted)
         verdicts.append(health.needs_reset)
     assert any(verdicts) == health.is_ruined == needs_reset
+
+
+def test_small_weights_that_rise_to_a_usual_size_are_the_new_baseline():
+    health = Health()
+    health.adopt(0.001)
+    health.end_round(0.17, is_accepted=True)
+    health.inspect(1.2)
+    assert not health.has_jumped

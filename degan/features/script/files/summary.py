@@ -17,7 +17,8 @@ from degan.features.script.files.writers import Writers
 from degan.settings import Experiment
 from degan.settings.script import has_own_files
 from degan.storage.runs import final_weights
-from degan.storage.runs.folder import ELSEWHERE, FILES, SETTINGS, SHARDS, WITHOUT_PEERS
+from degan.storage.runs.folder import ELSEWHERE, FILES, RUINED_KEY, SETTINGS, SHARDS, WITHOUT_PEERS
+from degan.storage.runs.lines import read_object
 
 MAX_NAMES = 4
 OWN_MODEL = "a model that the script saves inside its loop is that site's own, unless degan.save_joint saves it"
@@ -40,6 +41,7 @@ def of_models(run: Path, settings: Experiment, worker: int | None = None) -> lis
     """Where the newest joint model is, among the files of one worker or of all."""
     homes = _homes(run, settings, worker)
     models = [path for home in homes for path in home.glob("checkpoints/*/model.safetensors") if _round_of(path)]
+    models = [one for one in models if RUINED_KEY not in read_object(one.with_name("manifest.json")).get("values", {})]
     if not models:
         return [f"{_shown(run)} has no checkpoint of a joint model"]
 
