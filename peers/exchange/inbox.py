@@ -46,8 +46,13 @@ class Inbox(Mailbox):
         """Return the peers that have requested this worker's state since the last call, with their incarnations."""
         with self.roster.lock:
             requests, self._requests = self._requests, {}
-            # A peer may have given up meanwhile, and asked another member as a new incarnation.
-            return {peer: one for peer, one in requests.items() if self.roster.peers[peer].followed in ("", one)}
+            return requests
+
+    def restarted(self, sender: int, incarnation: str) -> None:
+        """Admitting an incarnation that has given up would displace its successor."""
+        with self.roster.lock:
+            if self._requests.get(sender) != incarnation:
+                self._requests.pop(sender, None)
 
     def orphans(self, reads_finished: bool) -> list[PeerMessage]:
         """If a peer asks to join: the kept parts of incarnations that it will not follow. Hold the roster's lock.

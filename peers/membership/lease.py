@@ -179,9 +179,9 @@ class LeaseKeeper:
         """Publish that this worker is exiting. Call it before the goodbye, so that no peer requests its state."""
         self.move(OwnEvent.LEAVES)
 
-    def move(self, event: OwnEvent, is_urgent: bool = True, **changes: Any) -> None:
+    def move(self, event: OwnEvent, **changes: Any) -> None:
         """Like `show`, with the phase that follows an event. Only the training thread calls it."""
-        self.show(is_urgent, phase=next_phase(self._lease.phase, event), **changes)
+        self.show(phase=next_phase(self._lease.phase, event), **changes)
 
     def show(self, is_urgent: bool = True, **changes: Any) -> None:
         """Change fields of the lease; at once if urgent, else with the next heartbeat."""

@@ -474,7 +474,8 @@ class Rendezvous:
         self, leases: dict[int, Lease | None], aware: dict[int, Lease], agreeing: dict[int, tuple[str, list[int]]]
     ) -> Start | None:
         """Start with the workers and the step that another worker has chosen; None until one has."""
-        started = [lease for lease in aware.values() if lease.is_training]
+        # A worker that has only its final mean left is leaving at once, and still waits for this one.
+        started = [lease for lease in aware.values() if lease.is_training or lease.is_leaving]
         if not started:
             return None
         first = min(started, key=lambda lease: lease.worker)

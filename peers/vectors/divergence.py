@@ -149,7 +149,7 @@ class Health:
     Attributes:
         far: one of the `FAR_` factors; infinite to check only that the weights are finite.
         delay: after how many rounds the peers have judged all of a step, and their mean has replaced a NaN.
-        magnitude: that of the sound weights.
+        magnitude: the largest of the sound weights so far.
         has_jumped: whether the weights are `far` times that, or not finite.
     """
 
@@ -176,27 +176,29 @@ class Health:
     def ratio(self, magnitude: float) -> float:
         return magnitude / max(self.magnitude, MIN_MAGNITUDE)
 
+    @property
+    def _has_no_scale(self) -> bool:
+        """Counts begin at zero, and may then be of any size."""
+        return self._is_initial and not self.magnitude and self.far >= FAR_ARRAYS
+
     def inspect(self, magnitude: float) -> None:
         """Judge the current weights."""
-        limit = max(self.far, FAR_ALONE)
-        if self._is_initial:
-            limit *= FAR_ALONE if self.magnitude else limit
+        limit = max(self.far, FAR_ALONE) * (FAR_ALONE if self._is_initial else 1)
         self.has_jumped = not self.ratio(magnitude) < self.far
-        self.is_ruined = not self.ratio(magnitude) < limit
+        self.is_ruined = not self.ratio(magnitude) < (math.inf if self._has_no_scale else limit)
 
     def end_round(self, magnitude: float, is_accepted: bool) -> None:
         """Judge the weights after a round. `is_accepted`: whether peers have averaged them with their own."""
         self.inspect(magnitude)
         self._ruined_rounds = self._ruined_rounds + 1 if self.is_ruined else 0
         self._accepted_rounds = self._accepted_rounds + 1 if self.has_jumped and is_accepted else 0
-        if self._accepted_rounds > self.delay and math.isfinite(magnitude):
+        # The first steps may take the values to a scale of their own.
+        is_settled = self._is_initial and not self.has_jumped or self._has_no_scale
+        if (is_settled or self._accepted_rounds > self.delay) and 0 < magnitude < math.inf:
             self.adopt(magnitude)
         elif not self.is_ruined:
-            # The first steps, and anything that begins at zero, may take the values to a scale of their own.
-            highest = max(MAX_WEIGHT_RISE * self.magnitude, 0.0 if self.has_jumped else USUAL_MAGNITUDE)
-            highest = max(highest, MIN_MAGNITUDE)
-            self.magnitude = magnitude if self._is_initial and not self.has_jumped else min(magnitude, highest)
-            self._is_initial &= self.has_jumped or not magnitude
+            highest = max(MAX_WEIGHT_RISE * self.magnitude, MIN_MAGNITUDE if self.has_jumped else USUAL_MAGNITUDE)
+            self.magnitude = max(self.magnitude, min(magnitude, highest))
 
 
 class Growth:

@@ -356,7 +356,7 @@ class Simulation:
             # Unlike `Averaging`, a worker waits for its own Redis only for `connect_timeout_s`.
             return True
         kinds, is_calm = self.scenario.kinds, self.scenario.last_round is None or not self.scenario.faults
-        if host.has_diverged and len(kinds) > 1 and isinstance(host.outcome, SetupError | UsageError):
+        if host.has_diverged and len(kinds) > 1 and isinstance(host.outcome, SetupError | UsageError | IsolatedError):
             # A second fault has kept it from new weights. It must not continue with its own.
             return True
         others = [one for one in self.hosts if one is not host]

@@ -12,13 +12,13 @@ import numpy as np
 import pytest
 import torch
 
-from degan.core.runtime import meeting
 from degan.core.runtime.mode import DesertedError
 from degan.core.runtime.on_rounds import runner as rounds
 from degan.core.runtime.on_rounds import shared_vectors
 from degan.settings.schema.bus import Bus as BusSettings
 from degan.training.gan_pair import GanPair
 from peers.errors import BusError
+from peers.membership import lifecycle
 from peers.options import Options
 from tests.degan.modes.test_federated_by_hand import FAST, ByHand, assert_like, by_size, even
 from tests.degan.modes.test_federated_by_hand import close as near
@@ -41,7 +41,7 @@ LONG_S = 60.0
 def test_every_setting_of_bus_and_mode_reaches_its_place(monkeypatch, mode):
     """Each setting has a value of its own."""
     seen = {}
-    for module, name in ((rounds, "LeaderRounds"), (rounds, "AdaptiveDeadline"), (meeting, "Rendezvous")):
+    for module, name in ((rounds, "LeaderRounds"), (rounds, "AdaptiveDeadline"), (lifecycle, "Rendezvous")):
         own = getattr(module, name)
 
         def build(*words, name=name, own=own, **named):
@@ -65,9 +65,9 @@ def test_every_setting_of_bus_and_mode_reaches_its_place(monkeypatch, mode):
     assert (seen["AdaptiveDeadline"]["floor_s"], seen["AdaptiveDeadline"]["ceiling_s"]) == (3.5, 41.0)
     assert made.meeting.pattern.leadership.leaders == (2, 0)
     met = seen["Rendezvous"]
-    assert met["may_replay"] is False
+    assert met["policy"].may_replay is False
     # Neither reads histograms, so neither sends them.
-    assert met["peer_info"] == {"samples": own_info["samples"]}
+    assert met["policy"].peer_info == {"samples": own_info["samples"]}
     assert "fact" in str(met["agreed"])
 
 

@@ -4,7 +4,18 @@ import numpy as np
 import pytest
 
 from peers.types import Slice
-from peers.vectors.divergence import LIMIT, MAX_RESETS, DivergedError, Growth, Health, Measure, diverged, rms, unusual
+from peers.vectors.divergence import (
+    FAR_ARRAYS,
+    LIMIT,
+    MAX_RESETS,
+    DivergedError,
+    Growth,
+    Health,
+    Measure,
+    diverged,
+    rms,
+    unusual,
+)
 
 COURSES = {
     "a site with larger updates": (lambda t: 1000, lambda t: 1, None),
@@ -119,3 +130,10 @@ def test_small_weights_that_rise_to_a_usual_size_are_the_new_baseline():
     health.end_round(0.17, is_accepted=True)
     health.inspect(1.2)
     assert not health.has_jumped
+
+
+def test_counts_from_zero_may_be_of_any_size_and_return_to_it():
+    health = Health(FAR_ARRAYS)
+    for magnitude in (0, 1e12, 1e12, 1, 1e12):
+        health.end_round(magnitude, is_accepted=False)
+        assert not health.is_ruined
