@@ -196,7 +196,7 @@ class Ledger:
         if len({(other.round, other.means) for other in seen}) > len(rounds) or is_aligned:
             # A broken link has let only some members apply a mean. The alignment mixes their weights with those of
             # the worker, which still has the whole pass.
-            return 0.0, most * min(1, 2 * max(shares))
+            return 0.0, most
         if not is_delivered:
             return 0.0, most * max(shares)
 

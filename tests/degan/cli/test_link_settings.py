@@ -47,7 +47,7 @@ def test_a_part_fits_a_pass_and_the_delay_is_no_longer_than_needed(links, worker
     }
     taken_s = times_s[mode.route]
     assert taken_s <= times_s["direct"]
-    assert "dead worker" in reason
+    assert ("dead worker" in reason) == (12 * mode.local_time_s <= 10)
     assert 1.99 * taken_s <= mode.local_time_s and step_s < mode.local_time_s
     assert mode.local_time_s <= max(2 * taken_s, (3 if is_gan else 12) * step_s) + 0.0011
     assert mode.slack == 2 and f"delay of {2 * mode.local_time_s / step_s:,.0f} steps" in reason

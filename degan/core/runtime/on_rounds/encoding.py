@@ -30,6 +30,8 @@ from degan.utils.integer_vectors import holds_integers
 from peers.codecs.base import Codec
 from peers.codecs.compact import Compact
 from peers.codecs.differences import REFERENCE_ROUNDS, Content, Differences, Encoded, Reference
+from peers.vectors.divergence import FAR_PARAMETERS
+from peers.vectors.reduce import norm
 
 # The names in a checkpoint.
 REFERENCE, SHARED_ERROR, ANSWER_ERROR = "codec.reference", "codec.shared_error", "codec.answer_error"
@@ -53,6 +55,7 @@ class RoundEncoding:
         self._answers = _differences(answer_codec(settings, learner, found), _spans(settings, learner, found.answer))
         self.reference: Reference | None = None
         self._errors: Vectors = {}
+        self._has_exploded = False
         # Whether 16 bits have held each answer of the newest round; None before its first answer.
         self._were_narrow: bool | None = None
 
@@ -143,7 +146,13 @@ class RoundEncoding:
         if not self._answers.has_feedback:
             return self._answers.encode(answer, None)
         reference = _aligned(question, self._asked, self._found.answer)
+        self._has_exploded = norm(answer) > FAR_PARAMETERS * norm(question)
         return self._answers.encode(answer, reference, self._error(ANSWER_ERROR, answer))
+
+    def note_left_out(self) -> None:
+        """On a member. The rounding error of an answer that has exploded would ruin the next ones."""
+        if self._has_exploded:
+            self._errors.pop(ANSWER_ERROR, None)
 
     def decode_answer(self, received: Encoded, question: np.ndarray) -> np.ndarray:
         """On the leader: decode a member's answer in place. Raises ValueError: its scalars are invalid."""

@@ -204,6 +204,7 @@ class HeldVectors:
 
     def note_left_out(self, has_gate: bool) -> None:
         """The next round replaces a diverged worker's weights, but its optimiser's momentum would ruin them again."""
+        self.encoding.note_left_out()
         # The norm gate also leaves out an honest worker's spikes.
         if not has_gate:
             self._learner.note_diverged()
