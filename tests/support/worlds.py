@@ -60,7 +60,7 @@ from peers.exchange.parameters import ParameterRule
 from peers.graphs.churn import Churn
 from peers.graphs.graph import Graph, lattice
 from peers.membership.join import JoinStates
-from peers.membership.rendezvous import Rendezvous
+from peers.membership.rendezvous import Policy, Rendezvous
 from peers.membership.roster import Roster
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.options import Options as NeighbourOptions
@@ -98,7 +98,7 @@ CLASSES_WATCHED = (
         ExchangeLayout,
         Leadership,
     ),
-    *(ParameterRule, ServerReader, Rendezvous, RoundLayout, LeaderRounds, Options, Shard, Swaps),
+    *(ParameterRule, ServerReader, Rendezvous, Policy, RoundLayout, LeaderRounds, Options, Shard, Swaps),
     *(Churn, Graph, NeighbourOptions, StateLayout),
     Parcels,
     Cores,

@@ -280,7 +280,7 @@ WIRE = (
     Row("bus.norm_gate", sees("UpdateFilter.factor")),
     Row("bus.offences", sees("UpdateFilter.most_offences")),
     Row("bus.threads", sees("Cores.pool_threads")),
-    Row("security.study", lambda w: w.calls.all("Rendezvous", "changed"), [[]] * 5),
+    Row("security.study", lambda w: w.calls.all("Policy", "changed"), [[]] * 5),
     Row("security.folder", sees("read_secrets.folder")),
     Row(
         "security.folder",
@@ -293,7 +293,7 @@ ISOLATION = Row(
     "bus.on_isolation", lambda w: {found.bus.on_isolation for found in w.calls.all("Isolation", "settings")}, {"go_on"}
 )
 EXCHANGED = (
-    Row("peers", sees("Rendezvous.policy.may_replay"), True),
+    Row("peers", sees("Policy.may_replay"), True),
     Row("bus.lease_s", sees("JoinStates.lease_s")),
     Row("bus.stall_timeout_s", limits("stall_timeout_s", "Roster")),
     Row("bus.stall_timeout_s", lambda w: 39.0 in w.calls.all("Sender.submit", "timeout_s"), True),
@@ -302,7 +302,7 @@ EXCHANGED = (
 )
 LEADERS = (
     # A restarted worker joins in these modes; in the exchange it may read again the entries that it missed.
-    Row("peers", sees("Rendezvous.policy.may_replay"), False),
+    Row("peers", sees("Policy.may_replay"), False),
     Row("bus.lease_s", limits("lease_s", "Rendezvous", "LeaderRounds")),
     Row("bus.stall_timeout_s", limits("stall_timeout_s", "LeaderRounds", "Roster")),
     Row("bus.finish_timeout_s", limits("finish_timeout_s", "LeaderRounds")),
@@ -417,7 +417,7 @@ ROWS: dict[tuple[str, str], tuple[Row, ...]] = {
         Row("mode[federated].cohort", sees("uniform.size")),
         Row(
             "mode[federated].share_histograms",
-            lambda w: {tuple(peer_info) for peer_info in w.calls.all("Rendezvous", "peer_info")},
+            lambda w: {tuple(peer_info) for peer_info in w.calls.all("Policy", "peer_info")},
             {("samples",)},
         ),
         Row("mode[federated].optimiser_state", is_called("GanPair.reset_optimisers"), [True]),
@@ -449,7 +449,7 @@ ROWS: dict[tuple[str, str], tuple[Row, ...]] = {
     ),
     ("gossip", "all"): (
         *(row for row in (*PLAIN, *WIRE, ISOLATION) if row.path not in UNUSED["gossip"]),
-        Row("peers", sees("Rendezvous.policy.may_replay"), False),
+        Row("peers", sees("Policy.may_replay"), False),
         Row("bus.lease_s", sees("Options.lease_s")),
         Row("bus.stall_timeout_s", sees("Options.stall_timeout_s")),
         Row("bus.min_peers", sees("Options.min_peers")),
@@ -471,7 +471,7 @@ ROWS: dict[tuple[str, str], tuple[Row, ...]] = {
     ),
     ("cellular", "all"): (
         *(row for row in (*PLAIN, *WIRE, ISOLATION) if row.path not in UNUSED["cellular"]),
-        Row("peers", sees("Rendezvous.policy.may_replay"), False),
+        Row("peers", sees("Policy.may_replay"), False),
         Row("seed", lambda w: {"cell", "mixture"} <= purposes(w), True),
         Row("bus.lease_s", sees("Options.lease_s")),
         Row("bus.stall_timeout_s", sees("Options.stall_timeout_s")),
