@@ -50,7 +50,7 @@ from peers.vectors import divergence
 from peers.vectors.reduce import is_finite
 from peers.vectors.tensors import Tensors
 
-__all__ = ["Access", "Averaging"]
+__all__ = ["Access", "Averaging", "Route"]
 
 # How many checkpointed rounds are remembered. Workers that stop together differ by one or two.
 SAVED = 8

@@ -243,7 +243,7 @@ class GradientMessages(ExchangeRule):
         arrays["kept"] = arrays.pop("residual").copy()
         filter_arrays, values = self.shared()
         if self._lineage == 0:
-            del values[LINEAGE]
+            values.pop(LINEAGE, None)
         return arrays | filter_arrays, values
 
     def load_state(self, arrays: State, values: dict[str, Any]) -> None:
@@ -256,7 +256,7 @@ class GradientMessages(ExchangeRule):
 
     def shared(self) -> tuple[State, dict[str, Any]]:
         arrays, offences = self.screen.state(self._schedule, self._layout.parts)
-        return arrays, {"offences": offences, LINEAGE: self._lineage}
+        return arrays, {"offences": offences} | ({LINEAGE: self._lineage} if self._rule.is_delayed else {})
 
     def load_shared(self, arrays: State, values: dict[str, Any], helper: int, round: int, applied: int) -> None:
         self.begin(round)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import json
 import sys
 from collections import defaultdict
 from collections.abc import Callable
@@ -46,6 +45,7 @@ from degan.metrics import feature_classifier
 from degan.metrics.evaluate import Evaluator
 from degan.modes.cellular import Cellular
 from degan.storage.artifacts.checkpoints import Checkpoints
+from degan.storage.runs.lines import parse as parse_lines
 from degan.training import losses
 from degan.training.gan_pair import GanPair
 from degan.utils.seeds import spawn_seed
@@ -283,7 +283,9 @@ class World:
     def lines(self, name: str) -> list[dict[str, Any]]:
         """The objects of a JSON Lines file in the run folder."""
         path = self.out / name
-        return [json.loads(line) for line in path.read_text(encoding="utf-8").splitlines()] if path.exists() else []
+        rows, invalid = parse_lines(path.read_bytes() if path.exists() else b"")
+        assert not invalid, f"{path} has {invalid} invalid lines"
+        return rows
 
     def steps(self, pattern: str) -> set[int]:
         """The steps in the names of files or folders."""

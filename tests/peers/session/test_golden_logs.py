@@ -142,15 +142,14 @@ def test_a_helper_publishes_admit_and_gives_its_state():
     for bus in (one, two):
         # The reader would drop a worker without a lease at its first look.
         bus.claim(Lease(bus.worker, bus.incarnation, "host", 1, ""), 600.0, lambda old: True)
-        bus.publish(encode_fields(layout, "hello", 0, {"is_joining": False, "is_replaying": False}))
-        peer_publishes(bus, layout, 1, bus.worker)
+        bus.publish(encode_fields(layout, "hello", 0, {"is_joining": bus is two, "is_replaying": False}))
+    peer_publishes(one, layout, 1, 1)
     two.send(0, encode_fields(layout, "want", 0, {}))
     try:
-        exchange.start(Start("together", 0, {1: "life-1", 2: "life-2"}), 0)
+        exchange.start(Start("together", 0, {1: "life-1"}), 0)
         exchange.exchange(np.ones(4, np.float32))
-        # These parts follow the proposal, so a worker that has read them has read the proposal too.
+        exchange.roster.until(lambda: exchange._inbox._requests, lambda: "the request", 20)
         peer_publishes(one, layout, 2, 5)
-        peer_publishes(two, layout, 2, 5)
         exchange.exchange(np.ones(4, np.float32))
         weights = {"model": np.arange(4, dtype=np.float32)}
         exchange.serve(lambda: (weights, {"samples": 640}))
@@ -181,7 +180,7 @@ def test_a_helper_publishes_admit_and_gives_its_state():
     assert (model[0]["k"], model[0]["c"], model[1]) == ("model", "raw", np.arange(4, dtype="<f4").tobytes())
     # The screen of own: immediate holds the norms of the peers and the own one.
     assert norms[0]["k"] == "rule.norms"
-    assert sorted(np.frombuffer(norms[1], "<f4").tolist()) == 58 * [0] + [2, 2, 2, 4, 10, 10]
+    assert sorted(np.frombuffer(norms[1], "<f4").tolist()) == 60 * [0] + [2, 2, 2, 10]
     assert ratios[0]["k"] == "rule.norm_ratios" and len(ratios[1]) == 256
 
 
