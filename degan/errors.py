@@ -1,6 +1,7 @@
 """Errors that the user can fix: shown as a short message with exit code 2, never as a traceback."""
 
 import contextlib
+import errno
 import re
 from collections.abc import Iterator
 
@@ -67,8 +68,16 @@ class WeightsError(UsageError):
     """A weights file that the user specified is missing, or is for a different network."""
 
 
+class DiskFullError(UsageError):
+    """This machine's disk cannot take the files of a run's hosts."""
+
+
 class RunError(RuntimeError):
     """A run of `degan.train` failed after it had started. The message ends with the failed worker's last log lines."""
+
+
+def is_out_of_space(error: BaseException) -> bool:
+    return isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
 @contextlib.contextmanager

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from argparse import ArgumentParser
+from argparse import ArgumentParser, ArgumentTypeError
 
 from degan.settings import code_option
 from degan.utils.ignored_options import DefaultInt
@@ -48,6 +48,12 @@ def _add_training_options(parser: ArgumentParser, dry: str) -> None:
 
 class DefaultValue(str):
     """An option's default, which the command may replace. A value that the user typed is a plain `str`."""
+
+
+def _latest(text: str) -> str:
+    if text != "latest":
+        raise ArgumentTypeError(f"invalid choice: {text!r} (only latest); degan fork goes back to an older checkpoint")
+    return text
 
 
 def new(parser: ArgumentParser) -> None:
@@ -116,6 +122,7 @@ def local(parser: ArgumentParser) -> None:
         "--resume",
         nargs="?",
         const="latest",
+        type=_latest,
         choices=("latest",),
         help="resume the run in DIR from its newest checkpoints",
     )
@@ -283,9 +290,19 @@ def dashboard(parser: ArgumentParser) -> None:
 
 def collect(parser: ArgumentParser) -> None:
     parser.add_argument("runs", metavar="RUN", nargs="+", help="the run folder of a host, finished or not")
-    parser.add_argument("--out", metavar="DIR", required=True, help="a new folder for the whole run")
+    parser.add_argument(
+        "--out", metavar="DIR", help="a new folder for the whole run; default: only fetch RUN from its hosts"
+    )
     parser.add_argument("--no-checkpoints", action="store_true", help="do not copy checkpoints")
     _add_real_images(parser)
+
+
+def fork(parser: ArgumentParser) -> None:
+    parser.add_argument("run", metavar="RUN", help="the run folder, which stays as it is")
+    parser.add_argument("--out", metavar="NEW", required=True, help="a new run folder")
+    parser.add_argument("--step", metavar="N", type=int, help="the checkpoint to begin with; default: the newest")
+    help_text = "change a rate, the schedule or the length; repeatable"
+    parser.add_argument("--set", dest="overrides", metavar="a.b=c", action="append", default=[], help=help_text)
 
 
 def compare(parser: ArgumentParser) -> None:

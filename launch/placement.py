@@ -20,7 +20,16 @@ import degan.settings
 from degan.errors import UsageError, os_errors
 from degan.settings import Experiment, newcomers
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.storage.runs.folder import DIRECTORY, MOVED, REGROUPED, RUINED_KEY, SETTINGS, SHARDS, worker_folders
+from degan.storage.runs.folder import (
+    DIRECTORY,
+    INTERIM_KEY,
+    MOVED,
+    REGROUPED,
+    RUINED_KEY,
+    SETTINGS,
+    SHARDS,
+    worker_folders,
+)
 from degan.storage.runs.lines import read_object
 
 # In a run folder: the workers that take no part any more, as `1/w2`, `2/w0` and so on.
@@ -55,6 +64,8 @@ class SavedWorker(NamedTuple):
         saved = {step: values for step, values in saved.items() if RUINED_KEY not in values}
         # A final model that was fetched from a peer lacks the mode's state.
         steps = tuple(step for step, values in saved.items() if not values.get("is_taken")) or (0,)
+        if INTERIM_KEY in saved.get(steps[-1], {}):
+            steps = steps[-1:]
         machine = (home / MACHINE).read_text(encoding="utf-8") if (home / MACHINE).exists() else HERE
         work = saved.get(steps[-1], {}).get("history", {}).get("work", 0.0)
         return cls(str(home.relative_to(run)), machine, steps, work)
@@ -148,7 +159,10 @@ class Placement:
 
     def _schedule(self) -> str:
         if self.now.is_script:
-            return "a scheduler in keep continues from its saved state, so a longer run may not stretch it"
+            return (
+                "a scheduler in keep continues from its saved state, while a new worker builds the script's; after "
+                "degan fork, all follow the script"
+            )
         run = self.now.run
         if self.now.optimiser.schedule and run.limits != self.before.run.limits:
             length = f"the new {run.budget}" if run.budget else f"{run.steps:,} {self.now.unit}s"

@@ -32,6 +32,7 @@ class Activity:
         grace_s: how long it takes to leave out a peer that hangs; None while no hang is watched for.
         has_pace: whether the thread has finished a pass.
         on_hang: called, from another thread, with whether this one counts as hung.
+        on_safe_point: called on this thread; see `safe_point`.
     """
 
     def __init__(self, now: Callable[[], float] = time.monotonic):
@@ -40,6 +41,7 @@ class Activity:
         self.grace_s: float | None = None
         self.has_pace = False
         self.on_hang: Callable[[bool], None] = lambda is_hung: None
+        self.on_safe_point: Callable[[], None] = lambda: None
         self.timesheet = Timesheet(now)
         self._longest_s = 0.0
         self._floor_s = MIN_PACED_S
@@ -113,6 +115,11 @@ _thread = _Thread()
 def current() -> Activity:
     """The record of the calling thread."""
     return _thread.activity
+
+
+def safe_point() -> None:
+    """Let the calling thread's owner save its state. Every long wait calls this about once a second."""
+    _thread.activity.on_safe_point()
 
 
 def doing(entry: str) -> contextlib.AbstractContextManager[None]:

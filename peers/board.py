@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from peers import activity
 from peers.bus.interface import Bus
 from peers.bus.states import Vectors, fetch_state, post_state
 from peers.errors import BusError, MessageError
@@ -137,5 +138,6 @@ class Wait:
                     deadline_s = now_s + self._timeout_s
             if now_s >= min(deadline_s, self._end_s):
                 return
+            activity.safe_point()
             self._sleep(poll_s)
             poll_s = min(1.5 * poll_s, self._max_poll_s)

@@ -10,7 +10,7 @@ import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 
-WORK = TRAINING, EXCHANGE, EVALUATION = "training", "exchange", "evaluation"
+WORK = TRAINING, EXCHANGE, EVALUATION, SAVING = "training", "exchange", "evaluation", "saving"
 # Waiting for data in transit, this worker's own sending, the leader's next round, enough peers, and anything else.
 LINK, UPLOAD, LEADER, QUORUM, OTHER = "link", "upload", "leader", "quorum", "other"
 # The part of `TRAINING` that went into void rounds.
@@ -37,6 +37,10 @@ class Timesheet:
     def waiting(self) -> contextlib.AbstractContextManager[None]:
         """Charge a wait to the cause that a caller has given with `doing`, or else to `OTHER`."""
         return self.doing(OTHER if self._entry in WORK else self._entry)
+
+    @property
+    def is_waiting(self) -> bool:
+        return self._entry not in WORK
 
     def take(self) -> dict[str, float]:
         """Return the seconds since the last call, and begin again."""

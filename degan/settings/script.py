@@ -107,6 +107,13 @@ def complete(data: dict[str, Any], mode: type[ModeSettings] | None, overridden: 
         deadline.setdefault("floor_s", deadline["ceiling_s"])
 
 
+def overrides_of_choices(stored: Experiment, overridden: Collection[str]) -> list[str]:
+    """What `complete` records of overridden keys, for a stored run that is changed without its script."""
+    defaulted = [key for key in stored.script.defaulted if key not in overridden]
+    steps = ["script.sets_steps=false"] if "run.steps" in overridden else []
+    return [f"script.defaulted={json.dumps(defaulted)}", *steps]
+
+
 def _ensure_block(data: dict[str, Any], key: str) -> dict[str, Any]:
     """Return a block, creating it if it is missing. A value that is not a block is kept, and refused later."""
     block = data.setdefault(key, {})

@@ -11,7 +11,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, cast
 
 import numpy as np
@@ -188,6 +188,20 @@ class Learner:
     def load(self, vectors: Mapping[str, np.ndarray], counters: Counters) -> None:
         """Load the given vectors and counters only. Raises ValueError: a name is unknown, or a size is wrong."""
         raise NotImplementedError
+
+    @contextlib.contextmanager
+    def restoring(self, names: Iterable[str]) -> Iterator[None]:
+        """A context after which these vectors and their counters are as before."""
+        before = self.state(names)
+        try:
+            yield
+        finally:
+            self.load(*before)
+
+    def weight_norm(self) -> float | None:
+        """The norm of the exchanged weights, if the learner has a quicker way than reading all of them."""
+        tensors = self.device_tensors()
+        return None if tensors is None else float(tensors[0].norm())
 
     def note_initial(self) -> None:
         """Called when the learner holds the initial weights that it has got from a peer (see `starts_alike`)."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sized
@@ -17,6 +18,8 @@ class _Thread(threading.local):
 
 
 _thread = _Thread()
+# A forked data loader must not act for its worker.
+os.register_at_fork(after_in_child=lambda: vars(_thread).clear())
 
 
 def advance() -> None:

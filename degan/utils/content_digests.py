@@ -7,17 +7,21 @@ job: it decides whether a run may resume, never changes for released data, and c
 from __future__ import annotations
 
 import hashlib
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, Literal
 
 import msgspec
 
+from degan.utils.advancing import advance
 from degan.utils.atomic import write_atomically
 from degan.utils.structs import read_json_or_none
 
 FILE = "contents.json"
 DIGITS = 16
+# Hashing a larger file takes longer than a tick of the file system's clock, so a later change shows in its times.
+REMEMBERED_BYTES = 2**23
 
 Digest = Annotated[str, msgspec.Meta(max_length=64)]
 # `all` covers the other parts together, so it is the same in every fold of a cross-validation.
@@ -97,10 +101,30 @@ def write(home: Path, now: ContentDigests | None, is_resumed: bool) -> bool:
     return is_new
 
 
+_digests: dict[tuple[int, ...], str] = {}
+
+
+def _stamp(status: os.stat_result) -> tuple[int, ...]:
+    return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+
+
+def is_quick_to_hash(path: Path) -> bool:
+    """Whether `sha256_of_file` would read little or nothing. Raises OSError."""
+    status = path.stat()
+    return status.st_size < REMEMBERED_BYTES or _stamp(status) in _digests
+
+
 def sha256_of_file(path: Path) -> str:
-    """The SHA-256 of a file's bytes, in hexadecimal."""
+    """The SHA-256 of a file's bytes, in hexadecimal. A process reads a large file only once, until it changes."""
+    status = path.stat()
+    if known := _digests.get(_stamp(status)):
+        return known
+
     digest = hashlib.sha256()
     with path.open("rb") as file:
-        while block := file.read(1 << 20):
+        while block := file.read(1 << 22):
             digest.update(block)
+            advance()
+    if status.st_size >= REMEMBERED_BYTES:
+        _digests[_stamp(status)] = digest.hexdigest()
     return digest.hexdigest()

@@ -34,7 +34,7 @@ LOG = "log.txt"
 EVENTS = "events.jsonl"
 EventName = Literal["started", "finished", "stopped", "failed", "lost", "warning"]
 # What a worker does instead of training steps.
-Activity = Literal["evaluation", "baseline", "hang"]
+Activity = Literal["evaluation", "baseline", "hang", "saving", "stopping"]
 WARNING_PREFIX = "! "
 Kind = Literal["stage", "progress", "event", "warning", "error"]
 LEVELS: dict[Kind, int] = {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from pathlib import Path
 
 from degan.errors import CacheError, UsageError, os_errors
@@ -57,3 +58,12 @@ def run_folder(given: str | None, name: str) -> Path:
     except UnicodeEncodeError:
         raise UsageError(f"--out {folder}: the folder's name is not valid UTF-8; choose another --out") from None
     return folder
+
+
+def is_disk_full(folder: Path, least_bytes: int = 2**20) -> bool:
+    try:
+        usage = shutil.disk_usage(folder)
+    except OSError:
+        return False
+    # Some network file systems report no sizes.
+    return usage.total > 0 and usage.free < least_bytes

@@ -15,7 +15,6 @@ import torch
 import degan.settings
 from degan import assemble, datasets
 from degan.cli.link_settings import gradient_parts
-from degan.core.runtime.checkpoint_lag import kept_checkpoints
 from degan.core.runtime.connect import node_requirements
 from degan.core.runtime.requirements import Requirements, float_bytes
 from degan.core.worker import capacity
@@ -204,13 +203,7 @@ def _checkpoint_bytes(learner: Learner) -> int:
 
 def _check_disk(settings: degan.settings.Experiment, out: Path, local_workers: int, saved_bytes: int) -> Finding:
     """Compare the checkpoints' size with the free space at the run folder, which need not exist yet."""
-    run = settings.run
-    kept = 0
-    if settings.checkpoint_every:
-        # The best checkpoint is kept in addition to the newest ones.
-        kept = kept_checkpoints(settings) + bool(run.keep_best and run.evaluate_every)
-    # One more checkpoint exists while it is written. The last one is written in any case.
-    needed_bytes = local_workers * (kept + 1) * saved_bytes
+    needed_bytes = local_workers * capacity.checkpoints_on_disk(settings) * saved_bytes
     folder = next((path for path in (out, *out.absolute().parents) if path.exists()), Path("/"))
     where = printable(str(folder))
     if not folder.is_dir() or not os.access(folder, os.W_OK | os.X_OK):

@@ -34,7 +34,7 @@ from degan.models import classifiers, custom, pretrained
 from degan.settings import code_option
 from degan.settings.schema.data import SITE_DATASETS
 from degan.settings.schema.models import Pretrained
-from degan.storage.artifacts.checkpoints import Checkpoints, check_same_data
+from degan.storage.artifacts.checkpoints import Checkpoints, check_same_data, read_manifest
 from degan.training import build, keep_local
 from degan.training.device import fallback_warning, take_device
 from degan.training.flat import count_parameters
@@ -143,7 +143,7 @@ def dry_run(file: str, code: str | None, run: Path | None) -> None:
             for step in checkpoints.steps()[-1:]:
                 # A worker skips a damaged checkpoint.
                 with contextlib.suppress(DamagedError):
-                    values = checkpoints.values(step)
+                    values = read_manifest(checkpoints.path(step), skips_large=True)["values"]
                     check_same_data(step, values, data.found, log.show, data.history, data.changes, settings.unit)
 
 

@@ -41,6 +41,7 @@ from degan.storage.runs.folder import DIRECTORY, ELSEWHERE, FILES, METRICS, OUT,
 from degan.storage.runs.lines import read_object
 from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.logs import EVENTS, LOG
+from degan.utils.paths import is_disk_full
 from degan.utils.pid_files import hand_over, hold, holder
 from launch import placement, processes
 from launch.hosts import boot, export, links, nodes
@@ -51,8 +52,9 @@ HOME = Path("~/.degan")
 START_S = 20.0
 # The maximum file content in one response; the rest follows in the next one.
 MAX_RESPONSE_BYTES = 4_000_000
-# Saves the exit code of the wrapped command, since no process may be waiting when a worker exits.
-SAVE_EXIT_CODE_SCRIPT = 'trap : TERM; out=$1; shift; "$@"; echo $? > "$out"'
+# Saves the exit code of the wrapped command, since no process may be waiting when a worker exits. It overwrites
+# a blank line, which takes no new space on a full disk.
+SAVE_EXIT_CODE_SCRIPT = 'trap : TERM; out=$1; shift; echo "   " > "$out"; "$@"; echo $? 1<> "$out"'
 
 
 def describe() -> dict[str, Any]:
@@ -262,7 +264,10 @@ def _worker_state(home: Path, number: int) -> dict[str, Any]:
         code = int((home / f"w{number}.exit").read_text())
     pid = holder(home / "run" / f"w{number}" / "pid")
     # Convert to Python's convention: a shell's 137 is signal 9, or -9.
-    return {"code": 128 - code if code and 128 < code < 128 + signal.NSIG else code, "pid": pid}
+    state = {"code": 128 - code if code and 128 < code < 128 + signal.NSIG else code, "pid": pid}
+    if steps := placement.checkpoints_of(home / "run" / f"w{number}"):
+        state["saved_step"] = max(steps)
+    return state | ({"is_disk_full": True} if is_disk_full(home) else {})
 
 
 def newest(folder: str) -> dict[str, Any]:

@@ -24,6 +24,7 @@ from degan.errors import UsageError, os_errors
 from degan.reports.page import write_page
 from degan.reports.pages.run_page import run_page
 from degan.reports.text import many
+from degan.storage.runs import lock
 from degan.storage.runs.folder import (
     DATA,
     ENVIRONMENT,
@@ -50,6 +51,7 @@ from degan.utils.logs import EVENTS, LOG, Log, add_timestamps
 from degan.utils.paths import expand
 from degan.utils.pid_files import holder
 from launch.hosts import control, places
+from launch.local import pages
 from launch.placement import CHECKPOINTS, is_complete
 
 
@@ -66,12 +68,19 @@ class SourceRun:
         return self.run.folder
 
 
-def command(runs: Sequence[str], out: str, no_checkpoints: bool, log: Log, real_images: bool = False) -> int:
+def command(runs: Sequence[str], out: str | None, no_checkpoints: bool, log: Log, real_images: bool = False) -> int:
     """The `collect` command: like `run`, but a run that still has folders on its hosts is first fetched from them."""
+    if out is None and (len(runs) > 1 or no_checkpoints or not places.read(Path(runs[0]))):
+        raise UsageError("--out is required, except to fetch one whole run from its hosts; name a new folder")
+    if out is None:
+        lock.check_free(Path(runs[0]))
     if real_images and not any(places.read(Path(one)) for one in runs):
         warn_ignored("--real-images", "these runs have no folders on hosts to fetch from", log=log)
     with contextlib.ExitStack() as stack:
         folders = [str(stack.enter_context(control.fetched(Path(one), real_images, log))) for one in runs]
+        if out is None:
+            pages.report(Path(runs[0]), log)
+            return 0
         return run(folders, out, not no_checkpoints, log)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import shlex
 import shutil
@@ -13,11 +14,12 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from degan.errors import UsageError
+from degan.errors import DiskFullError, UsageError
 from degan.settings import Experiment, load, newcomers
 from degan.storage.runs import lock
 from degan.storage.runs.events import ActivityTracker
-from degan.storage.runs.folder import METRICS, SETTINGS, STATS, read_latest
+from degan.storage.runs.folder import METRICS, SETTINGS, STATS, read_latest, worker_folders
+from degan.storage.runs.next_command import fork_command
 from degan.utils.command_names import program
 from degan.utils.logs import EVENTS, Log
 from launch import placement
@@ -26,6 +28,7 @@ from launch.hosts.copies import RunCopy
 from launch.hosts.places import Place
 from launch.hosts.reach import on_all
 from launch.hosts.ssh import ConnectionLostError
+from launch.local.stopping import StopWatch
 from launch.placement import checkpoints_of
 
 POLL_S = 0.5
@@ -35,9 +38,12 @@ MAX_LISTED_FILES = 4
 class RemoteRun:
     """The places of the run in a local folder. Only the holder of that folder's lock may change it. Call `close`."""
 
-    def __init__(self, run: Path, log: Log) -> None:
+    def __init__(self, run: Path, log: Log, owner: Path | None = None) -> None:
+        """`owner` is the run folder, if `run` is a temporary view of it."""
         self.run = run
-        self.places = places.read(run)
+        self.places = places.read(owner or run)
+        if notice := places.copy_notice(owner or run):
+            log.warn(notice)
         self.copy = RunCopy(run, log)
         self._log = log
 
@@ -84,6 +90,8 @@ class RemoteRun:
         def attempt(place: Place) -> None:
             try:
                 do(place)
+            except DiskFullError:
+                raise
             except (ConnectionLostError, UsageError) as error:
                 # A connection that was cut on purpose says nothing about its host.
                 place.problem = "" if is_over() else str(error)
@@ -134,16 +142,21 @@ class RemoteRun:
 
         if names := awaited():
             self._log.log(f"waiting for {', '.join(names)} to agree on a last step, and to save")
+        watch = StopWatch(["saving", "stopping"], math.inf, self._log)
         while awaited():
             check()
+            watch.is_overdue({one: self._tracker(one) for at in self.active for one in at.live})
             self._on_each(self.active, ask)
             time.sleep(POLL_S)
             self.poll()
 
     def _hangs(self, worker: int) -> bool:
+        return self._tracker(worker).name == "hang"
+
+    def _tracker(self, worker: int) -> ActivityTracker:
         tracker = ActivityTracker(self.run / f"w{worker}")
         tracker.update()
-        return tracker.name == "hang"
+        return tracker
 
     def fetch(self) -> None:
         """Copy the hosts' files, and log what is missing."""
@@ -168,6 +181,20 @@ class RemoteRun:
                     f"real images stay on {place.host.target} (no --real-images), in {place.folder}/run: "
                     f"{', '.join(withheld[:MAX_LISTED_FILES])}{more}"
                 )
+
+    def fetch_to_resume(self) -> None:
+        """Like `fetch`. The user may have deleted the newer checkpoints here, in the hope of going back."""
+
+        def newest() -> int:
+            return max((step for home in worker_folders(self.run).values() for step in checkpoints_of(home)), default=0)
+
+        before = newest()
+        self.fetch()
+        if 0 < before < newest():
+            self._log.warn(
+                f"the run continues from the hosts' checkpoint {newest()}, which is newer than {before} in {self.run}; "
+                f"to go back, use: {fork_command(self.run, before)}"
+            )
 
     def finished_workers(self) -> set[int]:
         run = read_latest(self.run)
@@ -196,7 +223,12 @@ class RemoteRun:
 
     def settle(self) -> bool:
         """Once no worker trains: fetch all and clean up. Returns whether all workers within reach have finished."""
-        self.fetch()
+        try:
+            self.fetch()
+        except DiskFullError:
+            # Their folders stay, but not their servers and secrets.
+            self._on_each(self.active, lambda place: place.ask("end", is_done=False))
+            raise
         reached = {number for place in self.places if not place.problem for number in place.workers}
         is_finished = bool(reached) and (reached <= self.finished_workers() or self.has_finished_elsewhere())
         for place in self.places if is_finished else ():
@@ -221,7 +253,7 @@ def resume_here(run: Path, settings: Experiment, log: Log) -> Experiment:
         remote.poll()
         if remote.is_training:
             raise UsageError(f"{run} still trains on its hosts; stop it: {shlex.join([*program(), 'stop', str(run)])}")
-        remote.fetch()
+        remote.fetch_to_resume()
         remote.end(lambda place: True)
         remote.disown()
     placed = placement.place(run, settings)
@@ -253,13 +285,13 @@ def stop(run: Path, log: Log) -> bool:
 @contextlib.contextmanager
 def viewed(run: Path, log: Log, with_all_files: bool = False) -> Iterator[RemoteRun]:
     """The run in a temporary copy of its folder, which needs no lock."""
-    names = [SETTINGS, METRICS, EVENTS, places.FILE, f"w*/{STATS}", f"w*/{EVENTS}"]
+    names = [SETTINGS, METRICS, EVENTS, f"w*/{STATS}", f"w*/{EVENTS}"]
     with tempfile.TemporaryDirectory(prefix="degan-") as folder:
         for file in [one for name in (["*", "w[0-9]*/**/*"] if with_all_files else names) for one in run.glob(name)]:
             with contextlib.suppress(FileNotFoundError, IsADirectoryError):
                 (copy := folder / file.relative_to(run)).parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy2(file, copy)
-        with contextlib.closing(RemoteRun(Path(folder), log)) as remote:
+        with contextlib.closing(RemoteRun(Path(folder), log, owner=run)) as remote:
             yield remote
 
 
@@ -267,6 +299,8 @@ def viewed(run: Path, log: Log, with_all_files: bool = False) -> Iterator[Remote
 def fetched(run: Path, real_images: bool, log: Log) -> Iterator[Path]:
     """Yield a folder with the newest files of a run, which may be on hosts. These are cleaned up if none trains."""
     if not places.read(run):
+        if notice := places.copy_notice(run):
+            log.warn(notice)
         yield run
         return
     with contextlib.ExitStack() as stack:

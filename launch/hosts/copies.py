@@ -17,7 +17,7 @@ import threading
 from pathlib import Path
 from typing import Any
 
-from degan.errors import UsageError
+from degan.errors import UsageError, is_out_of_space
 from degan.settings import yaml_text
 from degan.storage.runs.folder import DIRECTORY, METRICS, MOVED, SETTINGS, worker_folders
 from degan.storage.runs.lines import read_object
@@ -88,6 +88,8 @@ class RunCopy:
                     self._take_worker(part / f"w{number}", place)
                 self._take_shared(part, may_replace=0 in place.workers)
         except OSError as error:
+            if is_out_of_space(error):
+                raise places.disk_full_error(self.run) from None
             raise UsageError(f"{place.host.target}: cannot copy to {self.run}: {error.strerror or error}") from None
 
     def _take_worker(self, source: Path, place: Place) -> None:

@@ -67,6 +67,13 @@ class HostWorker(WorkerProcess):
         # A resumed worker has its earlier records before it has begun.
         return "unreachable" if is_unknown else super().state(seen and self.pid is not None)
 
+    def _full_disk(self) -> str:
+        is_full = self.place.states.get(self.number, {}).get("is_disk_full")
+        return f"the disk of {self.place.host.target} is full; free some space there, and resume" if is_full else ""
+
+    def _saved_step(self) -> int:
+        return int(self.place.states.get(self.number, {}).get("saved_step", super()._saved_step()))
+
     def give_up(self) -> None:
         self.lost_because = f"{self.place.host.target} does not answer"
         self.place.problem = self.place.problem or self.lost_because
@@ -165,7 +172,7 @@ class HostFleet(BaseFleet[HostWorker]):
 
     def _watch(self, place: Place) -> None:
         host = place.host
-        has_news = has_redis_ended = False
+        has_news = has_redis_ended = was_full = False
         place.problem = ""
         while True:
             is_ending = self._closing.wait(0.0 if has_news else POLL_S)
@@ -186,6 +193,9 @@ class HostFleet(BaseFleet[HostWorker]):
                     "\n  ".join([f"{host.target}: its Redis has ended; the end of its log:", *response["redis"]])
                 )
                 has_redis_ended = True
+            if not was_full and any(state.get("is_disk_full") for state in place.states.values()):
+                self._log.warn(f"the disk of {host.target} is full, so its workers cannot save; free some space there")
+                was_full = True
             for worker in self.workers:
                 if worker.place is place:
                     worker.note(place.states[worker.number])

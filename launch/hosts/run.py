@@ -176,7 +176,7 @@ def _begin(plan: HostsPlan, remote: RemoteRun, interrupts: Interrupts, log: Outp
         if remote.is_training:
             log.log(f"{why}, so the workers save, and start again")
         remote.stop(interrupts.check)
-        remote.fetch()
+        remote.fetch_to_resume()
         for place in remote.places:
             if place.problem and place.host.target in listed:
                 raise UsageError(place.problem)

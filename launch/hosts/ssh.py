@@ -19,7 +19,7 @@ from pathlib import Path, PurePosixPath
 from types import SimpleNamespace
 from typing import IO, Any
 
-from degan.errors import UsageError
+from degan.errors import UsageError, is_out_of_space
 from launch import package, processes
 from launch.hosts import boot
 
@@ -112,7 +112,12 @@ class Host:
             return self._answer(RESPONSE_TIMEOUT_S)
 
     def fetch(self, folder: str, target: Path, **request: Any) -> dict[str, Any]:
-        """Copy a run folder of the host; `request` and the result are those of `agent._pack`. Raises UsageError."""
+        """Copy a run folder of the host; `request` and the result are those of `agent._pack`.
+
+        Raises:
+            OSError: this machine's disk is full.
+            UsageError: any other failure.
+        """
         problem: Exception | None = None
         try:
             with self._lock:
@@ -127,13 +132,15 @@ class Host:
                         archive.extraction_filter = getattr(tarfile, "data_filter", None)
                         archive.extractall(target, _safe_members(archive))
                 except (OSError, tarfile.TarError) as error:
-                    problem = UsageError(f"{self.target}: {error}")
+                    problem = error if is_out_of_space(error) else UsageError(f"{self.target}: {error}")
                 # Drain the rest of the message after the archive. The agent's response, with any error, follows.
                 deque(frames, maxlen=0)
                 response = self._answer(RESPONSE_TIMEOUT_S)
                 self.kept_images = list(response.get("kept", []))
         except (ConnectionLostError, UsageError) as error:
             problem = error
+        if problem is not None and is_out_of_space(problem):
+            raise problem
         if problem is not None:
             raise UsageError(f"cannot copy {folder} from {problem}")
         return response

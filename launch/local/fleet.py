@@ -14,12 +14,14 @@ from degan.storage.runs.folder import STATS
 from degan.storage.runs.lines import Tail
 from degan.utils.console import ISOLATED, USAGE_ERROR
 from degan.utils.logs import LOG, strip_timestamp
+from degan.utils.paths import is_disk_full
 from degan.utils.pid_files import holder
 from launch import processes
 from launch.local.folder import RunFolder
 from launch.local.forks import WorkerCall
 from launch.local.plan import LocalPlan
 from launch.local.starters import make_starter
+from launch.placement import checkpoints_of
 
 
 class WorkerProcess:
@@ -72,6 +74,20 @@ class WorkerProcess:
         """Return the last log line without its date, which shows what the worker is doing before its first step."""
         lines = processes.last_lines(self.log, count=1, start=self._log_start)
         return strip_timestamp(lines[0]).removeprefix("starting: ") if lines else ""
+
+    def describe_exit(self) -> str:
+        """With a full disk, a worker's log cannot give the cause."""
+        return processes.describe_exit(self.code) + (f", and {full}" if (full := self._full_disk()) else "")
+
+    def _full_disk(self) -> str:
+        return f"the disk of {self.folder} is full; free some space, and resume" if is_disk_full(self.folder) else ""
+
+    def newest_checkpoint(self) -> str:
+        step = self._saved_step()
+        return f"its newest checkpoint is that of step {step}" if step else "it has no checkpoint"
+
+    def _saved_step(self) -> int:
+        return max(checkpoints_of(self.folder), default=0)
 
     def last_lines(self) -> list[str]:
         """The last lines of the worker's log since its start."""

@@ -8,7 +8,7 @@ import tempfile
 from collections.abc import Iterable
 from pathlib import Path
 
-from degan.errors import UsageError
+from degan.errors import UsageError, is_out_of_space
 from degan.storage.runs.folder import SETTINGS
 from degan.utils.atomic import write_atomically
 
@@ -34,7 +34,8 @@ class RunFolder:
                 pass
         except OSError as error:
             self.discard()
-            raise UsageError(f"cannot write to {self.path}: {error.strerror or error}; choose another --out") from None
+            fix = "free some space" if is_out_of_space(error) else "choose another --out"
+            raise UsageError(f"cannot write to {self.path}: {error.strerror or error}; {fix}") from None
 
     def worker(self, number: int) -> Path:
         """Worker `number`'s folder, created if it is missing."""

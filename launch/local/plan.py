@@ -17,8 +17,10 @@ import degan.settings
 from degan.errors import UsageError, os_errors
 from degan.features.script import launching
 from degan.settings import Experiment, code_option, newcomers, script
+from degan.settings.forks import may_fork_change, why_no_fork
 from degan.storage.runs import lock
 from degan.storage.runs.folder import CODE, METRICS, SETTINGS, STATS, worker_folders
+from degan.storage.runs.next_command import fork_command
 from degan.storage.runs.provenance import FREE
 from degan.utils.command_names import program
 from degan.utils.locks import is_locked
@@ -66,7 +68,7 @@ def format_plan(tasks: Sequence[PlannedWorker]) -> str:
 
 @dataclass(frozen=True)
 class Limits:
-    """The launcher's timeouts, and the first interval of its plain progress lines."""
+    """The launcher's timeouts, and the first interval of its plain progress lines. A stop's count from its progress."""
 
     prepare_s: float = 3600.0
     together_s: float = 60.0
@@ -333,6 +335,8 @@ def check_same_settings(
             fix = "it may be raised, not lowered"
         elif key == "run.target":
             fix = "a run keeps its target, so start a new one from its model with init_from"
+        if may_fork_change(key) and not why_no_fork(before):
+            fix += f"; to change it in a branch of the run: {fork_command(folder)} --set {key}=VALUE"
         raise UsageError(f"{key}: {_format_value(value)}, but the run in {folder} has {_format_value(was)}; {fix}")
 
 

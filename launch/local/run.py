@@ -252,7 +252,7 @@ def conclude(
         outcome.exit_code == 0 or outcome.failed is None and any(row.record.step == row.total for row in board.rows)
     )
     if outcome.exit_code > 128 or is_stopped or any((row.record.step or 0) < row.total for row in rows):
-        if any(folder.glob("w*/checkpoints/*")):
+        if any(folder.glob("w*/checkpoints/[0-9]*")):
             log.log(f"to resume: {resume_command}")
         else:
             log.log(f"no worker had saved a checkpoint; to start over in the same folder: {resume_command}")
@@ -265,7 +265,7 @@ def conclude(
     failed = outcome.failed
     if failed is not None:
         reason = "".join(f"\n  {text}" for text in failed.last_lines())
-        how = processes.describe_exit(outcome.exit_code)
+        how = failed.describe_exit()
         log.error(f"worker {failed.number} failed ({how}); the end of its log {failed.log}:{reason}")
     if difference := final_weights.disagreement(folder):
         log.error(difference)

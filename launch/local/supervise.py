@@ -13,6 +13,7 @@
 
 from __future__ import annotations
 
+import math
 import signal
 import time
 from collections.abc import Callable
@@ -26,6 +27,7 @@ from launch.interrupts import Interrupts
 from launch.local.fleet import BaseFleet, WorkerProcess
 from launch.local.plan import Limits
 from launch.local.servers import Servers
+from launch.local.stopping import StopWatch
 
 POLL_S = 0.1
 # The exit codes of a worker that is asked to stop before it has installed its signal handlers.
@@ -74,6 +76,7 @@ class Supervisor:
         self._awaited: list[int] = []
         self._activities: dict[int, ActivityTracker] = {}
         self._needed_at = time.monotonic()
+        self._notices: set[str] = set()
 
     def run(self) -> RunOutcome:
         """Watch until all workers have ended, including workers restarted by hand."""
@@ -112,12 +115,34 @@ class Supervisor:
             self._needed_at = time.monotonic()
 
     def _hangs(self, worker: WorkerProcess) -> bool:
+        return self._tracker(worker).name == "hang"
+
+    def _tracker(self, worker: WorkerProcess) -> ActivityTracker:
         tracker = self._activities.setdefault(worker.number, ActivityTracker(worker.folder))
         tracker.update()
-        return tracker.name == "hang"
+        return tracker
+
+    def _hurry(self, watch: StopWatch, interrupts: int) -> Callable[[], bool]:
+        """The poll of a stop, which the watch ends, or an interrupt after so many."""
+
+        def hurry() -> bool:
+            self._refresh()
+            running = {one.number: self._tracker(one) for one in (*self._fleet.running, *self._fleet.adopted)}
+            return watch.is_overdue(running) or self._interrupts.count > interrupts
+
+        return hurry
+
+    def _show_notices(self) -> None:
+        for worker in self._fleet.running:
+            for notice in self._tracker(worker).notices:
+                # Until a worker has begun, the notices are those of its last start.
+                if notice not in self._notices and worker.live_pid is not None and worker.stats.generation:
+                    self._notices.add(notice)
+                    self._log.warn(f"warning of w{worker.number}: {notice.removeprefix('warning: ')}")
 
     def _refresh(self) -> None:
         self._update()
+        self._show_notices()
         for server in self._servers.newly_dead() if self._servers else ():
             how = processes.describe_exit(server.process.returncode)
             lines = "".join(f"\n  {text}" for text in server.last_lines()[-3:])
@@ -137,7 +162,7 @@ class Supervisor:
             return
         others = self._others()
         self._log.log(
-            f"worker {worker.number} died: {processes.describe_exit(worker.code)}{others}. "
+            f"worker {worker.number} died: {worker.describe_exit()}{others}. "
             f"Its log: {worker.log}\nrestart it with: {worker.restart_command}"
         )
 
@@ -172,10 +197,10 @@ class Supervisor:
 
     def _all_ended(self) -> RunOutcome:
         for worker in self._lost:
-            how = f"had died: {processes.describe_exit(worker.code)}"
+            how = f"had died: {worker.describe_exit()}"
             self._log_failed(worker, f"is lost: {worker.lost_because}" if worker.lost_because else how)
         for worker in self._failed[:1]:
-            self._log_failed(worker, f"had failed ({processes.describe_exit(worker.code)})")
+            self._log_failed(worker, f"had failed ({worker.describe_exit()})")
             return RunOutcome(worker.code or 1, worker)
         if self._alone:
             return RunOutcome(ISOLATED, alone=tuple(self._alone))
@@ -184,41 +209,31 @@ class Supervisor:
     def _stop_others(self, failed: WorkerProcess) -> RunOutcome:
         code = failed.code
         assert code is not None, "the worker has ended"
-        how = processes.describe_exit(code)
+        how = failed.describe_exit()
         self._log_failed(failed, f"failed ({how})", "; the others are being stopped")
-        before = self._interrupts.count
-
-        def hurry() -> bool:
-            self._refresh()
-            return self._interrupts.count > before
-
-        self._fleet.terminate(self._limits.terminate_s, hurry)
+        watch = StopWatch(["saving"], self._limits.terminate_s, self._log)
+        self._fleet.terminate(math.inf, self._hurry(watch, self._interrupts.count))
         self._log_still_running()
         return RunOutcome(code, failed)
 
     def _stop_together(self) -> RunOutcome:
         grace_s = self._limits.together_s
         self._log.log(
-            f"{self._interrupts.name}: the workers agree on a last step and save (up to {grace_s:.0f} s); "
-            "a second Ctrl-C kills them at once"
+            f"{self._interrupts.name}: the workers agree on a last step and save; a second Ctrl-C kills them at once"
         )
         ended_before = {worker.number for worker in self._fleet.workers if worker.code is not None}
-
-        def hurry() -> bool:
-            self._refresh()
-            return self._interrupts.count > 1
-
-        killed = self._fleet.stop_together(grace_s, hurry)
+        watch = StopWatch(["saving", "stopping"], grace_s, self._log)
+        killed = self._fleet.stop_together(math.inf, self._hurry(watch, 1))
         for worker in self._fleet.workers:
             if worker in killed:
-                why = "on request" if self._interrupts.count > 1 else f"it had not ended within {grace_s:.0f} s"
-                self._log.log(f"worker {worker.number} was killed: {why}; its newest checkpoint is intact")
+                why = "on request" if self._interrupts.count > 1 else f"it had made no progress for {grace_s:.0f} s"
+                self._log.log(f"worker {worker.number} was killed: {why}; {worker.newest_checkpoint()}")
                 self._log.record("stopped", worker.number)
             elif worker.code in NO_HANDLER_EXIT_CODES and worker.number not in ended_before:
                 self._log.log(f"worker {worker.number} was still starting; it had nothing to save")
                 self._log.record("stopped", worker.number)
             elif worker.code != 0 and worker.number not in ended_before:
-                how = worker.lost_because or processes.describe_exit(worker.code)
+                how = worker.lost_because or worker.describe_exit()
                 self._log_failed(worker, f"did not end cleanly ({how})", f"; its log: {worker.log}")
         self._log_still_running()
         return RunOutcome(self._interrupts.exit_code)

@@ -262,10 +262,15 @@ class ReducedExchange:
 
     def state(self) -> tuple[Vectors, dict[str, Any]]:
         arrays, values = group_state(self._group)
-        return arrays | {RULE + name: vector for name, vector in self._rule.state().items()}, values
+        return arrays | self.interim_state()[0], values
+
+    def interim_state(self) -> tuple[Vectors, dict[str, Any]]:
+        return {RULE + name: vector for name, vector in self._rule.state().items()}, {"drops_in_flight": True}
 
     def load_state(self, arrays: Vectors, values: dict[str, Any]) -> None:
         self._rule.load_state(_rule_vectors(arrays))
+        if values.get("drops_in_flight") and isinstance(self._rule, GradientTerms):
+            self._rule.drop_in_flight()
         self._restored = load_group_state(self._group, arrays, values, self._plan)
 
     def stats(self) -> dict[str, Any]:

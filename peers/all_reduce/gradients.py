@@ -91,6 +91,9 @@ class GradientTerms:
     def set_in_flight(self, terms: Sequence[Term]) -> None:
         pass
 
+    def drop_in_flight(self) -> None:
+        self._rule.drop_in_flight()
+
     def shared(self) -> Vectors:
         return {}
 

@@ -601,11 +601,17 @@ class Exchange:
             arrays |= payloads
         return arrays, values | {"followed": {str(peer): cursor.to_plain() for peer, cursor in cursors.items()}}
 
+    def interim_state(self) -> tuple[Vectors, dict[str, Any]]:
+        """Like `state`, without the parts in flight. It needs no Redis, and is valid at any `activity.safe_point`."""
+        arrays, rule = self._rule.state()
+        return arrays, {"rule": rule, "parts": self._parts_state(), "drops_in_flight": True}
+
     def load_state(self, arrays: Vectors, values: dict[str, Any]) -> None:
         """The inverse of `state`. Call it before `start`. Add `drops_in_flight` if the peers' numbers have changed."""
         self._load_parts(values["parts"])
         self._rule.load_state(arrays, values["rule"])
         if values.get("drops_in_flight"):
+            self._rule.drop_in_flight()
             return
         self._cursors = {int(peer): Cursor.from_plain(plain) for peer, plain in values["followed"].items()}
         if "in_flight" in values:

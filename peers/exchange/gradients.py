@@ -251,6 +251,9 @@ class GradientMessages(ExchangeRule):
         self._lineage = values.get(LINEAGE, 0)
         self.screen.load_state(self._schedule, arrays, values.get("offences", []))
 
+    def drop_in_flight(self) -> None:
+        self._rule.drop_in_flight()
+
     def applied(self, round: int) -> int:
         return super().applied(round) if self._rule.is_delayed else round
 

@@ -226,6 +226,9 @@ class ExchangeRule(ABC):
         self._outgoing.load_state(arrays, values)
         self._applied = values["applied"]
 
+    def drop_in_flight(self) -> None:  # noqa: B027
+        """After `load_state`, in place of `load_in_flight`."""
+
     def shared_sizes(self) -> dict[str, int]:
         """Return the sizes of the vectors that a joining worker adopts, by name."""
         return self.screen.sizes(self._schedule, self._layout.parts)

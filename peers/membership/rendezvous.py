@@ -24,6 +24,9 @@ arrive later. If not all workers follow each other, each decides for itself. A w
 left out. It exits only once its group is known to have the wrong experiment (`_check_mismatched`); until then both
 groups wait for more workers.
 
+Interim checkpoints were saved without an agreement, so their steps may differ. Once all workers are present, those with
+the latest step start, and the others join them.
+
 A dead run's leases take a while to expire. A lease from this host counts as dead if its process is gone. A lease from
 another host counts as training only if it has been renewed since it was first seen.
 """
@@ -77,6 +80,7 @@ class Start:
         helper: the peer to ask for a state, for a join.
         furthest, term: for a join, the highest step and term among the training peers.
         peer_infos: the info that each peer gives about itself.
+        is_interim: whether one of those that start together lacks the parts in flight, so that all must drop them.
     """
 
     kind: str
@@ -86,6 +90,7 @@ class Start:
     furthest: int = 0
     term: int = 0
     peer_infos: dict[int, dict[str, Any]] = field(default_factory=dict)
+    is_interim: bool = False
 
 
 class MismatchedPeer(NamedTuple):
@@ -169,6 +174,7 @@ class Rendezvous:
         self._peers = tuple(peer for group in bus.servers for peer in group if peers is None or peer in peers)
         self._all_workers = frozenset({bus.worker, *self._peers} if workers is None else range(workers))
         self._peer_infos: dict[int, dict[str, Any]] = {}
+        self._is_interim: dict[int, bool] = {}
         self._mismatched: dict[int, MismatchedPeer] = {}
         # When to give up, while only peers with ruined weights are training.
         self._awaits_sound_until = math.inf
@@ -195,6 +201,8 @@ class Rendezvous:
         hello = {"agreed": self._agreed, "checkpoints": checkpoints, "peer_info": self._policy.peer_info or {}}
         if self._policy.also_agreed is not None:
             hello["also_agreed"] = self._policy.also_agreed
+        if self._policy.history.is_interim:
+            hello["is_interim"] = self._is_interim[self._bus.worker] = True
         self.lease.claim(msgpack.packb(hello), checkpoints or [0])
         self._arrival.replays_until = time.monotonic() + (
             self._lease_s if self._policy.may_replay and self.lease.replaced else 0.0
@@ -444,15 +452,20 @@ class Rendezvous:
         if self._begin_with is not None:
             is_enough = is_timed_out and len(aware) == len(present) and len(self.heard) >= self._begin_with
             is_complete = is_complete or is_enough and self.heard.issuperset(self._finished)
-            if self._follows_all:
-                return self._adopt_chosen_start(leases, aware, agreeing) or (
-                    self._choose_start(checkpoints, aware, agreeing) if is_complete else None
-                )
-        if not is_complete:
+        has_interim = any(self._is_interim.values())
+        if self._follows_all and (self._begin_with is not None or has_interim):
+            return self._adopt_chosen_start(leases, aware, agreeing) or (
+                self._choose_start(checkpoints, aware, agreeing) if is_complete else None
+            )
+        # On a graph, the worker with an interim checkpoint may be no neighbour.
+        may_differ = has_interim or bool(checkpoints) and len(self._peers) + 1 < len(self._all_workers)
+        # A peer that already joins the others acknowledges nobody.
+        has_begun_apart = may_differ and not common and any(lease.is_training for lease in aware.values())
+        if not is_complete and not has_begun_apart:
             return None
         if not common and self._may_start_apart and checkpoints and all(agreeing[peer][1] for peer in present):
             return self._start_together(max(checkpoints), seen)
-        if not common and self._begin_with is None:
+        if not common and self._begin_with is None and not may_differ:
             raise self._no_common_step_error(checkpoints, {peer: agreeing[peer][1] for peer in present})
         if common:
             return self._start_together(max(common), seen)
@@ -468,7 +481,8 @@ class Rendezvous:
         self.lease.move(OwnEvent.TRAINS, step=step, since=step, seen=seen)
         self._started_with = seen
         self._started_at = time.monotonic()
-        return Start("together", step, seen, peer_infos=self._peer_infos)
+        is_interim = any(map(self._is_interim.get, (self._bus.worker, *seen)))
+        return Start("together", step, seen, peer_infos=self._peer_infos, is_interim=is_interim)
 
     def _adopt_chosen_start(
         self, leases: dict[int, Lease | None], aware: dict[int, Lease], agreeing: dict[int, tuple[str, list[int]]]
@@ -509,7 +523,8 @@ class Rendezvous:
             f"worker {self._bus.worker} has checkpoints of steps {checkpoints or 'none'}, but "
             + ", ".join(f"worker {peer} of {steps or 'none'}" for peer, steps in theirs.items())
             + (" (other workers not shown)" if len(theirs) + 1 < len(self._all_workers) else "")
-            + f"; start all workers with {term('resume')} from a step that all have, or start all without it"
+            + f"; start all workers with {term('resume')} from a step that all have, or start all without it; "
+            + f"with {term('begin_with')} the others join the newest one"
         )
 
     def _absent_error(self, leases: dict[int, Lease | None], missing: list[int]) -> AbsentError:
@@ -628,6 +643,7 @@ class Rendezvous:
             theirs = {**hello["agreed"], **hello.get("also_agreed", also_agreed)}
             checkpoints = [int(step) for step in hello["checkpoints"]]
             self._peer_infos[peer] = dict(hello["peer_info"])
+            self._is_interim[peer] = "is_interim" in hello
         except (KeyError, TypeError, ValueError, OverflowError):
             return None
         if not all(isinstance(key, str) for key in theirs):

@@ -417,17 +417,20 @@ class Roster:
             PeersError: the first failure of another thread.
         """
         timer = self.start_timer(describe, timeout_s, progress)
-        with self.waiting, activity.current().timesheet.waiting(), self.lock:
+        with self.waiting, activity.current().timesheet.waiting():
             self._awaited = is_done
             try:
                 while True:
-                    self.check()
-                    if is_done():
-                        return
-                    began_s = time.monotonic()
-                    self._changed.wait(min(timer.tick(), 1.0))
+                    with self.lock:
+                        self.check()
+                        if is_done():
+                            return
+                        began_s = time.monotonic()
+                        self._changed.wait(min(timer.tick(), 1.0))
+                    # Without the lock, which the readers and the heartbeat need.
+                    activity.safe_point()
                     if time.monotonic() - began_s > LOG_AFTER_S:
-                        # This process was frozen, which is no stall of a peer.
+                        # This process was frozen or has saved, which is no stall of a peer.
                         timer = self.start_timer(describe, timeout_s, progress)
             finally:
                 self._awaited = _never

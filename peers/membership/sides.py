@@ -55,6 +55,7 @@ class History:
         is_left_out: whether the worker's latest attempt to join has failed for a broken link.
         trusts_work: False with robust aggregation, where a compromised worker could claim any work.
         failed_helpers: the incarnations that have sent it an unusable state. It prefers others.
+        is_interim: whether its checkpoint was saved during a step, and so lacks the parts in flight.
     """
 
     identity: str = ""
@@ -64,6 +65,7 @@ class History:
     trusts_work: bool = True
     growth: Growth = field(default_factory=Growth)
     failed_helpers: set[str] = field(default_factory=set)
+    is_interim: bool = False
 
     @property
     def health(self) -> Health:

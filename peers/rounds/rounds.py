@@ -288,6 +288,7 @@ class LeaderRounds:
             has_failed = False
             note_progress()
             timer.tick()
+            activity.safe_point()
 
         # Read on the calling thread: handing over to another one would add two wake-ups to the critical path.
         with self.roster.waiting, activity.doing(timesheet.LINK):
@@ -316,6 +317,7 @@ class LeaderRounds:
                 if posted is not None or is_last and not read_bytes:
                     raise StalledError(f"worker {sender} no longer has the state of round {round}")
                 timer.tick()
+                activity.safe_point()
 
     def _report_read(self, round: int, report: str) -> None:
         # Workers of earlier releases ignore the extra field, and learn nothing new from the rest.

@@ -102,6 +102,11 @@ class GradientRule:
         if self.pending is not None:
             self.pending[part.start : part.stop] -= decode()
 
+    def drop_in_flight(self) -> None:
+        """After `load_state`: the parts that were sent will never be applied."""
+        if self.pending is not None:
+            self.pending[:] = self._window + (self.feedback.residual if self.feedback.residual.size else 0)
+
     def divisor(self, contributors: int) -> int:
         """What the sum of so many workers' gradients is divided by."""
         return max(1, contributors) if self._is_mean else 1

@@ -12,6 +12,7 @@ from peers.errors import StalledError
 from peers.types import LOG_AFTER_S
 
 MAX_JOBS = 64
+POLLS_BEFORE_LOG = 5
 
 
 class Sender:
@@ -80,12 +81,13 @@ class Sender:
         """Call `is_done`, which blocks for up to its argument, until it is true or there is no progress for so long."""
         latest = self._progress()
         left_s = timeout_s
-        for count in itertools.count():
-            wait_s = min(LOG_AFTER_S, left_s)
+        for count in itertools.count(1):
+            wait_s = min(LOG_AFTER_S / POLLS_BEFORE_LOG, left_s)
             with activity.doing(timesheet.UPLOAD):
                 if is_done(wait_s):
                     return True
-            if not count:
+            activity.safe_point()
+            if count == POLLS_BEFORE_LOG:
                 on_long_wait()
             before, latest = latest, self._progress()
             left_s = left_s - wait_s if latest == before else timeout_s

@@ -27,5 +27,14 @@ def checkpoint_lag(settings: Experiment) -> int:
 
 def kept_checkpoints(settings: Experiment) -> int:
     """`run.keep_checkpoints`, or as many more as it takes for all workers to have one in common."""
+    return max(settings.run.keep_checkpoints, 1 + _lagging(settings))
+
+
+def least_kept_behind(settings: Experiment) -> int:
+    """As many as that takes while a peer's newest checkpoint may still be on its way to the disk."""
+    return 2 + _lagging(settings) if settings.max_workers > 1 else 1
+
+
+def _lagging(settings: Experiment) -> int:
     periods = {settings.checkpoint_every, settings.run.evaluate_every if saves_each_evaluation(settings) else 0} - {0}
-    return max(settings.run.keep_checkpoints, 1 + sum(-(-checkpoint_lag(settings) // every) for every in periods))
+    return sum(-(-checkpoint_lag(settings) // every) for every in periods)

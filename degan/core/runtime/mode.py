@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 from abc import abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
@@ -22,6 +23,8 @@ from peers.types import MembershipView
 Arrays = dict[str, np.ndarray]
 # Loads the checkpoint of a step into the worker's learner and shard; returns the mode's arrays and values in it.
 Load = Callable[[int], tuple[Arrays, dict[str, Any]]]
+# The step of an interim checkpoint, and the mode's arrays and values in it.
+Interim = tuple[int, tuple[Arrays, dict[str, Any]]]
 
 
 class DesertedError(Exception):
@@ -85,6 +88,12 @@ class Mode(Protocol):
     def state(self) -> tuple[Arrays, dict[str, Any]]:
         """The mode's arrays and values for a checkpoint."""
 
+    def interim(self, step: int) -> contextlib.AbstractContextManager[Interim | None]:
+        """A context in which the learner can be saved, at any safe point after `step`; it gives None if it cannot.
+
+        It waits for nothing, and the training then continues unchanged.
+        """
+
     def stats(self) -> dict[str, Any]:
         """The mode's keys and values for stats.jsonl."""
 
@@ -122,6 +131,10 @@ class Runner(Mode):
     @length.setter
     def length(self, length: RunLength) -> None:
         self.driver.length = length
+
+    @contextlib.contextmanager
+    def interim(self, step: int) -> Iterator[Interim | None]:
+        yield step, self.state()
 
     @classmethod
     @abstractmethod

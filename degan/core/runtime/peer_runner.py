@@ -32,8 +32,8 @@ def weight_blocks(learner: Learner) -> Iterator[np.ndarray]:
 
 def weight_magnitude(learner: Learner) -> float:
     """The root mean square of the exchanged weights. They stay on their device."""
-    if (tensors := learner.device_tensors()) is not None:
-        return float(tensors[0].norm()) / math.sqrt(max(1, learner.size))
+    if (norm := learner.weight_norm()) is not None:
+        return norm / math.sqrt(max(1, learner.size))
     return rms(weight_blocks(learner))
 
 

@@ -1,4 +1,4 @@
-"""Checks that this host has enough memory for its workers, in the doctor and at the start of every run.
+"""Checks that this host has enough memory and disk space for its workers, in the doctor and at the start of every run.
 
 A worker's memory is counted in vectors: float32 copies of all its trained parameters. The data is not counted.
 `degan.core.worker.footprint` has their number for each mode.
@@ -6,12 +6,18 @@ A worker's memory is counted in vectors: float32 copies of all its trained param
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import shutil
+from pathlib import Path
 
+from degan.core.runtime.checkpoint_lag import kept_checkpoints, least_kept_behind
 from degan.core.worker.footprint import footprint_of
 from degan.errors import UsageError
 from degan.settings import Experiment
+from degan.storage.runs.folder import worker_folders
 from degan.training.device import is_cpu
+from degan.training.protocol import Learner
 from degan.utils import memory
 from peers.doctor.findings import FAIL, OK, WARN, Finding, format_bytes
 
@@ -80,3 +86,31 @@ def check(settings: Experiment, workers: int, values: int, held_bytes: int = 0) 
         log.warning("%s, so the system may end a worker; %s", line, result.fix)
     elif _peak_bytes(settings, workers, values) >= NOTABLE_BYTES:
         log.info("%s", line)
+
+
+def checkpoints_on_disk(settings: Experiment) -> int:
+    """The most that a worker has: the newest, the best, and one while it is written."""
+    if not settings.checkpoint_every:
+        return 1
+    newest = max(kept_checkpoints(settings), least_kept_behind(settings))
+    return newest + bool(settings.run.keep_best and settings.run.evaluate_every) + 1
+
+
+def disk_warning(settings: Experiment, run: Path, learner: Learner) -> str:
+    """A warning if the disk cannot hold the checkpoints of the workers in a run folder; else ""."""
+    # A script's optimiser has no state yet, so Adam's is assumed. A stream adds shared weights, velocity and parts.
+    vectors = (2 if settings.is_script else 0) + (3 if settings.mode.traits.streams else 0)
+    one_bytes = 4 * (sum(learner.sizes.values()) + vectors * learner.size)
+    count = min(checkpoints_on_disk(settings), 1 + settings.run.steps // max(1, settings.checkpoint_every))
+    with contextlib.suppress(OSError):
+        homes = worker_folders(run).values() if run.is_dir() else ()
+        needed_bytes = max(1, len(homes)) * count * one_bytes
+        free_bytes = shutil.disk_usage(next(filter(Path.exists, (run, *run.absolute().parents)))).free
+        if needed_bytes > free_bytes:
+            needed_bytes -= sum(file.stat().st_size for home in homes for file in home.glob("checkpoints/*/*"))
+        if needed_bytes > free_bytes:
+            return (
+                f"warning: the disk of {run} has {format_bytes(free_bytes)} free, but the checkpoints need about "
+                f"{format_bytes(needed_bytes)} more; free some space, or lower run.keep_checkpoints"
+            )
+    return ""

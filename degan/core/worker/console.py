@@ -175,6 +175,11 @@ class Console(Log):
             self.record_warning(text)
         self.warn(text)
 
+    def announce(self, text: str) -> None:
+        """Like `warn_launcher`, and a launcher also shows it at once."""
+        self._append_event("activity", {"notice": with_seat_names(text, self._seats)})
+        self.warn_launcher(text)
+
     def record_warning(self, text: str, is_urgent: bool = False) -> None:
         """Record a warning for a launcher or a service to show; an urgent one comes first."""
         self._warnings.append((with_seat_names(text, self._seats), is_urgent))

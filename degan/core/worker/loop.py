@@ -30,14 +30,15 @@ from degan.core.worker.monitor import Monitor
 from degan.core.worker.plan import Plan
 from degan.core.worker.process.cores import Cores
 from degan.core.worker.progress import StepReport
+from degan.core.worker.saving import Saver
 from degan.core.worker.stop import Stop, StopDecision
 from degan.core.worker.workload import ModeState
 from degan.data.base import Batch
-from degan.errors import UsageError
+from degan.errors import DamagedError, UsageError
 from degan.settings.schema.modes.federated import Federated
 from degan.storage.artifacts.checkpoints import WORKER_COUNT_KEY, Checkpoints, check_same_experiment
 from degan.storage.runs import attendance, choice, leader_record
-from degan.storage.runs.folder import RUINED_KEY, YIELDED
+from degan.storage.runs.folder import INTERIM_KEY, YIELDED
 from degan.training.protocol import LeftError
 from degan.utils import service_terms
 from degan.utils.advancing import advance
@@ -88,6 +89,7 @@ class Loop:
         workload.watch(self._monitor.record)
         self._membership = Membership(workload.settings, mode, plan.deployment, plan.quorum, site.home, log)
         self._hand_over = plan.hand_over(site, mode, plan.deployment, checkpoints, self._best, self._membership)
+        self.saver = Saver(site, mode, checkpoints, self._stop, self._checkpoint_values)
         self._cores = Cores(log, pool_threads=workload.settings.bus.threads)
         # Time in steps and synchronisations, over all incarnations; without evaluations and saves.
         self._trained_s = 0.0
@@ -137,7 +139,7 @@ class Loop:
         if not has_finished or step != newest:
             describe.write_contents(self._workload, self._run_folder, bool(step and self._resume_from), self._log)
         try:
-            with self._monitor.tracking(step):
+            with self._monitor.tracking(step), self.saver.watching(step):
                 step = self._train(step)
         except LeftError as error:
             return self._drop_step(error)
@@ -207,6 +209,7 @@ class Loop:
                 self._log(str(error))
                 step -= 1
                 continue
+            self.saver.step = step
             membership = mode.company()
             has_trained = bool(losses) or self._workload.drawn != drawn
             self._has_trained |= has_trained
@@ -239,7 +242,7 @@ class Loop:
                 is_best = settings.run.keep_best and self._best.choice.best == step
                 is_best |= saves_each_evaluation(settings) and step % settings.run.evaluate_every == 0
                 if is_best or settings.checkpoint_every and step % settings.checkpoint_every == 0:
-                    self._try_to_save(step)
+                    self.saver.try_to_save(step)
             elif is_periodic:
                 monitor.skip(step)
             if self._best.has_ended(step) and step % settings.run.log_every:
@@ -248,6 +251,7 @@ class Loop:
 
     def _next_batch(self) -> Batch:
         advance()
+        activity.safe_point()
         return self._workload.next_batch()
 
     def _finish(self, step: int) -> int:
@@ -258,6 +262,7 @@ class Loop:
         if isinstance(mode, PeerRunner):
             mode.inspect_weights()
         difference = self._hand_over.give_final(step, self._save_yielded)
+        self.saver.is_final = not self.is_outdated
         turn = FinalEvaluation(mode.bus, step) if mode.bus is not None and self._settings.evaluates_once else None
         is_chosen = None if turn is None else turn.is_first
         if step < mode.length.last:
@@ -266,7 +271,7 @@ class Loop:
         else:
             monitor.show(step, is_chosen)
         if not self.is_outdated:
-            self._save(step)
+            self.saver.save(step)
         self._best.end(self._site.console.warn_launcher)
         self._budget.end(step, self._site.console.warn_launcher)
         self._warn_if_never_asked()
@@ -302,6 +307,10 @@ class Loop:
             # The run was extended after its end. A final model fetched from a peer lacks the mode's state.
             self._resume_from = self._resume_from[:-1]
 
+        self._site.history.is_interim = INTERIM_KEY in self._newest_values()
+        if self._site.history.is_interim:
+            # Otherwise the workers would go back to an older checkpoint that all have.
+            self._resume_from = self._resume_from[-1:]
         self._site.history.load_state(self._newest_values().get("history"))
         step = self._mode.begin(self._resume_from, self._newest_values().get("mode", {}), self._load)
         if step and isinstance(self._mode, PeerRunner):
@@ -331,7 +340,7 @@ class Loop:
         # After a goodbye, a peer that still receives from this worker would not count it as lost.
         if decision is not StopDecision.GIVE_UP:
             self._mode.leave(is_together=decision is StopDecision.STOP_TOGETHER)
-        self._save(step)
+        self.saver.save(step)
         self.has_left = True
         self._log(f"stopped after {self._settings.unit} {step}, {decision.value}; continue with {resume_option()}")
         return step
@@ -353,26 +362,14 @@ class Loop:
 
     # --- checkpoints --------------------------------------------------------------------------
 
-    def _save(self, step: int) -> None:
-        """Save a checkpoint. Raises UsageError: it cannot be written."""
+    def _checkpoint_values(self, step: int) -> dict[str, Any]:
         self._membership.write()
         values: dict[str, Any] = {"trained_s": self._trained_s, **self._best.values, **self._budget.values(step)}
         if (score := self._monitor.score_at(step)) is not None:
             values["score"] = score
         if self._site.history.work:
             values["history"] = self._site.history.state()
-        if is_ruined := self._site.history.health.is_ruined:
-            values[RUINED_KEY] = True
-        checkpoint = self._workload.checkpoint(step, self._mode.state(), **values)
-        self._checkpoints.save(checkpoint, self._stop.isolation.may_prune and not is_ruined)
-
-    def _try_to_save(self, step: int) -> None:
-        if self._site.history.health.needs_reset:
-            return
-        try:
-            self._save(step)
-        except UsageError as error:
-            self._log(f"{error}; continuing without it")
+        return values
 
     def _save_yielded(self, step: int) -> None:
         """Keep the model that this worker gives up, where no resume finds it."""
@@ -389,16 +386,22 @@ class Loop:
         if self._settings.bus.on_isolation == "wait" and isinstance(self._mode, HasRounds):
             step = self._mode.hold_last_round()
             if max(self._checkpoints.steps(), default=0) < step < self._mode.length.last:
-                self._try_to_save(step)
+                self.saver.try_to_save(step)
 
     def _save_for_wait(self, step: int) -> None:
         if isinstance(self._mode, HasRounds):
             self._save_last_round()
         elif step > max(self._checkpoints.steps(), default=0):
-            self._try_to_save(step)
+            self.saver.try_to_save(step)
 
     def _load(self, step: int) -> ModeState:
-        checkpoint = self._checkpoints.load(step)
+        try:
+            checkpoint = self._checkpoints.load(step)
+        except DamagedError as error:
+            if step in self._checkpoints.intact_steps():
+                raise
+            # An older checkpoint is verified only now. The next incarnation does not offer it.
+            raise LeaseExpiredError(str(error)) from None
         where = str(self._checkpoints.folder / f"{step:06d}")
         check_same_experiment(checkpoint, degan.settings.agreed(self._settings), where)
         self._trained_s = float(checkpoint.values.get("trained_s", 0.0))

@@ -18,9 +18,13 @@ from degan.storage.runs import metrics, symptoms
 from degan.storage.runs.records import Records, WorkerRecord
 from degan.utils import advancing
 from degan.utils.durations import duration
+from degan.utils.logs import Activity
+from peers import activity
 
 LINE_S = 10.0
 DRAW_S = 1.0
+# During a stop, the launcher takes each record of the status for progress.
+STOP_STATUS_S = 3.0
 # An evaluation shows its progress after this time, and again after each such time.
 EVALUATION_S = 3.0
 # The statistics about peers, and their names in a progress line.
@@ -71,7 +75,11 @@ class SymptomWatch:
 
 
 class WorkerProgress:
-    """Shows the progress of one incarnation of a worker, from `start` to `close`."""
+    """Shows the progress of one incarnation of a worker, from `start` to `close`.
+
+    Attributes:
+        stop_status: see `degan.core.worker.saving.Saver.status`.
+    """
 
     def __init__(self, console: Console, settings: Experiment, now: Callable[[], float] = time.monotonic):
         self._console = console
@@ -95,6 +103,7 @@ class WorkerProgress:
         self._watch = SymptomWatch(settings)
         # The step reports with new statistics or metrics that `_watch` has not seen yet.
         self._unseen: list[StepReport] = []
+        self.stop_status: Callable[[], tuple[Activity, str] | None] = lambda: None
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="degan-progress", daemon=True)
 
@@ -138,17 +147,22 @@ class WorkerProgress:
     def _note_evaluation(self, part: str, done: float) -> None:
         self._evaluation = f"{EVALUATING} ({part} {done:.0%})"
         self._console.record_activity("evaluation", done, part)
+        activity.safe_point()
 
     def close(self, timeout_s: float = 5.0) -> None:
         """Stop the thread, and remove the bar."""
         self._closing.set()
         if self._thread.is_alive():
             self._thread.join(timeout_s)
+        self.stop_status = lambda: None
         self._console.draw(None)
 
     def _run(self) -> None:
         next_line_s = self._now() + LINE_S
-        while not self._closing.wait(DRAW_S if self._console.has_bar else max(0.0, next_line_s - self._now())):
+        interval_s = DRAW_S if self._console.has_bar else STOP_STATUS_S
+        while not self._closing.wait(min(interval_s, max(0.0, next_line_s - self._now()))):
+            if (status := self.stop_status()) is not None:
+                self._console.record_activity(status[0], part=status[1])
             due = self._now() >= next_line_s
             fields = self.fields(is_line=due)
             if fields and self._console.has_bar:

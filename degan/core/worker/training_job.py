@@ -8,10 +8,11 @@ import time
 from pathlib import Path
 
 import degan.settings
-from degan.core.runtime.checkpoint_lag import kept_checkpoints
+from degan.core.runtime.checkpoint_lag import kept_checkpoints, least_kept_behind
 from degan.core.runtime.final_model import StopRequestedError
 from degan.core.runtime.mode import Runner
 from degan.core.runtime.peer_runner import watches_health
+from degan.core.worker import capacity
 from degan.core.worker.faults import FaultInjector, parse
 from degan.core.worker.hooks import Outcome, Site
 from degan.core.worker.loop import Loop
@@ -63,6 +64,7 @@ class TrainingJob:
             written=self._injector.saving,
             hides_best=plan.hides_best,
             unit=settings.unit,
+            least_kept_behind=least_kept_behind(settings),
         )
         self._steps = resumable_steps(site, self._checkpoints)
         self.is_resumed = any(self._steps)
@@ -70,6 +72,9 @@ class TrainingJob:
     def run(self) -> Outcome:
         site = self._site
         progress = self._progress
+        settings = site.workload.settings
+        if site.is_first and (warning := capacity.disk_warning(settings, site.run, site.workload.learner)):
+            site.console.announce(warning)
         context = site.workload.context(site.console.log)._replace(
             may_take_over=site.may_take_over,
             checks_nodes=site.is_first,
@@ -86,9 +91,10 @@ class TrainingJob:
         own = activity.current()
         own.on_hang = lambda is_hung: site.console.record_activity("hang" if is_hung else None)
         # The pace shows in the lease, so with noise it has only whole steps, whose times the peers see anyway.
-        listener = None if site.workload.settings.mode.traits.has_noise else own.note_progress
+        listener = None if settings.mode.traits.has_noise else own.note_progress
         try:
             loop = Loop(site, self._plan, mode, self._checkpoints, self._steps, *callbacks)
+            progress.stop_status = loop.saver.status
             with advancing.reported_to(listener):
                 return Outcome(loop.run(), loop.has_left, loop.is_outdated)
         except (DisagreementError, DuplicateError) as error:
@@ -104,6 +110,7 @@ class TrainingJob:
             raise StopRequestedError("it was asked to stop, and has nothing new to save")
 
     def close(self) -> None:
+        self._checkpoints.wait()
         self._progress.close()
         try:
             if self._mode is not None:
@@ -133,7 +140,8 @@ def resumable_steps(site: Site, checkpoints: Checkpoints) -> list[int]:
         return []
 
     if site.resume == "latest":
-        steps = checkpoints.intact_steps()
+        intact = checkpoints.intact_steps()
+        steps = [step for step in intact if step == intact[-1] or not checkpoints.is_interim(step)]
     elif (path := Path(site.resume).resolve()).parent == checkpoints.folder.resolve():
         steps = [read(path).step]
     else:

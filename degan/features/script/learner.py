@@ -3,15 +3,15 @@
     runtime <-> vectors, float32 <-> the script's tensors, of any type, device and memory format
 
 The runtime sees only the vectors. All networks together are one vector, named `classifier` like a task's network.
-Float32 parameters on the CPU are the pieces of that vector themselves, which the runtime changes between two passes.
-Other tensors are copied into the script's before a pass and after the last one, and out of them after a pass. Either
-way a parameter keeps its memory.
+The parameters are the pieces of that vector themselves (`SplitVector`), which the runtime changes between two passes.
+Buffers, and a model with float64 or complex parameters, are copied into the script's tensors before a pass and after
+the last one, and out of them after a pass. Either way a parameter keeps its memory.
 """
 
 from __future__ import annotations
 
+import contextlib
 import math
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -20,7 +20,7 @@ import torch
 from torch import nn
 
 from degan.errors import UsageError
-from degan.features.script.split_vector import SplitVector
+from degan.features.script.split_vector import DTYPES, SplitVector
 from degan.features.script.tensors import Layout, ScriptTensors, SharedTensor, Tensors
 from degan.training.names import BUFFERS, CLASSIFIER
 from degan.training.protocol import Counters, Learner, OwnPass, Section, State, Vectors
@@ -61,9 +61,9 @@ class SharedWeights(Learner):
         ]
 
     def _parts(self) -> Iterator[tuple[SharedTensor, torch.Tensor]]:
-        """Each shared tensor with its float32 values."""
-        weights = self._own_parts(CLASSIFIER) if self._split is None else self._split.pieces
-        yield from zip(self.layout.trained, weights, strict=True)
+        """Each shared tensor that has a copy in `_vectors`, with those float32 values."""
+        if self._split is None:
+            yield from zip(self.layout.trained, self._own_parts(CLASSIFIER), strict=True)
         yield from zip(self.layout.statistics, self._own_parts(STATISTICS), strict=True)
 
     @property
@@ -147,7 +147,8 @@ class SharedWeights(Learner):
     def live_tensors(self, but: Iterable[str] = ()) -> State:
         """The shared tensors by name, in their own types."""
         state: State = {}
-        for entry, part in self._parts():
+        pieces = () if self._split is None else zip(self.layout.trained, self._split.tensors(), strict=True)
+        for entry, part in (*pieces, *self._parts()):
             values = torch.view_as_complex(part.clone()) if entry.dtype.startswith("complex") else part
             state |= dict.fromkeys(entry.names, values.to(getattr(torch, entry.dtype)))
         counts = zip(self.layout.counters, self._counts.values(), strict=True)
@@ -195,54 +196,60 @@ class ScriptLearner(SharedWeights):
         return self.tensors.networks
 
     @torch.no_grad()
-    def pull(self, checks_frozen: bool = True) -> None:
-        """Copy the script's shared tensors into the vectors. Raises UsageError: they cannot be shared any more."""
+    def pull(self) -> None:
+        """Let the vectors have the values of the script's tensors. Raises UsageError: they cannot be shared."""
         tensors = self.tensors.now()
-        if checks_frozen:
-            self.tensors.check_frozen(tensors)
-        self._split = self._split_over([tensors[entry.names[0]] for entry in self.layout.trained])
+        weights = [tensors[entry.names[0]] for entry in self.layout.trained]
+        self._split = SplitVector(weights) if weights and all(one.dtype in DTYPES for one in weights) else None
+        sizes = [] if self._split is None else list(zip(self.layout.trained, self._split.norms(), strict=True))
         for entry, part in self._parts():
-            if not _is_same_memory(part, tensors[entry.names[0]]):
-                part.copy_(_as_real(tensors[entry.names[0]]))
+            part.copy_(_as_real(tensors[entry.names[0]]))
+            sizes += [(entry, float(bound)) for bound in part.aminmax()] if part.numel() else []
         self._counts = {str(number): int(tensors[name]) for number, name in enumerate(self.layout.counters)}
 
-        for entry, part in self._parts():
-            if part.numel() and not all(math.isfinite(bound) for bound in part.aminmax()):
+        for entry, size in sizes:
+            if not math.isfinite(size):
                 raise UsageError(
                     f"{entry.names[0]} has NaN or infinite values, which are not sent; check the data and the "
                     "learning rate"
                 )
 
-    def _split_over(self, weights: list[torch.Tensor]) -> SplitVector | None:
-        """The vector made of the script's own parameters; None unless all are plain float32 tensors on the CPU."""
-        if not weights or not all(
-            type(one) in (torch.Tensor, nn.Parameter) and one.dtype == torch.float32 and one.is_cpu for one in weights
-        ):
-            return None
-        # Parameters with a common storage may overlap, and would be changed twice.
-        users = Counter(one.untyped_storage().data_ptr() for one in weights)
-        return SplitVector(
-            [
-                one.detach() if one.is_contiguous() and users[one.untyped_storage().data_ptr()] == 1 else own
-                for one, own in zip(weights, self._own_parts(CLASSIFIER), strict=True)
-            ]
-        )
+    def weight_norm(self) -> float | None:
+        return None if self._split is None else math.hypot(*self._split.norms())
+
+    def stage(self) -> None:
+        """Let the next `push` write all tensors that do not change in place."""
+        if self._split is not None:
+            self._split.stage()
 
     def detach(self) -> None:
         """Copy the weights into memory of their own, before the script may change its parameters for good."""
         if self._split is not None:
-            for own, piece in zip(self._own_parts(CLASSIFIER), self._split.pieces, strict=True):
-                own.copy_(piece)
+            self._split.gather(Slice(0, self.size), self._vectors[CLASSIFIER])
             self._split = None
+
+    @contextlib.contextmanager
+    def restoring(self, names: Iterable[str]) -> Iterator[None]:
+        # On a copy, because the script may be in a forward pass.
+        before = self._vectors, self._counts, self._split
+        self._vectors, self._counts = self.state()
+        self._split = None
+        try:
+            yield
+        finally:
+            self._vectors, self._counts, self._split = before
 
     @torch.no_grad()
     def push(self) -> None:
         """Copy the vectors into the script's tensors. Raises UsageError: their shapes have changed."""
         tensors = self.tensors.now()
+        if self._split is not None:
+            self._split.flush()
         for entry, part in self._parts():
             tensor = _as_real(tensors[entry.names[0]])
-            is_current = _is_same_memory(part, tensor) or self.tensors.is_constant(entry.names[0], tensor, part)
-            if not is_current and not self._has_more_precision(tensor, part):
+            if not self.tensors.is_constant(entry.names[0], tensor, part) and not self._has_more_precision(
+                tensor, part
+            ):
                 tensor.copy_(part)
         for name, count in zip(self.layout.counters, self._counts.values(), strict=True):
             tensors[name].fill_(count)
@@ -291,10 +298,6 @@ def copy_into(tensors: Tensors, saved: Tensors, optional: Sequence[str] = ()) ->
             )
     for name, values in saved.items():
         tensors[name].copy_(values)
-
-
-def _is_same_memory(part: torch.Tensor, tensor: torch.Tensor) -> bool:
-    return tensor.is_cpu and type(tensor) in (torch.Tensor, nn.Parameter) and part.data_ptr() == tensor.data_ptr()
 
 
 def _as_real(tensor: torch.Tensor) -> torch.Tensor:

@@ -23,6 +23,7 @@ from degan.features.script.accountants import Accountants, is_accountant
 from degan.features.script.averages import by_name, declare
 from degan.features.script.carried_state import CarriedState, carried_objects
 from degan.features.script.clock import Clock
+from degan.features.script.declared_rates import DeclaredRates
 from degan.features.script.files import guard
 from degan.features.script.iterations import Iterations, check_count
 from degan.features.script.kept_state import Kept, KeptState, as_list, with_variables
@@ -31,16 +32,20 @@ from degan.features.script.loop import Rounds, exit_with_error
 from degan.features.script.place import RoundsCall
 from degan.features.script.samplers import reseed_samplers
 from degan.features.script.schedules import Schedules
-from degan.features.script.site import LoopState, ScriptSite, StopScript
-from degan.features.script.tensors import WEIGHT_COPIES, Networks, ScriptTensors, Tensors, bit_checksums
+from degan.features.script.site import LoopState, PassStart, ScriptSite, StopScript
+from degan.features.script.tensors import WEIGHT_COPIES, Networks, ScriptTensors, Tensors, bit_checksum
 from degan.features.script.turns import Finished, Train, Trained
 from peers.vectors.discards import DiscardWatch
 
 TRAIN, FINISH, STOP, GATHER = "train", "finish", "stop", "gather"
 # How many initial passes may leave the model unchanged, as with a learning rate that starts at 0.
 MAX_IDLE_PASSES = 2
-# A pass by the clock may be one short step. So more may be idle, and only so often are the frozen parameters checked.
-CLOCKED_PASSES_PER_CHECK = 32
+# A pass by the clock may be one short step. So more may be idle.
+MAX_IDLE_CLOCKED_PASSES = 32
+# So often all frozen parameters are read. Passes by the clock check nothing in between, and others a sample.
+PASSES_PER_CHECK = 32
+# The other ranks send their smaller states before each pass, such as their random generators.
+MAX_RANK_STATE_BYTES = 2**16
 REMEDY = "give degan.rounds weight_copies=masters, or weight_copies=lambda p: optimiser.state[p][KEY] (an EMA: ema=)"
 
 
@@ -94,6 +99,7 @@ class WorkerRounds(Rounds):
         kept = [one for one in KeptState(arguments.keep, device).objects if id(one) not in averages]
         self._kept = KeptState([*kept, *networks.counts, self.clock], device)
         self.schedules = Schedules(self._kept.objects, iterations, self._warn)
+        self._declared_rates = DeclaredRates(self._kept.objects)
         # What a pass changes. An accountant is never rolled back.
         self._rewound = KeptState([one for one in self._kept.objects if not is_accountant(one)], device)
         # The state before a pass that may have to run again.
@@ -114,6 +120,7 @@ class WorkerRounds(Rounds):
         self._waiting_state = self._kept.saved()
         if self.site is not None:
             self.site.gather_kept = self._gather_kept
+            self.site.save_accountants = self._accountants.save
             self.site.labels = arguments.labels
             self.site.loop_state = self._loop_state()
             self.site.prepare(self._tensors, arguments.samples, call.refusal)
@@ -158,6 +165,8 @@ class WorkerRounds(Rounds):
             self.site.console.warn(line)
 
     def _advance(self, has_trained: bool) -> None:
+        if self.site is not None:
+            self.site.pause.end_pass()
         try:
             if has_trained:
                 self._before_pass = None
@@ -175,7 +184,7 @@ class WorkerRounds(Rounds):
             while kind == GATHER:
                 self._ranks.gather(self._waiting_state)
                 kind, index, restored = self._ranks.tell()
-            self._waiting_state = []
+            kept, self._waiting_state = self._waiting_state, []
             if kind == STOP:
                 self._has_left = True
                 raise StopScript(0)
@@ -183,16 +192,20 @@ class WorkerRounds(Rounds):
             if self.site is not None and WEIGHT_COPIES in self.networks:
                 # A state that is loaded below may overwrite the copies in place.
                 self.site.learner.detach()
+            if self.site is not None:
+                self.site.pass_start = None
+            self.index = index
             if restored:
-                self._kept.load(self._ranks.select_own(restored))
-                state = LoopState(*self._ranks.tell(self.site.loop_state if self.site else None))
-                self.schedules.resume(state.done, state.counts)
+                kept = []
+                self._restore(restored)
             if self._ranks.tell(self.site is not None and self.site.learner.has_diverged):
+                kept = []
                 self._kept.reset_optimisers()
                 self._warn(
                     "this site's training has diverged, and was reset; lower its learning rate, or check its data"
                 )
             if self._carried is not None and (received := self._ranks.tell(self._carried.received)) is not None:
+                kept = []
                 self._carried.load(received)
             # After `keep`, which may hold this site's own EMA.
             if self.site is not None:
@@ -211,12 +224,33 @@ class WorkerRounds(Rounds):
             exit_with_error(self._call.refusal(error))
         for watch in self._watches:
             watch.begin_pass()
-        self.index = index
         self._is_ready = kind == TRAIN
         self.is_finished = kind == FINISH
         self._checksums = self._compute_checksums()
         if self._is_ready:
-            self._begin_schedules()
+            self._begin_pass(kept or self._kept.saved())
+
+    def _restore(self, restored: list[Kept]) -> None:
+        if self.site is not None:
+            # `keep` may hold the model.
+            self.site.learner.stage()
+        self._kept.load(self._ranks.select_own(restored))
+        state, is_forked = self._ranks.tell((self.site.loop_state, self.site.is_forked) if self.site else None)
+        if is_forked:
+            self._declared_rates.apply()
+        elif self.site is not None and (warning := self._declared_rates.warning()):
+            self.site.console.announce(warning)
+        self.schedules.resume(LoopState(*state).done, LoopState(*state).counts)
+
+    def _begin_pass(self, kept: Kept) -> None:
+        ranks = [kept]
+        if self._ranks.count > 1:
+            small = [one if sum(part.nbytes for part in one.values()) <= MAX_RANK_STATE_BYTES else {} for one in kept]
+            ranks += self._ranks.gather(small)[1:]
+        self._begin_schedules()
+        if self.site is not None:
+            self.site.pass_start = PassStart(ranks, self.site.loop_state, self.site.work)
+            self.site.pause.begin_pass()
 
     def _check_schedules(self) -> None:
         if self.schedules.unplaced and not self._is_progress_read:
@@ -268,11 +302,14 @@ class WorkerRounds(Rounds):
         """
         if not has_trained:
             # The script may have loaded weights since it called `rounds`.
+            self._tensors.check_frozen(is_thorough=True)
             site.learner.pull()
             message = site.start()
         else:
-            is_check_due = site.step in (1, self._total) or site.step % CLOCKED_PASSES_PER_CHECK == 0
-            site.learner.pull(checks_frozen=self.clock is None or is_check_due)
+            is_check_due = site.step in (1, self._total) or site.step % PASSES_PER_CHECK == 0
+            if self.clock is None or is_check_due:
+                self._tensors.check_frozen(is_thorough=is_check_due)
+            site.learner.pull()
             self._check_trained(site)
             self._accountants.save()
             site.loop_state = self._loop_state()
@@ -292,14 +329,18 @@ class WorkerRounds(Rounds):
         return self._idle_passes != 0 or self.fraction > 0 or bool(self._checksums) and self.has_changed()
 
     def has_changed(self) -> bool:
-        return not self._checksums or self._compute_checksums() != self._checksums
+        if not self._checksums:
+            return True
+        tensors = self._tensors.now()
+        pairs = zip(self._mutable_names, self._checksums, strict=True)
+        return any(bit_checksum(tensors[name]) != before for name, before in pairs)
 
     def _compute_checksums(self) -> list[int]:
         """Checksums that show whether a pass has changed the model. Passes by the clock are too short to repeat it."""
         if self.site is None or self.clock is not None and self._idle_passes is None:
             return []
         tensors = self._tensors.now()
-        return bit_checksums([tensors[name] for name in self._mutable_names])
+        return [bit_checksum(tensors[name]) for name in self._mutable_names]
 
     def _check_trained(self, site: ScriptSite) -> None:
         """Refuse a loop that trains a model other than the shared one. Raises UsageError."""
@@ -312,7 +353,7 @@ class WorkerRounds(Rounds):
         fix = "train the model that degan.rounds was given, and no copy of it"
         if self._idle_passes is not None:
             self._idle_passes += 1
-            limit = MAX_IDLE_PASSES if self.clock is None else CLOCKED_PASSES_PER_CHECK
+            limit = MAX_IDLE_PASSES if self.clock is None else MAX_IDLE_CLOCKED_PASSES
             if self._idle_passes > limit or self._idle_passes == self._total:
                 raise UsageError(f"no pass of the loop has changed the model; {fix}")
         if self.clock is None:

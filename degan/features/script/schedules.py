@@ -69,7 +69,7 @@ class _Scheduler(_Schedule):
 
     @property
     def position(self) -> int:
-        return int(_last_epoch(self.obj) or 0)
+        return int(position_of(self.obj) or 0)
 
     def advance(self, steps: int) -> None:
         step_quietly(self.obj, steps)
@@ -102,11 +102,11 @@ class _Snapshot:
                 group.update(copy.deepcopy(saved))
 
 
-def _last_epoch(scheduler: Any) -> float | None:
+def position_of(scheduler: Any) -> float | None:
     """None for a subclass without this count."""
     # ChainedScheduler has no count of its own.
     if not hasattr(scheduler, "last_epoch") and getattr(scheduler, "_schedulers", None):
-        return _last_epoch(scheduler._schedulers[0])
+        return position_of(scheduler._schedulers[0])
     count = getattr(scheduler, "last_epoch", None)
     return count if isinstance(count, int | float) and hasattr(scheduler, "optimizer") else None
 
@@ -115,7 +115,7 @@ def _groups(schedule: _Schedule) -> list[dict[str, Any]]:
     return schedule.obj.optimizer.param_groups if isinstance(schedule, _Scheduler) else []
 
 
-def _inner(obj: Any) -> Any:
+def unwrap_scheduler(obj: Any) -> Any:
     """The scheduler inside Accelerate's wrapper."""
     return obj.scheduler if _is_instance(obj, "accelerate.scheduler", "AcceleratedScheduler") else obj
 
@@ -141,7 +141,7 @@ class Schedules:
     """
 
     def __init__(self, kept: Iterable[Any], iterations: Iterations, warn: Callable[[str], None] = lambda line: None):
-        objects = list({id(obj): obj for obj in map(_inner, kept)}.values())
+        objects = list({id(obj): obj for obj in map(unwrap_scheduler, kept)}.values())
         nested = [one for obj in objects if isinstance(obj, LRScheduler) for one in getattr(obj, "_schedulers", ())]
         self._iterations = iterations
         self._show_warning = warn
@@ -159,7 +159,7 @@ class Schedules:
                 continue
             elif iterations.seconds is not None and hasattr(obj, "optimizer") and not _follows_metric(obj):
                 self.unplaced.append(obj)
-            elif _follows_metric(obj) or isinstance(obj, LRScheduler) and _last_epoch(obj) is None:
+            elif _follows_metric(obj) or isinstance(obj, LRScheduler) and position_of(obj) is None:
                 self._unknown.append(obj)
             elif isinstance(obj, LRScheduler):
                 self._counted.append(_Scheduler(obj))
@@ -177,7 +177,7 @@ class Schedules:
     def expect(self, scheduler: Any, steps: int | Fraction, is_assumed: bool = False) -> None:
         """Declare how often a scheduler of `keep` steps in an iteration. Call it before the first pass."""
         for schedule in self._counted:
-            if schedule.obj is _inner(scheduler):
+            if schedule.obj is unwrap_scheduler(scheduler):
                 schedule.declared, schedule.is_assumed = Fraction(steps), is_assumed
 
     def counts(self) -> list[list[int]]:

@@ -25,6 +25,7 @@ from degan.features.script.files import summary
 from degan.features.script.files.layout import Note, add_note
 from degan.features.script.kept_state import Kept
 from degan.features.script.learner import ScriptLearner
+from degan.features.script.pause import Pause
 from degan.features.script.starting import StartupLock
 from degan.features.script.tensors import ScriptTensors, Tensors, is_copy
 from degan.features.script.turns import (
@@ -79,6 +80,14 @@ class LoopState(NamedTuple):
         return cls(**values.get("loop", {"done": values.get("passes", 0)}))
 
 
+class PassStart(NamedTuple):
+    """The attributes of `ScriptSite` at the top of a pass. The tensors of `kept` are the script's own, and move on."""
+
+    kept: list[Kept]
+    loop_state: LoopState
+    work: int
+
+
 class ScriptSite:
     """The worker of a running script.
 
@@ -97,6 +106,9 @@ class ScriptSite:
         gather_kept: returns the state of each rank after the latest pass; call it only while the script waits.
         restored: the state of each rank from a checkpoint, until the script has loaded it.
         loop_state: of the latest pass, or of that checkpoint.
+        is_forked: whether `restored` comes from `degan fork`, so that the script's rates replace the saved ones.
+        pass_start: of the latest pass, for an interim checkpoint.
+        save_accountants: makes the script's privacy accountants durable.
         labels: the facts of the script's labels; set before the worker starts.
         work: that of all passes of the script, including any before a resume; without a clock, their number.
         note_progress: tells the watch for hangs that the script advances.
@@ -119,6 +131,10 @@ class ScriptSite:
         self.gather_kept: Callable[[], list[Kept]] = list
         self.restored: list[Kept] | None = None
         self.loop_state = LoopState()
+        self.is_forked = False
+        self.pass_start: PassStart | None = None
+        self.pause = Pause()
+        self.save_accountants: Callable[[], None] = lambda: None
         self.labels: dict[str, str] = {}
         self.test: list[Metric] = []
         self.foreign_files: list[str] = []
@@ -216,6 +232,7 @@ class ScriptSite:
 
     def leave(self) -> None:
         """Leave the run now, if the worker is waiting for a pass."""
+        self.pause.end_pass()
         while isinstance(self._newest, Train):
             self.answer(Left())
 
@@ -272,7 +289,7 @@ class ScriptSite:
             self.console.warn(f"warning: cannot keep the initial weights for the verdict: {error}")
 
     def _run_pass(self, seconds: float | None, overtime: Callable[[], bool]) -> tuple[dict[str, float], int]:
-        answer = self._turns.to_script(Train(self.next_step, seconds, overtime))
+        answer = self._turns.to_script(Train(self.next_step, seconds, overtime), self.pause.poll)
         if not isinstance(answer, Trained):
             raise LeftError("the script has left its loop")
         if not self._has_trained:

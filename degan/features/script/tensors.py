@@ -48,8 +48,8 @@ BATCH_COUNT = "num_batches_tracked"
 MAX_COUNTERS = 200
 # A buffer with larger values is a mask, whose mean may not be finite.
 MAX_STATISTIC = 1e19
-# How many values a checksum adds at a time.
-SUM_BLOCK = 2**21
+# Between two thorough checks, a larger frozen tensor is read only if a glance at it shows a change.
+MAX_READ_VALUES, GLANCE_PER_DIMENSION = 2**14, 16
 # The relative error of a float32 mean of equal values.
 MEAN_ROUNDING = 2e-6
 # Bounds of a layout that comes from another machine.
@@ -398,9 +398,12 @@ class ScriptTensors:
             frozen=digest_of({name: tensors[name] for name in self.frozen}),
         )
         self._shapes = {name: tuple(one.shape) for name, one in tensors.items()}
-        self._frozen_checksums = bit_checksums([tensors[name] for name in self.frozen])
+        self._frozen_checksums = {name: bit_checksum(tensors[name]) for name in self.frozen}
+        self._glances = {
+            name: _glance(tensors[name]) for name in self.frozen if tensors[name].numel() > MAX_READ_VALUES
+        }
         copies = tensors_of({name: networks[name] for name in networks.copies})
-        self._copy_checksums = dict(zip(copies, bit_checksums(list(copies.values())), strict=True))
+        self._copy_checksums = {name: bit_checksum(one) for name, one in copies.items()}
 
     def now(self) -> Tensors:
         """As `tensors_of`. Raises UsageError: a tensor was added, removed or reshaped."""
@@ -416,16 +419,21 @@ class ScriptTensors:
 
     def is_constant(self, name: str, tensor: torch.Tensor, mean: torch.Tensor) -> bool:
         """Whether no site has changed a tensor of an undeclared copy, whose mean then differs only by rounding."""
-        is_unchanged = name in self._copy_checksums and bit_checksums([tensor]) == [self._copy_checksums[name]]
+        is_unchanged = name in self._copy_checksums and bit_checksum(tensor) == self._copy_checksums[name]
         return is_unchanged and torch.allclose(mean.cpu(), tensor.cpu().float(), rtol=MEAN_ROUNDING, atol=0)
 
-    def check_frozen(self, tensors: Tensors) -> None:
+    def check_frozen(self, is_thorough: bool) -> None:
         """Refuse frozen parameters that have changed: the sites would silently diverge. Raises UsageError."""
-        sums = zip(
-            self.frozen, bit_checksums([tensors[name] for name in self.frozen]), self._frozen_checksums, strict=True
-        )
-        # An EMA of a constant changes by rounding.
-        changed = [name for name, now, before in sums if now != before and name not in self.mirrors]
+        tensors = self.now()
+        before, self._glances = self._glances, {name: _glance(tensors[name]) for name in self._glances}
+        changed = [
+            name
+            for name, checksum in self._frozen_checksums.items()
+            # An EMA of a constant changes by rounding.
+            if name not in self.mirrors
+            if is_thorough or name not in before or before[name] != self._glances[name]
+            if bit_checksum(tensors[name]) != checksum
+        ]
         if changed:
             raise UsageError(
                 f"{changed[0]} was frozen when the loop began, so it is not shared, and it has changed since; in "
@@ -448,11 +456,22 @@ def _is_statistic(buffer: torch.Tensor) -> bool:
     return buffer.is_floating_point() and bool((buffer.float().abs() < MAX_STATISTIC).all())
 
 
-@torch.no_grad()
-def bit_checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
-    """The sum of each tensor's bits, as integers. It is computed where the tensor is, and detects nearly any change."""
-    widths = {1: torch.int8, 2: torch.int16}
-    bits = (one.detach().reshape(-1).contiguous().view(widths.get(one.element_size(), torch.int32)) for one in tensors)
-    # In blocks, because the sum first converts its input.
-    sums = [sum(block.sum(dtype=torch.int64) for block in one.split(SUM_BLOCK)) for one in bits]
-    return [int(one) for one in sums]
+def _glance(tensor: torch.Tensor) -> tuple[int, int]:
+    """Changes with any operation in place, and through `.data` with one that reaches most values."""
+    values = tensor.detach()
+    for dimension, size in enumerate(values.shape):
+        values = values[(slice(None),) * dimension + (slice(None, None, size // GLANCE_PER_DIMENSION + 1),)]
+    return 0 if tensor.is_inference() else tensor._version, bit_checksum(values)
+
+
+def bit_checksum(tensor: torch.Tensor) -> int:
+    """The sum of a tensor's bits, as integers. It is computed where the tensor is, and detects nearly any change."""
+    flat = tensor.detach().reshape(-1)
+    # In words of 8 bytes the sum converts nothing, and runs at the speed of memory.
+    is_aligned = flat.stride() == (1,) and flat.storage_offset() * flat.element_size() % 8 == 0
+    bits = (flat if is_aligned else flat.clone(memory_format=torch.contiguous_format)).view(torch.uint8)
+    end = bits.numel() // 8 * 8
+    total = bits[:end].view(torch.int64).sum() if end else 0
+    for index in range(end, bits.numel()):
+        total = total + bits[index].long() * 256 ** (index - end)
+    return int(total)

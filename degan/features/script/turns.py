@@ -72,10 +72,14 @@ class Turns:
             except queue.Empty:
                 continue
 
-    def to_script(self, message: ToScript) -> ToWorker:
-        """Called by the worker."""
+    def to_script(self, message: ToScript, poll: Callable[[], None] = lambda: None) -> ToWorker:
+        """Called by the worker, which calls `poll` while it waits."""
         self._to_script.put(message)
-        return self._to_worker.get()
+        while True:
+            try:
+                return self._to_worker.get(timeout=WAKE_S)
+            except queue.Empty:
+                poll()
 
     def end(self, result: int | BaseException) -> None:
         """The worker's last call."""

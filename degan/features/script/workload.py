@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from degan.settings import Experiment
 from degan.settings.schema.modes.optional import optional_settings
 from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, Checkpoint
 from degan.storage.artifacts.learner_state import strip_prefix
+from degan.storage.runs.folder import FORKED_KEY, INTERIM_KEY
 from degan.storage.runs.outgoing import Outgoing
 from degan.training.device import name_of
 
@@ -88,23 +90,38 @@ class ScriptWorkload(Workload):
             self.script.console.warn(warning)
         return super().check()
 
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        with self.script.pause.held():
+            # The steps of the open pass are in the checkpoint, and will be sent after a resume.
+            self.script.save_accountants()
+            yield
+
+    def _script_state(self, step: int, is_interim: bool) -> site.PassStart:
+        script = self.script
+        if is_interim and step < script.step and script.pass_start is not None and not script.restored:
+            return script.pass_start
+        return site.PassStart(script.restored or script.gather_kept(), script.loop_state, script.work)
+
     def checkpoint(self, step: int, mode_state: ModeState, **values: Any) -> Checkpoint:
         learner, (arrays, mode_values) = self.learner, mode_state
-        # The algorithm computes in float32, even if the model has a lower precision.
-        exact = {name: learner.view(name) for name in learner.sizes} if learner.is_rounded else {}
+        # The algorithm computes in float32, even if the model has a lower precision. A stream has its own shared
+        # weights, and its next pass rounds these anyway.
+        needs_exact = not self.settings.mode.traits.streams or step >= self.settings.run.steps
+        exact = {name: learner.view(name) for name in learner.sizes} if learner.is_rounded and needs_exact else {}
         optimiser = {
             f"{prefix}{name}": torch.from_numpy(array)
             for prefix, group in ((MODE_PREFIX, arrays), (EXACT_PREFIX, exact))
             for name, array in group.items()
         }
-        ranks = self.script.restored or self.script.gather_kept()
+        ranks, loop_state, work = self._script_state(step, INTERIM_KEY in values)
         for rank, kept in enumerate(ranks):
             for index, tensors in enumerate(kept):
                 optimiser |= {f"{KEEP_PREFIX}{rank}.{index}.{name}": one for name, one in tensors.items()}
 
         all_values = {
-            "passes": self.script.work,
-            "loop": self.script.loop_state._asdict(),
+            "passes": work,
+            "loop": loop_state._asdict(),
             "code": user_code.code_metadata(),
             "kept": [len(ranks), len(ranks[0])],
             "data_digest": DATA_DIGEST,
@@ -112,6 +129,7 @@ class ScriptWorkload(Workload):
             "sample_shape": [],
             "classes": 1,
             FROZEN_DIGEST_KEY: learner.layout.frozen,
+            **({FORKED_KEY: True} if self.script.restored and self.script.is_forked else {}),
             **values,
         }
         tensors = learner.tensors.now()
@@ -132,7 +150,7 @@ class ScriptWorkload(Workload):
         except UsageError as error:
             which = f"{self.settings.unit} {checkpoint.step}"
             raise UsageError(f"the checkpoint of {which} does not fit: {error}") from None
-        if values.get("code", user_code.code_metadata()) != user_code.code_metadata():
+        if values.get("code", user_code.code_metadata()) != user_code.code_metadata() and FORKED_KEY not in values:
             which = f"{self.settings.unit} {checkpoint.step}"
             user_code.warn(f"the script has changed since the checkpoint of {which}, and continues it")
         learner.load({name: one.numpy() for name, one in strip_prefix(EXACT_PREFIX, checkpoint.optimiser).items()}, {})
@@ -143,6 +161,7 @@ class ScriptWorkload(Workload):
             parts[int(rank), int(index)][name] = tensor
         ranks, count = values["kept"]
         self.script.restored = [[parts[rank, index] for index in range(count)] for rank in range(ranks)]
+        self.script.is_forked = FORKED_KEY in values
         self.script.work = values["passes"]
         self.script.loop_state = site.LoopState.of_checkpoint(values)
         arrays = {name: one.numpy() for name, one in strip_prefix(MODE_PREFIX, checkpoint.optimiser).items()}

@@ -71,13 +71,17 @@ def _time(run: Run) -> Table | None:
     """How each worker's wall time divides, and its main causes of waiting."""
     labels = Labels.of(run.experiment)
     rows: list[Row] = []
+    # Up to degan 0.5.0, saving has counted as evaluation.
+    has_saving = any("saving" in facts.time_shares(worker) for worker in run.workers.values())
+    entries = [entry for entry in WORK if has_saving or entry != "saving"]
     for number, worker in run.workers.items():
         if shares := facts.time_shares(worker):
-            work = [shares.get(entry, 0.0) for entry in WORK]
+            work = [shares.get(entry, 0.0) for entry in entries]
             causes = [f"{labels.cause(entry)} {percent(share)}" for entry, share in facts.waits(shares).items()]
             cells = [*map(percent, [*work, max(0.0, 1 - sum(work))]), ", ".join(causes[:3]) or DASH]
             rows.append([Cell(labels.name(number), line=number), *cells])
-    head = [labels.worker, "training", "exchange", "evaluation and checkpoints", "waiting", "waited for"]
+    pauses = ["evaluation", "checkpoints"] if has_saving else ["evaluation and checkpoints"]
+    head = [labels.worker, "training", "exchange", *pauses, "waiting", "waited for"]
     return Table(head, rows, "Shares of the time", css="stacked") if rows else None
 
 

@@ -7,6 +7,9 @@
 
 A checkpoint is synced to disk before it is renamed. A folder whose files do not match the checksums of its manifest is
 skipped and logged.
+
+    the training thread:  write the tensors
+    behind it:            hash -> manifest -> sync -> rename -> prune       (the commit; one at a time)
 """
 
 from __future__ import annotations
@@ -17,7 +20,9 @@ import json
 import os
 import re
 import shutil
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator
+from concurrent import futures
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -30,19 +35,21 @@ from degan.compat.checkpoint_format_1 import OUTDATED, upgrade
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.history import History
 from degan.errors import DamagedError, UsageError
+from degan.settings.forks import may_fork_change
 from degan.settings.loading import ONLY_WHEN_SET
 from degan.settings.security import LEGACY_STUDY_PREFIX
 from degan.storage.artifacts.tensor_file import write_tensors
 from degan.storage.runs import choice
-from degan.storage.runs.folder import REGROUPED
+from degan.storage.runs.folder import INTERIM_KEY, REGROUPED
+from degan.storage.runs.lines import read_object
 from degan.storage.runs.named_classes import CLASS_NAMES, as_metadata
 from degan.storage.runs.provenance import stored_in, undigested
 from degan.training.frozen import digest_of, frozen_parameters
 from degan.training.names import CLASSIFIER
-from degan.utils.advancing import advance
+from degan.utils.advancing import advance, reported_to
 from degan.utils.atomic import atomic_folder, restore_backups, write_atomically
 from degan.utils.console import format_os_error
-from degan.utils.content_digests import sha256_of_file
+from degan.utils.content_digests import is_quick_to_hash, sha256_of_file
 
 FORMAT = 2
 MODEL, OPTIMISER, MANIFEST = "model.safetensors", "optimiser.safetensors", "manifest.json"
@@ -52,6 +59,10 @@ ONLY_BEST_MARKER = "only-best"
 # The key of the number of workers in the agreed settings.
 WORKER_COUNT_KEY = "peers (how many)"
 STUDY = "security.study"
+# A smaller checkpoint takes milliseconds, and is committed at once.
+BACKGROUND_BYTES = 2**23
+# A sync shows no progress, so it counts as advancing for as long as it would take at this speed.
+SLOWEST_SYNC_BYTES_PER_S = 2**20
 
 
 @dataclass
@@ -79,6 +90,10 @@ class Checkpoint:
     has_rates: bool = True
     is_regrouped: bool = False
 
+    @property
+    def size_bytes(self) -> int:
+        return sum(one.numel() * one.element_size() for one in (*self.model.values(), *self.optimiser.values()))
+
     def with_frozen(self, network: torch.nn.Module) -> dict[str, torch.Tensor]:
         """Return `model` plus the frozen parameters that it omits, taken from `network` or else from disk.
 
@@ -105,7 +120,7 @@ class Checkpoint:
 
 
 class Checkpoints:
-    """One worker's checkpoints.
+    """One worker's checkpoints. Not thread-safe. A method that reads them first waits for the commit in progress.
 
     Args:
         folder: usually RUN/wN/checkpoints.
@@ -115,6 +130,7 @@ class Checkpoints:
         hides_best: whether `intact_steps` omits a checkpoint that is kept only because it is the best. The other
             workers see these steps, and which one is the best depends on this worker's data.
         unit: `Experiment.unit`, for messages.
+        least_kept_behind: how many a commit behind the training keeps, because a peer's may not be done yet.
     """
 
     def __init__(
@@ -126,6 +142,7 @@ class Checkpoints:
         written: Callable[[Path], None] = lambda path: None,
         hides_best: bool = False,
         unit: str = "step",
+        least_kept_behind: int = 0,
     ):
         self.folder = folder
         self._keep = keep
@@ -134,42 +151,93 @@ class Checkpoints:
         self._on_written = written
         self._hides_best = hides_best
         self._unit = unit
+        self._least_kept_behind = least_kept_behind
+        self._commit: futures.Future[None] | None = None
+        self._advances_until_s = 0.0
+        # The step of the latest checkpoint that this object has made durable; 0 for none.
+        self.committed = 0
 
     def path(self, step: int) -> Path:
         return self.folder / f"{step:06d}"
 
-    def save(self, checkpoint: Checkpoint, may_prune: bool = True) -> Path:
+    def save(self, checkpoint: Checkpoint, may_prune: bool = True, waits: bool = True) -> Path:
         """Write a checkpoint; returns its folder. An old checkpoint of the same step is replaced.
 
         Args:
             may_prune: whether to delete checkpoints beyond the newest `keep`.
+            waits: whether it must be on disk at the return. If not, a commit that fails is only logged.
 
         Raises:
             UsageError: the checkpoint cannot be written (a full disk); the earlier checkpoints stay as they were.
         """
-        path = self.path(checkpoint.step)
-        try:
+        self.wait()
+        step, size_bytes = checkpoint.step, checkpoint.size_bytes
+        is_large = size_bytes >= BACKGROUND_BYTES
+        keep = max(self._keep, self._least_kept_behind) if is_large and not waits else self._keep
+        with self._explaining(step), contextlib.ExitStack() as stack:
             # A process that was killed during a save leaves a temporary folder behind.
             for leftover in self.folder.glob(".[0-9]*.[0-9]*"):
                 shutil.rmtree(leftover, ignore_errors=True)
             self._save_frozen(checkpoint)
-            with atomic_folder(path, may_replace=True, is_durable=True) as temporary:
-                self._write(checkpoint, temporary)
+            folder = stack.enter_context(atomic_folder(self.path(step), may_replace=True, is_durable=True))
+            manifest = self._write(checkpoint, folder)
+            renaming = stack.pop_all()
+
+        def note_progress() -> None:
+            self._advances_until_s = time.monotonic() + size_bytes / SLOWEST_SYNC_BYTES_PER_S
+
+        def commit() -> None:
+            with self._explaining(step), renaming, reported_to(note_progress):
+                digests = {name: sha256_of_file(folder / name) for name in (MODEL, OPTIMISER)}
+                write_manifest(folder, manifest | {"files": digests})
+                self._on_written(folder / MANIFEST)
+            self.committed = step
+            if may_prune:
+                self._prune(keep)
+
+        if is_large:
+            self._commit_behind(commit, waits)
+        else:
+            commit()
+        return self.path(step)
+
+    def _commit_behind(self, commit: Callable[[], None], waits: bool) -> None:
+        def log_failure(done: futures.Future[None]) -> None:
+            if (error := done.exception()) is not None:
+                self._log(f"{error}; continuing without it")
+
+        # The interpreter waits for this thread before it exits.
+        pool = futures.ThreadPoolExecutor(1, "degan-checkpoint")
+        future = self._commit = pool.submit(commit)
+        pool.shutdown(wait=False)
+        if waits:
+            self.wait()
+            future.result()
+        else:
+            future.add_done_callback(log_failure)
+
+    @property
+    def is_committing(self) -> bool:
+        """Any thread may ask."""
+        return self._commit is not None and not self._commit.done()
+
+    def wait(self) -> None:
+        """Wait for the commit in progress. Its progress counts as this thread's."""
+        while self._commit is not None and not self._commit.done():
+            futures.wait([self._commit], 0.5)
+            if time.monotonic() < self._advances_until_s:
+                advance()
+
+    @contextlib.contextmanager
+    def _explaining(self, step: int) -> Iterator[None]:
+        try:
+            yield
         except (OSError, SafetensorError) as error:
             reason = getattr(error, "strerror", None) or " ".join(str(error).split())
-            where = f"of {self._unit} {checkpoint.step} in {self.folder}"
+            where = f"of {self._unit} {step} in {self.folder}"
             raise UsageError(
                 f"cannot save the checkpoint {where}: {reason}; free space or repair the folder, and resume"
             ) from None
-
-        if may_prune:
-            best = self.best_step() if self._keeps_best else None
-            older = self.steps()[: -self._keep]
-            self._remove([step for step in older if step != best])
-            if self._hides_best and best is not None and best in older:
-                with contextlib.suppress(OSError):
-                    (self.path(best) / ONLY_BEST_MARKER).touch()
-        return path
 
     def _save_frozen(self, checkpoint: Checkpoint) -> None:
         path = self.folder.parent / FROZEN_FILE.format(checkpoint.values.get(FROZEN_DIGEST_KEY))
@@ -177,28 +245,39 @@ class Checkpoints:
             path.parent.mkdir(parents=True, exist_ok=True)
             write_atomically(path, lambda file: write_tensors(file, checkpoint.frozen))
 
-    def _write(self, checkpoint: Checkpoint, folder: Path) -> None:
+    def _write(self, checkpoint: Checkpoint, folder: Path) -> dict[str, Any]:
+        """Write the tensors; returns the manifest without its digests, as a copy that the training cannot change."""
         # Store the class names in the weights file too, since it may be shared without the manifest.
         class_metadata = as_metadata(checkpoint.values.get(CLASS_NAMES, ())) or None
-        digests = {}
         for name, tensors, metadata in (
             (MODEL, checkpoint.model, class_metadata),
             (OPTIMISER, checkpoint.optimiser, None),
         ):
-            digests[name] = write_tensors(folder / name, tensors, metadata)
+            write_tensors(folder / name, tensors, metadata)
             self._on_written(folder / name)
-            advance()
-        manifest = {
+        return {
             "format": FORMAT,
             "step": checkpoint.step,
-            "files": digests,
+            "files": {},
             "agreed": checkpoint.agreed,
             "has_rates": checkpoint.has_rates,
-            "values": checkpoint.values,
+            "values": json.loads(json.dumps(checkpoint.values)),
         }
-        manifest["sum"] = _manifest_checksum(manifest)
-        (folder / MANIFEST).write_text(json.dumps(manifest, indent=1), encoding="utf-8")
-        self._on_written(folder / MANIFEST)
+
+    def _prune(self, keep: int) -> None:
+        """An interim checkpoint displaces no other, and goes with the next one."""
+        steps = self._listed()
+        best = self._best_of(steps) if self._keeps_best else None
+        interim = [step for step in steps if self.is_interim(step)]
+        older = [step for step in steps if step not in interim][:-keep]
+        self._remove([step for step in (*older, *interim) if step not in (best, steps[-1])])
+        if self._hides_best and best is not None and best in older:
+            with contextlib.suppress(OSError):
+                (self.path(best) / ONLY_BEST_MARKER).touch()
+
+    def is_interim(self, step: int) -> bool:
+        values = read_object(self.path(step) / MANIFEST).get("values")
+        return isinstance(values, dict) and INTERIM_KEY in values
 
     def _remove(self, steps: list[int]) -> None:
         for step in steps:
@@ -210,6 +289,10 @@ class Checkpoints:
 
     def steps(self) -> list[int]:
         """Steps of all checkpoints, damaged ones included; oldest first. Raises UsageError."""
+        self.wait()
+        return self._listed()
+
+    def _listed(self) -> list[int]:
         try:
             names = os.listdir(self.folder)
         except (FileNotFoundError, NotADirectoryError):
@@ -221,15 +304,19 @@ class Checkpoints:
     def intact_steps(self) -> list[int]:
         """Steps of the intact checkpoints, whose checksums match their manifest. Raises as `steps`.
 
-        Only the worker that writes them may call this.
+        Large files are read only in the newest intact one; `load` verifies the others. Only the worker that writes
+        them may call this.
         """
         restore_backups(self.folder)
-        intact = [step for step in self.steps() if self._is_intact(step)]
+        intact: list[int] = []
+        for step in reversed(self.steps()):
+            if self._is_intact(step, skips_large=bool(intact)):
+                intact.insert(0, step)
         return [step for step in intact if not (self.path(step) / ONLY_BEST_MARKER).exists()] or intact
 
-    def _is_intact(self, step: int) -> bool:
+    def _is_intact(self, step: int, skips_large: bool) -> bool:
         try:
-            read_manifest(self.path(step))
+            read_manifest(self.path(step), skips_large)
             return True
         except DamagedError as error:
             self._log(f"skipping a damaged checkpoint: {error}")
@@ -243,8 +330,10 @@ class Checkpoints:
         Raises:
             UsageError: a file may not be read.
         """
+        return self._best_of(self.steps())
+
+    def _best_of(self, steps: list[int]) -> int | None:
         scores = {}
-        steps = self.steps()
         for step in reversed(steps):
             try:
                 values = json.loads((self.path(step) / MANIFEST).read_text(encoding="utf-8"))["values"]
@@ -259,15 +348,26 @@ class Checkpoints:
 
     def values(self, step: int) -> dict[str, Any]:
         """The values of the checkpoint of a step, without its tensors. Raises as `read_manifest`."""
+        self.wait()
         return dict(read_manifest(self.path(step))["values"])
 
     def load(self, step: int) -> Checkpoint:
         """Read the checkpoint of a step. Raises as `read`."""
+        self.wait()
         return read(self.path(step))
 
 
-def read_manifest(folder: Path) -> dict[str, Any]:
+def write_manifest(folder: Path, manifest: dict[str, Any]) -> None:
+    """Write a manifest with its checksum. Raises OSError."""
+    text = json.dumps(manifest | {"sum": _manifest_checksum(manifest)}, indent=1)
+    (folder / MANIFEST).write_text(text, encoding="utf-8")
+
+
+def read_manifest(folder: Path, skips_large: bool = False) -> dict[str, Any]:
     """Read a checkpoint's manifest, and verify the checksums of the manifest and of the files.
+
+    Args:
+        skips_large: whether to trust a large file that this process has not read yet.
 
     Raises:
         DamagedError: no checkpoint, or a damaged one.
@@ -280,7 +380,8 @@ def read_manifest(folder: Path) -> dict[str, Any]:
         if manifest["sum"] != _manifest_checksum(manifest):
             raise DamagedError(f"{folder / MANIFEST} is damaged: its checksum does not match")
         for name in (MODEL, OPTIMISER):
-            if sha256_of_file(folder / name) != manifest["files"][name]:
+            is_checked = not skips_large or is_quick_to_hash(folder / name)
+            if is_checked and sha256_of_file(folder / name) != manifest["files"][name]:
                 raise DamagedError(f"{folder / name} is damaged: its sha256 does not match the manifest")
         return manifest if manifest["format"] == FORMAT else upgrade(manifest)
     except PermissionError as error:
@@ -335,9 +436,10 @@ def check_same_experiment(checkpoint: Checkpoint, agreed: dict[str, Any], where:
     only_when_set = ONLY_WHEN_SET.keys() | undigested(current).keys()
     for key in sorted(current.keys() | stored.keys()):
         if current.get(key) != stored.get(key) and (key in stored or current[key] or key in only_when_set):
+            other = "change it with degan fork" if may_fork_change(key) else "choose another --out"
             raise UsageError(
                 f"{where} belongs to another experiment: {key} is {stored.get(key)!r} there and "
-                f"{current.get(key)!r} here; restore that setting, or choose another --out"
+                f"{current.get(key)!r} here; restore that setting, or {other}"
             )
 
 

@@ -6,8 +6,8 @@ format is a header's length (8 bytes, little-endian), the header as JSON, and th
 
 from __future__ import annotations
 
+import ctypes
 import functools
-import hashlib
 import json
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -15,17 +15,17 @@ from pathlib import Path
 import safetensors.torch
 import torch
 
+from degan.utils.advancing import advance
+
 ALIGNMENT = 8
 
 
-def write_tensors(path: Path, tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str] | None = None) -> str:
-    """Write tensors of any device and memory format; returns the file's SHA-256. Raises OSError."""
-    digest = hashlib.sha256()
+def write_tensors(path: Path, tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str] | None = None) -> None:
+    """Write tensors of any device and memory format. Each block counts as progress. Raises OSError."""
     with path.open("wb") as file:
         for block in file_blocks(tensors, metadata):
             file.write(block)
-            digest.update(block)
-    return digest.hexdigest()
+            advance()
 
 
 def file_blocks(
@@ -49,11 +49,16 @@ def file_blocks(
 
 
 def tensor_bytes(tensor: torch.Tensor, block_bytes: int = 2**22) -> Iterator[memoryview]:
-    """Yield a tensor's bytes in row-major order, block by block."""
+    """Yield a tensor's bytes in row-major order, block by block. They may be views of its memory."""
     values = tensor.detach().resolve_conj().resolve_neg().reshape(-1)
     for block in values.split(block_bytes // tensor.element_size()) if values.numel() else ():
-        # A copy: `numpy` would forbid resizing the tensor's storage for good.
-        yield block.cpu().clone(memory_format=torch.contiguous_format).view(torch.uint8).numpy().data
+        if type(block) is torch.Tensor and block.is_cpu and block.is_contiguous():
+            # Not by `numpy`, which would forbid resizing the tensor's storage for good.
+            memory = (ctypes.c_ubyte * block.nbytes).from_address(block.data_ptr())
+            vars(memory)["owner"] = block
+            yield memoryview(memory).cast("B")
+        else:
+            yield block.cpu().clone(memory_format=torch.contiguous_format).view(torch.uint8).numpy().data
 
 
 @functools.cache

@@ -6,6 +6,8 @@
 | a worker's | finished, stopped | | it exited cleanly: at the last step, or earlier |
 | a worker's | failed | why | it has ended with an error |
 | a worker's | activity | activity, done, part | an `evaluation`, its `baseline` or a `hang`, until the next event |
+| a worker's | activity | activity, part | `saving` or `stopping`, every few seconds of a stop that makes progress |
+| a worker's | activity | notice | a warning for the launcher to show at once |
 | a worker's | warning | why, urgent | a script's worker has warned |
 | a worker's | weights | see `final_weights` | the digest with which it has finished |
 | the launcher's | lost | worker | it was killed, or ended alone; the others are not stopped |
@@ -17,6 +19,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
@@ -78,8 +81,10 @@ class ActivityTracker:
     """Tracks a worker's current activity outside the training loop.
 
     Attributes:
-        name: `evaluation`, `baseline`, `hang`, or None.
+        name: one of `degan.utils.logs.Activity`, or None.
         done: the completed fraction of the activity, or of its `part`, if known.
+        counts: the number of records of each activity so far.
+        notices: those since the worker's last start.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -87,9 +92,17 @@ class ActivityTracker:
         self.name: str | None = None
         self.done: float | None = None
         self.part = ""
+        self.counts: Counter[str] = Counter()
+        self.notices: list[str] = []
 
     def update(self) -> None:
         for lines in self._tail.batches():
+            for line in lines:
+                self.counts[str(line.get("activity"))] += 1
+                if line.get("event") == "started":
+                    self.notices = []
+                elif "notice" in line:
+                    self.notices.append(str(line["notice"]))
             if lines := [line for line in lines if line.get("event") != "warning"]:
                 self._apply_record(lines[-1])
 

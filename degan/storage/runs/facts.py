@@ -26,7 +26,7 @@ from degan.storage.runs.folder import Run
 from degan.storage.runs.records import Records, SeriesPoint, Sum, WorkerRecord, as_count, as_finite
 
 # The entries of `spent_s` that name no peer: work, and the causes of waiting. `peers.timesheet` writes them.
-WORK = "training", "exchange", "evaluation"
+WORK = "training", "exchange", "evaluation", "saving"
 CAUSES, OTHER = ("link", "upload", "leader", "quorum", "void"), "other"
 # The current rate is computed over this many of a worker's log records.
 RATE_WINDOW = 10

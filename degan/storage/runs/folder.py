@@ -53,6 +53,10 @@ NEAREST = "nearest.png"
 YIELDED = "yielded"
 # In a checkpoint's values: its weights were ruined, so no run resumes from it.
 RUINED_KEY = "is_ruined"
+# In a checkpoint's values: it was saved during a step, and lacks what was in flight. See `degan.core.worker.saving`.
+INTERIM_KEY = "is_interim"
+# In a checkpoint's values: `degan fork` has made it, and nothing was trained since.
+FORKED_KEY = "is_forked"
 # In a worker's folder: the confusion matrix of a classifier's newest evaluation.
 CONFUSION = "confusion.json"
 # In the folder of a worker with a student.

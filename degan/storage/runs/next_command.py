@@ -32,6 +32,10 @@ def after_finish(folder: Path, settings: Experiment, code: str | None = None) ->
     return f"to {purpose}: {shlex.join([*args, *(['--code', code] if code and not settings.is_script else [])])}"
 
 
+def fork_command(folder: Path, step: int | None = None) -> str:
+    return shlex.join([*program(), "fork", _argument(folder), "--out", "NEW", *(["--step", str(step)] if step else [])])
+
+
 def after_stop(command_line: Sequence[str]) -> str:
     """The hint on how to resume a worker that was started with `command_line` and stopped early."""
     # A URL among the arguments may hold a password.

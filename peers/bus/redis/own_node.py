@@ -11,6 +11,7 @@ from typing import TypeVar
 
 import redis
 
+from peers import activity
 from peers.bus.outage import Outage
 from peers.bus.redis.client import disconnect, drop_idle_connections
 from peers.bus.redis.diagnosis import bus_error, explain_error, is_retryable, known_cause, quote
@@ -91,6 +92,7 @@ class OwnNode:
                 if is_full:
                     with contextlib.suppress(redis.RedisError):
                         self.make_room()
+                activity.safe_point()
                 self._closing.wait(delay_s * random.uniform(0.5, 1.0))
                 delay_s = min(2.0, delay_s * 2)
 

@@ -17,8 +17,9 @@ and has the worker's own statistics. In a stream with a slack, neither is an eva
 
 from __future__ import annotations
 
+import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -28,7 +29,7 @@ from degan.algorithms import AllExchange
 from degan.core.runtime.connect import agreed_values, fingerprint
 from degan.core.runtime.context import Context
 from degan.core.runtime.meeting import Meeting, peers_met
-from degan.core.runtime.mode import Arrays, Load
+from degan.core.runtime.mode import Arrays, Interim, Load
 from degan.core.runtime.on_all import exchange_options
 from degan.core.runtime.on_all.exchange_options import layout_of, options_of
 from degan.core.runtime.peer_runner import PeerRunner, connect
@@ -112,7 +113,7 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         if self._clock and settings.max_workers > 1 and warning:
             log(warning)
         self.driver = program.driver(bus.worker, self._training, self)
-        self._full_exchange_bytes = 0
+        self._full_exchange_bytes = self._applied_step = 0
         # The weights before this step; kept only for an attack, which corrupts the step's update.
         self._weights_before = np.zeros(0, np.float32)
         self._is_last_step = self._is_flushing = self._has_exchanged = False
@@ -179,7 +180,7 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         else:
             if start.step:
                 arrays, values = load(start.step)
-                self._exchange.load_state(arrays, values)
+                self._exchange.load_state(arrays, values | {"drops_in_flight": True} if start.is_interim else values)
                 self._mean_statistics = arrays.get(MEAN_STATISTICS, self._learner.statistics()).copy()
                 self._own = arrays.get(OWN_STATISTICS)
             last_step = self._exchange.start(start, start.step)
@@ -200,6 +201,7 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
             self._training.time_s = self._clock.begin(step, time.monotonic(), roster.wait_s, roster.clocks())
             self._training.overtime = self._clock.overtime(roster, self._exchange.is_held_up, self._options.lease_s)
         losses = self._run_step(step, next_batch)
+        self._applied_step = step
         self._full_exchange_bytes += 4 * self._learner.size * max(1, len(self._exchange.roster.live()))
         if is_sync_point or self._is_inspection_due(step):
             self.note_weights(step, are_averaged=self._mode.exchange == "parameters")
@@ -358,6 +360,12 @@ class AllRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         if self._own is None and self._mean_statistics.any() and not self._is_flushing:
             own = {MEAN_STATISTICS: self._mean_statistics}
         return arrays | own | self.driver.state(), values
+
+    @contextlib.contextmanager
+    def interim(self, step: int) -> Iterator[Interim | None]:
+        arrays, values = self._exchange.interim_state()
+        # Replicas of one step must be equal, so the step is that of the latest update.
+        yield max(step, self._applied_step), (arrays | self.driver.state(), values)
 
     def stats(self) -> dict[str, Any]:
         stats = self._exchange.stats()

@@ -10,6 +10,8 @@ the bundles in its folder. Then it needs no peer, and publishes its bundle again
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
@@ -18,7 +20,7 @@ from degan.core.runtime.alone import AloneRunner
 from degan.core.runtime.connect import agreed_values, limits
 from degan.core.runtime.context import Context
 from degan.core.runtime.meeting import Meeting
-from degan.core.runtime.mode import Arrays, Load
+from degan.core.runtime.mode import Arrays, Interim, Load
 from degan.core.runtime.on_end.bundles import BundleLayout, Bundles, read_record
 from degan.core.runtime.peer_runner import connect
 from degan.core.runtime.program import Program
@@ -165,6 +167,11 @@ class EndRunner(AloneRunner):
             self.driver.begin(self._settings.run.steps + 1, self.context.shard.next_batch)
             self.driver.finish(self.bundles.received())
             self._training.end()
+
+    @contextlib.contextmanager
+    def interim(self, step: int) -> Iterator[Interim | None]:
+        # From the exchange on, a restart continues from the bundles.
+        yield None if self._has_exchanged else (step, self.state())
 
     def stats(self) -> dict[str, Any]:
         stats = super().stats()

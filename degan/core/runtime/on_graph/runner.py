@@ -11,9 +11,10 @@ Invariants: with slack 0, and a seed for the noise, a run is bitwise reproducibl
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib.util
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Protocol
 
 import numpy as np
@@ -23,7 +24,7 @@ from degan.algorithms import GraphExchange, Received, Vectors
 from degan.core.runtime.connect import agreed_values, fingerprint, limits
 from degan.core.runtime.context import Context
 from degan.core.runtime.meeting import Meeting, peers_met, step_to_load
-from degan.core.runtime.mode import Arrays, Load
+from degan.core.runtime.mode import Arrays, Interim, Load
 from degan.core.runtime.on_graph import averages, offers
 from degan.core.runtime.on_graph.averages import Averages
 from degan.core.runtime.on_graph.offers import Offers, graph_mode
@@ -340,6 +341,12 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
 
     def state(self) -> tuple[Arrays, dict[str, Any]]:
         return self.driver.state() | self.way.state(), {}
+
+    @contextlib.contextmanager
+    def interim(self, step: int) -> Iterator[Interim | None]:
+        # The transport begins again as after a join: a neighbour may lack what it has sent in this step.
+        (arrays, values), of_transport = self.state(), self.way.state()
+        yield step, ({name: one for name, one in arrays.items() if name not in of_transport}, values)
 
     def stats(self) -> dict[str, Any]:
         stats = self.way.stats(self._states.stats())

@@ -13,7 +13,8 @@ who asks everybody.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import numpy as np
@@ -21,7 +22,7 @@ import numpy as np
 from degan.core.runtime.connect import agreed_values, fingerprint, limits
 from degan.core.runtime.context import Context
 from degan.core.runtime.meeting import Meeting, peers_met, step_to_load
-from degan.core.runtime.mode import Arrays, DesertedError, Load
+from degan.core.runtime.mode import Arrays, DesertedError, Interim, Load
 from degan.core.runtime.on_reduce.program import ReducedProgram
 from degan.core.runtime.on_reduce.shared_vectors import ReducedVectors
 from degan.core.runtime.on_rounds.member import attacked
@@ -243,6 +244,11 @@ class ReducedRoundsRunner(PeerRunner[Group]):
         # A round that was interrupted is trained again.
         values["terms"] = []
         return arrays, {"steps_taken": self._steps, "void_rounds": self._void_rounds, "all_reduce": values}
+
+    @contextlib.contextmanager
+    def interim(self, step: int) -> Iterator[Interim | None]:
+        with self._shared.holding():
+            yield self._round, self.state()
 
     def _load_state(self, arrays: Arrays, values: dict[str, Any]) -> None:
         """The inverse of `state`; called after the learner has been loaded."""

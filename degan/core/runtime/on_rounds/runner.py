@@ -35,7 +35,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import numpy as np
@@ -43,7 +43,7 @@ import numpy as np
 from degan.core.runtime.connect import agreed_values, fingerprint, limits
 from degan.core.runtime.context import Context
 from degan.core.runtime.meeting import Meeting, peers_met, step_to_load
-from degan.core.runtime.mode import Arrays, Load
+from degan.core.runtime.mode import Arrays, Interim, Load
 from degan.core.runtime.on_rounds import swaps
 from degan.core.runtime.on_rounds.announcements import Announcements
 from degan.core.runtime.on_rounds.encoding import RoundEncoding
@@ -405,6 +405,17 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         self._shared.before_save()
         arrays = self._shared.non_network_state() | self._shared.own_networks() | self.driver.state()
         return arrays, self._shared.to_plain() | self._state.to_plain() | self._swaps.to_plain()
+
+    @contextlib.contextmanager
+    def interim(self, step: int) -> Iterator[Interim | None]:
+        round, newest = self._shared.version[1], self._state.newest
+        if self._shared.is_separate and newest is not None:
+            # A member's own networks are as recent as the rounds, although it does not read the shared vectors.
+            round = max(round, newest.round - 1)
+        # Such a leader's networks are the shared ones, and a backward pass through them may still follow.
+        is_held = self._link.rehearsal.leader_trains and self._state.leader == self._me
+        with contextlib.nullcontext() if is_held else self._shared.holding():
+            yield round, self.state()
 
     def _load_state(self, arrays: Arrays, values: dict[str, Any]) -> None:
         """The inverse of `state`; called after the learner has been loaded."""

@@ -13,9 +13,10 @@ Invariants: a version has the same value on all workers, because the leader roun
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import weakref
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -138,6 +139,18 @@ class HeldVectors:
             elif self._is_network(name):
                 self._training.load(name, vector)
         self._training.variances.check()
+
+    @contextlib.contextmanager
+    def holding(self) -> Iterator[None]:
+        """Like `hold`, during an answer, which afterwards continues with the networks as they were."""
+        self._training.writes.before_change()
+        own = self._own
+        try:
+            with self._learner.restoring(self._training.vectors or ()):
+                self.hold()
+                yield
+        finally:
+            self._own = own
 
     def magnitude(self) -> float:
         """The root mean square of the shared vectors that are weights, without their running statistics."""
