@@ -12,7 +12,7 @@ import sys
 
 from benchmarks.__main__ import run_all
 
-PARTS = ("traffic", "links", "memory", "overlap")
+PARTS = ("traffic", "links", "memory", "overlap", "saving")
 
 
 def main() -> int:

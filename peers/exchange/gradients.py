@@ -215,6 +215,9 @@ class GradientMessages(ExchangeRule):
             self._lineage = zlib.crc32(repr((round, senders)).encode(), self._lineage)
 
         lineages = {term.sender: term.extras[LINEAGE] for term in terms if LINEAGE in term.extras}
+        if lineages and not self._lineage:
+            # A peer has lacked a term, and this worker has not. From now on it shows that.
+            self._lineage = 1
         if self._worker in lineages and not self._is_flushing:
             ((commonest, _),) = Counter(lineages.values()).most_common(1)
             if lineages[self._worker] != commonest:

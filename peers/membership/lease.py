@@ -127,6 +127,11 @@ class LeaseKeeper:
         return self._failure is None and self._now() - self._renewed_at < self._lease_s
 
     @property
+    def has_outage(self) -> bool:
+        """Whether this worker's Redis has not answered the latest renewal."""
+        return self._outage.is_on
+
+    @property
     def is_leaving(self) -> bool:
         """Whether this worker has published that it is exiting."""
         return self._lease.is_leaving

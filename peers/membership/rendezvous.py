@@ -287,7 +287,8 @@ class Rendezvous:
             present = {peer: lease for peer, lease in leases.items() if lease is not None and peer in agreeing}
             is_timed_out = time.monotonic() >= deadline or self._are_all_others_absent(leases)
             self._check_run_keys(1 + len(present), is_timed_out)
-            if any(peer not in self._unplanned or any(agreeing[peer][1]) or present[peer].step for peer in present):
+            sound = [peer for peer, lease in present.items() if not lease.is_ruined]
+            if any(peer not in self._unplanned or any(agreeing[peer][1]) or present[peer].step for peer in sound):
                 self.member_seen_at = time.monotonic()
             self._arrival.note(present)
             start = self._try_join(checkpoints, followed, present)

@@ -201,8 +201,10 @@ class Ledger:
             return 0.0, most * max(shares)
 
         # The momentum adds to a share for as long as no alignment resets it.
+        # After a resume from unlike checkpoints, a NaN may hide that round.
+        resets = self._void_rounds | {life.since + 1 for life in self.lives if life.is_resumed and life.since}
         calm = last
-        while calm in lineage and calm not in self._void_rounds and calm < last + 10 * self._parts:
+        while calm in lineage and calm not in resets and calm < last + 10 * self._parts:
             calm += 1
         return gain * (1 - momentum ** (2 + (calm - last) // self._parts)) * min(shares), gain * max(shares)
 

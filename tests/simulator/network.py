@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from urllib.parse import urlsplit
 
+from peers import activity
 from peers.bus.redis.client import SOCKET_TIMEOUT_S
 from peers.errors import BusError, LeaseExpiredError, SetupError, UnreachableError
 from tests.simulator.scheduler import Signal, current, monotonic, sleep
@@ -82,6 +83,7 @@ class Network:
             if monotonic() >= deadline:
                 line = f"{host} has not answered for {timeout_s:g} s"
                 raise error(line) if error else UnreachableError(host, line, "start it")
+            activity.safe_point()
             sleep(RETRY_S)
 
 

@@ -54,7 +54,9 @@ def test_a_shutdown_loses_no_finished_step(name, seed):
     mode, random = MODES[name], np.random.default_rng(seed)
     step_s = tuple(random.permutation([0.5, 0.3, 0.4, 0.2, 0.25][: 3 + seed % 3]) / mode.get("local_steps", 1))
     faults = [Fault(random.uniform(10, 34), "shutdown", (), NOTICE_S + 3)]
-    run = Shutdown(Scenario(mode, step_s, faults, seed, last_round=LAST_STEP, bus={"on_isolation": "stop"})).run()
+    run = Shutdown(
+        Scenario(mode, tuple(map(float, step_s)), faults, seed, last_round=LAST_STEP, bus={"on_isolation": "stop"})
+    ).run()
 
     assert min(run.trained) > 1 and all(np.subtract(run.trained, run.saved) <= 1) and max(run.saved) >= min(run.trained)
     for host in run.hosts:

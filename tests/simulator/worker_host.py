@@ -131,7 +131,13 @@ class WorkerHost(Host):
             simulation.check(np.allclose(own, steps / workers, atol=0.1), f"wrong arithmetic: {what}")
         elif scenario.has_history:
             in_flight = scenario.slack + scenario.options.get("parts", 1) + 2
-            simulation.check(common < steps + 0.3, f"work counted twice: {what}")
+            # A joiner lacks the corrections of a part that is in flight twice; see `docs/reliability.md`.
+            is_inexact = scenario.options["name"] == "partial_exchange" and scenario.options["codec"] != "raw"
+            is_inexact = (
+                is_inexact and scenario.options["route"] == "direct" and scenario.slack >= scenario.options["parts"]
+            )
+            surplus = scenario.slack / workers * sum(host.joins for host in simulation.hosts) if is_inexact else 0
+            simulation.check(common < steps + 0.3 + surplus, f"work counted twice: {what}")
             simulation.check(common > steps - in_flight * len(scenario.faults), f"lost work: {what}")
 
     def _main(self):

@@ -337,10 +337,17 @@ class Loop:
 
     def _leave(self, step: int, decision: StopDecision) -> int:
         """Leave the run before its end, and save."""
+        mode = self._mode
+        lease = mode.meeting.lease if decision is StopDecision.LEAVE and isinstance(mode, PeerRunner) else None
+        if lease is not None:
+            # The goodbye needs Redis, which may have got the same signal.
+            self.saver.save_interim()
         # After a goodbye, a peer that still receives from this worker would not count it as lost.
         if decision is not StopDecision.GIVE_UP:
-            self._mode.leave(is_together=decision is StopDecision.STOP_TOGETHER)
-        self.saver.save(step)
+            mode.leave(is_together=decision is StopDecision.STOP_TOGETHER)
+        # Without Redis the workers stop at different steps, and only interim checkpoints resume from the newest.
+        if lease is None or not lease.has_outage or not self._checkpoints.is_interim(self._checkpoints.committed):
+            self.saver.save(step)
         self.has_left = True
         self._log(f"stopped after {self._settings.unit} {step}, {decision.value}; continue with {resume_option()}")
         return step

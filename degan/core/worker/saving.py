@@ -97,7 +97,7 @@ class Saver:
         except Exception:
             # A shutdown also ends Redis, and the processes that load the data.
             if self._stop.is_requested:
-                self._save_interim()
+                self.save_interim()
             raise
         finally:
             self._activity.on_safe_point = lambda: None
@@ -106,13 +106,17 @@ class Saver:
         if self._is_saving or not self._stop.is_requested:
             return
         began_s = time.monotonic()
-        if self._due_s == math.inf:
-            self._due_s = began_s + QUICK_STOP_S
+        self._note_request()
         if began_s >= self._due_s:
-            self._save_interim()
+            self.save_interim()
             self._due_s = began_s + max(REPEAT_S, REPEAT_FACTOR * (time.monotonic() - began_s))
 
-    def _save_interim(self) -> None:
+    def _note_request(self) -> None:
+        if self._due_s == math.inf:
+            self._due_s = time.monotonic() + QUICK_STOP_S
+
+    def save_interim(self) -> None:
+        """Save alone, unless the last finished step is saved. A failure is only logged."""
         settings = self._workload.settings
         # The noise is calibrated to whole steps.
         if self._health.is_ruined or settings.has_epsilon or settings.mode.traits.has_noise:
@@ -134,12 +138,13 @@ class Saver:
             if step > newest and (step < self._mode.length.last or self.is_final):
                 checkpoint = self._workload.checkpoint(step, state, **self._values(step), **{INTERIM_KEY: True})
                 self._checkpoints.save(checkpoint, self._stop.isolation.may_prune)
-                self._log(f"saved an interim checkpoint of {self._workload.settings.unit} {step}; still stopping")
+                self._log(f"saved an interim checkpoint of {self._workload.settings.unit} {step}")
 
     def status(self) -> tuple[Activity, str] | None:
         """What a stop waits for, for any thread; None without a request, or if the worker makes no progress."""
         if not self._stop.is_requested or self._activity.idle_s >= self._activity.limit_s:
             return None
+        self._note_request()
         if self._is_saving or self._checkpoints.is_committing:
             return "saving", "writes a checkpoint"
         if self.step >= self._mode.length.last:
