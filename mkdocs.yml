@@ -55,6 +55,7 @@ nav:
       - Two cloud machines: cloud.md
       - Several hosts: hosts.md
       - Distant, unequal machines: streaming.md
+      - Checkpoints and forks: saving.md
       - Resuming on other machines: resuming.md
       - Adding a machine: newcomers.md
       - Clusters: clusters.md

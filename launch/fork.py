@@ -23,7 +23,7 @@ from degan.errors import UsageError, os_errors
 from degan.features.script import accountants
 from degan.features.script.site import INITIAL
 from degan.settings import Experiment, newcomers, relative_paths, script
-from degan.settings.forks import may_fork_change, why_no_fork
+from degan.settings.forks import fork_name, may_fork_change, why_no_fork
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.storage.artifacts.checkpoints import FORMAT, FROZEN_FILE, ONLY_BEST_MARKER, read_manifest, write_manifest
@@ -69,13 +69,13 @@ def command(run: str, out: str, step: int | None, overrides: Sequence[str], log:
         raise UsageError(f"--out {target} is inside {source}; choose a folder outside")
 
     step, checkpoints = _choose(source, before, step)
-    settings = _changed_settings(source, before, overrides)
+    identity = secrets.token_hex(6)
+    settings = _changed_settings(source, before, [f"name={fork_name(before.name, identity)}", *overrides])
     if settings.run.steps < step:
         raise UsageError(f"run.steps: {settings.run.steps}, but it includes the {step} before the fork; raise it")
     origin = f"{target} is a fork of {source} after {settings.unit} {step:,}"
     with os_errors(f"cannot fork into {target}"), atomic_folder(target.resolve()) as folder:
         _copy_files(source, folder, step)
-        identity = secrets.token_hex(6)
         for checkpoint in checkpoints.values():
             _copy_checkpoint(checkpoint, folder / checkpoint.relative_to(source), settings, identity)
         write_atomically(folder / SETTINGS, degan.settings.dump(settings), mode=(source / SETTINGS).stat().st_mode)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from degan.settings.schema.experiment import Experiment
 
 FORK_SETTINGS = (
@@ -11,6 +13,11 @@ FORK_SETTINGS = (
     *(f"run.{name}_every" for name in ("evaluate", "snapshot", "checkpoint")),
     *(f"mode.{name}" for name in ("outer_lr", "lookahead_scale", "local_steps", "local_time_s")),
 )
+
+
+def fork_name(name: str, identity: str) -> str:
+    """A name keeps runs apart at a Redis. Under its original's, a fork would take that run's final model."""
+    return f"{re.sub(r'-fork-[0-9a-f]{6}$', '', name)[:52]}-fork-{identity[-6:]}"
 
 
 def may_fork_change(key: str) -> bool:

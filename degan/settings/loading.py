@@ -29,6 +29,7 @@ from degan.settings import (
     secure_sum,
     yaml_text,
 )
+from degan.settings.forks import fork_name
 from degan.settings.schema.base import Added, Private
 from degan.settings.schema.bus import STREAM_LEASE_S, Bus
 from degan.settings.schema.data import SITE_DATASETS, Data, Own
@@ -213,8 +214,13 @@ def unfitted(data: dict[str, Any]) -> dict[str, Any]:
 def resuming(
     data: dict[str, Any], resumed: Callable[[str], Path] | None, own: algorithms.CustomSettings
 ) -> dict[str, Any]:
-    """An experiment file's blocks, with the fitted values and a stream's lease of the run to resume; see `load`."""
+    """An experiment file's blocks, with the fitted values, stream's lease and fork's name of the run to resume."""
     data = _with_canonical_mode(data, own)
+    if resumed and isinstance(name := data.get("name"), str):
+        with contextlib.suppress(UsageError):
+            stored_name = str(read_blocks(resumed(name) / FILE, is_start=False).get("name"))
+            if stored_name == fork_name(name, stored_name) and resumed(stored_name) == resumed(name):
+                data = data | {"name": stored_name}
     needs_fit = data.get("recipe") and data.get("fitted") is None
     is_stream = _mode_name(data) == StreamingDiLoCo.__struct_config__.tag
     if not (resumed and (needs_fit or is_stream) and (file := resumed(str(data.get("name"))) / FILE).is_file()):

@@ -8,10 +8,18 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from peers.bus.interface import Bus
-from peers.types import MIN_TRANSFER_BYTES
+from peers.types import MIN_TRANSFER_BYTES, Buffer
+
+# The field of a worker's state hash that has its `peers.membership.directory.Listing`.
+LISTING_FIELD = "directory"
+
+
+def state_bytes(fields: Mapping[str, Buffer]) -> int:
+    """Listings are polled for ever, as leases are. If they counted as a transfer, no wait would time out."""
+    return sum(len(value) for name, value in fields.items() if name != LISTING_FIELD)
 
 
 def moved_bytes(bus: Bus) -> int:

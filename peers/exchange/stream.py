@@ -5,6 +5,7 @@ A term's header has its `peers.rules.stream.Label`. An alignment and the final r
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import numpy as np
@@ -17,7 +18,7 @@ from peers.rules.remote import Gathered, Remote
 from peers.rules.stream import Label, Stream
 from peers.rules.weights import Sent, WeightRule
 from peers.types import MAX_WEIGHT, PeerMessage, Slice
-from peers.vectors.buffers import BufferPool
+from peers.vectors.buffers import MAX_KEPT_BYTES, BufferPool
 from peers.vectors.divergence import Measure
 from peers.vectors.reduce import Reduce, distance, is_finite, mean, weighted_mean
 from peers.vectors.update_filter import UpdateFilter
@@ -56,6 +57,8 @@ class StreamedParameters(ParameterRule):
         self._is_relative = lag > layout.schedule.parts or not layout.codec.is_exact
         self._stream = Stream(rule, layout.schedule.slices, self._is_relative)
         self._work = 1.0
+        # A peer's term that is too large for the pool holds the mean, and then the term that leaves right after it.
+        self._spare: np.ndarray | None = None
         self.contributors: tuple[int, ...] = ()
 
     @property
@@ -76,7 +79,8 @@ class StreamedParameters(ParameterRule):
     def offer(self, round: int, part: Slice, values: np.ndarray | Remote) -> OutgoingPart:
         self._newest = round
         label = self._stream.final_label if self._is_flushing else self._stream.label(round, self._work)
-        buffer = self._buffers.take(part.size)
+        spare, self._spare = self._spare, None
+        buffer = self._buffers.take(part.size) if spare is None or spare.size < part.size else spare[: part.size]
         earlier = self._outgoing.of(part) if label.sent is Sent.DIFFERENCES else []
         if isinstance(values, np.ndarray):
             weights = values[part.start : part.stop]
@@ -123,7 +127,10 @@ class StreamedParameters(ParameterRule):
 
         vectors = [vector for _, vector in terms]
         if self._reduce is mean:
-            average: np.ndarray | None = weighted_mean(vectors, [label.weight for label, _ in terms])
+            theirs = (one for one in vectors[:2] if mine is None or one is not mine.values)
+            out = next((one for one in theirs if one.nbytes > MAX_KEPT_BYTES and one.flags.owndata), None)
+            average: np.ndarray | None = weighted_mean(vectors, [label.weight for label, _ in terms], out)
+            self._spare = out if round < self._newest and not self._is_flushing else None
         else:
             average = self._reduce(vectors) if sent is Sent.DIFFERENCES else self._average(vectors, part)
         if average is None or not is_finite(average):
@@ -133,12 +140,12 @@ class StreamedParameters(ParameterRule):
         term: np.ndarray | None
         if mine is None or own is None or own.sent is not sent or not own.weight and not is_final:
             term = self.weights.idle_term(part, sent)
-        elif is_final or is_fresh or not is_finite(mine.values):
+        elif is_final or is_fresh or not (math.isfinite(mine.norm) or is_finite(mine.values)):
             term = None
         else:
-            # The sender thread may still read an array that it has not encoded into another.
-            term = mine.values.copy() if self._layout.codec.is_exact or mine.is_whole else mine.values
-        self.weights.apply(values, part, sent, average, term)
+            # The sender thread may still read this array.
+            term = mine.values
+        self.weights.apply_in_blocks(values, part, sent, average, term)
 
     def _usable(self, part: Slice, messages: list[PeerMessage]) -> list[tuple[Label, np.ndarray]]:
         """The terms that count, in worker order."""
@@ -148,7 +155,8 @@ class StreamedParameters(ParameterRule):
             if label is None:
                 self.counts["malformed"] += 1
             elif label.weight:
-                if label.sent is not Sent.DIFFERENCES:
+                # Without the gate, a norm only has to be finite.
+                if label.sent is not Sent.DIFFERENCES and (self.screen.is_gating or not math.isfinite(message.norm)):
                     message.norm = distance(message.values, self.weights.shared_in(part))
                 labelled.append((label, message))
         accepted = self.screen.usable(part, [message for _, message in labelled])

@@ -28,13 +28,12 @@ from peers.bus.interface import Bus
 from peers.bus.parallel import ask_all
 from peers.bus.redis.tls import Access
 from peers.bus.redis.url import DatabaseAddress, RedisUrl
+from peers.bus.traffic import LISTING_FIELD
 from peers.errors import PeersError, SetupError
 from peers.membership.lease import live_leases
 from peers.types import MAX_SEATS, Count, Lease, Short, decode_record
 from peers.wording import term
 
-# The field of a worker's state hash.
-FIELD = "directory"
 POLL_S = 0.5
 
 
@@ -213,7 +212,9 @@ class DirectoryKeeper:
 
     def _read_listing(self, lease: Lease) -> Listing | None:
         with contextlib.suppress(PeersError):
-            return decode_record(self._bus.get_state(lease.worker, lease.incarnation, [FIELD]).get(FIELD, b""), Listing)
+            return decode_record(
+                self._bus.get_state(lease.worker, lease.incarnation, [LISTING_FIELD]).get(LISTING_FIELD, b""), Listing
+            )
         return None
 
     def _repeat_claim(self, own: Newcomer, listed: list[tuple[Lease, Listing]]) -> None:
@@ -249,5 +250,5 @@ class DirectoryKeeper:
         listing = self.directory.listing(self._lease_s, self._reached)
         # A Redis that restarts may lose the field.
         if listing != self._published or time.monotonic() >= self._repeat_at:
-            self._bus.put_state({FIELD: msgspec.msgpack.encode(listing)})
+            self._bus.put_state({LISTING_FIELD: msgspec.msgpack.encode(listing)})
             self._published, self._repeat_at = listing, time.monotonic() + self._lease_s

@@ -15,8 +15,9 @@ from peers.bus.parallel import ask_all
 from peers.bus.redis.tls import Access
 from peers.bus.redis.url import RedisUrl
 from peers.bus.redis.visitor import Visitor
+from peers.bus.traffic import LISTING_FIELD
 from peers.errors import AbsentError, BusError, SetupError, UnreachableError
-from peers.membership.directory import FIELD, Directory, Listing, Newcomer
+from peers.membership.directory import Directory, Listing, Newcomer
 from peers.membership.processes import is_dead
 from peers.types import decode_record
 from peers.wording import Wording, names, term, using
@@ -118,7 +119,7 @@ def _returned(worker: int, directory: Directory) -> tuple[int, Directory]:
 
 def _listings_at(visitor: Visitor, url: str) -> dict[int, Listing | None]:
     """Of each live worker on a node, its listing if it has one. Raises BusError, SetupError."""
-    found = visitor.members(url, FIELD)
+    found = visitor.members(url, LISTING_FIELD)
     return {lease.worker: decode_record(value, Listing) for lease, value in found if not is_dead(lease)}
 
 

@@ -516,6 +516,9 @@ class Rendezvous:
         # A newcomer without a state must not begin the run again, where its members are only away.
         if self._bus.worker != min(candidates) or self._bus.worker in self._unplanned and not chosen:
             return None
+        if self._policy.history.needs_equal_start and any(self._is_interim.values()):
+            # During a shutdown, each may have finished its last step without the others.
+            candidates = []
         return self._start_together(chosen, {peer: aware[peer].incarnation for peer in candidates if peer in aware})
 
     def _no_common_step_error(self, checkpoints: list[int], theirs: dict[int, list[int]]) -> DisagreementError:

@@ -56,6 +56,7 @@ class History:
         trusts_work: False with robust aggregation, where a compromised worker could claim any work.
         failed_helpers: the incarnations that have sent it an unusable state. It prefers others.
         is_interim: whether its checkpoint was saved during a step, and so lacks the parts in flight.
+        needs_equal_start: whether models that differ at the start would differ for good.
     """
 
     identity: str = ""
@@ -66,6 +67,7 @@ class History:
     growth: Growth = field(default_factory=Growth)
     failed_helpers: set[str] = field(default_factory=set)
     is_interim: bool = False
+    needs_equal_start: bool = False
 
     @property
     def health(self) -> Health:

@@ -133,7 +133,8 @@ class NeighbourMailbox(Mailbox):
         """Whether a neighbour's board has, or may still get, a state that is usable in `round`."""
         peer = self.roster.peers[number]
         if peer.last is not None:
-            return self._slack is not None and peer.last >= round - self._slack
+            # One that has joined after its last round has posted nothing.
+            return self._slack is not None and peer.last >= max(round - self._slack, peer.since + 1)
         return peer.takes_part and peer.since < round and (self.is_behind or self._ahead.get(number, -1) <= round)
 
     def _is_usable(self, peer: Peer, round: int) -> bool:

@@ -110,6 +110,16 @@ class WeightRule:
         if own is None:
             remote.write(weights, span, shared)
 
+    def apply_in_blocks(
+        self, weights: np.ndarray | Remote, span: Slice, sent: Sent, mean: np.ndarray, own: np.ndarray | None
+    ) -> None:
+        """Bitwise like `apply`, but `own` stays unchanged, and each vector passes through the cache only once."""
+        size = BLOCK if isinstance(weights, np.ndarray | remote.Gathered) else max(1, span.size)
+        for start in range(0, span.size, size):
+            block = slice(start, min(start + size, span.size))
+            piece = Slice(span.start + block.start, span.start + block.stop)
+            self.apply(weights, piece, sent, mean[block], None if own is None else own[block].copy())
+
     def _take_outer_step(self, span: Slice, sent: Sent, mean: np.ndarray) -> None:
         """Replace the mean by the result of the outer step."""
         velocity = None if self._velocity is None else self._velocity[span.start : span.stop]

@@ -124,12 +124,15 @@ def weighted_sum(terms: Iterable[tuple[float, np.ndarray]], total: np.ndarray) -
     return total
 
 
-def weighted_mean(vectors: list[np.ndarray], weights: list[float]) -> np.ndarray:
-    """Return the weighted mean in a new array, computed as a leader computes it."""
+def weighted_mean(vectors: list[np.ndarray], weights: list[float], out: np.ndarray | None = None) -> np.ndarray:
+    """Return the weighted mean, computed as a leader computes it. `out` may be the first or the second vector."""
     total = sum(weights)
-    result = np.empty_like(vectors[0])
+    result = np.empty_like(vectors[0]) if out is None else out
+    terms = list(zip((one / total for one in weights), vectors, strict=True))
+    # The first addition commutes.
+    terms[:2] = sorted(terms[:2], key=lambda term: term[1] is not out)
     with np.errstate(over="ignore", invalid="ignore"):
-        weighted_sum(zip((one / total for one in weights), vectors, strict=True), result)
+        weighted_sum(terms, result)
     return result
 
 

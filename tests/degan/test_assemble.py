@@ -38,7 +38,7 @@ UNUSED = (
     "torchvision",
 )
 # A few above the count. Import a new module where it is selected; raise this only if every worker needs it.
-MAX_MODULES = 403
+MAX_MODULES = 405
 
 
 def test_a_plain_worker_imports_no_feature_no_other_runner_and_no_reports_before_its_end(redis_url, tmp_path):

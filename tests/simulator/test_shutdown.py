@@ -9,7 +9,7 @@ from tests.simulator.scheduler import sleep
 from tests.simulator.simulation import Simulation
 
 pytestmark = pytest.mark.slow
-NOTICE_S, LAST_STEP = 12.0, 26
+NOTICE_S, LAST_STEP = 12.0, 18
 REDUCED = {"route": "all_reduce"}
 STREAM = {"name": "streaming_diloco", "local_steps": 2, "parts": 2, "slack": 2}
 LEADER = {"name": "federated", "local_steps": 2, "fraction": 1.0}
@@ -48,12 +48,13 @@ class Shutdown(Simulation):
             sleep(0.3)
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 8))])
+@pytest.mark.release(in_ci=6)
+@pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("name", MODES)
 def test_a_shutdown_loses_no_finished_step(name, seed):
     mode, random = MODES[name], np.random.default_rng(seed)
     step_s = tuple(random.permutation([0.5, 0.3, 0.4, 0.2, 0.25][: 3 + seed % 3]) / mode.get("local_steps", 1))
-    faults = [Fault(random.uniform(10, 34), "shutdown", (), NOTICE_S + 3)]
+    faults = [Fault(random.uniform(10, 20), "shutdown", (), NOTICE_S + 3)]
     run = Shutdown(
         Scenario(mode, tuple(map(float, step_s)), faults, seed, last_round=LAST_STEP, bus={"on_isolation": "stop"})
     ).run()

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from peers.averaging import PACED
-from peers.errors import AbsentError, DisagreementError, SetupError
+from peers.errors import AbsentError, DisagreementError, PeersError, SetupError
 from tests.simulator.churn import churn, goodput
 from tests.simulator.scenario import PASS_S, Fault, Scenario, draw, draw_all, draw_basic
 from tests.simulator.simulation import Simulation, ViolationError
@@ -212,3 +212,35 @@ def test_workers_by_the_clock_train_on_until_a_silent_peer_is_left_out(route, fa
     first, *_ = simulated(route, (0.2,) * 3, fault, last_round=20, stall_timeout_s=PACED)
     (passes,) = first.passes
     assert 0.2 * sum(steps for _, _, steps in passes) > passes[-1][0] - 2.5 and passes[-1][0] < 28 * PASS_S
+
+
+@pytest.mark.slow
+def test_polls_of_the_directory_do_not_keep_a_wait_from_timing_out(monkeypatch):
+    monkeypatch.setattr("peers.membership.roster.MIN_TRANSFER_BYTES", 1024)
+    hosts = simulated("direct", (0.5,) * 3, (10, "kill", (2,)), min_peers=2, max_workers=4, last_round=30)
+    assert all(isinstance(host.outcome, PeersError) for host in hosts[:2])
+
+
+@pytest.mark.release(in_ci=2)
+@pytest.mark.parametrize("seconds", [7.72, 8, 8.5, 9])
+def test_nobody_waits_for_a_neighbour_that_joins_after_its_last_round(seconds):
+    faults = [Fault(10.89, "freeze", (3,), seconds), Fault(5, "starve", (1,), 2.53)]
+    options, step_s = {"route": "direct", "slack": 2, "graph": "ring"}, (0.5, 1.0, 0.5, 0.4, 0.5)
+    scenario = Scenario(options, step_s, faults, 51795, delay_s=0.001, bytes_per_s=1e5, last_round=10)
+    assert {host.outcome for host in Simulation(scenario).run().hosts} == {"finished"}
+
+
+@pytest.mark.parametrize("slack", [0, 1, 3])
+@pytest.mark.parametrize("codec", ["raw", "float16"])
+def test_the_path_of_large_parts_gives_the_same_weights(monkeypatch, codec, slack):
+    options = {"route": "direct", "parts": 2, "slack": slack, "codec": codec, "outer_momentum": 0.5}
+    scenario = Scenario(options, (0.2,) * 3, [], last_round=6, is_weighted=True)
+    expected = Simulation(scenario).run().hosts[0].weights
+    for name in (
+        "exchange.stream.MAX_KEPT_BYTES",
+        "vectors.buffers.MAX_KEPT_BYTES",
+        "exchange.parameters.MAX_DECODED_VALUES",
+        "rules.weights.BLOCK",
+    ):
+        monkeypatch.setattr(f"peers.{name}", 5)
+    assert all((host.weights == expected).all() for host in Simulation(scenario).run().hosts)

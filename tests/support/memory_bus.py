@@ -7,7 +7,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
-from peers.bus.traffic import Traffic
+from peers.bus.traffic import Traffic, state_bytes
 from peers.errors import BusError, DuplicateError
 from peers.types import Buffer, ChunkQuery, Lease, PostedRound, RoundEntry, RoundQuery, StreamEntry
 
@@ -357,7 +357,7 @@ class MemoryBus:
         with self._hub.changed:
             state = self._hub.states.setdefault((self.worker, self.incarnation), {})
             state.update({name: bytes(value) for name, value in fields.items()})
-            self._traffic.add(sum(map(len, fields.values())))
+            self._traffic.add(state_bytes(fields))
 
     def delete_state(self, names: Sequence[str]) -> None:
         with self._hub.changed:
@@ -368,7 +368,7 @@ class MemoryBus:
         with self._hub.changed:
             state = self._hub.states.get((peer, incarnation), {})
             found = {name: state[name] for name in names if name in state}
-            self.received_bytes += sum(map(len, found.values()))
+            self.received_bytes += state_bytes(found)
             return found
 
     def echo(self, peer: int, size_bytes: int) -> None:

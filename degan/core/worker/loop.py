@@ -307,6 +307,8 @@ class Loop:
             # The run was extended after its end. A final model fetched from a peer lacks the mode's state.
             self._resume_from = self._resume_from[:-1]
 
+        traits = self._settings.mode.traits
+        self._site.history.needs_equal_start = traits.all_reduces and not traits.streams
         self._site.history.is_interim = INTERIM_KEY in self._newest_values()
         if self._site.history.is_interim:
             # Otherwise the workers would go back to an older checkpoint that all have.

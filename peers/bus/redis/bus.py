@@ -52,6 +52,7 @@ from peers.bus.redis.own_node import OwnNode
 from peers.bus.redis.tls import Access
 from peers.bus.redis.url import RedisUrl
 from peers.bus.redis.writer import Writer
+from peers.bus.traffic import state_bytes
 from peers.errors import BusError
 from peers.types import Buffer, ChunkQuery, Lease, PostedRound, RoundEntry, RoundQuery, Side, StreamEntry, decode_record
 
@@ -442,7 +443,7 @@ class RedisBus:
         present = {name: value for name, value in zip(names, values, strict=True) if value is not None}
         fields = self._authenticator.open_fields(peer, key, present)
         with self._bytes_lock:
-            self._fetched_bytes += sum(map(len, fields.values()))
+            self._fetched_bytes += state_bytes(fields)
         return fields
 
     def close(self) -> None:

@@ -22,7 +22,7 @@ from peers.bus.redis.client import open_link, parse_sequence
 from peers.bus.redis.keys import KEY_TTL_S, Keys
 from peers.bus.redis.own_node import OwnNode
 from peers.bus.redis.resp import Connection, ReplyError, encode_bulks
-from peers.bus.traffic import Traffic
+from peers.bus.traffic import Traffic, state_bytes
 from peers.errors import LeaseExpiredError
 from peers.types import Buffer
 
@@ -307,7 +307,7 @@ class Writer:
             pipeline.execute()
 
         self._node.with_retries(put, "store its state")
-        self.traffic.add(sum(map(len, fields.values())))
+        self.traffic.add(state_bytes(fields))
 
     def delete_state(self, names: Sequence[str]) -> None:
         if names:

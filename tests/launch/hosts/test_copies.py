@@ -1,7 +1,9 @@
 """Backups, uploads and lost hosts, with a real agent."""
 
+import errno
 import shutil
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -112,3 +114,35 @@ def test_a_host_that_returns_after_the_end_is_stopped_and_cleaned_up(pair, monke
     monkeypatch.setattr(RemoteRun, "stop", lambda remote: stopped.append(secrets.exists()))
     with control.fetched(copy.run, False, Output()):
         assert stopped == [True] and not secrets.exists() and places.read(copy.run) == []
+
+
+def test_only_the_original_run_folder_has_hosts_under_whatever_name(pair, tmp_path):
+    copy, place, _ = pair
+    places.write(copy.run, [place])
+    duplicate = shutil.copytree(copy.run, tmp_path / "duplicate")
+    assert places.read(copy.run) and not places.read(duplicate) and str(copy.run) in places.copy_notice(duplicate)
+
+    moved = copy.run.rename(tmp_path / "moved")
+    assert places.read(moved) and not places.read(duplicate)
+    assert not places.read(duplicate.rename(copy.run)) and places.read(moved)
+
+
+def test_a_full_local_disk_names_collect_and_deletes_nothing_on_the_host(pair, monkeypatch):
+    copy, place, there = pair
+    save(there, 10)
+    remote = RemoteRun(copy.run, Output())
+    remote.places = [place]
+    with monkeypatch.context() as patch, pytest.raises(UsageError, match="is full.* collect "):
+        patch.setattr("tarfile.TarFile.extractall", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+        remote.settle()
+    copy.fetch(place)
+    assert max(checkpoints_of(copy.run / "w0")) == 10
+
+
+def test_a_resume_says_that_the_hosts_newer_checkpoint_wins(pair, capsys):
+    copy, place, there = pair
+    save(there, 10)
+    remote = RemoteRun(copy.run, Output())
+    remote.places = [place]
+    remote.fetch_to_resume()
+    assert "--out NEW --step 5" in "".join(capsys.readouterr())

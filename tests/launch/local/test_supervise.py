@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -12,6 +13,7 @@ from launch import processes
 from launch.interrupts import Interrupted, Interrupts
 from launch.local import run as local
 from launch.local.plan import Limits
+from launch.local.stopping import StopWatch
 from launch.local.supervise import RunOutcome, Supervisor
 
 
@@ -24,6 +26,12 @@ class StandInWorker:
         self.is_newcomer, self.lost_because = False, ""
         self.code: int | None = None
         self.adopted_pid: int | None = None
+
+    def describe_exit(self) -> str:
+        return processes.describe_exit(self.code)
+
+    def newest_checkpoint(self) -> str:
+        return "it has no checkpoint"
 
     def last_lines(self) -> list[str]:
         return [f"the end of {self.number}"]
@@ -54,7 +62,7 @@ class StandInFleet:
         return ended
 
     def _stop(self, what: str, grace_s: float, tick) -> list[StandInWorker]:
-        self.calls.append(f"{what} {grace_s:g}")
+        self.calls.append(what)
         self.hurried.append(tick())
         for worker in self.running:
             worker.code = self.when_stopped.get(worker.number, 0)
@@ -143,7 +151,7 @@ def test_the_cause_is_shown_of_several_errors_in_one_look(codes, cause):
     died = ["worker 0 died: killed by SIGKILL; the others continue. Its log: w0/log.txt\nrestart it with: restart 0"]
     assert one.said == (died if -9 in codes.values() else []) + [how]
     assert one.events == [("lost", 0)] * (-9 in codes.values()) + [("failed", cause[1], how.split(";", maxsplit=1)[0])]
-    assert one.fleet.calls == ["terminate 10"]
+    assert one.fleet.calls == ["terminate"]
 
 
 def test_the_first_error_is_the_cause_whatever_follows():
@@ -154,7 +162,7 @@ def test_the_first_error_is_the_cause_whatever_follows():
 
 def test_an_error_counts_more_than_a_request_to_stop():
     one = Script(2, {1: {0: 2, "signal": signal.SIGINT}})
-    assert one.ended() == (2, 0) and one.fleet.calls == ["terminate 10"]
+    assert one.ended() == (2, 0) and one.fleet.calls == ["terminate"]
     # The earlier request does not hurry; another one does.
     assert one.fleet.hurried == [False]
 
@@ -187,7 +195,7 @@ def test_a_worker_that_ends_alone_stops_nobody_and_gives_the_exit_code():
 
 def test_an_error_counts_more_than_an_end_alone():
     one = Script(3, {1: {0: 3}, 2: {1: 2}})
-    assert one.ended() == (2, 1) and one.fleet.calls == ["terminate 10"]
+    assert one.ended() == (2, 1) and one.fleet.calls == ["terminate"]
 
 
 def test_a_worker_restarted_by_hand_is_awaited_and_reported_once():
@@ -230,14 +238,38 @@ def test_stopping_together_names_each_that_did_not_end_well():
     one = Script(7, {1: {0: -9, 5: -signal.SIGTERM, 6: 0}, 2: {"signal": signal.SIGTERM}})
     one.fleet.when_stopped = {1: 0, 2: -signal.SIGTERM, 3: 1, 4: -signal.SIGKILL}
     one.fleet.killed = [4]
-    assert one.ended() == (143, None) and one.fleet.calls == ["together 60"] and one.fleet.hurried == [False]
+    assert one.ended() == (143, None) and one.fleet.calls == ["together"] and one.fleet.hurried == [False]
     # A worker that ended before the request is not measured by it.
     assert one.said[2:] == [
-        "SIGTERM: the workers agree on a last step and save (up to 60 s); a second Ctrl-C kills them at once",
+        "SIGTERM: the workers agree on a last step and save; a second Ctrl-C kills them at once",
         "worker 2 was still starting; it had nothing to save",
         "worker 3 did not end cleanly (exit code 1); its log: w3/log.txt",
-        "worker 4 was killed: it had not ended within 60 s; its newest checkpoint is intact",
+        "worker 4 was killed: it had made no progress for 60 s; it has no checkpoint",
     ]
+
+
+@pytest.mark.parametrize(
+    ("event", "activity", "waited_s"),
+    [({"signal": 2}, "stopping", 560), ({"signal": 2}, "hang", 60), ({0: 1}, "saving", 510), ({0: 1}, "stopping", 10)],
+)
+def test_a_stop_waits_while_a_worker_makes_progress_and_says_for_what(tmp_path, monkeypatch, event, activity, waited_s):
+    one, clock = Script(2, {1: event}), SimpleNamespace(now_s=0)
+    one.fleet.workers[1].folder = tmp_path
+    monkeypatch.setattr("launch.local.supervise.StopWatch", partial(StopWatch, now=lambda: clock.now_s))
+
+    def stop(what, grace_s, tick):
+        while not tick() and clock.now_s < grace_s:
+            clock.now_s += 5
+            with (tmp_path / "events.jsonl").open("a") as file:
+                file.write(
+                    f'{{"event": "activity", "activity": "{activity}", "part": "works"}}\n' * (clock.now_s <= 500)
+                )
+        one.happen({0: one.fleet.workers[0].code or 0, 1: 0})
+        return []
+
+    one.fleet._stop = stop
+    one.run()
+    assert clock.now_s == waited_s and sum("w1 works" in line for line in one.said) == (waited_s > 500)
 
 
 def test_a_second_ctrl_c_hurries():
@@ -248,7 +280,7 @@ def test_a_second_ctrl_c_hurries():
     assert one.ended() == (130, None) and one.fleet.hurried == [True]
     assert one.said[0].startswith("Ctrl-C: ") and one.said[1:] == [
         "worker 0 was still starting; it had nothing to save",
-        "worker 1 was killed: on request; its newest checkpoint is intact",
+        "worker 1 was killed: on request; it has no checkpoint",
     ]
 
 
@@ -303,7 +335,9 @@ def test_the_way_to_go_on_is_reported_after_a_signal(tmp_path, monkeypatch, code
 
 
 def test_the_error_is_the_last_word(tmp_path, monkeypatch):
-    order = conclude(tmp_path, monkeypatch, RunOutcome(2, StandInWorker(3)), True)
+    failed = StandInWorker(3)
+    failed.code = 2
+    order = conclude(tmp_path, monkeypatch, RunOutcome(2, failed), True)
     last = "error: worker 3 failed (exit code 2); the end of its log w3/log.txt:\n  the end of 3"
     assert order == ["read", "table of all rows", "report", last]
 

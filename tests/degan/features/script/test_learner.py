@@ -11,7 +11,7 @@ from torch import nn
 from degan.errors import UsageError
 from degan.features.script.kept_state import KeptState
 from degan.features.script.learner import ScriptLearner, SharedWeights
-from degan.features.script.tensors import Layout, ScriptTensors, networks_of
+from degan.features.script.tensors import Layout, ScriptTensors, bit_checksum, networks_of
 from peers.types import Slice
 from tests.support.devices import on_device
 
@@ -142,7 +142,49 @@ def test_a_frozen_parameter_that_changes_is_refused():
     learner = learner_of(model)
     model[0].bias.data[1] += 1e-6
     with pytest.raises(UsageError, match=r"classifier\.0\.bias was frozen"):
-        learner.pull()
+        learner.tensors.check_frozen(is_thorough=False)
+
+
+@pytest.mark.parametrize(
+    ("change", "is_thorough"),
+    [
+        (lambda one: one[1, 1].add_(1), False),
+        (lambda one: one.data.mul_(2), False),
+        (lambda one: one.data[1, 1].add_(1), True),
+    ],
+)
+def test_a_large_frozen_parameter_is_read_only_after_a_sign_of_change(monkeypatch, change, is_thorough):
+    model, read = nn.Linear(300, 300), []
+    model.weight.requires_grad_(False)
+    tensors = learner_of(model).tensors
+    monkeypatch.setattr(
+        "degan.features.script.tensors.bit_checksum", lambda one: read.append(one.numel()) or bit_checksum(one)
+    )
+    tensors.check_frozen(is_thorough=False)
+    assert sum(read) < model.weight.numel() / 100
+    change(model.weight)
+    with pytest.raises(UsageError, match="was frozen"):
+        tensors.check_frozen(is_thorough)
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
+def test_a_pass_stages_only_its_part_and_rounds_it_once(monkeypatch, dtype):
+    monkeypatch.setattr("degan.features.script.split_vector.BLOCK_VALUES", 10)
+    model = nn.Linear(20, 20, bias=False).to(dtype)
+    expected, change = model.weight.detach().flatten().float(), torch.randn(100)
+    learner = learner_of(model)
+    weights = learner.remote_weights()
+    for _ in range(2):
+        weights.add(Slice(105, 205), change.numpy())
+        expected[105:205] += change
+
+    assert weights.read(Slice(0, 400))().tolist() == expected.tolist()
+    assert learner.weight_norm() == pytest.approx(float(expected.norm()))
+    assert torch.equal(learner.live_tensors()["classifier.weight"].flatten(), expected.to(dtype))
+    # What lies outside the part is not written back.
+    model.weight.data[0] = expected[:20] = model.weight.data[11] = expected[220:240] = 7
+    learner.push()
+    assert torch.equal(model.weight.flatten(), expected.to(dtype))
 
 
 @pytest.mark.parametrize(
