@@ -22,6 +22,7 @@ from degan.settings import Experiment, newcomers
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.storage.runs.folder import (
     DIRECTORY,
+    FORKED_KEY,
     INTERIM_KEY,
     MOVED,
     REGROUPED,
@@ -159,6 +160,9 @@ class Placement:
 
     def _schedule(self) -> str:
         if self.now.is_script:
+            manifests = self.run.glob(f"w*/{CHECKPOINTS}/{self.step:06d}/{MANIFEST}")
+            if any(FORKED_KEY in read_object(one).get("values", {}) for one in manifests):
+                return "all workers follow the script's rates and schedule"
             return (
                 "a scheduler in keep continues from its saved state, while a new worker builds the script's; after "
                 "degan fork, all follow the script"

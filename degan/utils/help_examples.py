@@ -9,6 +9,7 @@ EXAMPLES = {
     "local": "digits --out runs/demo --set run.steps=500",
     "worker": "0 --config experiment.yaml",
     "hosts": "experiment.yaml --hosts host0,host1",
+    "fork": "runs/demo --out runs/slower --step 2000 --set optimiser.lr_scale=0.5",
     "sweep": "smoke --grid mode.parts=1,4 --grid seed=1..3 --out runs/parts",
     "arena": "algorithm.py fedavg --workers 4 --seeds 1",
     "slurm": "experiment.yaml --out /shared/runs/mine --sbatch '--partition=gpu --time=8:00:00' --submit",

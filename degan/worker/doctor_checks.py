@@ -203,7 +203,7 @@ def _checkpoint_bytes(learner: Learner) -> int:
 
 def _check_disk(settings: degan.settings.Experiment, out: Path, local_workers: int, saved_bytes: int) -> Finding:
     """Compare the checkpoints' size with the free space at the run folder, which need not exist yet."""
-    needed_bytes = local_workers * capacity.checkpoints_on_disk(settings) * saved_bytes
+    needed_bytes = local_workers * capacity.checkpoints_on_disk(settings, saved_bytes) * saved_bytes
     folder = next((path for path in (out, *out.absolute().parents) if path.exists()), Path("/"))
     where = printable(str(folder))
     if not folder.is_dir() or not os.access(folder, os.W_OK | os.X_OK):

@@ -71,7 +71,8 @@ class SourceRun:
 def command(runs: Sequence[str], out: str | None, no_checkpoints: bool, log: Log, real_images: bool = False) -> int:
     """The `collect` command: like `run`, but a run that still has folders on its hosts is first fetched from them."""
     if out is None and (len(runs) > 1 or no_checkpoints or not places.read(Path(runs[0]))):
-        raise UsageError("--out is required, except to fetch one whole run from its hosts; name a new folder")
+        why = places.copy_notice(Path(runs[0])) or "--out is required, except to fetch one whole run from its hosts"
+        raise UsageError(f"{why}; name a new folder with --out")
     if out is None:
         lock.check_free(Path(runs[0]))
     if real_images and not any(places.read(Path(one)) for one in runs):

@@ -41,8 +41,9 @@ class RemoteRun:
     def __init__(self, run: Path, log: Log, owner: Path | None = None) -> None:
         """`owner` is the run folder, if `run` is a temporary view of it."""
         self.run = run
-        self.places = places.read(owner or run)
-        if notice := places.copy_notice(owner or run):
+        self._owner = owner or run
+        self.places = places.read(self._owner)
+        if notice := places.copy_notice(self._owner):
             log.warn(notice)
         self.copy = RunCopy(run, log)
         self._log = log
@@ -70,6 +71,10 @@ class RemoteRun:
             at.host.line for at in present if lost.isdisjoint((at.host.target, at.host.redis_host)) for _ in at.workers
         ]
         for directory, *words in filter(None, (place.resume for place in present)):
+            index = words.index("hosts") + 1
+            if Path(directory, words[index]).resolve() != self._owner.resolve():
+                # The run folder was moved.
+                words[index] = str(self._owner.resolve())
             if lost and lines and not newcomers.why_fixed(load(self.run / SETTINGS)):
                 words[words.index("--hosts") + 1] = ",".join(lines)
             return directory, *words

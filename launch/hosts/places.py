@@ -124,7 +124,8 @@ def copy_notice(run: Path) -> str:
 def disk_full_error(run: Path) -> DiskFullError:
     command = shlex.join([*program(), "collect", str(run)])
     return DiskFullError(
-        f"the local disk of {run} is full, and the hosts keep their files; free some space, then run: {command}"
+        f"the local disk of {run} is too full for its checkpoints, which stay on the hosts; "
+        f"free some space, then run: {command}"
     )
 
 

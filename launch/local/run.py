@@ -251,7 +251,13 @@ def conclude(
     has_result = (
         outcome.exit_code == 0 or outcome.failed is None and any(row.record.step == row.total for row in board.rows)
     )
-    if outcome.exit_code > 128 or is_stopped or any((row.record.step or 0) < row.total for row in rows):
+    have_all_died = outcome.failed is None and not has_result
+    if (
+        outcome.exit_code > 128
+        or is_stopped
+        or have_all_died
+        or any((row.record.step or 0) < row.total for row in rows)
+    ):
         if any(folder.glob("w*/checkpoints/[0-9]*")):
             log.log(f"to resume: {resume_command}")
         else:

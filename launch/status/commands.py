@@ -218,6 +218,8 @@ def stop(target: str, log: Log, numbers: Sequence[int] = ()) -> int:
     elif not (any(folder.glob("w[0-9]*")) or (folder / METRICS).exists()):
         raise UsageError(f"{folder} is not a run folder; name the folder that has experiment.yaml")
     elif not _signal_local_worker(folder):
+        if notice := places.copy_notice(folder):
+            raise UsageError(f"{notice}; stop the original")
         if control.stop(folder, log):
             return 0
         raise UsageError(

@@ -198,7 +198,11 @@ class Rendezvous:
 
     def claim(self, checkpoints: list[int]) -> None:
         """Claim this worker's number, and publish its experiment and checkpoints. Raises DuplicateError."""
-        hello = {"agreed": self._agreed, "checkpoints": checkpoints, "peer_info": self._policy.peer_info or {}}
+        hello: dict[str, Any] = {
+            "agreed": self._agreed,
+            "checkpoints": checkpoints,
+            "peer_info": self._policy.peer_info or {},
+        }
         if self._policy.also_agreed is not None:
             hello["also_agreed"] = self._policy.also_agreed
         if self._policy.history.is_interim:

@@ -22,10 +22,10 @@ MUTANTS = (
     ),
     Mutant(
         "a frozen parameter of a script may change",
-        "degan/features/script/learner.py",
-        "self.tensors.check_frozen(tensors)",
+        "degan/features/script/rounds.py",
+        "self._tensors.check_frozen(is_thorough=is_check_due)",
         "pass",
-        "tests/degan/features/script/test_learner.py::test_a_frozen_parameter_that_changes_is_refused",
+        "tests/degan/features/script/test_workers.py::test_a_frozen_parameter_that_changes_later_ends_the_run",
     ),
     Mutant(
         "a break in the last round loses the final model",

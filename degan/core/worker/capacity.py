@@ -15,6 +15,7 @@ from degan.core.runtime.checkpoint_lag import kept_checkpoints, least_kept_behin
 from degan.core.worker.footprint import footprint_of
 from degan.errors import UsageError
 from degan.settings import Experiment
+from degan.storage.artifacts.checkpoints import BACKGROUND_BYTES
 from degan.storage.runs.folder import worker_folders
 from degan.training.device import is_cpu
 from degan.training.protocol import Learner
@@ -88,11 +89,11 @@ def check(settings: Experiment, workers: int, values: int, held_bytes: int = 0) 
         log.info("%s", line)
 
 
-def checkpoints_on_disk(settings: Experiment) -> int:
+def checkpoints_on_disk(settings: Experiment, size_bytes: int) -> int:
     """The most that a worker has: the newest, the best, and one while it is written."""
     if not settings.checkpoint_every:
         return 1
-    newest = max(kept_checkpoints(settings), least_kept_behind(settings))
+    newest = max(kept_checkpoints(settings), least_kept_behind(settings) if size_bytes >= BACKGROUND_BYTES else 0)
     return newest + bool(settings.run.keep_best and settings.run.evaluate_every) + 1
 
 
@@ -101,7 +102,7 @@ def disk_warning(settings: Experiment, run: Path, learner: Learner) -> str:
     # A script's optimiser has no state yet, so Adam's is assumed. A stream adds shared weights, velocity and parts.
     vectors = (2 if settings.is_script else 0) + (3 if settings.mode.traits.streams else 0)
     one_bytes = 4 * (sum(learner.sizes.values()) + vectors * learner.size)
-    count = min(checkpoints_on_disk(settings), 1 + settings.run.steps // max(1, settings.checkpoint_every))
+    count = min(checkpoints_on_disk(settings, one_bytes), 1 + settings.run.steps // max(1, settings.checkpoint_every))
     with contextlib.suppress(OSError):
         homes = worker_folders(run).values() if run.is_dir() else ()
         needed_bytes = max(1, len(homes)) * count * one_bytes

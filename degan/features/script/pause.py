@@ -14,8 +14,8 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from peers import activity
 
-# A script that has not arrived by then is most likely in a long forward or backward pass, which changes no weights.
-ARRIVAL_S = 3.0
+# Longer than an optimiser's step takes. A script that has not arrived by then does something that changes no weights.
+MIN_ARRIVAL_S, ARRIVAL_S_PER_WEIGHT, MAX_ARRIVAL_S = 0.3, 4e-8, 5.0
 
 
 class Pause:
@@ -52,7 +52,7 @@ class Pause:
                 activity.safe_point()
 
     @contextlib.contextmanager
-    def held(self) -> Iterator[None]:
+    def held(self, weight_count: int) -> Iterator[None]:
         """At a safe point: a context in which the script changes no weights."""
         if not self._is_training:
             yield
@@ -63,7 +63,7 @@ class Pause:
             register_optimizer_step_pre_hook(self.wait_if_wanted)
             self._has_hook = True
         try:
-            self._has_arrived.wait(ARRIVAL_S)
+            self._has_arrived.wait(min(MAX_ARRIVAL_S, MIN_ARRIVAL_S + ARRIVAL_S_PER_WEIGHT * weight_count))
             yield
         finally:
             self._is_wanted = False

@@ -92,7 +92,7 @@ class ScriptWorkload(Workload):
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
-        with self.script.pause.held():
+        with self.script.pause.held(self.learner.size):
             # The steps of the open pass are in the checkpoint, and will be sent after a resume.
             self.script.save_accountants()
             yield

@@ -39,6 +39,7 @@ class Incarnations:
     """Stand-ins for the parts of an incarnation; `ends` has the end of each incarnation, in order."""
 
     has_left = is_outdated = False
+    saver = SimpleNamespace(status=lambda: None)
 
     def __init__(self, patch: pytest.MonkeyPatch, *ends: Any):
         self.ends, self.built, self.loops, self.closed, self.setup = list(ends), [], [], 0, []

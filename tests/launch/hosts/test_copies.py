@@ -132,7 +132,7 @@ def test_a_full_local_disk_names_collect_and_deletes_nothing_on_the_host(pair, m
     save(there, 10)
     remote = RemoteRun(copy.run, Output())
     remote.places = [place]
-    with monkeypatch.context() as patch, pytest.raises(UsageError, match="is full.* collect "):
+    with monkeypatch.context() as patch, pytest.raises(UsageError, match="too full.* collect "):
         patch.setattr("tarfile.TarFile.extractall", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
         remote.settle()
     copy.fetch(place)

@@ -319,8 +319,7 @@ def test_how_a_process_ended():
     ("code", "has_checkpoint", "said"),
     [
         (0, True, []),
-        (1, True, []),
-        (128, True, []),
+        (1, True, ["to resume: go on like this"]),
         (130, True, ["to resume: go on like this"]),
         (
             143,

@@ -33,14 +33,15 @@ WAITED = {3: (0.5, 0.25), 6: (4.25, 0.625), 9: (3.0, 1.0), 10: (5.5, 1.25)}
 SPENT = {
     3: {"training": 0.75, "exchange": 0.75, "slow.2": 1.5, "evaluation": 30.0},
     6: {"training": 1.875, "exchange": 1.875, "slow.2": 3.75, "link": 9.0, "evaluation": 1030.0},
-    9: {"training": 3.0, "exchange": 3.0, "slow.2": 6.0, "link": 3.0, "evaluation": 1330.0},
+    9: {"training": 3.0, "exchange": 3.0, "slow.2": 6.0, "link": 3.0, "evaluation": 1030.0},
     10: {"training": 1.25, "exchange": 1.25, "slow.2": 2.5, "link": 3.0, "evaluation": 10.0},
 }
 
 
-def stats_by_hand(*steps: int, evaluation_s: dict[int, float] | None = None) -> list[dict]:
-    """`evaluation_s` has the lines whose evaluations and checkpoints differ from `SPENT`."""
+def stats_by_hand(*steps: int, evaluation_s: dict[int, float] | None = None, saves: bool = True) -> list[dict]:
+    """`evaluation_s` has the lines whose evaluations differ from `SPENT`."""
     spent = SPENT | {step: SPENT[step] | {"evaluation": seconds} for step, seconds in (evaluation_s or {}).items()}
+    spent[9] = spent[9] | ({"saving": 300.0} if saves else {})
     return [
         {**line, "staleness_max": 3, "wait_s": WAITED[line["step"]][0], "exchange_s": WAITED[line["step"]][1]}
         | {"data_s": 0.0, "spent_s": spent[line["step"]]}
@@ -243,7 +244,7 @@ def test_of_a_crowd_with_a_shared_model_not_all_measure_and_draw(live):
     one.mode.is_shared, one.mode.first = True, False
     one.run()
     assert one.metrics == [] and one.shades(one.folder) == {"reals.png": 255} and one.shades(one.home) == {}
-    assert one.stats == stats_by_hand(3, 6, 9, 10, evaluation_s={6: 30, 9: 330})
+    assert one.stats == stats_by_hand(3, 6, 9, 10, evaluation_s={6: 30, 9: 30})
     assert one.checkpoints.steps() == [6, 10]
     assert not one.setup.learner.asked
 
@@ -296,7 +297,7 @@ def test_without_the_rounds_model_nothing_is_shown_or_saved(live):
     one.run()
     assert [line["step"] for line in one.metrics] == [0] * 3 + [8] * 3 + [10] * 3
     assert "fakes-000005.png" not in one.shades(one.home) and one.checkpoints.steps() == [10]
-    assert one.stats == stats_by_hand(3, 6, 9, 10, evaluation_s={6: 30, 9: 1030})
+    assert one.stats == stats_by_hand(3, 6, 9, 10, evaluation_s={6: 30, 9: 1030}, saves=False)
 
 
 def test_steps_in_which_a_worker_had_no_part_have_no_losses(live):

@@ -148,7 +148,7 @@ def test_networks_that_are_frozen_between_their_updates_are_sent_if_declared(for
 
     networks["features"][1].bias.data += 1
     with pytest.raises(UsageError, match=r"^features\.1\.bias .*trained=.*ema="):
-        learner.pull()
+        learner.tensors.check_frozen(is_thorough=False)
 
 
 @pytest.mark.parametrize(

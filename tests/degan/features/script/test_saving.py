@@ -17,8 +17,7 @@ RARELY = "run.checkpoint_every=100"
 QUICKLY = """\
 import time
 from degan.core.worker import saving
-from degan.features.script import pause
-saving.QUICK_STOP_S = pause.ARRIVAL_S = 0
+saving.QUICK_STOP_S = 0
 """
 LONG_PASS = """\
 save(f"trained{epoch}")

@@ -332,3 +332,9 @@ def test_two_ranks_are_one_worker_and_resume_bitwise(sites):
     assert stopped.train("--resume", "latest") == [0]
     assert_equal(whole.saved("final", rank=1), whole.saved("final", rank=0))
     assert_equal(stopped.saved("final", rank=1), whole.saved("final", rank=0))
+
+
+@pytest.mark.slow
+def test_a_frozen_parameter_that_changes_later_ends_the_run(sites):
+    run = sites(1, before="model[0].requires_grad_(False)", inside="model[0].bias.data += epoch == 1")
+    assert run.train() == [2] and "was frozen" in run.started[0].text and not run.has_saved("top2", 0)

@@ -10,9 +10,10 @@ import pytest
 import torch
 
 from degan.errors import DamagedError, UsageError
-from degan.storage.artifacts.checkpoints import MANIFEST, MODEL, Checkpoints
+from degan.storage.artifacts.checkpoints import MODEL, Checkpoints
 from degan.storage.runs.folder import INTERIM_KEY
 from degan.utils.advancing import reported_to
+from degan.utils.content_digests import sha256_of_file
 from tests.degan.storage.artifacts.test_checkpoints import flip, make
 
 
@@ -27,7 +28,13 @@ def test_the_training_continues_during_a_slow_commit_and_a_kill_leaves_the_last_
     monkeypatch.setattr("degan.storage.artifacts.checkpoints.SLOWEST_SYNC_BYTES_PER_S", 1)
     Checkpoints(tmp_path / "run", 1).save(make(1))
     released, saved = threading.Event(), make(2)
-    checkpoints = Checkpoints(tmp_path / "run", 1, written=lambda path: path.name == MANIFEST and released.wait(20))
+    checkpoints = Checkpoints(tmp_path / "run", 1)
+
+    def slow_hash(path):
+        digest = sha256_of_file(path)
+        return digest if path.parent.name.isdecimal() or released.wait(20) else None
+
+    monkeypatch.setattr("degan.storage.artifacts.checkpoints.sha256_of_file", slow_hash)
     checkpoints.save(saved, waits=False)
     saved.model["generator.w"].zero_()
     saved.values["data"]["epoch"] = 9
@@ -64,6 +71,8 @@ def test_a_resume_hashes_only_the_newest_checkpoint_once_and_still_refuses_damag
     with pytest.raises(DamagedError):
         checkpoints.load(1)
     assert checkpoints.intact_steps() == [2, 3]
+    flip(checkpoints.path(3) / MODEL, 1)
+    assert Checkpoints(shutil.copytree(checkpoints.folder, tmp_path / "torn"), 3).intact_steps()[-1] == 2
 
 
 def test_a_commit_in_the_background_keeps_one_for_a_slower_peer(tmp_path):

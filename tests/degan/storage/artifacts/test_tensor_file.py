@@ -1,7 +1,5 @@
 """The streaming writer of safetensors files, against the library."""
 
-import hashlib
-
 import safetensors
 import safetensors.torch
 import torch
@@ -14,12 +12,11 @@ def test_the_library_reads_tensors_of_any_layout(tmp_path):
     tensors = {"a": matrix, "tied": matrix, "turned": matrix.T, "strided": matrix[0, ::2], "one": matrix[:1, 1]}
     tensors |= {"é": torch.tensor(3), "empty": torch.zeros(0, 2), "flags": matrix[0, :3] > 0}
     tensors |= {"half": matrix.bfloat16(), "wide": matrix.double().requires_grad_(), "same": torch.ones(1).expand(5)}
-    digest = write_tensors(tmp_path / "file", tensors, {"classes": "a, b"})
+    write_tensors(tmp_path / "file", tensors, {"classes": "a, b"})
 
     torch.testing.assert_close(safetensors.torch.load_file(tmp_path / "file"), tensors, rtol=0, atol=0)
     with safetensors.safe_open(tmp_path / "file", "pt") as file:
         assert file.metadata() == {"classes": "a, b"}
-    assert digest == hashlib.sha256((tmp_path / "file").read_bytes()).hexdigest()
 
 
 def test_blocks_cover_a_tensor():

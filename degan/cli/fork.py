@@ -85,7 +85,7 @@ def command(run: str, out: str, step: int | None, overrides: Sequence[str], log:
 
     log.show(origin)
     for number in sorted(set(range(settings.workers)) - checkpoints.keys()):
-        log.warn(f"w{number} lacks this checkpoint; it will take a peer's model, without its own optimiser state")
+        log.warn(f"w{number} has no training state of {settings.unit} {step:,}, so it will take a peer's model")
     log.show(_next_step(target, settings, step))
     return 0
 

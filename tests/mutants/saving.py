@@ -1,0 +1,48 @@
+"""Mutants of stops, checkpoints and forks."""
+
+from tests.mutants.mutant import Mutant
+
+CHECKPOINTS, LARGE = "degan/storage/artifacts/checkpoints.py", "tests/degan/storage/artifacts/test_large_checkpoints.py"
+SCRIPT, SIMULATOR = "tests/degan/features/script/test_saving.py::", "tests/simulator/test_simulator.py::"
+FORKED = SCRIPT + "test_a_longer_schedule_is_reported_at_a_resume_and_followed_in_a_fork"
+
+MUTANTS = (
+    Mutant(
+        "a commit saves later values",
+        CHECKPOINTS,
+        "json.loads(json.dumps(checkpoint.values))",
+        "checkpoint.values",
+        LARGE,
+    ),
+    Mutant("a resume reads all checkpoints", CHECKPOINTS, "skips_large=bool(intact)", "skips_large=False", LARGE),
+    Mutant("a resume trusts the newest checkpoint", CHECKPOINTS, "skips_large=bool(intact)", "skips_large=True", LARGE),
+    Mutant(
+        "a fork keeps the saved rates",
+        "degan/features/script/rounds.py",
+        "self._declared_rates.apply()",
+        "pass",
+        FORKED,
+    ),
+    Mutant("a fork keeps the name", "degan/cli/fork.py", "fork_name(before.name, identity)", "before.name", FORKED),
+    Mutant(
+        "an error during a stop saves nothing",
+        "degan/core/worker/saving.py",
+        "if self._stop.is_requested:",
+        "if False:",
+        SCRIPT + "test_a_worker_saves_if_the_signal_has_also_killed_its_data_loader",
+    ),
+    Mutant(
+        "polls count as a transfer",
+        "peers/bus/traffic.py",
+        " if name != LISTING_FIELD",
+        "",
+        SIMULATOR + "test_polls_of_the_directory_do_not_keep_a_wait_from_timing_out",
+    ),
+    Mutant(
+        "a neighbour without a round is awaited",
+        "peers/neighbours/states.py",
+        "peer.since + 1)",
+        "0)",
+        SIMULATOR + "test_nobody_waits_for_a_neighbour_that_joins_after_its_last_round",
+    ),
+)
