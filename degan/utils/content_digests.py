@@ -121,8 +121,10 @@ def sha256_of_file(path: Path) -> str:
         return known
 
     digest = hashlib.sha256()
+    # Beside a busy thread, each block waits for the GIL.
+    block_bytes = 1 << 22 if status.st_size > 1 << 26 else 1 << 20
     with path.open("rb") as file:
-        while block := file.read(1 << 22):
+        while block := file.read(block_bytes):
             digest.update(block)
             advance()
     if status.st_size >= REMEMBERED_BYTES:

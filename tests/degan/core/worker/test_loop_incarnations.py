@@ -57,7 +57,7 @@ def test_a_resumed_run_goes_on_with_time_images_and_lines(live):
     sent = {9: 307, 10: 414}
     assert one.stats[2:] == [
         {**line, "sent_bytes": sent[line["step"]], "time_s": line["time_s"] - 3}
-        for line in stats_by_hand(9, 10, evaluation_s={9: 1030})
+        for line in stats_by_hand(9, 10, saves=False)
     ]
     assert [line["step"] for line in one.stats] == [3, 6, 9, 10]
     assert one.metrics == metrics_by_hand(0, {8: (64, 119.0), 10: (80, 97.0)})
