@@ -258,7 +258,7 @@ def conclude(
         or have_all_died
         or any((row.record.step or 0) < row.total for row in rows)
     ):
-        if any(folder.glob("w*/checkpoints/[0-9]*")):
+        if any(folder.glob("w*/checkpoints/[!.]*")):
             log.log(f"to resume: {resume_command}")
         else:
             log.log(f"no worker had saved a checkpoint; to start over in the same folder: {resume_command}")
