@@ -53,7 +53,7 @@ SECTIONS = {
         "local": Command("launch.local.run:command", "train with all workers on this machine", options.local),
         "worker": Command("degan.worker.__main__", "run one worker of an experiment on this host"),
         "hosts": Command("launch.hosts.run:command", "train with one worker per host, over ssh", options.hosts),
-        "fork": Command("degan.cli.fork:command", "branch a new run from a checkpoint, with other rates", options.fork),
+        "fork": Command("degan.cli.fork", "branch a new run from a checkpoint, with other rates"),
         "sweep": Command("launch.sweep.run:command", "train a grid of settings, and compare the runs", options.sweep),
         "arena": Command("degan.features.arena.command", "compare algorithms with the baselines, on simulated workers"),
     },

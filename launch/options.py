@@ -297,14 +297,6 @@ def collect(parser: ArgumentParser) -> None:
     _add_real_images(parser)
 
 
-def fork(parser: ArgumentParser) -> None:
-    parser.add_argument("run", metavar="RUN", help="the run folder, which stays as it is")
-    parser.add_argument("--out", metavar="NEW", required=True, help="a new run folder")
-    parser.add_argument("--step", metavar="N", type=int, help="the checkpoint to begin with; default: the newest")
-    help_text = "change a rate, the schedule or the length; repeatable"
-    parser.add_argument("--set", dest="overrides", metavar="a.b=c", action="append", default=[], help=help_text)
-
-
 def compare(parser: ArgumentParser) -> None:
     parser.add_argument("runs", metavar="RUN", nargs="+", help="a run folder, finished or not; or one study file")
     experiments(parser)

@@ -23,7 +23,7 @@ MUTANTS = (
         "pass",
         FORKED,
     ),
-    Mutant("a fork keeps the name", "degan/cli/fork.py", "fork_name(before.name, identity)", "before.name", FORKED),
+    Mutant("a fork keeps the name", "degan/cli/forking.py", "fork_name(before.name, identity)", "before.name", FORKED),
     Mutant(
         "an error during a stop saves nothing",
         "degan/core/worker/saving.py",

@@ -215,7 +215,9 @@ class MemoryBus:
                 return
             header, payload = entries[number]
             number += 1
-            self.received_bytes += len(header) + len(payload)
+            # A call within `+=` could switch to another reader's thread.
+            size_bytes = len(header) + len(payload)
+            self.received_bytes += size_bytes
             yield RoundEntry(round, StreamEntry(peer, sought.incarnation, number, True, header, payload))
 
     def fetch(self, peer: int, sought: RoundQuery, most_bytes: int) -> PostedRound | None:
@@ -246,7 +248,8 @@ class MemoryBus:
             StreamEntry(peer, sought.incarnation, number, True, header, payload)
             for number, (header, payload) in enumerate(later[max(fitting)], 1)
         ]
-        self.received_bytes += sum(len(entry.header) + len(entry.payload) for entry in entries)
+        size_bytes = sum(len(entry.header) + len(entry.payload) for entry in entries)
+        self.received_bytes += size_bytes
         return PostedRound(max(fitting), entries)
 
     def follow(self, peer: int, incarnation: str, after: int = 0) -> None:
