@@ -244,14 +244,13 @@ def conclude(
         for text in summary.of_models(folder, with_steps(settings, board.rows[0].total)):
             log.log(text)
     # After `degan stop` all workers end with exit code 0, before the last step.
-    is_stopped = outcome.failed is None and any(
-        (end := events.worker_end_event(folder / f"w{row.worker}")) and end.name == "stopped" for row in board.rows
-    )
+    ends = {end.name for row in board.rows if (end := events.worker_end_event(folder / f"w{row.worker}"))}
+    is_stopped = outcome.failed is None and "stopped" in ends
     rows = [row for row in board.rows if any(worker.number == row.worker for worker in outcome.alone)]
     has_result = (
         outcome.exit_code == 0 or outcome.failed is None and any(row.record.step == row.total for row in board.rows)
     )
-    have_all_died = outcome.failed is None and not has_result
+    have_all_died = outcome.failed is None and not has_result and "finished" not in ends
     if (
         outcome.exit_code > 128
         or is_stopped

@@ -137,7 +137,7 @@ RUNS = (
         needs_root=True,
     ),
     Run("large_model.memory --millions 0.01 --passes 2 --modes streaming_diloco"),
-    Run("large_model.saving --sizes 0.1 --setups streaming"),
+    Run("large_model.saving --sizes 0.1 --setups streaming", ("checkpoints read",)),
     Run("large_model.overlap --millions 0.01 --passes 6 --pass-s 0.05 --transfer-s 0.05"),
     Run("lora_memory.py --workers 1 --rounds 2 --local-steps 1"),
     Run("memory.py --steps 500 --every 0.005 --set peers=2"),

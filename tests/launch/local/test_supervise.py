@@ -333,6 +333,12 @@ def test_the_way_to_go_on_is_reported_after_a_signal(tmp_path, monkeypatch, code
     assert order == ["read", "table of all rows", "report", *said]
 
 
+@pytest.mark.parametrize("code", [1, 128])
+def test_a_run_that_a_survivor_has_finished_early_needs_no_resume(tmp_path, monkeypatch, code):
+    monkeypatch.setattr(local.events, "worker_end_event", lambda folder: SimpleNamespace(name="finished"))
+    assert conclude(tmp_path, monkeypatch, RunOutcome(code), True, 7) == ["read", "table of all rows", "report"]
+
+
 def test_the_error_is_the_last_word(tmp_path, monkeypatch):
     failed = StandInWorker(3)
     failed.code = 2
