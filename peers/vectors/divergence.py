@@ -296,6 +296,12 @@ class Growth:
             return measure
         return Measure(measure.norm, min(measure.growth, 1.0))
 
+    def would_ruin(self, span: Slice, norm: float, is_first: bool) -> bool:
+        """For a term without a peer's to compare with. One that returns again and again is part of the training."""
+        if not self.limit or self.health.has_jumped or self._resets >= MAX_RESETS:
+            return False
+        return self.health.ratio(norm / math.sqrt(span.size)) >= max(self.limit, FAR_ALONE ** (1 + is_first))
+
     def is_first_warning(self, worker: int) -> bool:
         """True once for each worker: an `unusual` update is followed by more of its size."""
         is_first = worker not in self._warned

@@ -189,6 +189,9 @@ class Ledger:
 
         lives = {one.life}.union(*(other.means for other in seen))
         lives |= {life for life in self.lives if life.parent in lives and one.round - slack <= life.since < last}
+        # A joiner that only some have counted brings its own view of these rounds into the next mean.
+        if last in lineage and any(not life.is_resumed and last - 2 <= life.since for life in lineage[last].means):
+            lives |= lineage[last].means
         seen = [other for life in lives for round in rounds if (other := life.passes.get(round)) and other.means] + seen
         shares = [self._share(one.life, other) for other in seen]
         earlier = (life.passes.get(round) for life in lives for round in nearby)

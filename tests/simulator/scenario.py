@@ -118,7 +118,7 @@ class Scenario:
 
 def draw_all(seed):
     """One seed's scenarios. The simpler ones are cheap, and more is known of their outcome."""
-    return [_draw_calm(seed, turn) for turn in range(2)] + [_draw_single_fault(seed), draw(seed)]
+    return [_draw_calm(seed, turn) for turn in range(3)] + [_draw_single_fault(seed), draw(seed)]
 
 
 def _draw_small(seed, draws, owns):
@@ -137,6 +137,9 @@ def _draw_small(seed, draws, owns):
 def _draw_calm(seed, turn):
     draws = random.Random(f"calm {seed} {turn}")
     scenario = _draw_small(seed, draws, ["immediate", "delayed", "lookahead", "parameters", "parameters"])
+    if turn == 2 and "parts" in scenario.options:
+        # Each part is in flight several times.
+        scenario.options |= {"parts": 1, "slack": draws.randint(2, 4)}
     options, slack = scenario.options, scenario.slack
     scenario.step_s = tuple(step_s / 10 for step_s in scenario.step_s)
     scenario.resumes_after = draws.choice([None, slack + draws.randint(3, 5)])
@@ -154,6 +157,9 @@ def _draw_single_fault(seed):
     kind = draws.choice(kinds if "own" in scenario.options else [*kinds, "leave", "blackout", "diverge", "nan"])
     who = tuple(draws.sample(range(3), 2 if kind == "cut" else 1))
     scenario.faults = [Fault(round(draws.uniform(10, 16), 2), kind, who, draws.choice([2, 14, 18, 30]))]
+    if kind == "partition" and draws.random() < 0.6:
+        # A close contest, which the bids decide.
+        scenario.step_s, scenario.faults = (0.5,) * 3, [scenario.faults[0]._replace(who=(0,), seconds=LEASE_S + 2)]
     if kind == "leave" and draws.random() < 0.5:
         # The worker that has left still counts for `min_peers`, but one that is lost afterwards does not.
         scenario.options["min_peers"] = 2

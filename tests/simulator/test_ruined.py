@@ -47,6 +47,11 @@ def test_a_restarted_worker_keeps_its_checkpoint_if_its_only_peer_is_ruined(opti
     assert are_sound(hosts) and [host.joins for host in hosts] == [1, 0]
 
 
+def test_a_lone_leader_leaves_out_its_own_exploded_answer():
+    lone, _ = run(LEADER, (0.5, 0.5), (8, "kill", (1,)), (25, "diverge", (0,)), last_round=16)
+    assert np.abs(lone.weights).max() < MAX_WEIGHT and sum("is void" in line for line in lone.lines) == 1
+
+
 def test_a_worker_without_a_checkpoint_refuses_to_join_a_ruined_one():
     _, joiner = run(PLAIN, (0.5, 0.5), (16, "wipe", (1,), 30), (30, "nan", (0,)), last_round=40)
     assert isinstance(joiner.outcome, AbsentError) and "diverged" in str(joiner.outcome)

@@ -153,7 +153,7 @@ class PlainAggregator(Aggregator):
 
     def _usable(self) -> set[int]:
         usable = self._screen.usable(self._whole, [self._answers[worker] for worker in sorted(self._answers)])
-        for worker in diverged(self._measures):
+        for worker in self._diverged():
             self._growths[worker].note_diverged(self._measures)
             if worker in usable:
                 usable.remove(worker)
@@ -162,6 +162,16 @@ class PlainAggregator(Aggregator):
             if self._growths[worker].is_first_warning(worker):
                 self._log(unusual_warning(worker, self._answers[worker].round))
         return usable
+
+    def _diverged(self) -> list[int]:
+        if len(self._measures) != 1 or self._cohort_policy.asks_only_one:
+            return diverged(self._measures)
+        # A fault has left one answer, which would become the model of the workers that return.
+        ((worker, measure),) = self._measures.items()
+        if measure.growth <= 1 and not measure.excess:
+            return []
+        span, is_first = Slice(0, self._size), self._answers[worker].round == 1
+        return [worker] if self._growths[worker].would_ruin(span, self._update_norm(worker), is_first) else []
 
     def _counted_weights(self) -> dict[int, float]:
         return self._cohort_policy.weights(self.counted, {one: work_of(self._answers[one]) for one in self.counted})

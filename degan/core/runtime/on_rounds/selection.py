@@ -284,6 +284,7 @@ class CohortPolicy:
     Attributes:
         sampled: the state of balanced sampling, which the next leader inherits.
         has_all: whether every cohort contains all live workers.
+        asks_only_one: whether a cohort has one worker even without faults.
     """
 
     def __init__(self, settings: Experiment, peer_infos: dict[int, dict[str, Any]]):
@@ -292,6 +293,8 @@ class CohortPolicy:
         self._peer_infos = peer_infos
         self.sampled: BalancedState | None = None
         self.has_all = self._mode.cohort is None and self._mode.fraction == 1
+        trainers = settings.workers if self._mode.leader_trains else settings.workers - 1
+        self.asks_only_one = (self._mode.cohort or cohort_size(self._mode.fraction, max(1, trainers))) == 1
 
     def to_plain(self) -> dict[str, Any] | None:
         """The state of balanced sampling, for an announcement or a checkpoint."""
