@@ -44,11 +44,12 @@ from peers.membership.rendezvous import Policy, Start
 from peers.membership.sides import History
 from peers.neighbours.averaging import OpenGraph
 from peers.neighbours.options import STALE_GOSSIP, Options
+from peers.sharded import Ranks, Status, WholeTensors
 from peers.streaming import StreamedAverage
 from peers.types import MAX_SEATS
 from peers.vectors import divergence
 from peers.vectors.reduce import is_finite
-from peers.vectors.tensors import Tensors
+from peers.vectors.tensors import Tensors, as_container
 
 __all__ = ["Access", "Averaging", "Route"]
 
@@ -74,7 +75,8 @@ class Averaging:
             or none to publish on the member's.
         values: the initial values, of any shape. They are converted to float32, and should be equal on all workers.
         module: instead of `values`, a `torch.nn.Module` or a list or dict of tensors, on any device. The average is
-            written into its parameters and floating-point buffers.
+            written into its parameters and floating-point buffers. If it is sharded (FSDP2), all its ranks make the
+            same calls; only the first one connects, and has `values`, `yielded` and a `state`.
         carry: a dict or list of tensors, arrays, and objects with `state_dict` and `load_state_dict`, such as an
             optimiser. They are not averaged; a worker that joins copies them from the peer that gives it the values.
         graph, degree: the communication graph; see `peers.graphs.graph`.
@@ -163,38 +165,71 @@ class Averaging:
         arguments.check_share(route, share)
         arguments.check_divergence_limit(divergence_limit)
         self._run, self._access, self._log = run, access, log
-
-        # What is averaged, and how.
-        self._tensors = tensors = None if module is None else Tensors(module)
-        self.values = arguments.to_float32(values) if tensors is None else tensors.values
-        size, workers = self.values.size, len(urls) if join is None else MAX_SEATS
-        self._streaming = stream = arguments.streaming_of(size, parts, outer_lr, outer_momentum, seconds)
-        arguments.check_route(route, graph, weight, reduce, byzantine, slack, workers, is_stream=stream is not None)
-        self._method = Method(size, tensors, route, graph, codec, slack, stream, reduce, byzantine, float(weight))
-        self._watch = None if tensors is None else tensors.watch(log)
-        self._carry = Carry([] if carry is None else carry, self.values.nbytes)
-        self._load_state(resume)
-        self._watch_divergence(divergence_limit, arguments.parse_sound_magnitude(resume))
-
-        # With whom.
-        self._directory = None
-        if join is not None or max_workers is not None:
-            arguments.check_open_run(graph, urls, max_workers, join)
-            contact = None if join is None else Contact(run, join, next(iter(urls), None), access, None, timeout_s)
-            worker, self._directory = arguments.find_place(worker, urls, max_workers, contact, resume, log)
-            self._directory.check_secret(access, has_run_key=False)
-            urls = self._directory.planned
-        assert worker is not None, "checked above"
-        self.worker, self._urls = worker, urls
-        self._find_neighbours(degree, min_peers)
-        self._set_limits(stall_timeout_s, min_peers=min_peers, lease_s=lease_s, timeout_s=timeout_s, share=float(share))
-
-        self.round = 0
-        self.peers: tuple[int, ...] = ()
-        self.has_joined = False
         self.yielded: np.ndarray | None = None
-        self.joint_with: tuple[int, ...] = ()
-        self._start(take_over)
+
+        module = None if module is None else as_container(module)
+        self._ranks, self._seconds = Ranks.of(module, carry), seconds
+        # What the first rank of a sharded model has told this other rank.
+        self._told: Status | None = None
+        if self._follows():
+            return
+
+        with self._leading():
+            # What is averaged, and how.
+            self._tensors = tensors = self._open_tensors(module)
+            self.values = arguments.to_float32(values) if tensors is None else tensors.values
+            size, workers = self.values.size, len(urls) if join is None else MAX_SEATS
+            self._streaming = stream = arguments.streaming_of(size, parts, outer_lr, outer_momentum, seconds)
+            arguments.check_route(route, graph, weight, reduce, byzantine, slack, workers, stream is not None)
+            self._method = Method(size, tensors, route, graph, codec, slack, stream, reduce, byzantine, float(weight))
+            self._watch = None if tensors is None else tensors.watch(log)
+            carry = [self._ranks] if self._ranks and carry else carry
+            self._carry = Carry([] if carry is None else carry, self.values.nbytes)
+            self._load_state(resume)
+            self._watch_divergence(divergence_limit, arguments.parse_sound_magnitude(resume))
+
+            # With whom.
+            self._directory = None
+            if join is not None or max_workers is not None:
+                arguments.check_open_run(graph, urls, max_workers, join)
+                contact = None if join is None else Contact(run, join, next(iter(urls), None), access, None, timeout_s)
+                worker, self._directory = arguments.find_place(worker, urls, max_workers, contact, resume, log)
+                self._directory.check_secret(access, has_run_key=False)
+                urls = self._directory.planned
+            assert worker is not None, "checked above"
+            self.worker, self._urls = worker, urls
+            self._find_neighbours(degree, min_peers)
+            self._set_limits(
+                stall_timeout_s, min_peers=min_peers, lease_s=lease_s, timeout_s=timeout_s, share=float(share)
+            )
+
+            self.round = 0
+            self.peers: tuple[int, ...] = ()
+            self.has_joined = False
+            self.joint_with: tuple[int, ...] = ()
+            self._start(take_over)
+
+    # --- the ranks of a sharded model ---------------------------------------------------------
+
+    def _open_tensors(self, module: Any) -> Tensors | None:
+        if self._ranks is not None:
+            return WholeTensors(module, self._ranks)
+        return None if module is None else Tensors(module)
+
+    def _follows(self) -> bool:
+        """On any but the first rank: serve that rank's call, and return True."""
+        if self._ranks is None or self._ranks.is_first:
+            return False
+        self._told, self.values = self._ranks.follow(), np.zeros(0, np.float32)
+        self.worker, self.round, self.peers, self.has_joined, self.joint_with = self._told[:5]
+        return True
+
+    def _leading(self) -> contextlib.AbstractContextManager[None]:
+        def status() -> Status:
+            counts = self.void_rounds, self.sent_bytes, self.received_bytes
+            return Status(self.worker, self.round, self.peers, self.has_joined, self.joint_with, *counts)
+
+        return contextlib.nullcontext() if self._ranks is None else self._ranks.leading(status)
 
     # --- setup --------------------------------------------------------------------------------
 
@@ -258,6 +293,8 @@ class Averaging:
         agreed["graph"] = f"{self._method.graph} of {len(self._urls)} workers, checksum {self._graph.digest}"
         if self._directory is not None:
             agreed["max_workers"] = self._directory.seats
+        if self._ranks is not None:
+            agreed["device mesh"] = self._ranks.describe()
         if carried := self._carry.describe():
             agreed["carry"] = carried
         return agreed
@@ -450,6 +487,12 @@ class Averaging:
         Raises:
             PeersError: this worker cannot continue.
         """
+        if not self._follows():
+            with self._leading():
+                self._average(work)
+        return self.values
+
+    def _average(self, work: float | None) -> None:
         if work is not None:
             arguments.check_work(work, self._method.weight, self._streaming)
         work = 1.0 if work is None else float(work)
@@ -462,7 +505,6 @@ class Averaging:
         self._healing(partial(self._run_round, work))
         if self._watch is not None:
             self._watch.begin_pass()
-        return self.values
 
     def steps(self, rounds: int) -> Iterator[int]:
         """Yield step numbers from 0 until `round` is `rounds`, and average after each pass of `seconds`.
@@ -471,19 +513,30 @@ class Averaging:
             SetupError: `seconds` is not given.
             PeersError: as `average`.
         """
-        if self._streaming is None or self._streaming.seconds is None:
+        if self._seconds is None:
             raise SetupError("`steps` needs the length of a pass; pass `seconds` to Averaging")
         step = 0
-        while self._stream is not None and self.round < rounds:
-            length_s = self._stream.begin_pass(self.round + 1)
-            first, ends_s = step, time.monotonic() + (self._streaming.seconds if length_s is None else length_s)
-            with activity.using(self._activity):
-                overtime = self._stream.overtime(self._options.lease_s)
-            while step == first or time.monotonic() < ends_s or overtime():
+        while self.round < rounds:
+            first, continues = step, self._begin_pass(self._seconds)
+            while step == first or (self._ranks.tell(continues()) if self._ranks else continues()):
                 yield step
                 step += 1
-                self._activity.note_progress()
             self.average(step - first)
+
+    def _begin_pass(self, seconds: float) -> Callable[[], bool]:
+        """Returns the function that tells after each step whether the pass continues."""
+        if self._told is not None or self._stream is None:
+            return lambda: False
+        length_s = self._stream.begin_pass(self.round + 1)
+        ends_s = time.monotonic() + (seconds if length_s is None else length_s)
+        with activity.using(self._activity):
+            overtime = self._stream.overtime(self._options.lease_s)
+
+        def continues() -> bool:
+            self._activity.note_progress()
+            return time.monotonic() < ends_s or overtime()
+
+        return continues
 
     def _run_round(self, work: float) -> None:
         if self.has_joined:
@@ -514,6 +567,8 @@ class Averaging:
         A stream adds copies of its shared weights and velocity: tensors with `module`, else arrays.
         When all workers restart with `resume`, they continue from the latest round for which all have a checkpoint.
         """
+        if self._told is not None:
+            return {"note": "only the first rank of a sharded model has a state"}
         if self.round not in self._saved_rounds:
             self._saved_rounds = [*self._saved_rounds, self.round][-SAVED:]
         state: dict[str, Any] = {"rounds": list(self._saved_rounds), "history": self._history.state()}
@@ -530,17 +585,19 @@ class Averaging:
     @property
     def void_rounds(self) -> int:
         """How many rounds of a stream have not moved the shared weights, since this worker last started or joined."""
+        if self._told is not None:
+            return self._told.void_rounds
         return 0 if self._stream is None else int(self._stream.exchange.stats()["void_rounds"])
 
     @property
     def sent_bytes(self) -> int:
         """Total bytes sent since this worker started."""
-        return self._sent_before + self._bus.sent_bytes
+        return self._told.sent_bytes if self._told else self._sent_before + self._bus.sent_bytes
 
     @property
     def received_bytes(self) -> int:
         """Total bytes received since this worker started."""
-        return self._received_before + self._bus.received_bytes
+        return self._told.received_bytes if self._told else self._received_before + self._bus.received_bytes
 
     def __enter__(self) -> Averaging:
         return self
@@ -548,10 +605,12 @@ class Averaging:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         """Leave the run, after healing if necessary. The neighbours can still read this worker's final values."""
         try:
-            if kind is None:
-                self._healing(self._finish)
+            if kind is None and not self._follows():
+                with self._leading():
+                    self._healing(self._finish)
         finally:
-            self._life.close()
+            if self._told is None:
+                self._life.close()
 
     def _finish(self) -> None:
         self._activity.note_progress()

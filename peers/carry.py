@@ -40,33 +40,21 @@ class Carry:
     """
 
     def __init__(self, items: Any, values_bytes: int):
-        if not isinstance(items, Mapping | list | tuple):
-            raise SetupError(f"`carry` must be a dict or a list, but is of type {type(items).__name__}; put it in one")
         self._items = items
         self._max_bytes = BASE_BYTES + MAX_FACTOR * (values_bytes + len(self._pack()))
         self._board: Board | None = None
         self._posts = 0
 
-    def _named(self) -> dict[str, Any]:
-        """Looked up on every call, because the user may replace an item of the container."""
-        pairs = self._items.items() if isinstance(self._items, Mapping) else enumerate(self._items)
-        return {str(name): item for name, item in pairs}
-
     def describe(self) -> list[str]:
         """What must be equal at all workers."""
-        named = sorted(self._named().items())
+        named = sorted(_named(self._items).items())
         return [f"{name}: {tuple(item.shape) if _is_array(item) else type(item).__name__}" for name, item in named]
 
     def _pack(self) -> bytes:
         states = {}
-        for name, item in self._named().items():
-            if not _is_array(item) and not (hasattr(item, "state_dict") and hasattr(item, "load_state_dict")):
-                raise SetupError(
-                    f"`carry`: {name} is of type {type(item).__name__}; pass a tensor, an array, or an object with "
-                    "state_dict and load_state_dict"
-                )
+        for name, state in states_of(self._items).items():
             try:
-                states[name] = _encode(item if _is_array(item) else item.state_dict())
+                states[name] = _encode(state)
             except TypeError as error:
                 raise SetupError(f"`carry`: {name} {error}") from None
         return bytes(msgpack.packb(states))
@@ -108,16 +96,48 @@ class Carry:
 
         packed = msgpack.unpackb(to_octets(post.vectors.pop(NAME))[:size_bytes], max_ext_len=0)
         try:
-            states = {name: _decode(packed.pop(name)) for name in self._named()}
-            for name, item in self._named().items():
-                if isinstance(item, np.ndarray):
-                    np.copyto(item, states[name])
-                elif _is_array(item):
-                    item.detach().copy_(states[name])
-                else:
-                    item.load_state_dict(states[name])
+            load_states(self._items, {name: _decode(packed.pop(name)) for name in _named(self._items)})
         except (RuntimeError, AttributeError) as error:
             raise ValueError(f"`carry`: {error}") from None
+
+
+def _named(items: Any) -> dict[str, Any]:
+    """Looked up on every call, because the user may replace an item of the container."""
+    if not isinstance(items, Mapping | list | tuple):
+        raise SetupError(f"`carry` must be a dict or a list, but is of type {type(items).__name__}; put it in one")
+    pairs = items.items() if isinstance(items, Mapping) else enumerate(items)
+    return {str(name): item for name, item in pairs}
+
+
+def states_of(items: Any) -> dict[str, Any]:
+    """The state of each item, by name. Raises SetupError."""
+    states = {}
+    for name, item in _named(items).items():
+        if not _is_array(item) and not (hasattr(item, "state_dict") and hasattr(item, "load_state_dict")):
+            raise SetupError(
+                f"`carry`: {name} is of type {type(item).__name__}; pass a tensor, an array, or an object with "
+                "state_dict and load_state_dict"
+            )
+        states[name] = item if _is_array(item) else item.state_dict()
+    return states
+
+
+def load_states(items: Any, states: Mapping[str, Any]) -> None:
+    for name, item in _named(items).items():
+        if isinstance(item, np.ndarray):
+            np.copyto(item, states[name])
+        elif _is_array(item):
+            item.detach().copy_(states[name])
+        else:
+            item.load_state_dict(states[name])
+
+
+def pack(value: Any) -> bytes:
+    return bytes(msgpack.packb(_encode(value)))
+
+
+def unpack(data: bytes | bytearray) -> Any:
+    return _decode(msgpack.unpackb(data, max_ext_len=0))
 
 
 def _board(bus: Bus, size_bytes: int) -> Board:

@@ -33,19 +33,15 @@ class Tensors:
     """
 
     def __init__(self, module: Any):
-        is_container = _is_module(module) or isinstance(module, Mapping)
-        if not is_container and (not isinstance(module, Iterable) or _is_tensor(module)):
-            kind = type(module).__name__
-            raise SetupError(f"`module` must be a torch.nn.Module, or a list or dict of tensors, but is of type {kind}")
-        # `net.parameters()` is an iterator, and can be read only once.
-        self._module: Any = module if is_container else list(module)
+        self._module = as_container(module)
         tensors = self._tensors()
         sizes = [tensor.numel() for tensor in tensors.values()]
         if not sum(sizes):
             raise SetupError("`module` has no floating-point values, so there is nothing to average")
         self.dtypes = [(tensor.numel(), str(tensor.dtype).removeprefix("torch.")) for tensor in tensors.values()]
         # A tensor on the CPU and an array that share their memory.
-        flat = next(iter(tensors.values())).new_empty(sum(sizes), device="cpu").float()
+        first = next(iter(tensors.values()))
+        flat = (first.to_local() if is_sharded(first) else first).new_empty(sum(sizes), device="cpu").float()
         self.values: np.ndarray = flat.numpy()
         pieces = zip(tensors.items(), flat.split(sizes), strict=True)
         self._parts = {name: piece.view(tensor.shape) for (name, tensor), piece in pieces}
@@ -77,7 +73,7 @@ class Tensors:
         """The spans of `values` that are known to hold weights. A `state_dict` does not tell them from buffers."""
         spans: list[Slice] = []
         start = 0
-        for tensor in self._originals().values():
+        for tensor in float_tensors(self._module).values():
             # A frozen parameter may be trained later.
             if tensor.requires_grad or any(kind.__name__ == "Parameter" for kind in type(tensor).__mro__):
                 first = spans.pop().start if spans and spans[-1].stop == start else start
@@ -124,29 +120,47 @@ class Tensors:
         return tensors
 
     def _tensors(self) -> dict[str, Any]:
-        return {name: tensor.detach() for name, tensor in self._originals().items()}
+        return {name: tensor.detach() for name, tensor in float_tensors(self._module).items()}
 
-    def _originals(self) -> dict[str, Any]:
-        """Return the floating-point tensors by name. A shared tensor appears under its first name.
 
-        They are looked up on every call, because moving a module to another device or dtype replaces its buffers.
-        """
-        module = self._module
-        if _is_module(module):
-            # A state dict may also hold values that are not tensors.
-            named = {name: one for name, one in module.state_dict(keep_vars=True).items() if _is_tensor(one)}
-        elif isinstance(module, Mapping):
-            named = {str(name): one for name, one in module.items()}
-        else:
-            named = {f"tensor {index}": one for index, one in enumerate(module)}
-        tensors = {}
-        seen_ids = set()
-        for name, tensor in named.items():
-            _check_tensor(name, tensor)
-            if tensor.is_floating_point() and id(tensor) not in seen_ids:
-                seen_ids.add(id(tensor))
-                tensors[name] = tensor
-        return tensors
+def as_container(module: Any) -> Any:
+    """A `module` that can be read again, unlike the iterator `net.parameters()`. Raises SetupError."""
+    is_container = _is_module(module) or isinstance(module, Mapping)
+    if not is_container and (not isinstance(module, Iterable) or _is_tensor(module)):
+        kind = type(module).__name__
+        raise SetupError(f"`module` must be a torch.nn.Module, or a list or dict of tensors, but is of type {kind}")
+    if _is_module(module) and any(hasattr(one, "_fsdp_flattened") for _, one in module.named_parameters()):
+        raise SetupError(
+            "`module` uses FullyShardedDataParallel, whose weights cannot be averaged in place; use "
+            "torch.distributed.fsdp.fully_shard (FSDP2)"
+        )
+    return module if is_container else list(module)
+
+
+def float_tensors(module: Any) -> dict[str, Any]:
+    """Return the floating-point tensors by name. A shared tensor appears under its first name.
+
+    They are looked up on every call, because moving a module to another device or dtype replaces its buffers.
+    """
+    if _is_module(module):
+        # A state dict may also hold values that are not tensors.
+        named = {name: one for name, one in module.state_dict(keep_vars=True).items() if _is_tensor(one)}
+    elif isinstance(module, Mapping):
+        named = {str(name): one for name, one in module.items()}
+    else:
+        named = {f"tensor {index}": one for index, one in enumerate(module)}
+    tensors = {}
+    seen_ids = set()
+    for name, tensor in named.items():
+        _check_tensor(name, tensor)
+        if tensor.is_floating_point() and id(tensor) not in seen_ids:
+            seen_ids.add(id(tensor))
+            tensors[name] = tensor
+    return tensors
+
+
+def is_sharded(value: Any) -> bool:
+    return _is_tensor(value) and hasattr(value, "device_mesh")
 
 
 def _check_tensor(name: str, tensor: Any) -> None:

@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader
 from degan.features.script.huggingface_labels import labels_of
 from degan.features.script.passes import Passes
 from degan.features.script.samplers import BatchOrder
+from degan.features.script.tensors import SHARDED_ADVICE
 
 
 class _GlobalStep:
@@ -57,7 +58,7 @@ class HuggingFaceHooks:
         scheduler = parts["lr_scheduler"]
         optimiser = parts["optimizer"]
         if args.fsdp or args.deepspeed:
-            raise passes.refuse("fsdp and deepspeed shard the model; leave them out")
+            raise passes.refuse(f"fsdp and deepspeed shard the model; use DDP, {SHARDED_ADVICE}")
         if args.load_best_model_at_end:
             raise passes.refuse("load_best_model_at_end would replace the final model; leave it out")
         if passes.steps is None and args.max_steps > 0:

@@ -10,6 +10,7 @@ from degan.features.script.lightning_averages import adopt_final, replace_weight
 from degan.features.script.lightning_callbacks import EMA, FINETUNING, MONITORS, SWA, is_a, is_overridden
 from degan.features.script.lightning_progress import Progress
 from degan.features.script.passes import Passes
+from degan.features.script.tensors import SHARDED_ADVICE
 from degan.utils.heap import tracked_objects
 
 # The modes whose final model is the mean of what the sites send. An outer optimiser would overshoot the averages.
@@ -36,7 +37,9 @@ class LightningHooks:
         if (loop := rounds.current()) is not None:
             loop.evidence.is_validating = stage == "validate"
         if is_a(trainer.strategy, "FSDPStrategy", "DeepSpeedStrategy", "ModelParallelStrategy"):
-            raise self._passes.refuse(f'{type(trainer.strategy).__name__} shards the model; use strategy="ddp"')
+            raise self._passes.refuse(
+                f'{type(trainer.strategy).__name__} shards the model; use strategy="ddp", {SHARDED_ADVICE}'
+            )
         # It forks. A launcher that spawns has copied this callback.
         if getattr(trainer.strategy.launcher, "is_interactive_compatible", False):
             raise self._passes.refuse('this strategy trains in other processes only; use strategy="ddp"')

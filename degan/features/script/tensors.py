@@ -42,6 +42,7 @@ WRAPPERS = {
     ("torch._dynamo.eval_frame", "OptimizedModule"): "_orig_mod",
     ("opacus.grad_sample.gsm_base", "AbstractGradSampleModule"): "_module",
 }
+SHARDED_ADVICE = "or for FSDP2 peers.averaging.Averaging(module=model), as in examples/average_fsdp.py"
 WEIGHT_COPIES = "weight_copies"
 BATCH_COUNT = "num_batches_tracked"
 # All counters are sent in one message header.
@@ -349,7 +350,7 @@ def _check_usable(name: str, tensor: torch.Tensor) -> None:
     if tensor.layout != torch.strided:
         raise UsageError(f"{name} is a sparse parameter, and only dense ones are shared; make it dense, or freeze it")
     if hasattr(tensor, "device_mesh") or hasattr(tensor, "_fsdp_flattened") or hasattr(tensor, "ds_id"):
-        raise UsageError(f"{name} is sharded over the ranks, and rank 0 needs all of it; use DistributedDataParallel")
+        raise UsageError(f"{name} is sharded over the ranks; use DistributedDataParallel, {SHARDED_ADVICE}")
 
 
 class ScriptTensors:
