@@ -23,7 +23,7 @@ from degan.training.moving import move_to_device
 from degan.training.random_generators import CPU
 from degan.training.transfers import to_host
 from degan.utils.advancing import counted
-from degan.utils.device_backend import without_capture_check
+from degan.utils.device_backend import in_image_format, without_capture_check
 
 STEPS = 400
 BATCH_SIZE = 48
@@ -132,4 +132,4 @@ def _random_shift(batch: torch.Tensor, random: torch.Generator) -> torch.Tensor:
     top, left = torch.randint(2 * max_shift + 1, (2,), generator=random).tolist()
     shifted = F.pad(batch, (max_shift,) * 4, "reflect")[:, :, top : top + height, left : left + width]
     # The convolutions are a fifth faster in this layout.
-    return shifted.contiguous(memory_format=torch.channels_last)
+    return in_image_format(shifted)

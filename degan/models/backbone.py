@@ -19,6 +19,7 @@ from torch.nn.utils.fusion import fuse_conv_bn_weights
 from degan.errors import WeightsError
 from degan.models import pretrained
 from degan.models.feature_cache import FeatureCache
+from degan.utils.device_backend import in_image_format
 
 WIDTHS = 64, 128, 256, 512
 FEATURES = sum(WIDTHS)
@@ -50,7 +51,7 @@ class Backbone(nn.Module):
         )
 
     def forward(self, images: torch.Tensor) -> torch.Tensor:
-        maps = pretrained.normalise(images).contiguous(memory_format=torch.channels_last)
+        maps = in_image_format(pretrained.normalise(images))
         maps = F.max_pool2d(F.relu(self.conv1(maps)), 3, 2, 1)
         pooled = []
         for stage in self.stages:

@@ -54,6 +54,7 @@ from degan.settings.schema.models import (
     PrivateClassifier,
     Resnet,
 )
+from degan.utils.device_backend import image_format
 
 GROUPS = 2
 # The maximum number of GroupNorm groups; fewer if this does not divide the number of channels.
@@ -212,7 +213,7 @@ def fuse_batch_norm(network: nn.Module) -> nn.Module:
             if isinstance(layer, nn.Conv2d) and isinstance(norm, nn.BatchNorm2d):
                 setattr(module, first, fuse_conv_bn_eval(layer, norm))
                 setattr(module, second, nn.Identity())
-    return fused_network.to(memory_format=torch.channels_last)
+    return fused_network.to(memory_format=image_format(next(network.parameters(), torch.empty(0)).device))
 
 
 def build(settings: AnyClassifier, sample_shape: tuple[int, ...], classes: int, is_empty: bool = False) -> nn.Module:

@@ -26,6 +26,7 @@ from degan.models.conditional import ClassLatents, cyclic_labels
 from degan.models.projection import MAPS, Projection
 from degan.models.weights import init_normal
 from degan.settings.schema.models import RESNET, Projected
+from degan.utils.device_backend import in_image_format
 
 # The generator's channels at 4, 8, ... 256 pixels, as multiples of `width`.
 WIDTHS = 8, 4, 2, 1, 1, 0.5, 0.5
@@ -155,7 +156,7 @@ class Generator(nn.Module):
             mapped = self.class_latents(latents, labels)
             first = self.dense(mapped) + ROW_GAIN * F.embedding(labels, self.class_maps)
         # Convolutions on a CPU are faster in channels-last format.
-        levels = [self.norms[0](first.unflatten(1, (4, 4, -1)).permute(0, 3, 1, 2), mapped, labels)]
+        levels = [self.norms[0](in_image_format(first.unflatten(1, (4, 4, -1)).permute(0, 3, 1, 2)), mapped, labels)]
         for level, convolution in enumerate(self.convolutions, start=1):
             maps = self.norms[level](self._enlarged(convolution, levels[-1]), mapped, labels)
             if self.noises:
@@ -223,8 +224,7 @@ class PixelHead(nn.Module):
         self.directions: nn.Parameter | None = None
 
     def forward(self, images: torch.Tensor, labels: torch.Tensor | None) -> torch.Tensor:
-        maps = amplify_chroma(_random_shift_and_flip(images) if self.training else images)
-        maps = maps.contiguous(memory_format=torch.channels_last)
+        maps = in_image_format(amplify_chroma(_random_shift_and_flip(images) if self.training else images))
         for layer in self.layers:
             maps = F.leaky_relu(layer(maps), 0.2)
         features = maps.flatten(1)
@@ -253,9 +253,11 @@ class FineHead(nn.Module):
         self.directions: nn.Parameter | None = None
 
     def forward(self, images: torch.Tensor, labels: torch.Tensor | None) -> torch.Tensor:
+        # With padding, CUDA has had a wrong channels-last backward pass too (pytorch/pytorch#188344).
+        images = images if images.is_cpu else images.contiguous()
         detail = images - F.avg_pool2d(images, 3, 1, 1, count_include_pad=False)
         # The asinh amplifies faint noise more than edges.
-        maps = (2 * (4 * detail).asinh() + 0.5 * amplify_chroma(images)).contiguous(memory_format=torch.channels_last)
+        maps = in_image_format(2 * (4 * detail).asinh() + 0.5 * amplify_chroma(images))
         for layer in self.layers:
             maps = F.leaky_relu(layer(maps), 0.2, inplace=True)
         logits = torch.flatten(self.last(maps), 1)

@@ -21,6 +21,7 @@ from torch.nn.utils.fusion import fuse_conv_bn_weights
 
 from degan.errors import WeightsError
 from degan.models import pretrained
+from degan.utils.device_backend import image_format, in_image_format
 
 # The channels and the total strides of the stem and of the stages, and the channels of each scale after the mixing.
 STAGES = 64, 64, 128, 256, 512
@@ -69,7 +70,7 @@ class Projection:
                     bn_w=tensors[f"{norm}.weight"],
                     bn_b=tensors[f"{norm}.bias"],
                 )
-                self._layers[layer] = [folded[0].data.contiguous(memory_format=torch.channels_last), folded[1].data]
+                self._layers[layer] = [in_image_format(folded[0].data), folded[1].data]
             if "layer1.2.conv1.weight" not in tensors:
                 return digest
         except KeyError:
@@ -82,8 +83,11 @@ class Projection:
         """Return the features of images (batch, channels, size, size) as (batch, values); see `maps`."""
         if self.digest and self._mixing[0].device != images.device:
             self._mixing = [mixing.to(images.device) for mixing in self._mixing]
-            self._layers = {name: [one.to(images.device) for one in layer] for name, layer in self._layers.items()}
-        images = pretrained.normalise(images).contiguous(memory_format=torch.channels_last)
+            self._layers = {
+                name: [weight.to(images.device, memory_format=image_format(images.device)), bias.to(images.device)]
+                for name, (weight, bias) in self._layers.items()
+            }
+        images = in_image_format(pretrained.normalise(images))
         maps = F.max_pool2d(self._conv("conv1", images, 2).relu_(), 3, 2, 1)
         scales = [maps]
         for stage in self._stages:
@@ -106,7 +110,7 @@ class Projection:
         """Unpack features (batch, values) into the feature maps of each scale, (batch, MAPS, side, side)."""
         parts = features.split([MAPS * side**2 for side in self.sides], dim=1)
         return [
-            part.reshape(-1, side, side, MAPS).contiguous().permute(0, 3, 1, 2)
+            in_image_format(part.reshape(-1, side, side, MAPS).contiguous().permute(0, 3, 1, 2))
             for part, side in zip(parts, self.sides, strict=True)
         ]
 

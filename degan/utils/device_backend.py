@@ -22,6 +22,9 @@ VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
 NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 # The results of `cuInit` that mean a host without GPUs: CUDA_ERROR_STUB_LIBRARY and CUDA_ERROR_NO_DEVICE.
 NO_GPU_CODES = 34, 100
+# On MPS, pooling and BatchNorm of channels-last maps crash, or give wrong values or gradients without an error
+# (pytorch/pytorch#174345, #175189, #175190). Only some versions have the fixes, such as #181411.
+WITHOUT_CHANNELS_LAST = ("mps",)
 # `torch.accelerator` is complete from torch 2.8.
 HAS_GENERIC_API = hasattr(getattr(torch, "accelerator", None), "device_index")
 # The method's name depends on the version of torch.
@@ -128,6 +131,16 @@ def cause_of(error: BaseException) -> str:
     first, _, rest = line.partition(". ")
     _, has_code, code = rest.partition(" Error ")
     return (f"error {code}" if has_code else first).rstrip(".").replace(";", ",")
+
+
+def image_format(device: torch.device) -> torch.memory_format:
+    """Channels-last, which is faster, unless the device has faults with it."""
+    return torch.contiguous_format if device.type in WITHOUT_CHANNELS_LAST else torch.channels_last
+
+
+def in_image_format(maps: torch.Tensor) -> torch.Tensor:
+    """Images, feature maps or kernels, in the `image_format` of their device."""
+    return maps.contiguous(memory_format=image_format(maps.device))
 
 
 def current_index() -> int:

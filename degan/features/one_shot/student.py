@@ -33,6 +33,7 @@ from degan.training.precision import dtype_of, grad_scaler
 from degan.training.random_generators import seeded
 from degan.training.transfers import to_device
 from degan.utils.atomic import write_atomically
+from degan.utils.device_backend import in_image_format
 from degan.utils.seeds import spawn_seed
 
 FOLDER, BEST_FILE = STUDENT.parts
@@ -166,7 +167,9 @@ class Student:
             columns = torch.where(is_mirrored, columns.flip(1), columns)
         rows, columns = to_device(rows, images.device), to_device(columns, images.device)
         batch_index = torch.arange(count, device=images.device)[:, None, None]
-        return padded.permute(0, 2, 3, 1)[batch_index, rows[:, :, None], columns[:, None, :]].permute(0, 3, 1, 2)
+        return in_image_format(
+            padded.permute(0, 2, 3, 1)[batch_index, rows[:, :, None], columns[:, None, :]].permute(0, 3, 1, 2)
+        )
 
     @torch.no_grad()
     def _held_out_accuracy(self, pool: ImagePool) -> float:

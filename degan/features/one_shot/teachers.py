@@ -19,7 +19,7 @@ from degan.training.flat import Flat
 from degan.training.names import AVERAGE, BUFFERS
 from degan.training.precision import autocast, dtype_of
 from degan.training.random_generators import seeded
-from degan.utils.device_backend import without_capture_check
+from degan.utils.device_backend import in_image_format, without_capture_check
 from degan.utils.seeds import spawn_seed
 
 NETWORK = "classifier"
@@ -28,7 +28,7 @@ NETWORK = "classifier"
 def logits_of(network: nn.Module, images: torch.Tensor, dtype: torch.dtype | None) -> torch.Tensor:
     """A network's logits, float32 (batch, classes), under autocast to `dtype` unless that is None."""
     if dtype is not None and images.is_cuda:
-        images = images.contiguous(memory_format=torch.channels_last)
+        images = in_image_format(images)
     with autocast(images.device, dtype):
         logits: torch.Tensor = network(images)
     return logits.float()

@@ -26,7 +26,7 @@ from degan.models import pretrained
 from degan.models.backbone import WIDTHS, Backbone
 from degan.models.private_generator import SIDE, Basis, Generator
 from degan.settings.schema.models import PrivateGenerator
-from degan.utils.device_backend import without_capture_check
+from degan.utils.device_backend import in_image_format, without_capture_check
 
 SHARES = {
     "counts": 0.02,
@@ -107,7 +107,7 @@ class GeneratorRecipe(PrivateRecipe):
     def _features_of(self, images: torch.Tensor) -> torch.Tensor:
         """Features of norm 1: the colours and two early layers, each pooled over the centre and over the border."""
         backbone, _ = self._pretrained
-        stem = F.relu(backbone.conv1(pretrained.normalise(images).contiguous(memory_format=torch.channels_last)))
+        stem = F.relu(backbone.conv1(in_image_format(pretrained.normalise(images))))
         early = backbone.stages[0](F.max_pool2d(stem, 3, 2, 1))
         colours = torch.cat([images, images * images], dim=1)
         return (

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
+from torch.utils._python_dispatch import TorchDispatchMode
 
 import config
 import degan
@@ -255,3 +256,33 @@ def test_missing_and_damaged_weights_are_one_line(cache, capsys):
     for name in (RANDOM, pretrained.RESNET):
         with pytest.raises(WeightsError, match="is damaged, or not"):
             pretrained.load(name)
+
+
+class ChannelsLastWatch(TorchDispatchMode):
+    """`found` has the pooling and normalisation kernels that got a channels-last tensor."""
+
+    def __init__(self):
+        super().__init__()
+        self.found = set()
+
+    def __torch_dispatch__(self, kernel, types, args=(), kwargs=None):
+        for one in args if "pool" in str(kernel) or "batch_norm" in str(kernel) else ():
+            if torch.is_tensor(one) and one.dim() == 4 and one.stride(1) == 1 and not one.is_contiguous():
+                self.found.add(str(kernel))
+        return kernel(*args, **kwargs or {})
+
+
+@pytest.mark.slow
+def test_a_device_with_faulty_channels_last_kernels_gets_the_same_step_without_them(monkeypatch):
+    def step():
+        torch.manual_seed(0)
+        pair = pair_of(experiment({"pixel_head": 2, "fine_head": True}, conditional=True))
+        generator, labels = pair.modules["generator"], batch_of(pair).labels
+        with ChannelsLastWatch() as watch:
+            pair.modules["discriminator"](generator(torch.randn(4, 4), labels), labels).square().mean().backward()
+        return watch.found, torch.cat([one.grad.flatten() for one in generator.parameters()])
+
+    usual, expected = step()
+    monkeypatch.setattr("degan.utils.device_backend.WITHOUT_CHANNELS_LAST", ("cpu",))
+    found, gradient = step()
+    assert usual and not found and (gradient - expected).norm() < 1e-2 * expected.norm()
