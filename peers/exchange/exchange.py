@@ -241,8 +241,8 @@ class Exchange:
 
     @property
     def contributors(self) -> tuple[int, ...]:
-        """The workers in the latest mean of a stream, or of delayed gradients."""
-        return self._rule.contributors if isinstance(self._rule, StreamedParameters | GradientMessages) else ()
+        """The workers in the latest mean of parameters, or of delayed gradients."""
+        return self._rule.contributors if isinstance(self._rule, ParameterRule | GradientMessages) else ()
 
     def serve(self, make_state: Callable[[], tuple[Vectors, dict[str, Any]]]) -> None:
         """Send this worker's state to the peers that requested it, and admit them. Call it between two steps.

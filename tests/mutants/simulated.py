@@ -26,6 +26,27 @@ MUTANTS = (
         "return {name: one * (name != 'velocity') for name, one in rule.vectors().items()}",
         SEEDS,
     ),
+    Mutant(
+        "a joiner skips its helper's last round",
+        "peers/exchange/parameters.py",
+        "round <= self._joined_from[1]",
+        "round < self._joined_from[1]",
+        SEEDS,
+    ),
+    Mutant(
+        "a joiner drops the results of its download",
+        "peers/all_reduce/exchange.py",
+        "results = self._missed + self",
+        "results = self",
+        SEEDS,
+    ),
+    Mutant(
+        "a failed join keeps the helper's work",
+        "peers/membership/arrival.py",
+        "self._history.work, self._history.young_until = self._before",
+        "_, self._history.young_until = self._before",
+        SEEDS,
+    ),
     Mutant("a restart forgets its work", "peers/membership/sides.py", 'float(state["work"])', "0.0", SEEDS),
     Mutant(
         "min_peers counts lost peers",

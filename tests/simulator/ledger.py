@@ -183,6 +183,11 @@ class Ledger:
             # It enters from a checkpoint, with the share of a later round.
             return 0.0, most
 
+        is_copied = any(life.parent is one.life and one.round <= life.since < last for life in self.lives)
+        if is_copied and self._options.get("own") == "parameters":
+            # A joiner copies its helper's weights, with the steps that no mean has yet.
+            return 0.0, most
+
         if self.has_joint_resume() and any(len(other.means) < len(self._scenario.step_s) for other in seen):
             # Sides that have trained apart average their checkpoints.
             return 0.0, most

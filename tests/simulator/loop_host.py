@@ -42,6 +42,18 @@ class LoopHost(Host):
 
     @staticmethod
     def install(simulation, patch):
+        def begin(mean, *arguments, begin=Averaging._begin):
+            before = mean._history.state()
+            try:
+                return begin(mean, *arguments)
+            except PeersError:
+                is_unchanged = not mean.has_joined or mean._history.state() == before
+                simulation.check(
+                    is_unchanged or not mean._life.lease.is_joining, "a failed join has changed the history"
+                )
+                raise
+
+        patch.setattr(Averaging, "_begin", begin)
         patch.setattr("peers.averaging.RedisBus", partial(SimulatedBus, simulation.network))
 
     def work_in(self, round):

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 from peers import activity
 from peers.bus.redis.client import SOCKET_TIMEOUT_S
-from peers.errors import BusError, LeaseExpiredError, SetupError, UnreachableError
+from peers.errors import BusError, LeaseExpiredError, MessageError, SetupError, UnreachableError
 from tests.simulator.scheduler import Signal, current, monotonic, sleep
 from tests.support.memory_bus import MemoryBus, MemoryHub
 
@@ -40,14 +40,15 @@ class Network:
     """`cuts` counts the faults on each pair of a client's host and a server's, and `down` those of each server.
 
     `thin` has the bytes per second of each host whose links share one thin line. On a host in `starved`, the
-    next thread that finds a lease missing pauses for so many seconds before it acts.
+    next thread that finds a lease missing pauses for so many seconds before it acts. A host in `late_states` sees
+    each of the next states of a join only after so many seconds, or with None finds it damaged.
     """
 
     def __init__(self, scheduler, delay_s, bytes_per_s):
         self._scheduler, self._delay_s, self._bytes_per_s = scheduler, delay_s, bytes_per_s
         self._nodes, self._links, self._free_at = {}, {}, {}
         self.cuts, self.down = Counter(), Counter()
-        self.thin, self.starved = {}, {}
+        self.thin, self.starved, self.late_states = {}, {}, {}
 
     def node(self, host):
         if host not in self._nodes:
@@ -123,6 +124,7 @@ class SimulatedBus:
         for group in self.servers:
             self._views |= dict.fromkeys(group, network.node(self._hosts[group[0]]).bus(worker, group, incarnation))
         self.received_bytes = 0
+        self._visible_at_s = {}
 
     def __getattr__(self, name):
         value = getattr(self._own, name)
@@ -218,6 +220,14 @@ class SimulatedBus:
         return self._read(peer, lambda view: view.fetch(peer, *arguments))
 
     def stream(self, peer, *arguments):
+        for query in (one for one in arguments if getattr(one, "board", None) == self.incarnation):
+            if (peer, query) not in self._visible_at_s:
+                delay_s = next(self._network.late_states.get(current().process.name, iter(())), 0)
+                if delay_s is None:
+                    raise MessageError("malformed", "the state is damaged")
+                self._visible_at_s[peer, query] = monotonic() + delay_s
+            if monotonic() < self._visible_at_s[peer, query]:
+                return
         # A worker also reads the final model of one that it does not follow.
         self._views.setdefault(peer, self._network.node(self._hosts[peer]).bus(self.worker, (), self.incarnation))
         yield from self._read(peer, lambda view: list(view.stream(peer, *arguments)))

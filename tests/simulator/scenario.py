@@ -118,7 +118,7 @@ class Scenario:
 
 def draw_all(seed):
     """One seed's scenarios. The simpler ones are cheap, and more is known of their outcome."""
-    return [_draw_calm(seed, turn) for turn in range(3)] + [_draw_single_fault(seed), draw(seed)]
+    return [_draw_calm(seed, turn) for turn in range(3)] + [_draw_single_fault(seed), _draw_join(seed), draw(seed)]
 
 
 def _draw_small(seed, draws, owns):
@@ -164,6 +164,17 @@ def _draw_single_fault(seed):
         # The worker that has left still counts for `min_peers`, but one that is lost afterwards does not.
         scenario.options["min_peers"] = 2
         scenario.faults = [Fault(8, kind, who, 60), Fault(20, "freeze", ((who[0] + 1) % 3,), 36)]
+    return scenario
+
+
+def _draw_join(seed):
+    draws = random.Random(f"join {seed}")
+    scenario = _draw_small(seed, draws, ["delayed", "lookahead", "parameters", "parameters"])
+    if scenario.options.get("own") == "parameters":
+        # If a part is in flight twice, a change of the members shifts some shares; see `docs/reliability.md`.
+        scenario.options["parts"] = max(scenario.options["parts"], scenario.slack + 1)
+    kind = draws.choice(["slow_join", "slow_join", "failed_join"])
+    scenario.faults = [Fault(round(draws.uniform(10, 14), 2), kind, (draws.randrange(3),), draws.choice([1, 5]))]
     return scenario
 
 

@@ -45,7 +45,7 @@ TIMELINE_LINES = 40
 # A worker has noticed a loss after so long.
 NOTICE_S = LEASE_S + SOCKET_TIMEOUT_S + 2
 # After one of these faults, all members still read the same terms.
-CLEAN_FAULTS = {"restart", "hang", "newcomer", "guest", "diverge", "nan"}
+CLEAN_FAULTS = {"restart", "slow_join", "hang", "newcomer", "guest", "diverge", "nan"}
 
 
 class ViolationError(AssertionError):
@@ -163,6 +163,16 @@ class Simulation:
             host.process.is_dead = True
             sleep(seconds)
             host.boot()
+
+    def slow_join(self, seconds, host):
+        """A restart whose download spans several rounds."""
+        self.network.late_states[host.name] = iter([1.0, 9.0])
+        self.restart(seconds, host)
+
+    def failed_join(self, seconds, host):
+        """A restart whose first state is damaged."""
+        self.network.late_states[host.name] = iter([None])
+        self.restart(seconds, host)
 
     def wipe(self, seconds, host):
         """The host boots again, with an empty disk and an empty Redis."""
@@ -335,6 +345,9 @@ class Simulation:
     def _check_single_fault(self, finished):
         scenario = self.scenario
         for host in finished if "seconds" not in scenario.options and "own" not in scenario.options else ():
+            if scenario.kinds == ["slow_join"] and host.number in scenario.faults[0].who:
+                # It carries the count of its admission, and the rounds have continued during its download.
+                continue
             counted, claimed = host.work
             margin = 0.2 * counted + (2 * scenario.slack + 3) * self.work_of(range(len(self.hosts)))
             self.check(abs(claimed - counted) <= margin, f"a false claim of work: {claimed:g} for {counted:g}")

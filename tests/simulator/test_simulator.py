@@ -29,7 +29,7 @@ def simulated(route, step_s, *faults, last_round=None, size=12, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(80), *FOUND])
+@pytest.mark.parametrize("seed", [*range(64), *FOUND])
 def test_the_invariants_hold(seed):
     for scenario in draw_all(seed):
         Simulation(scenario).run()
