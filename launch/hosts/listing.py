@@ -1,4 +1,4 @@
-"""Parses `--hosts`: a comma-separated list, or a file, which may come from a spreadsheet."""
+"""Parses `--hosts`: a comma-separated list, or a file, which may come from a spreadsheet, MPI or Ansible."""
 
 from __future__ import annotations
 
@@ -9,15 +9,17 @@ from pathlib import Path
 
 from degan.errors import UsageError
 from degan.settings import redis_urls
+from degan.settings.schema.bus import MAX_SEATS
 from degan.utils import text_files as text
 from degan.utils.ignored_options import warn_ignored, warn_overridden
 from degan.utils.logs import Log
 from launch import processes
+from launch.hosts import inventory
 from launch.hosts.ssh import Host
 
 MAX_LIST_BYTES = 1_000_000
 # A separator between the words of a line; elsewhere a comma may be part of a path.
-_SEPARATOR = re.compile(r"[,;](?=\s|$|(?:address|python|redis)=)", re.IGNORECASE)
+_SEPARATOR = re.compile(r"[,;](?=\s|$|(?:address|python|redis|slots)=)", re.IGNORECASE)
 _OPTIONS = {"address", "python", "redis"}
 _TARGET = re.compile(r"(?:ssh://)?(?!-)[\w.@:%+~\[\]\\-]+")
 # Characters around the values in a row of a spreadsheet.
@@ -42,9 +44,11 @@ def parse_hosts(given: str, python: str, ssh: str, brings_code: bool = False) ->
         target, *more = _SEPARATOR.sub(" ", line).split() or [""]
         words = {name.lower(): value for name, _, value in (part.partition("=") for part in more)}
         where = f"--hosts {given}, line {number}"
+        count = _take_slots(words, where)
         if not _TARGET.fullmatch(target) or words.keys() - _OPTIONS or not all(words.values()):
             raise UsageError(
-                f"{where}: expected HOST [address=NAME[:PORT]] [python=PATH] [redis=HOST], got {line.strip()!r}"
+                f"{where}: expected HOST [address=NAME[:PORT]] [python=PATH] [redis=HOST] [slots=N], "
+                f"got {line.strip()!r}"
             )
         for name, value in words.items():
             if (earlier := options.setdefault((target, name), value)) != value:
@@ -58,12 +62,20 @@ def parse_hosts(given: str, python: str, ssh: str, brings_code: bool = False) ->
             host.address, host.port = _parse_address(words["address"], where)
         if host.has_address and not host.has_redis:
             raise UsageError(f"{where}: with redis=, {target} has no Redis that needs an address; remove address=")
-        hosts.append(host)
+        hosts += [host] * count
     if not hosts:
         raise UsageError(f"--hosts {given}: names no host; list at least one")
     for host in hosts:
         check_redis_host(host.target, host.redis_host, [one.target for one in hosts if one.has_redis])
     return hosts
+
+
+def _take_slots(words: dict[str, str], where: str) -> int:
+    """Remove MPI's options, and return the number of workers. As for mpirun, `max_slots` is the default of `slots`."""
+    given = [words.pop(name) for name in ("slots", "max_slots", "max-slots") if name in words]
+    if not all(one.isdecimal() and 0 < int(one) <= MAX_SEATS for one in given):
+        raise UsageError(f"{where}: slots is the host's number of workers; expected 1 to {MAX_SEATS}")
+    return int(given[0]) if given else 1
 
 
 def warn_of_ignored_options(
@@ -103,9 +115,15 @@ def _parse_address(text: str, where: str) -> tuple[str, int]:
 def _read_entries(given: str) -> list[tuple[int, str]]:
     """Return the entry of each host with its line number. Raises UsageError."""
     # A list may be longer than the longest file name; `os.path.isfile` tolerates that.
-    if not os.path.isfile(given):
+    file, group = given, None
+    if not os.path.isfile(given) and re.search(r":[^\W\d][\w-]*$", given):
+        file, _, group = given.rpartition(":")
+    if not os.path.isfile(file):
         return [(number, one) for number, one in enumerate(re.split("[,;]", given), 1) if one.strip()]
-    lines = text.read(Path(given), f"--hosts {given}", MAX_LIST_BYTES).replace('"', "").split("\n")
+    content = text.read(Path(file), f"--hosts {given}", MAX_LIST_BYTES)
+    if group or inventory.is_inventory(content):
+        return inventory.entries(content, group or inventory.ALL, f"--hosts {given}")
+    lines = content.replace('"', "").split("\n")
     non_empty = [
         (number, line) for number, each in enumerate(lines, 1) if (line := each.partition("#")[0]).strip(_BLANK)
     ]

@@ -23,7 +23,10 @@ from degan.errors import UsageError, is_out_of_space
 from launch import package, processes
 from launch.hosts import boot
 
-OPTIONS = ("-T", "-o", "BatchMode=yes", "-o", "ServerAliveInterval=15", "-o", "ConnectTimeout=15")
+OPTIONS: tuple[str, ...] = ("-T", "-o", "BatchMode=yes", "-o", "ServerAliveInterval=15", "-o", "ConnectTimeout=15")
+# An alias for interactive logins may have a command of its own. OpenSSH before 7.6 does not know that option, and a
+# narrower pattern would replace the user's.
+OPTIONS += ("-o", "IgnoreUnknown=*", "-o", "RemoteCommand=none")
 # Every shell, including tcsh and fish, parses this the same way: it has no quote, backslash or "!".
 EXEC_HEX = "import sys;exec(bytes.fromhex(sys.argv[1]))"
 FRAME = re.compile(rb"degan:([0-9]+)\n")
