@@ -58,6 +58,7 @@ nav:
       - Checkpoints and forks: saving.md
       - Resuming on other machines: resuming.md
       - Adding a machine: newcomers.md
+      - One script, any launcher: launchers.md
       - Clusters: clusters.md
       - GPUs: gpu.md
       - Fault tolerance: reliability.md

@@ -4,6 +4,8 @@ kind: Secret
 metadata:
   name: eight
   labels: {app.kubernetes.io/name: degan, app.kubernetes.io/instance: eight}
+# Another run of this name must not replace the password or the code of this one.
+immutable: true
 stringData:
   password: change-me
   experiment.yaml: |
@@ -192,6 +194,8 @@ spec:
             - name: PASSWORD
               valueFrom:
                 secretKeyRef: {name: eight, key: password}
+          resources:
+            requests: {"cpu": "100m", "memory": "512Mi"}
           ports:
             - containerPort: 6379
           startupProbe:
@@ -208,7 +212,7 @@ spec:
             - |
               # The pod is asked to end, as when its node is drained. With 0 the Job would start no other in its place.
               trap 'asked=143; kill -TERM $!' TERM
-              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/run --resume latest & wait $!
+              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/eight-47b449a8 --resume latest & wait $!
               code=$?
               if [ $asked ]; then wait $!; fi
               # The others still read the worker's last messages from the Redis of this pod.
@@ -220,6 +224,8 @@ spec:
             # The image may have no name for this user, and PyTorch asks for one.
             - {name: USER, value: degan}
             - {name: OMP_NUM_THREADS, value: '1'}
+          resources:
+            requests: {"cpu": "1000m", "memory": "2048Mi"}
           volumeMounts:
             - {name: settings, mountPath: /etc/degan, readOnly: true}
             - {name: claim-0, mountPath: /data}

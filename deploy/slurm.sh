@@ -12,11 +12,7 @@
 if [ -n "$SLURM_CPUS_PER_TASK" ]; then
     export SRUN_CPUS_PER_TASK="$SLURM_CPUS_PER_TASK"
 fi
+# The tasks save when the job is cancelled, and requeue it at its time limit. This script must outlive them.
+trap : TERM
 # A worker that dies does not end the others.
 PYTHONSAFEPATH=1 srun --kill-on-bad-exit=0 python3 -m degan.worker.batch /shared/runs/eight
-code=$?
-if [ "$code" -eq 75 ]; then
-    # The workers have saved before their last step: the job goes on later.
-    scontrol requeue "$SLURM_JOB_ID"
-fi
-exit "$code"

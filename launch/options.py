@@ -230,6 +230,10 @@ def kubernetes(parser: ArgumentParser) -> None:
     parser.add_argument("--out", metavar="FILE", help="a new file; default: NAME.yaml")
     _add_workers(parser)
     _add_container_options(parser, "CLAIM:/PATH", "mount a volume claim; one at /runs keeps the run folders")
+    parser.add_argument("--cpus", metavar="N", help="CPUs per worker, as request and limit; default: a request of 1")
+    parser.add_argument(
+        "--memory", metavar="SIZE", help="memory per worker, as request and limit; default: a request of 2Gi"
+    )
 
 
 def compose(parser: ArgumentParser) -> None:

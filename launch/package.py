@@ -52,7 +52,8 @@ def _files() -> Iterator[tuple[str, bytes]]:
                 yield f"{name}/{path.relative_to(root)}", path.read_bytes()
 
 
-def dependencies(extra: str) -> list[str]:
-    """Return the requirements of degan with one of its extras, without PyTorch."""
-    listed = (re.sub(rf"; extra == .{extra}.$", "", line) for line in importlib.metadata.requires("degan") or [])
+def dependencies(*extras: str) -> list[str]:
+    """Return the requirements of degan with some of its extras, without PyTorch."""
+    names = "|".join(extras)
+    listed = (re.sub(rf"; extra == .({names}).$", "", line) for line in importlib.metadata.requires("degan") or [])
     return sorted(line for line in listed if "extra ==" not in line and re.split(r"[^\w-]", line)[0] not in TORCH)

@@ -14,7 +14,6 @@ class WorkerNeeds(NamedTuple):
         why_unchecked: why the launcher can neither check nor prepare the data; "" if it can.
         shares_cores: the number of processes among which this machine's cores are divided; 0 for one thread each.
         survives_errors: whether the others continue after a worker's error.
-        may_end_early: whether a worker may end before the last step without being asked to.
         slurm_environment: overrides the variables of a Slurm task.
         data_notices: lines for the user, before a local run starts.
     """
@@ -23,6 +22,5 @@ class WorkerNeeds(NamedTuple):
     why_unchecked: str = ""
     shares_cores: int = 0
     survives_errors: bool = False
-    may_end_early: bool = False
     slurm_environment: Mapping[str, str] = {}
     data_notices: tuple[str, ...] = ()

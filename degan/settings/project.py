@@ -21,6 +21,7 @@ import itertools
 import math
 import os
 import re
+import stat
 import sys
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -85,12 +86,19 @@ class PackedCode(NamedTuple):
         return [*lines, *self.notes]
 
 
-def pack(given: str | None, experiment: Experiment, room_mb: float = math.inf, is_shared: bool = False) -> PackedCode:
+def pack(
+    given: str | None,
+    experiment: Experiment,
+    room_mb: float = math.inf,
+    is_shared: bool = False,
+    needs_copy: bool = False,
+) -> PackedCode:
     """Pack the code for a launcher's workers, if any, with the extras. Raises as `collect`.
 
     Args:
         room_mb: the launcher's own limit, up to which extras are added.
         is_shared: whether the workers start in the project itself, which the user may edit until then.
+        needs_copy: whether they start in a folder that other runs share.
     """
     given = code_option.for_workers(given, experiment)
     if given is None:
@@ -113,8 +121,8 @@ def pack(given: str | None, experiment: Experiment, room_mb: float = math.inf, i
             obstacle = obstacle or search.why_not_linked()
             search.origins.add(search.root)
             notes += [f"warning: {obstacle}, {WORKS_IN_PLACE}"] if obstacle and (search.named or extras) else []
-        needs_copy = is_shared or bool(partial) or any(one.suffix != SUFFIX for one in extras)
-        return _packed(given, search, partial, needs_copy and not obstacle)._replace(notes=tuple(notes))
+        needs_copy |= is_shared or bool(partial) or any(one.suffix != SUFFIX for one in extras)
+        return _packed(given, search, partial, needs_copy and not obstacle, has_modes=True)._replace(notes=tuple(notes))
 
 
 def collect(given: str, experiment: Experiment, arguments: Sequence[str]) -> PackedCode:
@@ -139,7 +147,9 @@ def _searched(given: str, experiment: Experiment, arguments: Sequence[str]) -> _
     return search
 
 
-def _packed(given: str, search: _Search, partial: Sequence[Path] = (), links_start: bool = False) -> PackedCode:
+def _packed(
+    given: str, search: _Search, partial: Sequence[Path] = (), links_start: bool = False, has_modes: bool = False
+) -> PackedCode:
     top = Path(os.path.commonpath([*search.origins, *(path.parent for path in search.found)]))
     files = {path.relative_to(top).as_posix(): path.read_bytes() for path in search.found}
     if invalid := project_copy.invalid_names(files):
@@ -151,7 +161,8 @@ def _packed(given: str, search: _Search, partial: Sequence[Path] = (), links_sta
     opened = [path for path in search.named if path.suffix != SUFFIX or path not in search.imported]
     works_inside = bool(opened) and code_option.is_script(given)
     packages = [os.path.relpath(one, top) for one in partial]
-    files |= project_copy.Layout(list(files), imports, works_inside, links_start, packages).as_file()
+    executable = [name for name in files if has_modes and (top / name).stat().st_mode & stat.S_IXUSR]
+    files |= project_copy.Layout(list(files), imports, works_inside, links_start, packages, executable).as_file()
     return PackedCode(files, code_option.with_file(given, next(iter(files))), search.left_out())
 
 

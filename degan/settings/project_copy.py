@@ -11,6 +11,7 @@ import itertools
 import json
 import os
 import shutil
+import stat
 import sys
 from collections.abc import Collection, Mapping, Sequence
 from importlib.machinery import PathFinder
@@ -20,6 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from degan.errors import UsageError
+from degan.settings.loading import FILE
 from degan.settings.schema.experiment import Experiment
 from degan.settings.syntax_trees import SUFFIX
 from degan.utils.atomic import write_atomically
@@ -48,6 +50,7 @@ class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
         works_inside: whether it opens some of the files by a path, so that the working directory must have them.
         links_start: whether it works in a copy that has links to all else in the folder where the worker has started.
         partial: the packages of which some files have not travelled.
+        executable: the files that have the executable bit.
     """
 
     files: list[str]
@@ -55,6 +58,7 @@ class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
     works_inside: bool
     links_start: bool = False
     partial: list[str] = []
+    executable: list[str] = []
 
     def as_file(self) -> dict[str, bytes]:
         """The `LAYOUT` file by its name, if the project needs one."""
@@ -75,6 +79,13 @@ def invalid_names(names: Collection[str]) -> list[str]:
     ]
 
 
+def executable_in(files: Mapping[str, bytes]) -> list[str]:
+    """An invalid layout is refused when it is used."""
+    with contextlib.suppress(KeyError, msgspec.DecodeError):
+        return msgspec.json.decode(files[LAYOUT], type=Layout).executable
+    return []
+
+
 def write(folder: Path, files: Mapping[str, bytes]) -> None:
     """Make `folder` a copy of the files. An earlier copy's are removed; the script's results stay. Raises OSError."""
     written = _written(folder)
@@ -84,6 +95,7 @@ def write(folder: Path, files: Mapping[str, bytes]) -> None:
     own = [name for name in files if not any((folder / one).is_symlink() for one in Path(name).parents[:-1])]
     digests = {name: _digest(files[name]) for name in own}
     write_atomically(folder / RECORD, json.dumps({name: written.get(name, digests[name]) for name in own}))
+    executable = executable_in(files)
     for name, digest in digests.items():
         path = folder / name
         # Only a file that the user has edited since the last copy replaces a result.
@@ -92,6 +104,10 @@ def write(folder: Path, files: Mapping[str, bytes]) -> None:
             _remove_bytecode(path)
             path.parent.mkdir(parents=True, exist_ok=True)
             write_atomically(path, files[name])
+        if not path.is_symlink() and (name in executable) != bool((mode := path.stat().st_mode) & stat.S_IXUSR):
+            # Some file systems have no modes.
+            with contextlib.suppress(OSError):
+                path.chmod(mode | (mode & 0o444) >> 2 if name in executable else mode & ~0o111)
     write_atomically(folder / RECORD, json.dumps(digests))
 
 
@@ -101,6 +117,10 @@ def remove(folder: Path) -> None:
     for package in _read_layout(folder / LAYOUT).partial if (folder / LAYOUT).is_file() else ():
         names += [str(one.relative_to(folder)) for one in (folder / package).rglob("*") if one.is_symlink()]
     _remove(folder, [*names, RECORD])
+
+
+def has_travelled(folder: Path, path: Path) -> bool:
+    return path.relative_to(folder).as_posix() in _written(folder)
 
 
 def edited(folder: Path, project: Path) -> list[str]:
@@ -207,7 +227,7 @@ def _link(target: Path, link: Path) -> None:
             link.symlink_to(target)
 
 
-def _link_rest(source: Path, copy: Path, run: Path, is_mirrored: bool = False) -> None:
+def link_rest(source: Path, copy: Path, run: Path, is_mirrored: bool = False) -> None:
     """Give the copy of a folder links to what it lacks, except to the run folder, which would be a loop.
 
     Within a folder that has travelled, subfolders are mirrored, because `os.walk` would skip a link to one. So is
@@ -217,13 +237,17 @@ def _link_rest(source: Path, copy: Path, run: Path, is_mirrored: bool = False) -
         link = copy / path.name
         if path.name == "__pycache__" or path == run or link.is_symlink() or link.is_file():
             continue
-        may_mirror = not path.is_symlink() and (is_mirrored or _is_small_folder(path))
+        may_mirror = not path.is_symlink() and not is_run(path) and (is_mirrored or _is_small_folder(path))
         if os.path.isdir(path) and (link.is_dir() or path in run.parents or may_mirror):
             link.mkdir(exist_ok=True)
-            _link_rest(path, link, run, is_mirrored=path not in run.parents)
+            link_rest(path, link, run, is_mirrored=path not in run.parents)
         # A package that has not travelled must not hide the installed one.
         elif path.name != "__init__.py" and not os.path.isfile(path / "__init__.py"):
             _link(path, link)
+
+
+def is_run(path: Path) -> bool:
+    return os.path.isfile(path / FOLDER / RECORD) or os.path.isfile(path / FILE) and any(path.glob("w[0-9]*/pid"))
 
 
 def _is_small_folder(path: Path) -> bool:
@@ -254,7 +278,7 @@ def enter(file: str, run: Path, settings: Experiment) -> tuple[str, Experiment] 
         if not is_in_run:
             write(copy, {name: (folder / name).read_bytes() for name in (*layout.files, LAYOUT)})
         if not works_inside:
-            _link_rest(start, copy, run.resolve())
+            link_rest(start, copy, run.resolve())
             os.chdir(copy)
             return str(copy / layout.files[0]), settings
     except OSError as error:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from typing import NamedTuple
 
 from degan.errors import UsageError, without_passwords
 
@@ -12,6 +13,53 @@ RANK_VARIABLES = (
     "JOB_COMPLETION_INDEX",
 )
 SIZE_VARIABLES = ("WORLD_SIZE", "SLURM_NTASKS", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "MV2_COMM_WORLD_SIZE")
+
+
+# The innermost launcher comes first: torchrun and mpirun may run under srun.
+LAUNCHERS = (
+    ("torchrun", "RANK", "WORLD_SIZE"),
+    ("mpirun", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"),
+    ("mpirun", "PMI_RANK", "PMI_SIZE"),
+    ("srun", "SLURM_PROCID", "SLURM_NTASKS"),
+)
+# Slurm's own steps, such as the shell of salloc, have IDs from this one on.
+FIRST_SPECIAL_STEP = 0xFFFFFFF0
+# Set for a worker whose `launch.cluster.task` writes the report, and says how to resume.
+IN_TASK = "DEGAN_IN_TASK"
+
+
+class Rank(NamedTuple):
+    """This process's place among those that a launcher has started."""
+
+    launcher: str
+    number: int
+    size: int
+
+
+def launched_as(environment: Mapping[str, str]) -> Rank | None:
+    """None if no launcher has started this process."""
+    for launcher, *names in LAUNCHERS:
+        number, size = (environment.get(name, "").strip() for name in names)
+        if number.isdecimal() and size.isdecimal() and int(number) < int(size):
+            return (
+                None if launcher == "srun" and _is_slurm_shell(environment) else Rank(launcher, int(number), int(size))
+            )
+    return None
+
+
+def launcher_variables(environment: Mapping[str, str]) -> list[str]:
+    """The names by which a script would mistake the other workers for its own ranks; Slurm's are not among them."""
+    pattern = (
+        r"(LOCAL_|GROUP_|ROLE_|NODE_)?(RANK|WORLD_SIZE)|MASTER_(ADDR|PORT)|(TORCHELASTIC|OMPI_COMM|MV2_COMM|PMIX?)_.*"
+    )
+    return [name for name in environment if re.fullmatch(pattern, name)]
+
+
+def _is_slurm_shell(environment: Mapping[str, str]) -> bool:
+    """A batch script and an interactive shell have the job's number of tasks, but run only once."""
+    if not (step := environment.get("SLURM_STEP_ID", "")):
+        return environment.get("ENVIRONMENT") == "BATCH"
+    return not step.isdecimal() or int(step) >= FIRST_SPECIAL_STEP or "SLURM_PTY_PORT" in environment
 
 
 def worker_number(given: str | None, workers: int, environment: Mapping[str, str], host: str) -> tuple[int, str]:

@@ -22,11 +22,14 @@ from degan.core.worker.process.origin import OWN_PROCESS, ProcessContext
 from degan.core.worker.process.signals import Signals, ThreadSignals
 from degan.errors import UsageError
 from degan.settings import Experiment, code_option, default_file, project_copy
+from degan.settings.loading import find_experiment, read_blocks
 from degan.settings.peers_wording import degan_wording
+from degan.settings.schema.modes.local import Local
 from degan.storage.runs import events, next_command
 from degan.utils.console import ISOLATED, USAGE_ERROR, Parser, open_streams
+from degan.utils.ignored_options import values_of
 from degan.utils.paths import run_folder
-from degan.utils.rank import size_warnings, worker_number
+from degan.utils.rank import IN_TASK, Rank, launched_as, launcher_variables, size_warnings, worker_number
 
 if TYPE_CHECKING:
     from degan.core.worker.incarnation import Incarnation
@@ -104,9 +107,34 @@ def _run(
 ) -> int:
     """Run the worker's incarnations; returns the exit code. Raises as `Incarnation.live`."""
     _check_join_options(arguments)
+    if (rank := _rank_without_addresses(arguments, origin)) is not None:
+        if not arguments.dry_run:
+            from degan.worker import launched
+
+            return launched.run(rank, arguments, console)
+        arguments.number, arguments.set = str(rank.number), [*arguments.set, f"peers={rank.size}"]
+        for name in launcher_variables(os.environ):
+            del os.environ[name]
     settings, number, out = _identify(arguments, console, origin)
     worker = _Worker(arguments, console, origin, signals, settings, number, out)
     return _run_script(worker) if code_option.is_script(arguments.code) else _train(worker)
+
+
+def _rank_without_addresses(arguments: argparse.Namespace, origin: ProcessContext) -> Rank | None:
+    """This process's rank, if a launcher has started it, and the workers need a Redis that the user has not named."""
+    rank = launched_as(os.environ)
+    if rank is None or arguments.number is not None or arguments.join is not None or origin.settings is not None:
+        return None
+    file = degan.settings.file_for(arguments.config, os.environ, arguments.code)
+    try:
+        settings = _load_settings(file, arguments)
+    except UsageError:
+        # A setting may fit only the launcher's number of workers. Any other error recurs with that number.
+        blocks = read_blocks(find_experiment(file)) if file else {}
+        if not isinstance(blocks.get("peers", 1), int) or values_of(arguments.set, "peers"):
+            raise
+        return rank
+    return rank if isinstance(settings.peers, int) and not isinstance(settings.mode, Local) else None
 
 
 def _check_join_options(arguments: argparse.Namespace) -> None:
@@ -196,7 +224,8 @@ class _Worker:
 
     def conclude(self, exit_code: int) -> int:
         """Write the report, and suggest the next command. A launcher, `degan join` and `degan.train` do their own."""
-        if exit_code == 0 and not (self.console.is_launched or self.origin.is_thread or self.settings.security.study):
+        is_launched = self.console.is_launched or IN_TASK in os.environ
+        if exit_code == 0 and not (is_launched or self.origin.is_thread or self.settings.security.study):
             self._write_report()
             end = events.worker_end_event(self.home)
             if end is not None and end.name == "stopped":

@@ -1,90 +1,145 @@
-"""One task of a batch job whose nodes share a file system: a Redis on this node, and the worker of this task.
+"""One task of a job of `degan slurm`: a `launch.cluster.task.Task` that also requeues its job.
 
-    python -m degan.worker.batch RUN [--code FILE | --script FILE]      once for each worker, by srun, for example
+    python -m degan.worker.batch RUN [--code FILE | --script FILE]      once for each worker, by srun
 
-Each task starts a Redis on a free port, with its files on the node's local disk, and writes the address into RUN/nodes.
-Once all addresses are there, it runs its worker. The exit code is the worker's, or 75 if the worker was stopped before
-its last step, so that the job is requeued.
+After Slurm's notice, the job is requeued when all workers have stopped, or at the latest just before its time limit.
+By then a worker in a long pass has saved an interim checkpoint. Any task can requeue it, so no dead one prevents that.
 """
 
 from __future__ import annotations
 
+import argparse
+import contextlib
 import os
-import shutil
+import shlex
 import signal
 import socket
 import sys
-import tempfile
 import time
-from collections.abc import Callable
 from pathlib import Path
-from types import FrameType
 
 import degan.settings
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.settings import code_option, project_copy
-from degan.settings.loading import FILE as SETTINGS
-from degan.storage.runs import choice
-from degan.storage.runs.folder import STATS
-from degan.storage.runs.lines import read_lines
-from degan.storage.runs.records import planned_steps
+from degan.storage.runs.folder import worker_folders
 from degan.utils import console
-from degan.utils.atomic import PRIVATE, write_atomically
-from degan.utils.rank import worker_number
+from degan.utils.rank import Rank, worker_number
 from launch import processes
-from launch.hosts import agent
-from launch.local import servers
-from launch.local.plan import needs_of
+from launch.cluster import slurm_queue
+from launch.cluster.project_links import ProjectLinks
+from launch.cluster.rendezvous import FileStore
+from launch.cluster.task import EXIT_UNFINISHED, Task
+from launch.output import Output
+from launch.placement import checkpoints_of
 
-JOB, PASSWORD, NODES = "job.yaml", "password", "nodes"
-EXIT_UNFINISHED = 75
-ADDRESS_TIMEOUT_S, PEERS_EXIT_TIMEOUT_S, POLL_S = 600.0, 120.0, 0.2
-# All tasks receive these, so all workers stop after the same step. Slurm signals only this process if it tracks
-# processes by cgroups. Otherwise it signals the worker too, which would then stop without agreeing on a step.
-STOP_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT)
+NOTICES = {signal.SIGUSR1, signal.SIGUSR2}
+# The notice that the job script asks for, and how long before the time limit the job is requeued at the latest.
+NOTICE_S, MARGIN_S = 120.0, 10.0
+# In a start's folder: the newest saved step when it was requeued, and a mark that one of its workers was killed.
+REQUEUED, KILLED = "requeued", "killed"
+MAX_STARTS_AT_ONE_STEP = 3
+
+
+class BatchTask(Task):
+    def __init__(self, run: Path, code: str | None):
+        settings = degan.settings.load(run / slurm_queue.JOB)
+        number, _ = worker_number(None, settings.places, os.environ, socket.gethostname())
+        super().__init__(Rank("srun", number, settings.places), settings, run, code, [], Output())
+        self.resume_hint = (
+            f"unless the job is requeued, resume it with: sbatch {shlex.quote(str(run / slurm_queue.SCRIPT))}"
+        )
+        self._job, self._start = os.environ.get("SLURM_JOB_ID", ""), slurm_queue.start_folder(run)
+        found = project_copy.layout_of(code_option.parse_option(code)[0]) if code else None
+        has_links = found is not None and found[1].links_start and found[0].resolve() != Path.cwd()
+        self._links = ProjectLinks(run, Path.cwd(), settings, self.log) if has_links else None
+        # From the notice on: the time limit, on the monotonic clock.
+        self._limit_s: float | None = None
+        self._knows_limit = self._has_decided = False
+
+    def prepare(self) -> None:
+        """`degan slurm` has checked the settings."""
+        if self.code:
+            warn_of_edits(self.folder, code_option.parse_option(self.code)[0])
+        if self._links is not None:
+            with os_errors(f"cannot prepare {self.folder / project_copy.FOLDER}"):
+                self._links.detach()
+
+    def tick(self) -> None:
+        if self._limit_s is None and NOTICES.intersection(self.signals):
+            left_s = slurm_queue.seconds_left(self._job)
+            self._knows_limit, self._limit_s = (
+                left_s is not None,
+                time.monotonic() + (NOTICE_S if left_s is None else left_s),
+            )
+        is_due = self._limit_s is not None and time.monotonic() > self._limit_s - MARGIN_S
+        if is_due or signal.SIGTERM in self.signals and self._limit_s is not None and not self._knows_limit:
+            self._requeue()
+        elif signal.SIGTERM in self.signals:
+            # The user has cancelled the job, or Slurm has pre-empted it, and requeues it by its own rules.
+            self._has_decided = True
+
+    def note_exit(self, code: int) -> None:
+        if code < 0:
+            with contextlib.suppress(OSError):
+                (self._start / KILLED).touch()
+
+    def report(self, is_finished: bool) -> None:
+        if self._links is not None:
+            with contextlib.suppress(OSError):
+                self._links.restore()
+        super().report(is_finished)
+
+    def conclude(self, code: int) -> int:
+        if code:
+            self.tick()
+        # A worker that a killed peer has left alone stops, and both can resume.
+        has_lost_peer = code == console.ISOLATED and (self._start / KILLED).exists()
+        if has_lost_peer or code == EXIT_UNFINISHED and self._limit_s is not None:
+            self._requeue()
+        return super().conclude(code)
+
+    def _requeue(self) -> None:
+        if self._has_decided or not self._job:
+            return
+        self._has_decided = True
+        step = str(
+            max((step for home in worker_folders(self.folder).values() for step in checkpoints_of(home)), default=0)
+        )
+        try:
+            with open(self._start / REQUEUED, "x") as mark:
+                mark.write(step)
+        except FileExistsError:
+            # Another task requeues the job.
+            return
+        except OSError as error:
+            self.log.warn(f"warning: cannot write to {self._start}: {error.strerror}")
+
+        steps = [one.read_text() for one in self._start.parent.glob(f"{self._job}-*/{REQUEUED}")]
+        if steps.count(step) >= MAX_STARTS_AT_ONE_STEP:
+            self.log.error(
+                f"the job is not requeued: {MAX_STARTS_AT_ONE_STEP} of its starts have ended at checkpoint {step}; "
+                "raise its time limit or its memory, or shorten the passes"
+            )
+            return
+        self.log.log(f"requeueing job {self._job}, which continues from checkpoint {step}")
+        try:
+            result = processes.run(["scontrol", "requeue", self._job], slurm_queue.TIMEOUT_S)
+            # The requeue itself may end scontrol by a signal.
+            why = result.errors.strip() if result.code > 0 else ""
+        except UsageError as error:
+            why = str(error)
+        if why:
+            self.log.error(f"cannot requeue the job ({why}); submit {self.folder / slurm_queue.SCRIPT} again")
 
 
 def main(argv: list[str]) -> int:
     """Run the task; returns the exit code."""
-    return console.run("degan.worker.batch", lambda: _run(Path(argv[0]), argv[1:]))
-
-
-def _run(run: Path, worker_args: list[str]) -> int:
-    for signum in STOP_SIGNALS:
-        signal.signal(signum, _exit_unfinished)
-    settings = degan.settings.load(run / JOB)
-    number, _ = worker_number(None, settings.places, os.environ, socket.gethostname())
-    if number == 0 and worker_args:
-        warn_of_edits(run, code_option.parse_option(worker_args[-1])[0])
-    # A requeued job has new addresses.
-    rendezvous = run / NODES / "-".join(os.environ.get(name, "0") for name in ("SLURM_JOB_ID", "SLURM_RESTART_COUNT"))
-    rendezvous.mkdir(parents=True, exist_ok=True)
-    local_folder = Path(tempfile.mkdtemp(prefix="degan-"))
-    try:
-        password = (run / PASSWORD).read_text()
-        program = agent.describe()["redis"]
-        if program is None:
-            raise UsageError(f"{socket.gethostname()}: {servers.INSTALL_HINTS['redis']}")
-        port = agent.start_redis(str(local_folder), program, password)["port"]
-        urls = _exchange_addresses(
-            rendezvous, number, settings.places, f"redis://:{password}@{socket.gethostname()}:{port}"
-        )
-        node_settings = degan.settings.changed(settings, peers=urls)
-        write_atomically(local_folder / SETTINGS, degan.settings.dump(node_settings), mode=PRIVATE)
-        needs = needs_of(settings)
-        os.environ.update(needs.slurm_environment)
-        signals = list[int]()
-        code = _work(number, local_folder / SETTINGS, run, worker_args, signals.append)
-        # The others may still read from this node's Redis.
-        (rendezvous / f"{number}.ended").touch()
-        _wait_for_files([rendezvous / f"{other}.ended" for other in range(settings.places)], PEERS_EXIT_TIMEOUT_S)
-        # A worker that is still starting has no handler for the signal, and has nothing to save.
-        has_ended_on_request = code in (0, -signal.SIGUSR2) and _is_unfinished(run, number, settings.run.steps)
-        # A worker that has left its loop by itself, without a signal, would do so again if requeued.
-        return EXIT_UNFINISHED if has_ended_on_request and (signals or not needs.may_end_early) else code
-    finally:
-        agent.end(str(local_folder), is_done=False)
-        shutil.rmtree(local_folder, ignore_errors=True)
+    parser = argparse.ArgumentParser(prog="degan.worker.batch")
+    parser.add_argument("run", type=Path)
+    code_option.add_options(parser)
+    arguments = parser.parse_args(argv)
+    store = FileStore(slurm_queue.start_folder(arguments.run))
+    return console.run(parser.prog, lambda: BatchTask(arguments.run, arguments.code).run(lambda: store))
 
 
 def warn_of_edits(run: Path, file: str) -> None:
@@ -96,61 +151,3 @@ def warn_of_edits(run: Path, file: str) -> None:
             f"but opens the files in {Path.cwd()}",
             file=sys.stderr,
         )
-
-
-def _is_unfinished(run: Path, number: int, steps: int) -> bool:
-    """Whether a worker has not logged the last step of a run of at most so many."""
-    stats = run / f"w{number}" / STATS
-    lines = read_lines(stats) if stats.exists() else []
-    newest = lines[-1] if lines else {}
-    return int(newest.get("step", 0)) < choice.last_step(run, planned_steps([newest]) or steps)
-
-
-def _exit_unfinished(number: int, frame: FrameType | None) -> None:
-    """Signal handler until the worker starts: exit with the code that requeues the job."""
-    sys.exit(EXIT_UNFINISHED)
-
-
-def _exchange_addresses(rendezvous: Path, number: int, workers: int, url: str) -> list[str]:
-    write_atomically(rendezvous / str(number), url, mode=PRIVATE)
-    files = [rendezvous / str(other) for other in range(workers)]
-    if missing := _wait_for_files(files, ADDRESS_TIMEOUT_S):
-        raise UsageError(
-            f"task {missing[0].name} did not report its address within {ADDRESS_TIMEOUT_S:.0f} s in {rendezvous}; "
-            "check that it has started, and that all nodes share this folder"
-        )
-    return [file.read_text() for file in files]
-
-
-def _wait_for_files(files: list[Path], timeout_s: float) -> list[Path]:
-    """Wait until all files exist; returns the files that are still missing at the timeout."""
-    deadline = time.monotonic() + timeout_s
-    while missing := [file for file in files if not file.exists()]:
-        if time.monotonic() > deadline:
-            return missing
-        time.sleep(POLL_S)
-    return []
-
-
-def _work(
-    number: int,
-    settings: Path,
-    run: Path,
-    worker_args: list[str],
-    note_signal: Callable[[int], None] = lambda number: None,
-) -> int:
-    resume = ["--resume", "latest"] if any(run.glob("w*/checkpoints/[0-9]*")) else []
-    files = ["--config", str(settings), "--out", str(run)]
-    command = [sys.executable, "-m", "degan.worker", str(number), *files, *worker_args, *resume]
-    received_signals = list[int]()
-    for signum in STOP_SIGNALS:
-        signal.signal(signum, lambda number, frame: received_signals.append(number))
-    command = processes.ignore_signals([signal.SIGUSR1, signal.SIGTERM], command)
-    process = processes.start(command, None, None, bond=processes.Lifetime.IN_OUR_GROUP, environment=os.environ)
-    while process.poll() is None:
-        if received_signals:
-            note_signal(received_signals[0])
-            received_signals.clear()
-            process.send_signal(signal.SIGUSR2)
-        time.sleep(POLL_S)
-    return process.returncode

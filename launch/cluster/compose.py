@@ -31,6 +31,8 @@ from launch.local.plan import needs_of
 
 # The image's own user, used if root writes the folder.
 USER = "1000:1000"
+# What the built-in datasets and modes need.
+EXTRAS = ("medical", "demo", "gossip")
 
 
 def run(
@@ -112,7 +114,7 @@ def files(
     )
     return {
         "compose.yaml": services,
-        "Dockerfile": manifests.render("Dockerfile", needed=package.dependencies("medical"), user=user),
+        "Dockerfile": manifests.render("Dockerfile", needed=package.dependencies(*EXTRAS), user=user),
         "redis.conf": password_conf(manifests.PORT, password),
         **worker_files,
     }

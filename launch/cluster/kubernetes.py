@@ -6,17 +6,20 @@
 from __future__ import annotations
 
 import base64
+import hashlib
 import re
+import secrets
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import degan.settings
 from degan.errors import UsageError
-from degan.settings import project
+from degan.settings import project, project_copy
 from degan.settings.loading import FILE as SETTINGS
-from degan.utils.atomic import PRIVATE
+from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.ignored_options import warn_overridden
 from launch.cluster import manifests
 from launch.hosts.nodes import new_password
@@ -26,6 +29,45 @@ from launch.local.plan import needs_of
 CONNECT_TIMEOUT_S = 3600.0
 # A Secret holds 1 MiB, with the settings. `kubectl apply` also copies it into an annotation, which holds 256 KiB.
 MAX_PROJECT_BYTES, MAX_APPLIED_BYTES = 1_000_000, 150_000
+# In a run folder: the name of the Job that resumes it. The pods find the folder by that.
+JOB_FILE = "kubernetes-job.txt"
+MEMORY_UNITS = {"M": 10**6, "G": 10**9, "T": 10**12, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40}
+MIN_MEMORY_MIB = 256
+
+
+class Resources(NamedTuple):
+    """What a worker requests. Only a value that the user has chosen is also a limit, which could end the worker."""
+
+    millicpus: int = 1000
+    memory_mib: int = 2048
+    limited: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, cpus: str | None, memory: str | None) -> Resources:
+        """Raises UsageError."""
+        millicpus, memory_mib, limited = cls()
+        if cpus is not None:
+            match = re.fullmatch(r"(\d{1,6}(?:\.\d+)?)(m?)", cpus)
+            if not match or not (millicpus := round(float(match[1]) * (1 if match[2] else 1000))):
+                raise UsageError(f"--cpus {cpus}: expected a positive number, such as 4 or 500m")
+            limited += ("cpu",)
+        if memory is not None:
+            match = re.fullmatch(r"(\d{1,9}(?:\.\d+)?)([MGT]i?)", memory)
+            if not match or (memory_mib := round(float(match[1]) * MEMORY_UNITS[match[2]] / 2**20)) < MIN_MEMORY_MIB:
+                raise UsageError(f"--memory {memory}: expected a size of at least {MIN_MEMORY_MIB}Mi, such as 16Gi")
+            limited += ("memory",)
+        return cls(millicpus, memory_mib, limited)
+
+    def of_worker(self, gpus: int) -> dict[str, dict[str, str]]:
+        requests = {"cpu": f"{self.millicpus}m", "memory": f"{self.memory_mib}Mi"}
+        limits = {name: requests[name] for name in self.limited} | ({"nvidia.com/gpu": str(gpus)} if gpus else {})
+        return {"requests": requests, "limits": limits}
+
+    def of_redis(self) -> dict[str, dict[str, str]]:
+        """It has one thread, and holds a few copies of the model."""
+        limits = {"cpu": "1", "memory": f"{self.memory_mib}Mi"}
+        requests = {"cpu": "100m", "memory": f"{self.memory_mib // 4}Mi"}
+        return {"requests": requests, "limits": {name: limits[name] for name in self.limited}}
 
 
 def run(
@@ -38,17 +80,21 @@ def run(
     gpus: int,
     code: str | None,
     resume: bool = False,
+    cpus: str | None = None,
+    memory: str | None = None,
 ) -> int:
     """Write the manifests into a new file; returns the exit code.
 
     Args:
         mounts: `CLAIM:/PATH`, a persistent volume claim and its mount path; one at /runs keeps the run folders.
         gpus: the number of GPUs per worker.
+        cpus, memory: those of a worker, in Kubernetes' notation.
 
     Raises:
         UsageError: the name is invalid for a Kubernetes object, a value is invalid, or the file already exists.
     """
     manifests.check_gpus(gpus)
+    resources = Resources.of(cpus, memory)
     stored = Path(file or ".") if resume else None
     experiment = manifests.load(file, workers, overrides, code, stored)
     warn_overridden(overrides, "peers", "--workers", workers)
@@ -64,8 +110,12 @@ def run(
         if claims.setdefault(path, claim) != claim:
             raise UsageError(f"--mount {mount}: {claims[path]} is at {path} already; give each claim a path of its own")
 
-    target = Path(out or f"{name}.yaml")
-    packed = project.pack(code, experiment, MAX_PROJECT_BYTES / 1e6)
+    # A Job runs once, and its name stays taken.
+    resumed_as = f"{name}-{secrets.token_hex(3)}" if stored else ""
+    target = Path(out or f"{resumed_as if stored and Path(f'{name}.yaml').exists() else name}.yaml")
+    packed = project.pack(
+        code, experiment, MAX_PROJECT_BYTES / 1e6, needs_copy=experiment.is_script and "/runs" in claims
+    )
     if (size_bytes := sum(map(len, packed.files.values()))) > MAX_PROJECT_BYTES:
         raise UsageError(
             f"the project has {size_bytes / 1e6:.3g} MB, and a Secret holds 1 MB; install its packages in the image, "
@@ -75,11 +125,28 @@ def run(
         raise UsageError("--resume: the pods read the run from a volume; add --mount CLAIM:/runs")
     if stored and not target.exists():
         experiment = manifests.prepare(stored, experiment)
-        print(f"first copy {stored} to the volume {claims['/runs']}, as its folder `run`", file=sys.stderr)
-    manifests.write_new(target, render_manifests(experiment, image, new_password(), claims, gpus, packed), PRIVATE)
+        write_atomically(stored / JOB_FILE, f"{resumed_as}\n")
+    text = render_manifests(experiment, image, new_password(), claims, gpus, packed, resources, resumed_as)
+    manifests.write_new(target, text, PRIVATE)
+    if stored:
+        print(
+            f"first copy {stored} into the top folder of the volume {claims['/runs']}, unless it is there",
+            file=sys.stderr,
+        )
+    elif "/runs" in claims:
+        folder = folder_of(experiment, image, claims, packed)
+        print(f"the run folder will be {folder} on the volume {claims['/runs']}", file=sys.stderr)
     manifests.show_plan(packed)
     print(f"kubectl {'apply' if size_bytes <= MAX_APPLIED_BYTES else 'create'} -f {shlex.quote(str(target))}")
     return 0
+
+
+def folder_of(
+    experiment: degan.settings.Experiment, image: str, claims: Mapping[str, str], packed: project.PackedCode
+) -> str:
+    """The name of a new run's folder. Only the same run has the same one, and so continues if it is applied again."""
+    identity = repr((degan.settings.dump(experiment), image, sorted(claims.items()), packed.given, packed.files))
+    return f"{experiment.name}-{hashlib.sha256(identity.encode()).hexdigest()[:8]}"
 
 
 def render_manifests(
@@ -89,9 +156,11 @@ def render_manifests(
     claims: Mapping[str, str],
     gpus: int = 0,
     packed: project.PackedCode | None = None,
+    resources: Resources | None = None,
+    resumed_as: str = "",
 ) -> str:
-    """Render the manifests of a run; `claims` maps mount paths to claims."""
-    name = experiment.name
+    """Render the manifests of a run; `claims` maps mount paths to claims. `resumed_as` names the Job of a resume."""
+    name, resources = resumed_as or experiment.name, resources or Resources()
     urls = [f"redis://:{password}@{name}-{number}.{name}:{manifests.PORT}" for number in range(experiment.places)]
     settings = degan.settings.changed(experiment, peers=urls, connect_timeout_s=CONNECT_TIMEOUT_S)
     packed = packed or project.PackedCode({})
@@ -117,5 +186,10 @@ def render_manifests(
         runs_alone=needs_of(experiment).runs_alone,
         mounts=claims,
         claims=list(dict.fromkeys(claims.values())),
-        gpus=gpus,
+        worker_resources=resources.of_worker(gpus),
+        redis_resources=resources.of_redis(),
+        threads=max(1, resources.millicpus // 1000),
+        executable=project_copy.executable_in(packed.files),
+        folder=folder_of(experiment, image, claims, packed),
+        job_file=JOB_FILE if resumed_as else "",
     )

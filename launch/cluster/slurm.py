@@ -13,17 +13,16 @@ import degan.settings
 from degan.errors import UsageError
 from degan.settings import code_option, project, project_copy
 from degan.storage.runs.folder import SETTINGS, read_latest
-from degan.utils.atomic import PRIVATE, write_atomically
+from degan.utils.atomic import write_atomically
 from degan.utils.ignored_options import warn_ignored, warn_overridden
 from degan.utils.logs import Log
 from degan.utils.paths import run_folder
 from launch import processes
-from launch.cluster import batch, manifests
-from launch.hosts.nodes import new_password
+from launch.cluster import manifests, slurm_queue
+from launch.cluster.slurm_queue import JOB, OUTPUT, SCRIPT
 from launch.interrupts import Interrupts
 from launch.local.plan import folder_to_resume, load_experiment
 
-SCRIPT, OUTPUT = "job.sh", "slurm.txt"
 POLL_S = 5.0
 
 
@@ -58,7 +57,7 @@ def run(
     is_submitted = is_submitted or is_awaited or resume
     if is_submitted and shutil.which("sbatch") is None:
         raise UsageError("sbatch is not on PATH; --submit, --wait and --resume must run where Slurm is")
-    if resume and (job := _queued_job(folder)):
+    if resume and (job := slurm_queue.queued_job(folder)):
         if not is_awaited:
             raise UsageError(f"job {job} of {folder} is still in the queue; wait for its end, or scancel {job}")
         _warn_of_changes(folder, workers, overrides, sbatch, code, log)
@@ -66,7 +65,7 @@ def run(
         return _wait(job, folder, log)
     if resume and (folder / SETTINGS).exists():
         stored = degan.settings.load(folder / SETTINGS)
-        before = degan.settings.load(folder / batch.JOB) if script.exists() else None
+        before = degan.settings.load(folder / JOB) if script.exists() else None
         limits = (experiment if overrides or _has_finished(folder) else stored).run.limits
         if before and (before.places, before.run.limits) == (workers or stored.places, limits):
             log.show(f"the job is submitted as it was written; delete {script} to change its code, settings or options")
@@ -92,7 +91,6 @@ def run(
         experiment = manifests.prepare(folder, experiment)
     # The workers' settings have the password of the nodes.
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    write_atomically(folder / batch.PASSWORD, new_password(), mode=PRIVATE)
     _write_settings(folder, experiment)
     if packed.files:
         project_copy.write(folder / project_copy.FOLDER, packed.files)
@@ -117,12 +115,10 @@ def _warn_of_changes(
             changed.append("--sbatch")
         if code and Path(code_option.parse_option(code)[0]).name not in script.read_text(encoding="utf-8"):
             changed.append(code_option.to_args(code)[0])
-        job = degan.settings.load(folder / batch.JOB, code=code)
+        job = degan.settings.load(folder / JOB, code=code)
         if workers not in (None, job.places):
             changed.append("--workers")
-        if degan.settings.dump(degan.settings.load(folder / batch.JOB, overrides, code=code)) != degan.settings.dump(
-            job
-        ):
+        if degan.settings.dump(degan.settings.load(folder / JOB, overrides, code=code)) != degan.settings.dump(job):
             changed.append("--set")
     for option in changed:
         warn_ignored(option, "--resume keeps this job as it was written", "write a new job into another --out", log)
@@ -130,7 +126,7 @@ def _warn_of_changes(
 
 def _write_settings(folder: Path, experiment: degan.settings.Experiment) -> None:
     without_addresses = degan.settings.changed(experiment, peers=experiment.places)
-    write_atomically(folder / batch.JOB, degan.settings.dump(without_addresses))
+    write_atomically(folder / JOB, degan.settings.dump(without_addresses))
 
 
 def _options_of(script: Path) -> list[str]:
@@ -157,7 +153,6 @@ def render_script(
         options=options,
         python=python,
         words=words,
-        unfinished=batch.EXIT_UNFINISHED,
     )
 
 
@@ -174,7 +169,7 @@ def _submit(script: Path, folder: Path, is_awaited: bool, log: Log) -> int:
         raise UsageError(f"sbatch refuses {script}: {' '.join(result.errors.split()) or result.code}")
     job = result.output.strip().partition(";")[0]
     # The tasks exchange their addresses there.
-    (folder / batch.NODES / f"{job}-0").mkdir(parents=True, exist_ok=True)
+    (folder / slurm_queue.NODES / f"{job}-0").mkdir(parents=True, exist_ok=True)
     log.show(f"submitted as job {job}; its output is {folder / OUTPUT}")
     return _wait(job, folder, log) if is_awaited else 0
 
@@ -183,7 +178,7 @@ def _wait(job: str, folder: Path, log: Log) -> int:
     """Wait until a job has left the queue; returns the exit code."""
     with Interrupts() as interrupts:
         is_cancelled = False
-        while _is_queued(job):
+        while slurm_queue.state_of(job):
             if interrupts.count and not is_cancelled:
                 # All workers save after the same step, and the job stays in the queue until they have saved.
                 processes.run(["scancel", job])
@@ -200,15 +195,3 @@ def _wait(job: str, folder: Path, log: Log) -> int:
 def _has_finished(folder: Path) -> bool:
     run = read_latest(folder) if any(folder.glob("w[0-9]*")) else None
     return run is not None and all((one.step or 0) >= (run.planned_steps or 0) for one in run.workers.values())
-
-
-def _queued_job(folder: Path) -> str | None:
-    """The ID of the run's job, if it is still queued or running. A second job would train in the same folder."""
-    jobs = {path.name.partition("-")[0] for path in (folder / batch.NODES).glob("*-*")}
-    return next(filter(_is_queued, sorted(jobs)), None)
-
-
-def _is_queued(job: str) -> bool:
-    """Whether Slurm still has a job, running or waiting; True if it does not answer."""
-    result = processes.run(["squeue", "--noheader", "--jobs", job])
-    return bool(result.output.strip()) or result.code != 0 and "Invalid job id" not in result.errors

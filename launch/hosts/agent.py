@@ -79,6 +79,7 @@ def describe() -> dict[str, Any]:
         "measures_links": True,
         "takes_projects": True,
         "resumes_anywhere": True,
+        "lists_newcomers": True,
     }
 
 
@@ -167,6 +168,13 @@ def enrol(folder: str, override: str, member: str, own: str | None) -> dict[str,
         raise UsageError(str(error)) from None
 
 
+def newcomers(folder: str) -> dict[str, Any]:
+    """Only the hosts have the secrets with which to ask the nodes."""
+    from launch.status.newcomers import records
+
+    return {"newcomers": records(load(Path(folder, SETTINGS), is_start=False))}
+
+
 def write_run(folder: str, settings: str, code: dict[str, str]) -> dict[str, Any]:
     """Write the settings, and the project's files, which are in Base64 and replace those of an earlier start."""
     write_atomically(Path(folder, SETTINGS), settings, mode=PRIVATE)
@@ -198,16 +206,21 @@ def start_redis(
         secrets = Path(folder, nodes.SECRETS, NEWCOMER if worker == NEWCOMER else f"w{worker}")
         conf = nodes.conf(nodes.NodeAddress("", port), is_local=False) + f'dir "{secrets}"\n'
     write_atomically(home / "redis.conf", f"{conf}daemonize no\n", mode=PRIVATE)
-    # A scheduler sends the workers' checkpoint signal to all processes of a job, so Redis must ignore it.
-    command = processes.ignore_signals([signal.SIGUSR1, signal.SIGUSR2], [program, str(home / "redis.conf")])
+    command = [program, str(home / "redis.conf")]
     with open(home / "log.txt", "ab") as log:
         process = _start_detached(command, log, home / "pid")
+    await_redis(process, port, home / "log.txt")
+    return {"port": port}
+
+
+def await_redis(process: processes.Child, port: int, log: Path) -> None:
+    """Wait until a new server listens. Raises UsageError."""
     deadline = time.monotonic() + START_S
     while True:
         with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), 1.0):
-            return {"port": port}
+            return
         if process.poll() is not None or time.monotonic() > deadline:
-            raise UsageError(f"Redis did not start: {'; '.join(processes.last_lines(home / 'log.txt', 3))}")
+            raise UsageError(f"Redis did not start: {'; '.join(processes.last_lines(log, 3))}")
         time.sleep(processes.POLL_S)
 
 
@@ -352,7 +365,7 @@ ACTIONS: dict[str, Callable[..., dict[str, Any]]] = {
     for one in (describe, prepare, write_secrets, write_newcomer, start_redis, reach, start_worker, look, send, end)
 } | {
     one.__name__: one
-    for one in (arrange, write_file, write_run, read_newcomer, enrol, newest, links.listen, links.probe)
+    for one in (arrange, write_file, write_run, read_newcomer, enrol, newcomers, newest, links.listen, links.probe)
 }
 
 

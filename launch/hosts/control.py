@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 from degan.errors import DiskFullError, UsageError
 from degan.settings import Experiment, load, newcomers
@@ -111,6 +112,14 @@ class RemoteRun:
                 pass
 
         self._on_each(self.active, catch_up)
+
+    def find_newcomers(self) -> list[dict[str, Any]]:
+        """After `poll`; see `launch.status.newcomers.records`."""
+        for place in (place for place in self.active if place.live):
+            with contextlib.suppress(ConnectionLostError, UsageError):
+                if "lists_newcomers" in place.host.ask("describe"):
+                    return list(place.ask("newcomers")["newcomers"])
+        return []
 
     def ask_to_stop(self) -> bool:
         """Ask the workers of the first host that answers to save and stop; they inform the others. False if none runs.

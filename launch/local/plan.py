@@ -273,7 +273,7 @@ def _check_processes(isolated: bool, per_process: int | None) -> bool:
 
 def check_folder(folder: Path, experiment: Experiment, resume: bool) -> None:
     """Refuse a folder in which a worker is running, or that does not match `resume`. Raises UsageError."""
-    _check_none_running(folder)
+    check_none_running(folder)
     with os_errors(f"cannot read {folder}", "choose another --out"):
         holds_run = (folder / SETTINGS).exists()
     if not resume:
@@ -301,8 +301,9 @@ def check_no_run(folder: Path, option: str) -> None:
             raise UsageError(f"{file} exists, but belongs to no resumable run; choose another --out")
 
 
-def _check_none_running(folder: Path) -> None:
-    deadline = time.monotonic() + EXIT_TIMEOUT_S
+def check_none_running(folder: Path, more_s: float = 0.0) -> None:
+    """Wait for the folder's workers to exit, so much longer than usual. Raises UsageError."""
+    deadline = time.monotonic() + EXIT_TIMEOUT_S + more_s
     for file in sorted(folder.glob("w*/pid")):
         while (pid := holder(file)) is not None or is_locked(file):
             if time.monotonic() > deadline:

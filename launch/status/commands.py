@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
+from typing import Any
 
 from rich.live import Live
 from rich.text import Text
@@ -20,13 +21,16 @@ from rich.text import Text
 from degan.errors import UsageError
 from degan.features.study.stop_message import stop_message
 from degan.reports.labels import Labels
+from degan.settings import load
 from degan.storage.runs import facts, final_weights, lock, polled, state
-from degan.storage.runs.folder import METRICS, Run, RunReader, check_single_run, read_latest
+from degan.storage.runs.folder import METRICS, SETTINGS, Run, RunReader, check_single_run, read_latest
+from degan.storage.runs.records import WorkerRecord
 from degan.utils.durations import duration
 from degan.utils.logs import Log
 from degan.utils.paths import run_folder
 from degan.utils.pid_files import holder
 from launch import processes
+from launch.cluster import slurm_queue
 from launch.hosts import control, places
 from launch.status import table
 from launch.status.progress import WorkerRow
@@ -79,10 +83,10 @@ def _snapshots(target: str, is_watched: bool, numbers: Sequence[int]) -> Iterato
     if folder.is_dir():
         check_single_run(folder)
         reader = RunReader(folder)
-        yield _run_snapshot(reader.read_latest())
+        yield _folder_snapshot(folder, reader)
         while is_watched:
             time.sleep(WATCH_S)
-            yield _run_snapshot(reader.read_latest())
+            yield _folder_snapshot(folder, reader)
         return
     # Import the bus only when nodes are queried.
     from launch.status import remote, remote_table
@@ -103,6 +107,34 @@ def _snapshots(target: str, is_watched: bool, numbers: Sequence[int]) -> Iterato
             yield Snapshot(text, snapshot, remote_table.summary(snapshot, settings), is_over)
             if not is_watched and remote.is_unreachable(snapshot) and (settings.security.study or settings.seats):
                 raise UsageError(f"the relay does not answer: {snapshot['workers'][0]['why']}")
+
+
+def _folder_snapshot(folder: Path, reader: RunReader) -> Snapshot:
+    """With what Slurm knows of its job, and the nodes of its newcomers."""
+    is_job = (folder / slurm_queue.SCRIPT).is_file() and (folder / slurm_queue.JOB).is_file()
+    if is_job and not (folder / SETTINGS).exists():
+        settings, (job_state, line) = load(folder / slurm_queue.JOB, is_start=False), slurm_queue.describe(folder)
+        workers = [{"worker": number, "state": job_state or "missing"} for number in range(settings.places)]
+        line = f"no worker has begun; {line}"
+        if not job_state and (last := processes.last_lines(folder / slurm_queue.OUTPUT, 3)):
+            line = "\n  ".join([f"{line}\nthe last lines of {folder / slurm_queue.OUTPUT}:", *last])
+        return Snapshot(
+            line,
+            {"run": settings.name, "steps": settings.run.steps, "workers": workers},
+            Summary.of(line),
+            not job_state,
+        )
+
+    run = reader.read_latest()
+    name = state.run_state(run).name
+    if is_job and name in ("stopped", "failed"):
+        job_state, line = slurm_queue.describe(folder)
+        return _run_snapshot(run, dict.fromkeys(run.workers, job_state), [line])
+    if name == "running" and run.joined and run.absent and run.experiment is not None:
+        from launch.status import newcomers
+
+        return _run_snapshot(run, joined=newcomers.records(run.experiment))
+    return _run_snapshot(run)
 
 
 def _has_queue(file: str) -> bool:
@@ -145,7 +177,7 @@ def _host_snapshots(folder: Path, is_watched: bool) -> Iterator[Snapshot]:
             is_ended = not any(place.is_active for place in places.read(folder))
             if not is_ended and not lock.is_held(folder):
                 notes.append(f"no launcher fetches its checkpoints; to watch or resume it: {remote.resume_command}")
-            yield _run_snapshot(read_latest(folder if is_ended else remote.run), states, notes)
+            yield _run_snapshot(read_latest(folder if is_ended else remote.run), states, notes, remote.find_newcomers())
             if not is_watched:
                 return
             time.sleep(WATCH_S)
@@ -153,8 +185,19 @@ def _host_snapshots(folder: Path, is_watched: bool) -> Iterator[Snapshot]:
                 place.problem = ""
 
 
-def _run_snapshot(run: Run, states: Mapping[int, str] = MappingProxyType({}), notes: Sequence[str] = ()) -> Snapshot:
-    """`states` are those that the folder cannot show."""
+def _run_snapshot(
+    run: Run,
+    states: Mapping[int, str] = MappingProxyType({}),
+    notes: Sequence[str] = (),
+    joined: Sequence[Mapping[str, Any]] = (),
+) -> Snapshot:
+    """`states` are those that the folder cannot show; `joined` are `launch.status.newcomers.records`."""
+    for one in joined:
+        if (number := one["worker"]) in run.absent or number not in run.workers:
+            run.absent.pop(number, None)
+            run.workers[number] = WorkerRecord(number)
+            run.workers[number].add(one["stats"])
+            states = {**states, number: one["state"]}
     rows = [
         WorkerRow(
             worker,
@@ -186,7 +229,8 @@ def _run_snapshot(run: Run, states: Mapping[int, str] = MappingProxyType({}), no
         text,
         data,
         summary,
-        all(row.state != "training" for row in rows) and {row.state for row in rows} != {"unreachable"},
+        all(row.state not in ("training", "queued", "starting") for row in rows)
+        and {row.state for row in rows} != {"unreachable"},
     )
 
 

@@ -39,6 +39,7 @@ from degan.storage.runs import polled, provenance
 from degan.storage.runs.provenance import Provenance
 from degan.storage.runs.records import planned_steps
 from degan.utils.structs import convert_or_none
+from launch.status import newcomers
 from peers.bus.redis.observer import NodeStatus, RunObserver
 from peers.bus.redis.tls import Access
 from peers.errors import BusError, SetupError
@@ -70,7 +71,9 @@ def looks(
         while True:
             with degan_wording(is_leader=settings.security.study is not None):
                 statuses = observer.look()
-            yield seen(settings, statuses)
+            yield seen(
+                settings, statuses, newcomers.statuses(settings) if not all(one.why for one in statuses) else None
+            )
             if every_s is None:
                 return
             time.sleep(every_s)
@@ -109,7 +112,9 @@ def _open_observer(settings: degan.settings.Experiment, file: str) -> RunObserve
         raise UsageError(str(error)) from None
 
 
-def seen(settings: degan.settings.Experiment, statuses: Sequence[NodeStatus]) -> dict[str, Any]:
+def seen(
+    settings: degan.settings.Experiment, statuses: Sequence[NodeStatus], joined: Mapping[int, NodeStatus] | None = None
+) -> dict[str, Any]:
     """Build one snapshot, in the format of the module's docstring."""
     steps = planned_steps(_live_record(status, "stats") for status in statuses) or settings.run.steps
     is_study = settings.security.study is not None
@@ -119,6 +124,9 @@ def seen(settings: degan.settings.Experiment, statuses: Sequence[NodeStatus]) ->
     names = provenance.seats_of(settings)
     site_records = [_site_record(settings, worker, names[worker], *one) for worker, one in enumerate(seated)]
     site_records = sites.mark_mismatches(site_records, settings) if is_study else site_records
+    for number, status in (joined or {}).items():
+        seated.append(seating.SeatRecords(status, None))
+        site_records.append(_site_record(settings, number, str(number), status, None))
 
     workers = []
     furthest = max(site.step for site in site_records)

@@ -44,7 +44,7 @@ from degan.utils.logs import LOG, Log
 from degan.utils.pacing import Pacer
 from degan.utils.paths import run_folder
 from launch import processes
-from launch.cluster import slurm
+from launch.cluster import slurm_queue
 from launch.interrupts import Interrupts
 from launch.local import pages
 from launch.local.dry_run import check_data
@@ -77,7 +77,7 @@ class RunLauncher(NamedTuple):
 
 LOCAL = RunLauncher("local", ("--resume", "latest"), SETTINGS)
 HOSTS = RunLauncher("hosts", ("--resume",), SETTINGS)
-SLURM = RunLauncher("slurm", ("--resume",), slurm.SCRIPT, ("--submit", "--wait"))
+SLURM = RunLauncher("slurm", ("--resume",), slurm_queue.SCRIPT, ("--submit", "--wait"))
 
 
 @dataclass(frozen=True)

@@ -22,7 +22,7 @@ from launch import commands
 ROOT = Path(__file__).resolve().parents[2]
 # These commands take an experiment, which must then load with their --set and --code.
 WITH_EXPERIMENT = ("local", "worker", "hosts", "slurm", "sweep", "doctor", "relay", "invite")
-OTHER_PROGRAMS = ("redis-server", "docker", "chmod", "sed", "bash", "ssh", "scp", "apt-get", "git", "kubectl")
+OTHER_PROGRAMS = ("redis-server", "docker", "chmod", "sed", "bash", "ssh", "scp", "apt-get", "git", "kubectl", "export")
 
 
 class ParsedError(BaseException):
@@ -78,6 +78,13 @@ def check(line: list[str], follows_new: bool = False) -> None:
     match line:
         case ["degan", *words]:
             check_degan(words, follows_new)
+        case ["torchrun", *words]:
+            from torch.distributed.run import parse_args
+
+            given = parse_args(words)
+            check(["python", "-m", given.training_script, *given.training_script_args])
+        case ["srun", *words]:
+            check(words[words.index("python") :])
         case ["python", "-m", "degan.worker", *words]:
             check_degan(["worker", *words])
         case ["python", "-m", module, *words]:

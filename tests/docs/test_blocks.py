@@ -195,8 +195,9 @@ def check_ports_are_free(markdown: str) -> None:
 def test_the_blocks_of_a_page_work_as_pasted(page, installed, tmp_path):
     reader, skipped = Reader(installed, tmp_path), []
     check_ports_are_free(read(page))
-    if page == "README.md":
+    if page in ("README.md", "docs/launchers.md"):
         (reader.folder / "train.py").write_text("import degan  # The reader's own script.")
+    if page == "README.md":
         # Random weights stand in for those that its blocks download.
         pretrained.random_resnet(tmp_path / "cache", below="layer5")
         (weights,) = (tmp_path / "cache" / "weights").iterdir()

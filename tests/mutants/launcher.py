@@ -40,10 +40,9 @@ MUTANTS = (
     ),
     Mutant(
         "the Redis of a task ends before the other workers",
-        "launch/cluster/batch.py",
-        '        _wait_for_files([rendezvous / f"{other}.ended" for other in range(settings.places)], '
-        "PEERS_EXIT_TIMEOUT_S)\n",
-        "",
+        "launch/cluster/task.py",
+        "if is_urgent else PEERS_EXIT_TIMEOUT_S)",
+        "if is_urgent else 0)",
         "tests/launch/cluster/test_batch.py::test_the_redis_of_a_task_stays_until_the_others_have_ended",
     ),
     Mutant(

@@ -27,6 +27,7 @@ TaskPlugin=task/none
 SelectType=select/cons_tres
 SelectTypeParameters=CR_CPU
 ReturnToService=2
+SlurmdParameters=config_overrides
 SchedulerParameters=batch_sched_delay=1,sched_interval=2
 MailProg=/bin/true
 NodeName=n0 NodeHostname={host} NodeAddr=127.0.0.1 Port={ports[1]} CPUs={cpus} State=UNKNOWN
@@ -48,7 +49,7 @@ class Slurm:
         for one in sockets:
             one.close()
         values = {"host": socket.gethostname().partition(".")[0], "folder": folder, "ports": ports}
-        (folder / "slurm.conf").write_text(CONF.format(**values, cpus=os.cpu_count()))
+        (folder / "slurm.conf").write_text(CONF.format(**values, cpus=4))
         (folder / "munge.key").write_bytes(os.urandom(128))
         (folder / "munge.key").chmod(0o400)
         self.environment = os.environ | {"SLURM_CONF": str(folder / "slurm.conf")}

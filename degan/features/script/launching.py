@@ -20,7 +20,6 @@ def needs(settings: Experiment) -> WorkerNeeds:
         shares_cores=settings.workers * settings.script.ranks,
         # With a secure sum, the others would wait forever for the failed site.
         survives_errors=not settings.privacy.has_secure_sum,
-        may_end_early=True,
         slurm_environment=SINGLE_TASK_ENV,
         data_notices=(same_data,) if settings.places > 1 and not settings.data.site_roots else (),
     )

@@ -28,6 +28,7 @@ from degan.features.script.files import guard
 from degan.features.script.iterations import Iterations, check_count
 from degan.features.script.kept_state import Kept, KeptState, as_list, with_variables
 from degan.features.script.labels import describe_difference, label_facts
+from degan.features.script.lone_ranks import LoneRounds
 from degan.features.script.loop import Rounds, exit_with_error
 from degan.features.script.place import RoundsCall
 from degan.features.script.samplers import reseed_samplers
@@ -468,7 +469,7 @@ def _standalone_loop(arguments: Arguments) -> Rounds:
         raise UsageError("the number of passes is missing; add rounds=N or over=range(...) to degan.rounds")
     else:
         carried_objects(arguments.carry, KeptState(arguments.keep, torch.device("cpu")).objects)
-        loop = Rounds(networks, total)
+        loop = LoneRounds(networks, total)
         if arguments.iterations.seconds is not None:
             loop.clock = Clock(arguments.iterations.seconds, ranks.Ranks())
     loop.iterations = arguments.iterations

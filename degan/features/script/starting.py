@@ -54,7 +54,10 @@ class StartupLock:
 def check_number(number: str | None) -> None:
     """Refuse a worker's number that would come from torchrun's variables. Raises UsageError."""
     if number is None and environment.is_under_torchrun():
-        raise UsageError("under torchrun all ranks of a script are one worker; give its number: -m degan.worker 0 ...")
+        raise UsageError(
+            "under torchrun, with URLs in `peers` or the local mode, all ranks of a script are one worker; give its "
+            "number: -m degan.worker 0 ..."
+        )
 
 
 def lock(home: Path) -> StartupLock | None:

@@ -344,12 +344,16 @@ def _local_names_with_averages(networks: Networks, patterns: Sequence[str]) -> s
     return local | {name for name, sources in networks.sources.items() if not local.isdisjoint(sources)}
 
 
+def is_sharded(tensor: torch.Tensor) -> bool:
+    return hasattr(tensor, "device_mesh") or hasattr(tensor, "_fsdp_flattened") or hasattr(tensor, "ds_id")
+
+
 def _check_usable(name: str, tensor: torch.Tensor) -> None:
     if is_lazy(tensor) or tensor.is_meta:
         raise UsageError(f"{name} has no values yet; call the model once, or load its weights, before degan.rounds")
     if tensor.layout != torch.strided:
         raise UsageError(f"{name} is a sparse parameter, and only dense ones are shared; make it dense, or freeze it")
-    if hasattr(tensor, "device_mesh") or hasattr(tensor, "_fsdp_flattened") or hasattr(tensor, "ds_id"):
+    if is_sharded(tensor):
         raise UsageError(f"{name} is sharded over the ranks; use DistributedDataParallel, {SHARDED_ADVICE}")
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -53,16 +53,22 @@ class RunObserver:
     """Reads the status of all workers of a run. Raises SetupError.
 
     Args:
-        urls: each worker's Redis, in worker order.
+        urls: each worker's Redis, in worker order; or by number, to `look` at only some workers.
         access, run_key: as in `peers.bus.redis.bus.RedisBus`.
     """
 
-    def __init__(self, run: str, urls: Sequence[str], access: Access | None = None, run_key: bytes | None = None):
+    def __init__(
+        self,
+        run: str,
+        urls: Sequence[str] | Mapping[int, str],
+        access: Access | None = None,
+        run_key: bytes | None = None,
+    ):
         self._keys = Keys(run)
         self._access = access or Access()
         self._authenticator = Authenticator(run_key, self._keys, lambda line: None)
         self._workers: dict[str, list[int]] = {}
-        for worker, url in enumerate(urls):
+        for worker, url in urls.items() if isinstance(urls, Mapping) else enumerate(urls):
             self._workers.setdefault(RedisUrl.of(url).far, []).append(worker)
         self._clients = {url: make_client(url, self._access, fails_fast=True) for url in self._workers}
 

@@ -1,139 +1,168 @@
-"""One task of a batch job with stand-ins for Redis and worker: signals, exit codes, and the order of its end."""
+"""The tasks of a Slurm job, with real Redis servers and stand-ins for the workers and Slurm's commands."""
 
-from __future__ import annotations
-
-import json
+import contextlib
 import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
+import redis
 
 import config
-import degan.settings
-from launch.cluster import batch
-from launch.hosts import agent
+from launch.cluster import slurm_queue
+from tests.launch.cluster.test_slurm import program
+
+# It ends when the test writes its exit code and event, or on SIGUSR2 unless its pass is long.
+WORKER = """
+import json, os, pathlib, shutil, signal, sys, time
+home = pathlib.Path("run", "w" + sys.argv[1])
+home.mkdir(exist_ok=True)
+signal.signal(signal.SIGUSR2, lambda *_: (home / "long").exists() or (home / "end").write_text("0 stopped"))
+shutil.copy(sys.argv[3], home / "settings.yaml")
+(home / "ready").write_text(str(os.getpid()))
+while not (home / "end").exists() or not (home / "end").read_text():
+    time.sleep(0.02)
+code, event = (home / "end").read_text().split()
+(home / "events.jsonl").write_text(json.dumps({"event": event}) + "\\n")
+os.kill(os.getpid(), 9) if event == "killed" else sys.exit(int(code))
+"""
+# The worker is a module of the working folder, and the task imports the real degan.
+TASK = "import sys; sys.path.remove(''); from launch.cluster import batch; sys.exit(batch.main(['run']))"
 
 
-class Task:
-    """Task 0 of a job with two workers, whose other task is played by the test; `order` has the events."""
+def until(condition):
+    deadline = time.monotonic() + 120
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
 
-    def __init__(self, run: Path, monkeypatch) -> None:
-        self.run, self.order, self.code, self.is_signalled = run, [], 0, False
-        (run / "w0").mkdir(parents=True)
-        (run / "password").write_text("secret")
-        (run / "job.yaml").write_text(config.dump(config.load("smoke", ["peers=2", "run.steps=20"])))
-        self.meeting = run / "nodes" / "7-0"
-        self.meeting.mkdir(parents=True)
-        (self.meeting / "1").write_text("redis://other:1")
-        for name, value in {"SLURM_JOB_ID": "7", "SLURM_RESTART_COUNT": "0", "SLURM_PROCID": "0"}.items():
-            monkeypatch.setenv(name, value)
-        monkeypatch.setattr(agent, "describe", lambda: {"redis": "redis-server"})
-        monkeypatch.setattr(agent, "start_redis", lambda *words: self.order.append("Redis begins") or {"port": 1})
-        monkeypatch.setattr(agent, "end", lambda home, is_done: self.order.append("Redis ends"))
-        monkeypatch.setattr(batch, "_work", self.work)
-        monkeypatch.setattr(batch.time, "sleep", self.sleep)
 
-    def work(self, number: int, settings: Path, run: Path, words: list[str], note_signal) -> int:
-        self.order.append("the worker ends")
-        self.tasks = os.environ.get("SLURM_NTASKS")
-        if self.is_signalled:
-            note_signal(signal.SIGUSR1)
-        return self.code
+class Job:
+    def __init__(self, folder, stack):
+        self.folder, self._stack, self.tasks = folder, stack, []
+        for name, text in {"degan/__init__.py": "", "degan/worker.py": WORKER, "asked": ""}.items():
+            self.write(name, text)
+        program(folder / "scontrol", "echo $* >> asked")
 
-    def sleep(self, seconds: float) -> None:
-        self.order.append("waits")
-        (self.meeting / "1.ended").touch()
+    def write(self, name, text=""):
+        (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (self.folder / name).write_text(text)
 
-    def trains_until(self, step: int) -> None:
-        (self.run / "w0" / "stats.jsonl").write_text(json.dumps({"step": step}) + "\n")
+    def start(self, workers=2, squeue="echo 1:55", is_complete=True):
+        program(self.folder / "squeue", squeue)
+        self.write("run/job.yaml", config.dump(config.load("smoke", [f"peers={workers}"])))
+        environment = {"PATH": f"{self.folder}:{os.environ['PATH']}", "PYTHONPATH": str(Path(__file__).parents[3])}
+        environment |= {"SLURM_JOB_ID": "7", "SLURM_RESTART_COUNT": "2", "TMPDIR": str(self.folder)}
+        for rank in range(workers if is_complete else 1):
+            task = subprocess.Popen(
+                [sys.executable, "-c", TASK], cwd=self.folder, env=environment | {"SLURM_PROCID": str(rank)}
+            )
+            self.tasks.append(self._stack.enter_context(task))
+            self._stack.callback(task.kill)
+        until(
+            lambda: (
+                len(list(self.folder.glob("run/w*/ready" if is_complete else "run/nodes/*/hello.0"))) == len(self.tasks)
+            )
+        )
+
+    def redis(self, rank):
+        url = config.load(self.folder / "run/w0/settings.yaml").peers[rank]
+        return self._stack.enter_context(redis.Redis.from_url(url))
+
+    def signal(self, number):
+        for task in self.tasks:
+            task.send_signal(number)
+
+    @property
+    def requeues(self):
+        return (self.folder / "asked").read_text().count("requeue 7\n")
+
+    def outcome(self):
+        return [task.wait(100) for task in self.tasks], self.requeues
 
 
 @pytest.fixture
-def task(tmp_path, monkeypatch):
-    before = {number: signal.getsignal(number) for number in batch.STOP_SIGNALS}
-    yield Task(tmp_path / "run", monkeypatch)
-    for number, handler in before.items():
-        signal.signal(number, handler)
+def job(tmp_path, processes):
+    with contextlib.ExitStack() as stack:
+        yield Job(tmp_path, stack)
 
 
-def test_the_redis_of_a_task_stays_until_the_others_have_ended(task):
-    task.trains_until(20)
-    assert batch.main([str(task.run)]) == 0
-    assert task.order == ["Redis begins", "the worker ends", "waits", "Redis ends"]
-    assert (task.meeting / "0.ended").exists()
+def test_the_redis_of_a_task_stays_until_the_others_have_ended(job):
+    job.start()
+    server = job.redis(0)
+    # With `proctrack/linuxproc`, Slurm signals every process of the job.
+    for number in (signal.SIGTERM, signal.SIGUSR1):
+        os.kill(server.info()["process_id"], number)
+    job.write("run/w0/end", "0 finished")
+    with pytest.raises(subprocess.TimeoutExpired):
+        job.tasks[0].wait(2)
+    assert server.ping()
+    job.write("run/w1/end", "0 finished")
+    assert job.outcome() == ([0, 0], 0) and not list(job.folder.glob("degan-*"))
 
 
-@pytest.mark.parametrize(
-    ("code", "step", "expected"),
-    [
-        (0, 10, 75),
-        (0, None, 75),  # asked before its first step
-        (-signal.SIGUSR2, None, 75),  # still starting
-        (-signal.SIGKILL, 10, -signal.SIGKILL),
-        (2, None, 2),
-    ],
-)
-def test_a_job_goes_on_where_its_workers_have_ended_on_request(task, code, step, expected):
-    task.code = code
-    if step is not None:
-        task.trains_until(step)
-    assert batch.main([str(task.run)]) == expected
+@pytest.mark.parametrize(("name", "requeues"), [("SIGUSR1", 1), ("SIGTERM", 0)])
+def test_only_the_notice_requeues_a_job_and_once(job, name, requeues):
+    job.start()
+    job.signal(getattr(signal, name))
+    assert job.outcome() == ([75, 75], requeues)
 
 
-@pytest.mark.parametrize(("is_signalled", "expected"), [(True, 75), (False, 0)])
-def test_a_script_sees_one_task_and_is_not_queued_again_after_its_own_break(task, monkeypatch, is_signalled, expected):
-    (task.run / "train.py").touch()
-    settings = degan.settings.load(None, ["run.steps=20"], code=f"{task.run / 'train.py'}:script")
-    (task.run / "job.yaml").write_text(config.dump(settings))
-    monkeypatch.setattr(os, "environ", {**os.environ, "SLURM_NTASKS": "2"})
-    task.is_signalled = is_signalled
-    task.trains_until(10)
-    assert batch.main([str(task.run)]) == expected and task.tasks == "1"
+@pytest.mark.parametrize(("end", "code"), [("0 stopped", 0), ("2 failed", 2), ("3 failed", 3)])
+def test_a_worker_that_ends_by_itself_is_not_requeued(job, end, code):
+    job.start(workers=1)
+    job.write("run/w0/end", end)
+    assert job.outcome() == ([code], 0)
 
 
-def test_a_signal_before_the_worker_starts_ends_the_task_and_its_redis(task, monkeypatch):
-    (task.meeting / "1").unlink()
-    monkeypatch.setattr(batch.time, "sleep", lambda seconds: signal.raise_signal(signal.SIGUSR1))
-    with pytest.raises(SystemExit) as ending:
-        batch.main([str(task.run)])
-    assert ending.value.code == 75 and task.order == ["Redis begins", "Redis ends"]
+@pytest.mark.parametrize("stops_alone", [False, True])
+def test_a_job_with_a_killed_worker_is_requeued(job, stops_alone):
+    job.start()
+    job.write("run/w0/end", "0 killed")
+    until((job.folder / "run/nodes/7-2/killed").exists)
+    if stops_alone:
+        job.write("run/w1/end", "3 failed")
+    else:
+        job.signal(signal.SIGUSR1)
+    assert job.outcome() == ([137, 3 if stops_alone else 75], 1)
 
 
-# A worker that tells when it listens, and which signal it has got.
-WORKER = """
-import signal, sys
-def end(number, frame):
-    print(signal.Signals(number).name, flush=True)
-    sys.exit(5)
-signal.signal(signal.SIGUSR2, end)
-print("listens", flush=True)
-while True:
-    signal.pause()
-"""
-WORK = """
-import pathlib, sys
-sys.path.remove("")
-from launch.cluster import batch
-sys.exit(batch._work(0, *map(pathlib.Path, "sr"), []))
-"""
+def test_a_long_pass_is_requeued_just_before_the_time_limit(job):
+    job.write("run/w0/long")
+    job.start(workers=1, squeue="echo 0:11")
+    job.signal(signal.SIGUSR1)
+    until(lambda: job.requeues)
+    assert job.tasks[0].poll() is None
 
 
-@pytest.mark.parametrize("name", ["SIGUSR1", "SIGUSR2", "SIGTERM", "SIGINT"])
-def test_every_signal_to_a_task_reaches_its_worker_as_one_request_to_all(tmp_path, name):
-    """With `proctrack/cgroup` Slurm sends a signal to the task alone, not to its children."""
-    (tmp_path / "degan").mkdir()
-    (tmp_path / "degan" / "__init__.py").touch()
-    (tmp_path / "degan" / "worker.py").write_text(WORKER)
-    root = Path(__file__).parents[3]
-    # The worker is a module of the task's folder, and the task itself imports degan from here.
-    environment = os.environ | {"PYTHONPATH": str(root)}
-    with subprocess.Popen(
-        [sys.executable, "-c", WORK], cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True
-    ) as task:
-        assert task.stdout.readline() == "listens\n"
-        task.send_signal(getattr(signal, name))
-        assert task.stdout.readline() == "SIGUSR2\n"
-        assert task.wait() == 5
+@pytest.mark.parametrize(("squeue", "requeues"), [("echo 1:55", 0), ("exit 1", 1)])
+def test_sigterm_after_the_notice_is_a_cancellation_if_time_is_known_to_be_left(job, squeue, requeues):
+    job.write("run/w0/long")
+    job.start(workers=1, squeue=squeue)
+    job.signal(signal.SIGUSR1)
+    job.signal(signal.SIGTERM)
+    job.write("run/w0/end", "0 stopped")
+    assert job.outcome() == ([75], requeues)
+
+
+def test_a_job_without_progress_is_not_requeued_for_ever(job):
+    for start in range(2):
+        job.write(f"run/nodes/7-{start}/requeued", "0")
+    job.start(workers=1)
+    job.signal(signal.SIGUSR1)
+    assert job.outcome() == ([75], 0)
+
+
+def test_a_notice_before_the_workers_start_requeues_the_job(job):
+    job.start(is_complete=False)
+    job.signal(signal.SIGUSR1)
+    assert job.outcome() == ([75], 1)
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("1:55", 115), ("2-03:00:01", 183601), ("INVALID", None)])
+def test_slurms_durations(monkeypatch, text, seconds):
+    monkeypatch.setattr(slurm_queue, "_ask", lambda *_, **__: text)
+    assert slurm_queue.seconds_left("7") == seconds

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -18,6 +21,7 @@ from degan.storage.runs.folder import read_run
 from launch.cluster import slurm
 from launch.interrupts import Interrupts
 from launch.output import Output
+from launch.status.commands import show
 from tests.support.slurms import CAN_RUN, Slurm
 
 ROOT = Path(__file__).parents[3]
@@ -33,7 +37,7 @@ def test_the_script_of_a_job(tmp_path, capsys):
     assert capsys.readouterr().out == f"sbatch '{script}'\n"
     text = script.read_text()
     assert "#SBATCH --ntasks=5\n" in text and "#SBATCH --partition=gpu\n#SBATCH '--comment=two words'\n" in text
-    assert (tmp_path / "a run" / "password").stat().st_mode & 0o077 == 0
+    assert (tmp_path / "a run").stat().st_mode & 0o077 == 0
     assert subprocess.run(["bash", "-n", script]).returncode == 0
     if shutil.which("shellcheck"):
         said = subprocess.run(["shellcheck", script], capture_output=True, text=True)
@@ -71,8 +75,8 @@ def test_a_real_slurm_writes_its_output_into_an_odd_folder(tmp_path):
         cluster.close()
 
 
-@pytest.mark.parametrize(("cpus", "code"), [(None, 0), ("4", 75), ("4", 2)])
-def test_the_script_passes_the_cpus_of_a_task_on_and_queues_the_job_again(tmp_path, cpus, code):
+@pytest.mark.parametrize(("cpus", "code"), [(None, 0), ("4", 75)])
+def test_the_script_passes_the_cpus_of_a_task_on(tmp_path, cpus, code):
     """`srun` inherits no `--cpus-per-task` from Slurm 22.05 to 23.11."""
     assert write(tmp_path / "run") == 0
     said = tmp_path / "said"
@@ -81,7 +85,7 @@ def test_the_script_passes_the_cpus_of_a_task_on_and_queues_the_job_again(tmp_pa
     environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "SLURM_JOB_ID": "7"}
     environment |= {"SLURM_CPUS_PER_TASK": cpus} if cpus else {}
     assert subprocess.run([tmp_path / "run" / "job.sh"], env=environment).returncode == code
-    assert said.read_text().splitlines() == [f"cpus {cpus or 'none'}", *["requeue 7"] * (code == 75)]
+    assert said.read_text().splitlines() == [f"cpus {cpus or 'none'}"]
 
 
 def test_a_job_that_is_still_in_the_queue_is_not_submitted_again(tmp_path, monkeypatch, capsys, processes):
@@ -199,6 +203,69 @@ def test_a_job_is_stopped_queued_again_and_ends_as_if_nothing_had_been(tmp_path)
     subprocess.run([*launch, "local", "smoke", "--out", local, *changes], cwd=ROOT, env=environment, check=True)
     one, other = (load_file(next((run / "w2" / "checkpoints" / "000800").glob("model*"))) for run in (out, local))
     assert one.keys() == other.keys() and all((one[name] == other[name]).all() for name in one)
+
+
+LONG_PASS = """
+import os, time, torch, degan
+model = torch.nn.Linear(2, 1)
+model.bias.data.zero_()
+for epoch in degan.rounds(model, samples=4, rounds=60):
+    print("PASS", epoch, flush=True)
+    model.bias.data += 1
+    start = os.environ["SLURM_JOB_ID"], os.environ.get("SLURM_RESTART_COUNT", "0"), epoch
+    if start == ("1", "0", 2) and os.environ["DEGAN_WORKER"] == "2":
+        os.kill(os.getpid(), 9)
+    time.sleep(900 if start in [("1", "0", 5), ("1", "1", 40)] else 0.2)
+print(f"BIAS {model.bias.item():.2f}", flush=True)
+"""
+
+
+@pytest.mark.release
+@pytest.mark.timeout(1200)
+@pytest.mark.skipif(not CAN_RUN, reason="needs root, slurm-wlm and munge")
+def test_a_real_job_survives_a_dead_worker_a_long_pass_its_time_limit_and_scancel(tmp_path, monkeypatch):
+    """Only the stops save, because no checkpoint is due."""
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+    Path("train.py").write_text(LONG_PASS)
+    out, degan = tmp_path / "run", [sys.executable, "-m", "degan"]
+    words = ["--script", "train.py", "--workers", "3", "--set", "run.steps=60", "--set", "run.checkpoint_every=99"]
+
+    def has(text, count=1):
+        return lambda: (out / "slurm.txt").exists() and (out / "slurm.txt").read_text().count(text) >= count
+
+    with contextlib.closing(Slurm(tmp_path)) as cluster:
+        cluster.ask(*degan, "slurm", *words, "--out", str(out), "--sbatch=--nodes=3 --time=4", "--submit")
+        wait_for(has("PASS 5", 2), cluster, out)
+        wait_for(lambda: "PD" in cluster.ask("squeue", "-h"), cluster, out, 330)
+        assert "queued" in cluster.ask(*degan, "status", str(out)) and (out / "w0/checkpoints/000005").exists()
+
+        wait_for(cluster.is_idle, cluster, out)
+        time.sleep(3)
+        cluster.ask("scontrol", "update", "JobId=1", "StartTime=now", "TimeLimit=30")
+        wait_for(has("PASS 40", 3), cluster, out)
+        cluster.ask("scancel", "1")
+        wait_for(lambda: not cluster.ask("squeue", "-h").strip(), cluster, out)
+        assert len(list(out.glob("w*/checkpoints/000040"))) == 3
+
+        cluster.ask(*shlex.split(cluster.ask(*degan, "status", str(out)).partition("to submit it: ")[2])[:2])
+        wait_for(has("BIAS 60.00", 3), cluster, out)
+        wait_for((out / "report.html").exists, cluster, out)
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+@pytest.mark.parametrize("answer", ["PENDING (BeginTime)", ""])
+def test_the_status_of_a_job_in_the_queue(tmp_path, monkeypatch, capsys, processes, has_begun, answer):
+    write(out := tmp_path / "run")
+    program(tmp_path / "squeue", f'case "$*" in *--user*) echo 7 {out}/job.sh;; *) echo "{answer}";; esac')
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    if has_begun:
+        shutil.copy(out / "job.yaml", out / "experiment.yaml")
+        (out / "w0").mkdir()
+    capsys.readouterr()
+    assert show(str(out), True, False, Output()) == 0
+    states = {one["state"] for one in json.loads(capsys.readouterr().out)["workers"]}
+    assert states == {"queued" if answer else "stopped" if has_begun else "missing"}
 
 
 def steps(out: Path) -> int:

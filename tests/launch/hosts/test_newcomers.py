@@ -2,6 +2,7 @@
 
 import contextlib
 import hashlib
+import json
 import os
 import re
 import shlex
@@ -145,6 +146,12 @@ def test_averaging_takes_a_newcomer_with_its_own_tls_redis(tmp_path):
         assert [mean for _, _, mean, _ in in_threads([*members, newcomer])] == [1, 1, 1]
 
 
+def states_in_status(target, capsys):
+    capsys.readouterr()
+    assert main(["status", str(target), "--json"]) == 0
+    return {one["worker"]: one["state"] for one in json.loads(capsys.readouterr().out)["workers"]}
+
+
 @pytest.mark.slow
 def test_a_secured_run_outlives_its_first_hosts(processes, tmp_path, capsys):
     made = secure(tmp_path, 2)
@@ -169,7 +176,10 @@ def test_a_secured_run_outlives_its_first_hosts(processes, tmp_path, capsys):
             # It moves after this timeout.
             guest = start(*join, "--set", "connect_timeout_s=8")
             guest.until("joins at")
-            host.until("worker 3 takes part")
+            for one in (host, members[0]):
+                one.until("worker 3 takes part")
+            for target in (made / "experiment.yaml", tmp_path / "run0"):
+                assert states_in_status(target, capsys).items() >= {2: "training", 3: "training"}.items()
             for one in members:
                 one.kill()
 
@@ -188,7 +198,7 @@ def test_a_secured_run_outlives_its_first_hosts(processes, tmp_path, capsys):
 @pytest.mark.release(in_ci=["tls"])
 @pytest.mark.parametrize("encryption", [pytest.param("tls", marks=needs_tls), "key", "off"])
 @pytest.mark.slow
-def test_a_newcomer_joins_a_run_on_hosts_and_ends_with_it(tmp_path, encryption):
+def test_a_newcomer_joins_a_run_on_hosts_and_ends_with_it(tmp_path, encryption, capsys):
     """With `key` the run is stopped, and otherwise it reaches its last step."""
     launch, steps = Launch(tmp_path), 100000 if encryption == "key" else 100
     (launch.home / "stand-in" / "sitecustomize.py").unlink()
@@ -220,7 +230,7 @@ def test_a_newcomer_joins_a_run_on_hosts_and_ends_with_it(tmp_path, encryption):
         newcomer = start(machine, "new", "degan.worker", *join_words(texts()), "--out", "run")
         until((tmp_path / "gate").exists)
         if encryption == "key":
-            assert main(["status", str(tmp_path / "run")]) == 0
+            wait_for(lambda: states_in_status(tmp_path / "run", capsys).get(2) == "training", "the newcomer's row")
             assert main(["stop", str(tmp_path / "run")]) == 0
         assert [newcomer.wait(180), launcher.wait(180)] == [0, 0], texts()
     finally:
