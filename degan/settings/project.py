@@ -8,8 +8,9 @@ a link that leads outside.
 The project is the current folder if it contains the file, else the file's folder. A study sends nothing else, so a site
 reviews no unrelated code, and a script that needs only its neighbours has the digest of earlier releases.
 
-The user's own machines also get the JSON and native sources that the code names, the rest of its packages, and what git
-tracks. These extras never cause an error: one that may be secret or data, or does not fit, is listed as left out.
+The user's own machines also get the JSON, shell and native sources that the code names, the rest of its packages, and
+what git tracks. These extras never cause an error: one that may be secret or data, or does not fit, is listed as
+left out.
 """
 
 from __future__ import annotations
@@ -278,7 +279,7 @@ class _Search:
 
     def _extra_groups(self, checkout: Checkout) -> list[list[Path]]:
         """The candidates, the most needed first. The files of a group fit together or not at all."""
-        named = [one for one in self._mentioned if one.suffix in (*JSON, *NATIVE) or one in checkout.tracked]
+        named = [one for one in self._mentioned if one.suffix in (*JSON, *NATIVE, ".sh") or one in checkout.tracked]
         # A native source includes the headers beside it.
         nearby = [
             path for one in named if one.suffix in NATIVE for path in one.parent.iterdir() if path.suffix in NATIVE

@@ -278,13 +278,15 @@ def _run_script(worker: _Worker) -> int:
     startup_lock = starting.lock(worker.home)
     incarnation = worker.first_incarnation(_load_script)
     from degan.features.script import environment, run
+    from degan.features.script.files import guard
 
     script, _ = code_option.parse_option(worker.arguments.code)
     command = [script, *environment.site_arguments(worker.settings, worker.arguments.script_words)]
     if startup_lock is None:
         return run.follow(incarnation, command)
     exit_code = run.run(incarnation, command, startup_lock, worker.arguments.dry_run)
-    return 0 if worker.arguments.dry_run else worker.conclude(exit_code)
+    with guard.paused():
+        return 0 if worker.arguments.dry_run else worker.conclude(exit_code)
 
 
 def _load_script(worker: _Worker) -> None:

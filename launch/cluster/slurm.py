@@ -69,7 +69,9 @@ def run(
         limits = (experiment if overrides or _has_finished(folder) else stored).run.limits
         if before and (before.places, before.run.limits) == (workers or stored.places, limits):
             log.show(f"the job is submitted as it was written; delete {script} to change its code, settings or options")
-            _write_settings(folder, manifests.prepare(folder, before))
+            # The job may run an earlier degan, which would refuse this version's file.
+            if (prepared := manifests.prepare(folder, before)) != before:
+                _write_settings(folder, prepared)
             return _submit(script, folder, is_awaited, log)
         experiment = manifests.load(file, workers or stored.places, overrides, code, folder)
         log.show(f"the job is written again, with --workers {experiment.places} and run.steps={experiment.run.steps}")

@@ -52,6 +52,18 @@ PEERS_EXIT_TIMEOUT_S = 120.0
 RESTART_GRACE_S = 60.0
 
 
+def _with_joiners(settings: Experiment) -> Experiment:
+    """Only with `bus.begin_with` do workers start without a common checkpoint."""
+    return replace(settings, bus=replace(settings.bus, begin_with=settings.bus.begin_with or settings.workers))
+
+
+def _would_lose_work(placed: placement.Placement) -> bool:
+    """Whether the others have trained on after a worker's death. A crash of all leaves at most one save incomplete."""
+    newest, every = placed.steps[-1], placed.now.run.checkpoint_every
+    is_one_save = newest - placed.step == every
+    return placed.step < newest and not is_one_save and not newcomers.why_fixed(placed.now)
+
+
 class Task:
     """Call `run` on the main thread.
 
@@ -112,7 +124,13 @@ class Task:
 
     def prepare(self) -> None:
         """Called on one rank for each disk, before any worker starts. Raises UsageError."""
-        check_folder(self.folder, self.settings, resume=(self.folder / SETTINGS).exists())
+        if not (self.folder / SETTINGS).exists():
+            check_folder(self.folder, self.settings, resume=False)
+            return
+        try:
+            check_folder(self.folder, self.settings, resume=True)
+        except UsageError as error:
+            raise UsageError(f"{error}; for a new run, choose another --out") from None
 
     def tick(self) -> None:
         """Called several times a second, from the worker's start until the other workers have ended."""
@@ -143,9 +161,8 @@ class Task:
         # A file store is in the run folder, which the nodes therefore share.
         self._disks = self._find_disks(ranks) if store.address else [0] * self.rank.size
         found = ranks.gather(self._read_disk)
-        if any(ranks.gather(lambda: self._arrange(found))) and self.settings.bus.begin_with is None:
-            # Only then do workers start without a common checkpoint.
-            self.settings = replace(self.settings, bus=replace(self.settings.bus, begin_with=self.settings.workers))
+        if any(ranks.gather(lambda: self._arrange(found))):
+            self.settings = _with_joiners(self.settings)
 
         password, address = ranks.gather(new_password)[0], os.environ.get(ADDRESS) or store.own_address
         self._urls = task_redis.urls_of(ranks.gather(lambda: (address, store.address, start_redis(password))), password)
@@ -199,6 +216,8 @@ class Task:
         settings, rank = self.settings, self.rank.number
         holds_run = rank in self._disks and (self.folder / SETTINGS).exists()
         if len(set(self._disks)) == 1:
+            if holds_run and _would_lose_work(placement.place(self.folder, settings)):
+                settings = _with_joiners(settings)
             return holds_run and resume_here(self.folder, settings, self.log).bus.begin_with is not None
 
         saved = {disk: [SavedWorker(*one) for one in found[disk]] for disk in self._disks}

@@ -60,7 +60,8 @@ def _warn(rank: Rank, finding: str) -> None:
     script, *arguments = sys.argv
     words = shlex.join(["-m", "degan.worker", "--script", script, *(["--", *arguments] if arguments else [])])
     if rank.launcher != "torchrun":
-        start = f"{rank.launcher} -n {rank.size} python"
+        nodes = os.environ.get("SLURM_STEP_NUM_NODES") if rank.launcher == "srun" else None
+        start = f"{rank.launcher}{f' -N {nodes}' if nodes else ''} -n {rank.size} python"
     elif os.environ.get("LOCAL_WORLD_SIZE") == str(rank.size):
         start = f"torchrun --standalone --nproc-per-node {rank.size}"
     else:

@@ -108,12 +108,12 @@ def test_invalid_resources(option, capsys):
 
 def test_the_executable_bit_travels_and_follows_a_change():
     program(Path("prepare.sh"), "true")
-    include = "project.include=[prepare.sh]"
-    assert main([*KUBERNETES, "--set", include, *SCRIPT]) == 0
+    Path("train.py").write_text("import subprocess; subprocess.run(['./prepare.sh'])")
+    assert main([*KUBERNETES, *SCRIPT]) == 0
     items = job_in("train.yaml")[1]["volumes"][0]["secret"]["items"]
     assert {one["path"]: one["mode"] for one in items if "mode" in one} == {"project/prepare.sh": 0o555}
 
-    settings = degan.settings.load(None, [include, "run.steps=3"], code="train.py:script")
+    settings = degan.settings.load(None, ["run.steps=3"], code="train.py:script")
     for mode in (0o755, 0o644, 0o700):
         Path("prepare.sh").chmod(mode)
         project_copy.write(Path("copy"), project.pack("train.py:script", settings).files)
