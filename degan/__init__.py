@@ -39,7 +39,7 @@ __all__ = [
 _MODULE_OF_NAME = {
     "ProjectedDiscriminator": "degan.models.projected",
     "Standardise": "degan.models.standardise",
-    "read_table": "degan.data.folder.tables",
+    "read_table": "degan.data.tables.read",
     "rounds": "degan.features.script.rounds",
     "progress": "degan.features.script.rounds",
     "data_root": "degan.features.script.environment",

@@ -20,10 +20,10 @@ from degan.data.dataset_summary import MASK, NO_PART, LeftOut
 from degan.data.extras import BY_CODE
 from degan.data.folder import patterns
 from degan.data.folder.released_rules import role
-from degan.data.folder.tables import normalise_header
 from degan.data.folder.tree import EXCLUDED
 from degan.data.guesses import Guesses
 from degan.data.names import error_line, few, shown
+from degan.data.tables.headers import normalise_header, titled
 from degan.data.units import WINDOW_KEY
 from degan.errors import DataError
 from degan.settings.schema.data import NONE, Data
@@ -158,10 +158,14 @@ def origins_of(key: str, count: int) -> list[str]:
 
 def patients_of(archive: Any, images_key: str, count: int, group_by: str | None) -> list[str]:
     """Return the patient of each image of an array under this `data.group_by`; "" where the file names none."""
-    wanted = _PATIENTS if group_by is None else () if group_by == NONE else (normalise_header(group_by),)
+    names = [_name_and_role(key)[0] for key in archive]
+    if group_by is None:
+        wanted = [name for name in names if normalise_header(name) in _PATIENTS]
+    else:
+        wanted = [name for name in names if group_by != NONE and _arrays_named([name], group_by)]
     for key in archive:
         name, part_role = _name_and_role(key)
-        if normalise_header(name) in wanted and part_role == _name_and_role(images_key)[1]:
+        if name in wanted and part_role == _name_and_role(images_key)[1]:
             with contextlib.suppress(ValueError):
                 if (array := archive[key]).shape in ((count,), (count, 1)):
                     return _to_strings(array.ravel())
@@ -222,14 +226,18 @@ def _find_column(key: str, name: str | None, columns: list[str], where: str) -> 
     """Return the column that `data.<key>` names, or None if it is unset. Raises DataError if there is no such array."""
     if name is None or name == NONE:
         return None
-    if (
-        match := next((column for column in columns if normalise_header(column) == normalise_header(name)), None)
-    ) is None:
+    if not (matches := _arrays_named(columns, name)):
         raise DataError(
             f"{where} has no array {name!r} with one value for each image; set data.{key} to "
             f"{f'one of {few(columns)}, or to ' if columns else ''}null"
         )
-    return match
+    return matches[0]
+
+
+def _arrays_named(names: list[str], name: str) -> list[str]:
+    """Match a setting against names from `_name_and_role`, which writes the key `ER-` as `er_`."""
+    signed = [re.sub("_$", "-", one) for one in names]
+    return [names[index] for index in titled(signed, name) or titled(names, name)]
 
 
 def _drop_masks(parts: _Parts, file: Path, left_out: LeftOut, guesses: Guesses) -> None:

@@ -23,7 +23,7 @@ _BOMS = (
 )
 
 # A spreadsheet's error value is not a comment.
-_COMMENT = re.compile("#(?!(?:REF|DIV/0|VALUE|NAME|NUM|NULL|N/A))")
+COMMENT = re.compile("#(?!(?:REF|DIV/0|VALUE|NAME|NUM|NULL|N/A))")
 _NUMBER = re.compile(r"\s*(-?\d+(,\d+)?)?\s*")
 
 
@@ -37,6 +37,11 @@ def read(path: Path, where: str, max_bytes: int = -1) -> str:
     Raises:
         UsageError: the file cannot be read, is too large, or is not UTF-8 or UTF-16 text.
     """
+    return decode_text(read_bytes(path, where, max_bytes), where)
+
+
+def read_bytes(path: Path, where: str, max_bytes: int = -1) -> bytes:
+    """Read a file as `read` does, without decoding it."""
     try:
         # A pipe or a device may never end.
         if path.exists() and not path.is_file():
@@ -49,7 +54,7 @@ def read(path: Path, where: str, max_bytes: int = -1) -> str:
         raise UsageError(f"{where}: cannot be read ({getattr(error, 'strerror', None) or error})") from None
     if 0 <= max_bytes < len(content):
         raise UsageError(f"{where}: larger than {max_bytes} bytes; is it the right file?")
-    return decode_text(content, where)
+    return content
 
 
 def decode_text(content: bytes, where: str) -> str:
@@ -84,7 +89,7 @@ def _guess_encoding(content: bytes) -> str:
     return "utf-8"
 
 
-def _guess_separator(lines: list[str], candidates: str) -> str:
+def guess_separator(lines: list[str], candidates: str) -> str:
     """The candidate that splits the first lines into the most cells. A decimal comma is no separator."""
     first = [line for line in lines[:1000] if line.strip() and not line.startswith("#")][:100]
     for separator in candidates.replace(",", "").replace(" ", ""):
@@ -93,10 +98,12 @@ def _guess_separator(lines: list[str], candidates: str) -> str:
     return max(candidates, key=lambda one: sum(len(line.split(None if one == " " else one)) for line in first))
 
 
-def rows(text: str, where: str, separators: str = "\t;,") -> Iterator[tuple[int, list[str]]]:
+def rows(
+    text: str, where: str, separators: str = "\t;,", keep_comments: bool = False
+) -> Iterator[tuple[int, list[str]]]:
     """Yield the line number and the stripped cells of each table row, without trailing empty cells.
 
-    Empty lines and comments, which begin with `#`, are skipped.
+    Empty lines and comments, which begin with `#`, are skipped; the latter unless `keep_comments`.
 
     Args:
         text: the table, as returned by `read`.
@@ -111,7 +118,7 @@ def rows(text: str, where: str, separators: str = "\t;,") -> Iterator[tuple[int,
     if separator := next((one for one in separators if lines[0].lower() == f"sep={one}"), ""):
         lines[0] = ""
     else:
-        separator = _guess_separator(lines, separators)
+        separator = guess_separator(lines, separators)
     if separator == " ":
         lines = [" ".join(line.split()) for line in lines]
     while lines and not lines[-1].strip():
@@ -126,7 +133,7 @@ def rows(text: str, where: str, separators: str = "\t;,") -> Iterator[tuple[int,
             values = [cell.strip() for cell in row]
             while values and not values[-1]:
                 values.pop()
-            if values and not _COMMENT.match(values[0]):
+            if values and (keep_comments or not COMMENT.match(values[0])):
                 yield number, values
             number = reader.line_num + 1
     except csv.Error as error:

@@ -10,6 +10,20 @@ TEXT, GRAPH, LISTS = (
 
 MUTANTS = (
     Mutant(
+        "CD4- is read for CD4+",
+        "degan/data/tables/headers.py",
+        "if _spelling(title) == wanted]",
+        "if rough(title) == rough(name)]",
+        "tests/degan/data/test_read_table.py::test_a_column_is_not_taken_for_another",
+    ),
+    Mutant(
+        "a typed number is parsed as text",
+        "degan/data/tables/numbers.py",
+        "kinds = (float, int, Decimal)",
+        "kinds = (int, Decimal)",
+        "tests/degan/data/test_drawn_tables.py::test_a_drawn_table_is_read_back",
+    ),
+    Mutant(
         "a text of an old Mac is one line",
         "degan/utils/text_files.py",
         '.replace("\\r", "\\n")\n\n',

@@ -34,7 +34,9 @@ from degan.data.folder.released_rules import (
 from degan.data.folder.tables import LabelTable
 from degan.data.folder.tree import Folder, ImageFile, stem_of
 from degan.data.guesses import Guesses, line
-from degan.data.names import normal, shown
+from degan.data.names import few, normal, shown
+from degan.data.tables.cells import RECALCULATE, UNCALCULATED
+from degan.data.tables.headers import normalise_header, titled
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import FOLDER, NONE, Data
 from degan.utils import text_files
@@ -184,16 +186,17 @@ class LabelLists(Lists):
         where = f"data.root: {shown(place.root / path)}"
         titles = {*released_rules.KNOWN_HEADERS, *self._named_columns.values(), *filter(None, [data.file_column])}
         has_labels = data.label_file is not None or os.path.basename(path).lower().startswith("labels")
+        index = NameIndex(place)
         try:
-            table = tables.read(place.root / path, where, titles, self._declared)
+            table = tables.read(place.root / path, where, titles, self._declared, lambda cell: index.count([cell]) > 0)
         except UsageError as error:
             self._skip_unreadable(error, place, has_labels)
             return
 
-        index = NameIndex(place)
         label_column = None
         file_column = None
         if table is not None:
+            self._check_formulas(table)
             label_column = (
                 _require_column(table, "label_column", self._named_columns["labels"])
                 if "labels" in self._named_columns
@@ -220,9 +223,41 @@ class LabelLists(Lists):
             columns["labels"] = (
                 self._label_column(table, place, reserved_columns, has_labels) if label_column is None else label_column
             )
+        self._warn_of_losses(table, path, columns.get("labels"))
         self._record_columns(
             table, path, index, file_column, {use: column for use, column in columns.items() if column is not None}
         )
+
+    def _check_formulas(self, table: LabelTable) -> None:
+        """Refuse formulas without values in a column that is certainly needed, and warn of them in any other."""
+        columns = {column for row in table.written for column, cell in enumerate(row) if cell == UNCALCULATED}
+        names = filter(None, [*self._named_columns.values(), self._data.file_column])
+        needed = {column for name in names for column in titled(table.titles, name)}
+        for column in sorted(columns):
+            problem = f"{table.where}, column {shown(table.titles[column])}: {RECALCULATE}"
+            is_empty_label = normalise_header(table.titles[column]) in LABEL_HEADERS and not table.named(LABEL_HEADERS)
+            if column in needed or is_empty_label and self._data.label_column is None:
+                raise DataError(problem)
+            self._guesses.warn(problem.removeprefix("data.root: "))
+
+    def _warn_of_losses(self, table: LabelTable, path: str, label_column: int | None) -> None:
+        """Warn of rows that were taken for comments, and of labels that were merged."""
+        if table.comments:
+            self._guesses.warn(
+                f"rows of {shown(path)} that begin with # are skipped ({few([row[0] for row in table.comments])}); "
+                "if they are data, make the file names the first column"
+            )
+        if label_column is None:
+            return
+
+        spellings = defaultdict(set)
+        for row, written in zip(table.rows, table.written, strict=True):
+            spellings[row[label_column]].add(written[label_column])
+        if merged := next((texts for label, texts in spellings.items() if label and len(texts) > 1), None):
+            self._guesses.warn(
+                f"the labels {few(sorted(merged))} of {shown(path)} are read as one class; "
+                "if they differ, list them in data.classes"
+            )
 
     def _skip_unreadable(self, error: UsageError, place: Folder, has_labels: bool) -> None:
         """Warn of an unreadable list if class folders exist and nothing suggests that it has labels; else raise."""
@@ -281,7 +316,7 @@ class LabelLists(Lists):
             return next((column for column in table.named(_STANDARD_HEADERS["patients"]) if column != labels), None)
         if name is not None and (columns := _columns_titled(table, name)):
             return columns[0]
-        if name is not None and tables.normalise_header(name) not in PATIENT_HEADERS:
+        if name is not None and normalise_header(name) not in PATIENT_HEADERS:
             return None
         return next((column for column in table.named(PATIENT_HEADERS) if column != labels), None)
 
@@ -334,11 +369,9 @@ class LabelLists(Lists):
                     self.others.append(ListColumn(path, title, values))
 
     def _use_column(self, use: str, column: ListColumn, known: dict[str, str]) -> None:
-        title = tables.normalise_header(column.title)
+        title = normalise_header(column.title)
         key = _SETTING_KEYS[use]
-        is_guess = title not in _STANDARD_HEADERS[use] and title != tables.normalise_header(
-            self._named_columns.get(use, "")
-        )
+        is_guess = title not in _STANDARD_HEADERS[use] and title != normalise_header(self._named_columns.get(use, ""))
         if is_guess and use == "patients":
             self.guessed_patients.append(column)
             self.used.setdefault(column.path, [])
@@ -459,8 +492,9 @@ def parse_stylegan(text: str, where: str) -> list[tuple[str, Any]] | None:
 
 
 def _columns_titled(table: LabelTable, name: str) -> list[int]:
-    """Return the column with exactly this header, or else the non-empty ones that match up to case and punctuation."""
-    return [table.titles.index(name)] if table.titles.count(name) == 1 else table.named([tables.normalise_header(name)])
+    """Return the column with exactly this header, or else the non-empty ones that match up to spelling."""
+    columns = titled(table.titles, name)
+    return columns if table.titles.count(name) == 1 else [column for column in columns if table.values(column)]
 
 
 def _require_column(table: LabelTable, key: str, name: str) -> int:
@@ -502,7 +536,7 @@ def _values_by_image(
 def _parts_by_value(table: LabelTable, column: int) -> dict[str, str]:
     """Map the split column's values to "train", "test" or "valid". Raises DataError if the training set is unclear."""
     values = sorted(table.values(column))
-    flag_parts = FLAG_HEADERS.get(tables.normalise_header(table.titles[column]))
+    flag_parts = FLAG_HEADERS.get(normalise_header(table.titles[column]))
     if flag_parts and all(role(value) or value.casefold() in (*YES, *NO) for value in values):
         return {value: role(value) or flag_parts[value.casefold() in NO] for value in values}
     parts = {value: part for value in values if (part := role(value))}

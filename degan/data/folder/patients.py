@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 
-from degan.data.folder import released_rules, tables
+from degan.data.folder import released_rules
 from degan.data.folder.image_format import IDENTIFIERS, ImageMetadata, hash_identifier
 from degan.data.folder.label_lists import ListColumn, format_use
 from degan.data.folder.layout import FolderLayout, as_one_class
@@ -15,6 +15,7 @@ from degan.data.folder.tree import ImageFile
 from degan.data.guesses import MIN_PATIENTS, Guesses, line, warn_of_id_columns
 from degan.data.history import Rules
 from degan.data.names import few, shown
+from degan.data.tables.headers import normalise_header
 from degan.errors import DataError
 from degan.settings.schema.data import FOLDER, NONE, Data
 
@@ -85,8 +86,8 @@ class PatientResolver:
         self._guesses = guesses
         self._files = list(labels)
         self._metadata = facts
-        name = tables.normalise_header(data.group_by or "patient")
-        keywords = list(map(tables.normalise_header, IDENTIFIERS))
+        name = normalise_header(data.group_by or "patient")
+        keywords = list(map(normalise_header, IDENTIFIERS))
         self._field = (
             keywords.index(name) if name in keywords else 0 if name in released_rules.PATIENT_HEADERS else None
         )

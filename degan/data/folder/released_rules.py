@@ -18,9 +18,10 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from degan.data.folder.image_format import ImageMetadata, hash_identifier
-from degan.data.folder.tables import LabelTable, normalise_header
+from degan.data.folder.tables import LabelTable
 from degan.data.folder.tree import Folder, ImageFile, has_file_suffix, stem_of
 from degan.data.names import shown
+from degan.data.tables.headers import normalise_header
 
 # --- splits ---------------------------------------------------------------------------------------
 

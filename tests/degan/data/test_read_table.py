@@ -1,11 +1,16 @@
 """`degan.read_table` gives the same numbers for a table however it was saved, or says what is wrong."""
 
+import math
 import runpy
+import sys
+import zipfile
 
 import numpy as np
+import openpyxl
 import pytest
 
 import degan
+from degan.data.tables import delimited
 from degan.errors import UsageError
 from tests.support.wheels import ROOT
 
@@ -75,3 +80,136 @@ def test_the_example_reads_a_spreadsheet_of_new_cases(tmp_path):
     (path := tmp_path / "new.csv").write_text("S5;S3;BP;BMI;Sex;Age\n4,5;38;101;32,25;2;59\n")
     inputs, targets = runpy.run_path(ROOT / "examples/regression.py")["dataset"](path)
     assert inputs.tolist() == [[59, 2, 32.25, 101, 38, 4.5]] and np.isnan(targets).tolist() == [[True]]
+
+
+@pytest.mark.parametrize(
+    ("name", "title"),
+    [
+        *(("NEUT#", "NEUT%"), ("NEUT", "NEUT%"), ("NEUT #", "NEUT (%)"), ("CD4+", "CD4-"), ("CD4", "CD4\u2212")),
+        *(("age<65", "age>65"), ("dose 1.5", "dose 15"), ("a*b", "a/b"), ("E", "E'"), ("cost $", "cost €")),
+    ],
+)
+def test_a_column_is_not_taken_for_another(read, caplog, name, title):
+    content = f"id,{title}\n1,55\n".encode()
+    with pytest.raises(UsageError, match="columns="):
+        read(content, [name])
+    assert read(content, ["id", name], defaults={name: 7}).tolist() == [[1, 7]] and title in caplog.text
+    assert read(f"{title},{name}\n55,8\n".encode(), [name.swapcase()]).tolist() == [[8]]
+
+
+def test_other_spellings_of_a_header_are_found(read):
+    content = b"IL-6,Weight (kg),Fat [%],NA,x.log,T\n1,2,3,4,5,6\n"
+    names = ["il6", "weight_kg", "fat", "Na", "x_log", "T", "t"]
+    assert read(content, names, defaults={"t": 7}).tolist() == [[1, 2, 3, 4, 5, 6, 7]]
+
+
+@pytest.mark.parametrize("block_rows", [1, 2, 2000])
+@pytest.mark.parametrize(
+    ("content", "options", "expected", "warning"),
+    [
+        ("a,x\nElm,10\n#1 Oak Lane,20\n# 2 Main St,4\n", {}, [10, 20, 4], ""),
+        ("a,x\nElm,1\n# Oak,2\n#seen by Bob, today\n", {}, [1], "comments"),
+        ("a,x\nElm,1\n# Oak,2\n", {"keep": ["comments"]}, [1, 2], ""),
+        ("a,x\nElm,1\n#Oak,2\n", {"skip": ["comments"]}, [1], ""),
+        ("a,x\n1,2\nNA,NA\n", {"defaults": {"x": 9}}, [2, 9], ""),
+        ("a,x\n1,2\n,\n3,4\n,\n", {"defaults": {"x": 9}}, [2, 9, 4], "empty"),
+        ("a,x\n1,2\n\n,\n", {"defaults": {"x": 9}, "keep": ["empty"]}, [2, 9], ""),
+        ("a,x\n1,2\n,\n3,4\n", {"defaults": {"x": 9}, "skip": ["empty"]}, [2, 4], ""),
+        ("a,x\n1,2\n,\n3,4\n", {}, [2, 4], "empty"),
+        ("a,x\n1,2\na,x\n3,4\n", {}, [2, 4], "headers"),
+        ("#,x\n1,2\n#,x\n3,4\n", {}, [2, 4], "headers"),
+        ("# about\n# a x\n1 2\n", {}, [2], ""),
+        ("a x b\n1 2\n", {}, [2], "NA"),
+        ('a, x\n"b\nc", "2"\n"d\n", 3\n', {}, [2, 3], ""),
+        ("a,x\nAnn,1\nBob,2\nCy,3\n", {}, [1, 2, 3], "totals"),
+        ("a,x\nALL,1\nAML,2\nALL,3\n", {}, [1, 2, 3], ""),
+        ("a,x\nBP,1\nEni,2\nTotal,3\n", {"keep": ["totals"]}, [1, 2, 3], ""),
+        ('x\n1,5\n""\n2\n', {"defaults": {"x": 9}}, [1.5, 9, 2], ""),
+        ("x\nTrue\nFALSE\n-inf\n", {}, [1, 0, -math.inf], ""),
+        ("a;x\nb;1.125\nc;7\nd;2,5\n", {}, [1125, 7, 2.5], ""),
+        ("a;x\n2,5;1.125\n", {}, [1125], "decimal="),
+        (
+            "x\n250.00\n007\n1E+03\n#1 Oak Lane\n",
+            {"as_text": True, "keep": ["comments"]},
+            ["250.00", "007", "1E+03", "#1 Oak Lane"],
+            "",
+        ),
+    ],
+)
+def test_each_row_is_read_or_reported(read, caplog, monkeypatch, block_rows, content, options, expected, warning):
+    monkeypatch.setattr(delimited, "BLOCK_ROWS", block_rows)
+    assert read(content.encode(), ["x"], **options).ravel().tolist() == expected
+    assert warning in caplog.text and bool(warning) == bool(caplog.text)
+
+
+@pytest.mark.parametrize(
+    ("content", "options", "named"),
+    [
+        ("a,x\n1,2\nNA,NA\n", {}, "defaults"),
+        ('a,x\n"11,12",1.015\n', {}, "decimal="),
+        ("a,b\n1,y\n2,x\n3,y\n", {"as_text": True}, "one column x"),
+        ("x\n10²\n", {}, "not a number"),
+        ("x\n1_0\n", {}, "not a number"),
+        ("x\n1e39\n", {}, "float32"),
+        ('x,a\n1,"b\n2,c\n', {}, "quotation"),
+        ("x\n1\n", {"sheet": 0}, "sheet="),
+        ("x\n1\n", {"keep": "empty"}, "keep="),
+    ],
+)
+def test_a_refusal_names_its_cause(read, content, options, named):
+    with pytest.raises(UsageError, match=named):
+        read(content.encode(), ["x"], **options)
+
+
+def workbook(path, **sheets):
+    book = openpyxl.Workbook(write_only=True)
+    for name, rows in sheets.items():
+        sheet = book.create_sheet(name)
+        for row in rows:
+            sheet.append(row)
+    book.save(path)
+    return path
+
+
+def test_a_typed_number_keeps_its_value_beside_decimal_commas(tmp_path):
+    (lines := tmp_path / "t.jsonl").write_text('{"x": 1.015, "y": "11,12"}\n{"x": "2,5", "y": true}\n')
+    for path in (lines, workbook(tmp_path / "t.xlsx", A=[["x", "y"], [1.015, "11,12"], ["2,5", True]])):
+        assert np.array_equal(degan.read_table(path, ["x", "y"]), np.float32([[1.015, 11.12], [2.5, 1]]))
+
+
+def test_the_columns_or_the_argument_select_a_sheet(tmp_path):
+    path = workbook(tmp_path / "t.xlsx", A=[["x"], [1]], B=[["x", "y"], [2, 3]])
+    assert degan.read_table(path, ["x", "y"]).tolist() == [[2, 3]]
+    assert [degan.read_table(path, ["x"], sheet=sheet).item() for sheet in (0, "B")] == [1, 2]
+    for sheet in (None, "C"):
+        with pytest.raises(UsageError, match="sheet=.*A.*B"):
+            degan.read_table(path, ["x"], sheet=sheet)
+
+
+def test_a_formula_needs_a_stored_value(tmp_path):
+    path = workbook(tmp_path / "t.xlsx", A=[["x", "y"], [1, "=A2*2"], [5, "=T(1)"]])
+    assert degan.read_table(path, ["x"]).tolist() == [[1], [5]]
+    for as_text in (False, True):
+        with pytest.raises(UsageError, match="column y.*formula"):
+            degan.read_table(path, ["y"], defaults={"y": 0}, as_text=as_text)
+
+    # As a spreadsheet program stores a number and an empty string.
+    with zipfile.ZipFile(path) as old, zipfile.ZipFile(saved := tmp_path / "saved.xlsx", "w") as new:
+        for name in old.namelist():
+            new.writestr(name, old.read(name).replace(b"2</f>", b"2</f><v>2</v>").replace(b'"B3"', b'"B3" t="str"'))
+    assert degan.read_table(saved, ["y"], defaults={"y": 9}).tolist() == [[2], [9]]
+
+
+@pytest.mark.parametrize("name", ["t.csv.gz", "t.zip", "t.parquet", "t.xlsx"])
+def test_a_damaged_file_is_refused(tmp_path, name):
+    (tmp_path / name).write_bytes(b"\x1f\x8b")
+    with pytest.raises(UsageError, match=name):
+        degan.read_table(tmp_path / name, ["x"])
+
+
+def test_only_parquet_needs_its_extra(read, tmp_path, monkeypatch):
+    for module in ("pandas", "pyarrow", "pyarrow.parquet"):
+        monkeypatch.setitem(sys.modules, module, None)
+    assert np.array_equal(read(SAVED["german"]), VALUES)
+    with pytest.raises(UsageError, match=r"degan\[parquet\]"):
+        degan.read_table(tmp_path / "t.parquet", ["x"])

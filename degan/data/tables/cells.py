@@ -1,0 +1,26 @@
+"""The text of one cell of a table, and whether it is missing."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+# How a spreadsheet, R or pandas writes an empty cell.
+_ERRORS = ("#N/A", "#NV", "#REF!", "#VALUE!", "#NAME?", "#DIV/0!", "#NUM!", "#NULL!")
+MISSING = frozenset(("", "N/A", "n/a", "NA", "NaN", "nan", "NULL", "?", *_ERRORS))
+# Stands for a formula whose value the workbook does not store. It is not a missing value.
+UNCALCULATED = "#UNCALCULATED!"
+RECALCULATE = "a formula has no stored value; open the workbook in a spreadsheet program, and save it"
+
+
+def to_text(cell: Any) -> str:
+    """Return a cell as text, without surrounding and invisible spaces."""
+    return "" if cell is None else str(cell).replace("\u200b", "").replace("\u00a0", " ").strip()
+
+
+def trimmed(row: Sequence[Any]) -> list[str]:
+    """Return a row as text, without its trailing empty cells."""
+    cells = list(map(to_text, row))
+    while cells and not cells[-1]:
+        cells.pop()
+    return cells

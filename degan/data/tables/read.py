@@ -1,0 +1,199 @@
+"""`degan.read_table`: the named columns of a table, as numbers or as text."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from types import MappingProxyType
+from typing import Any
+
+import numpy as np
+
+from degan.data.names import few, shown
+from degan.data.tables.blocks import Block
+from degan.data.tables.cells import MISSING, RECALCULATE, UNCALCULATED, to_text
+from degan.data.tables.decimal_mark import DecimalMark
+from degan.data.tables.headers import SEARCH_ROWS, omits_unit, rough, titled
+from degan.data.tables.numbers import NotANumber, Numbers, is_word
+from degan.data.tables.rows import SKIPPABLE, RowRules, check_totals
+from degan.data.tables.table import Request, Table, open_table
+from degan.errors import DataError, UsageError
+
+log = logging.getLogger(__name__)
+
+_EMPTY = "it is empty; fill it, or pass defaults"
+_NO_ROWS = "expected a header and rows, found no rows; name another file"
+
+
+def read_table(
+    path: str | Path,
+    columns: Sequence[str],
+    *,
+    defaults: Mapping[str, float | str] = MappingProxyType({}),
+    as_text: bool = False,
+    decimal: str = "",
+    sheet: str | int | None = None,
+    keep: Collection[str] = (),
+    skip: Collection[str] = (),
+) -> np.ndarray:
+    """Read columns of a .csv, .tsv, .jsonl, .xlsx or .parquet file, as float32 (rows, columns).
+
+    A text file may be compressed. A warning is logged for rows that are skipped, unless `skip` names their kind.
+
+    Args:
+        columns: their headers; letter case and word separators may differ, but not signs as in `CD4+` or `NEUT%`.
+        defaults: by column, the value of its empty cells. Such a column may be missing.
+        as_text: return strings instead.
+        decimal: "." or ",", for numbers that are stored as text; by default the mark that they show.
+        sheet: a workbook's sheet, by name or by index from 0; by default the only one with these columns.
+        keep: the kinds of rows that are data: "comments" (they begin with #), "empty", "headers" or "totals".
+        skip: the kinds of rows that are not data: "comments", "empty" or "headers".
+
+    Raises:
+        UsageError: the file cannot be read, a column is missing or ambiguous, or a cell is not a number.
+    """
+    if isinstance(columns, str) or not all(isinstance(name, str) for name in columns) or decimal not in ("", ".", ","):
+        raise UsageError('read_table: expected a list of columns, such as ["age"], and decimal="." or ","')
+    if not {*keep} <= {*SKIPPABLE, "totals"} or not {*skip} <= {*SKIPPABLE} - {*keep}:
+        raise UsageError(
+            f"read_table: expected keep= and skip= to be disjoint lists of {list(SKIPPABLE)}, or keep=['totals']; "
+            f"found {keep!r} and {skip!r}"
+        )
+
+    required = [name for name in columns if name not in defaults]
+    request = Request(str(path), list(columns), required, sheet, RowRules(keep, skip, can_fill=not required))
+    if (table := open_table(Path(path).expanduser(), request)) is None:
+        raise DataError(f"{path}: {_NO_ROWS}")
+    places = [_find_column(table, name, request) for name in columns]
+    if as_text:
+        values = _read_text(table, places, request, defaults)
+    else:
+        values = _read_numbers(table, places, request, decimal)
+        _fill(values, request, defaults)
+    if not len(values):
+        raise DataError(f"{path}: {_NO_ROWS}")
+
+    for warning in dict.fromkeys(table.warnings):
+        log.warning("%s: %s", path, warning)
+    return np.ascontiguousarray(values)
+
+
+def _find_column(table: Table, name: str, request: Request) -> int | None:
+    """Return the column of a name; None if it is missing and has a default. Raises DataError."""
+    found = titled(table.titles, name)
+    if name not in table.titles:
+        # Whoever asks for both `t` and `T` means two columns.
+        found = [column for column in found if table.titles[column] not in request.names]
+        if len(found) > 1:
+            found = [column for column in found if _has_values(table, column)]
+    if len(found) == 1:
+        if omits_unit(name, title := table.titles[found[0]]):
+            table.warnings.append(f"the column {shown(title)} is read for {name}; to confirm, give its full header")
+        return found[0]
+
+    if not found and UNCALCULATED in table.titles:
+        raise DataError(f"{request.where}, header: {RECALCULATE}")
+    similar = [title for title in table.titles if rough(title) == rough(name)]
+    if found or name in request.required:
+        listed = ", ".join(shown(title) for title in (similar or table.titles)[:20] if title)
+        raise DataError(f"{request.where}: expected one column {name}, found {listed}; correct columns= or the header")
+    if similar:
+        table.warnings.append(f"the column {name} is missing and gets its default; {few(similar)} is another name")
+    return None
+
+
+def _has_values(table: Table, column: int) -> bool:
+    return any(to_text(cell) not in MISSING for block in table.blocks() for cell in block.columns([column])[0])
+
+
+def _cell_error(request: Request, row: int, name: str, problem: str) -> DataError:
+    return DataError(f"{request.where}, row {row + 1} below the header, column {name}: {problem}")
+
+
+def _read_text(
+    table: Table, places: list[int | None], request: Request, defaults: Mapping[str, float | str]
+) -> np.ndarray:
+    parts = [np.empty((0, len(places)), str)]
+    start = 0
+    for block in table.blocks():
+        count = len(block)
+        found = iter(block.columns([place for place in places if place is not None]))
+        columns = []
+        for name, place in zip(request.names, places, strict=True):
+            texts = [""] * count if place is None else _texts(next(found), is_typed=not table.separator)
+            if table.undecoded and not "".join(texts).isascii():
+                raise table.undecoded
+            if UNCALCULATED in texts:
+                raise _cell_error(request, start + texts.index(UNCALCULATED), name, RECALCULATE)
+
+            for row in [row for row, text in enumerate(texts) if text in MISSING]:
+                if defaults.get(name) is not None:
+                    texts[row] = str(defaults[name])
+                # A format with types has its own null, so its NA may be Namibia. #N/A is an error value.
+                elif table.separator or texts[row][:1] in ("", "#"):
+                    raise _cell_error(request, start + row, name, _EMPTY)
+            columns.append(texts)
+        parts.append(np.array(columns, str).reshape(len(places), count).T)
+        start += count
+    return np.concatenate(parts)
+
+
+def _texts(cells: np.ndarray, is_typed: bool) -> list[str]:
+    def typed_text(cell: Any) -> str:
+        if isinstance(cell, float | np.floating):
+            # A column of integers with gaps is stored as floats.
+            return "" if np.isnan(cell) else str(cell).removesuffix(".0")
+        return to_text(cell)
+
+    return list(map(typed_text if is_typed else to_text, cells))
+
+
+def _read_numbers(table: Table, places: list[int | None], request: Request, decimal: str) -> np.ndarray:
+    """Return float32 (rows, columns), with NaN for missing cells."""
+    parts: list[tuple[slice, int, Numbers]] = []
+    present = {column: place for column, place in enumerate(places) if place is not None}
+    decimal_mark = DecimalMark(table, decimal)
+    last_blocks: deque[Block] = deque(maxlen=3)
+    count = 0
+    for block in table.blocks():
+        rows = slice(count, count + len(block))
+        for column, cells in zip(present, block.numbers(list(present.values()), decimal_mark.known), strict=True):
+            numbers = Numbers(cells)
+            decimal_mark.observe(numbers)
+            parts.append((rows, column, numbers))
+        last_blocks.append(block)
+        count = rows.stop
+
+    mark, warnings = decimal_mark.decide(request.where)
+    table.warnings += warnings
+    values = np.full((count, len(places)), np.nan, np.float32, order="F")
+    for rows, column, numbers in parts:
+        name = request.names[column]
+        try:
+            with np.errstate(over="raise"):
+                values[rows, column] = numbers.values(mark)
+        except FloatingPointError:
+            raise DataError(f"{request.where}, column {name}: a value is too large for float32; rescale it") from None
+        except NotANumber as error:
+            row, cell = error.args
+            notation = "" if is_word(cell) else f' with decimal="{mark}"'
+            problem = RECALCULATE if cell == UNCALCULATED else f"{shown(cell)} is not a number{notation}; correct it"
+            raise _cell_error(request, rows.start + row, name, problem) from None
+
+    if "totals" not in request.rules.keep:
+        last_rows = [row for block in last_blocks for row in block.rows(range(len(block))[-SEARCH_ROWS:])]
+        table.warnings += check_totals(values, last_rows, request.where)
+    return values
+
+
+def _fill(values: np.ndarray, request: Request, defaults: Mapping[str, float | str]) -> None:
+    for name, column in zip(request.names, values.T, strict=True):
+        if (is_missing := np.isnan(column)).any():
+            if defaults.get(name) is None:
+                raise _cell_error(request, int(is_missing.argmax()), name, _EMPTY)
+            try:
+                column[is_missing] = float(defaults[name])
+            except (TypeError, ValueError):
+                raise UsageError(f"read_table: defaults has {defaults[name]!r} for {name}; give a number") from None

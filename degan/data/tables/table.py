@@ -1,0 +1,160 @@
+"""Opens a table of any format as a header and blocks of cases."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from degan.data.names import few, shown
+from degan.data.tables import files
+from degan.data.tables.blocks import Block, Cells, Lines
+from degan.data.tables.cells import to_text, trimmed
+from degan.data.tables.delimited import NO_SEPARATOR, Delimited, may_have_commas
+from degan.data.tables.headers import SEARCH_ROWS, Header, find_header, rough, titled
+from degan.data.tables.numbers import is_word
+from degan.data.tables.rows import RowFilter, RowRules, numeric_columns
+from degan.errors import DataError, UsageError
+
+
+@dataclass(frozen=True)
+class Request:
+    """What the user asks of a file. `where` is the prefix of messages; `required` are the names without defaults."""
+
+    where: str
+    names: Sequence[str]
+    required: Collection[str]
+    sheet: str | int | None
+    rules: RowRules
+
+
+@dataclass
+class Table:
+    """An open table.
+
+    Attributes:
+        blocks: iterates over the cases; each call starts again.
+        separator: that of a CSV file; "" if the cells have types.
+        may_have_commas: False if it is certain that no number has a comma.
+        undecoded: the decoding error, if the file is not UTF-8 and was read as Windows-1252.
+        warnings: complete once all blocks have been read.
+    """
+
+    titles: list[str]
+    blocks: Callable[[], Iterable[Block]]
+    separator: str = ""
+    may_have_commas: Callable[[], bool] = lambda: True
+    undecoded: UsageError | None = None
+    warnings: list[str] = field(default_factory=list)
+
+    @property
+    def has_points(self) -> bool:
+        """Whether the format suggests decimal points."""
+        return self.separator in ("", ",", " ", NO_SEPARATOR)
+
+
+def open_table(path: Path, request: Request) -> Table | None:
+    """Open a file by its suffix; None if it is empty. Raises UsageError."""
+    where = request.where
+    suffix = files.format_of(path, where)
+    if suffix == ".xlsx":
+        return _open_workbook(path, request)
+    if request.sheet is not None:
+        raise UsageError(f"{where}: only an .xlsx file has sheets; remove sheet=")
+    if suffix in (".jsonl", *files.PARQUET) and request.rules.skip:
+        raise UsageError(f"{where}: in this format every row is data; remove skip=")
+
+    if suffix in files.PARQUET:
+        wanted = set(map(rough, request.names))
+        titles, columns = files.parquet_columns(path, where, lambda title: rough(to_text(title)) in wanted)
+        return Table(list(map(to_text, titles)), lambda: [Cells(columns)]) if columns and len(columns[0]) else None
+
+    text, undecoded = files.read_text(path, where)
+    table = _open_json(text, where) if suffix == ".jsonl" else _open_csv(text, request)
+    if table:
+        table.undecoded = undecoded
+    return table
+
+
+def _open_json(text: str, where: str) -> Table | None:
+    keys, *rows = files.json_rows(text, where)
+    block = Cells.of(rows, len(keys))
+    return Table(list(map(to_text, keys)), lambda: [block]) if keys else None
+
+
+def _open_csv(text: str, request: Request) -> Table | None:
+    content = Delimited(text, request.where, request.names)
+    if (header := content.header) is None:
+        return None
+    first = list(islice(content.rows(), header.row + SEARCH_ROWS))
+    numeric = numeric_columns(row for row in first[header.row + 1 :] if row != first[header.row])
+    table = _below_header(header, first, lambda: content.blocks(header), numeric, request)
+    table.separator = content.separator
+    table.may_have_commas = lambda: may_have_commas(text, content.separator)
+    if content.separator == " ":
+        rows = (row for row in islice(content.rows(), header.row, None) if row and not row[0].startswith("#"))
+        if short := next((row for row in rows if len(row) < len(header.titles)), None):
+            table.warnings.append(f"spaces do not show which cells the row {few(short)} lacks; write NA for them")
+
+    # NumPy writes the header as a comment.
+    title = table.titles[0]
+    bare = title.lstrip("# ")
+    if bare and not titled(table.titles[1:], bare) and not titled(request.names, title):
+        table.titles[0] = bare
+    return table
+
+
+def _open_workbook(path: Path, request: Request) -> Table | None:
+    """Open the only sheet that has the required columns, or else the closest one, for the error about its columns."""
+    sheets = files.sheets(path, request.where, request.sheet)
+    headers = {name: header for name, rows in sheets.items() if (header := find_header(rows, request.names))}
+    if not headers:
+        return None
+
+    def fit(name: str) -> tuple[bool, bool, bool]:
+        row, titles, matches = headers[name]
+        has_rows = any(map(trimmed, sheets[name][row + 1 :]))
+        return matches > 0, all(titled(titles, one) for one in request.required), has_rows
+
+    def is_notes(name: str) -> bool:
+        rows = (list(filter(None, trimmed(row))) for row in sheets[name])
+        return all(len(cells) < 2 and all(map(is_word, cells)) for cells in rows)
+
+    best = max(map(fit, headers))
+    fitting = [name for name in headers if fit(name) == best]
+    name, *others = [name for name in fitting if not is_notes(name)] or fitting
+    if others:
+        problem = "several sheets" if all(best) else "no sheet"
+        raise DataError(
+            f"{request.where} has {problem} with data in the columns {few(request.names)}; "
+            f"pass sheet= with one of {few(fitting)}"
+        )
+
+    header = headers[name]
+    table = _below_header(header, sheets[name], lambda: [sheets[name][header.row + 1 :]], None, request)
+    if len(fitting) > 1:
+        table.warnings.append(f"of the sheets {few(fitting)}, only {shown(name)} is read; pass sheet= to choose")
+    return table
+
+
+def _below_header(
+    header: Header,
+    first_rows: list[list[Any]],
+    rows: Callable[[], Iterable[Lines | list[list[Any]]]],
+    numeric: set[int] | None,
+    request: Request,
+) -> Table:
+    """Return the table of a format that people edit, whose rows are not all cases."""
+    warnings = []
+    above = trimmed(first_rows[header.row - 1]) if header.row else []
+    if len(above) >= len(header.titles) and all(above[1:]) and not above[0].startswith("#"):
+        warnings.append(f"the row {few(header.titles)} is taken as the header, and the rows above it are skipped")
+
+    def blocks() -> Iterator[Block]:
+        selection = RowFilter(first_rows[header.row], numeric, request.rules, request.where)
+        yield from selection.cases(rows())
+        warnings.extend(selection.warnings())
+
+    return Table(list(header.titles), blocks, warnings=warnings)
