@@ -23,7 +23,7 @@ from degan.errors import SettingsError, UsageError
 from degan.features.privacy import privacy_record, units
 from degan.features.privacy.gaussian import mu_of
 from degan.features.privacy.ledger import BUDGET_TOLERANCE, Ledger, charged, released_digests
-from degan.features.privacy.lost_charges import Witness, lost_charges
+from degan.features.privacy.lost_charges import Witness, lost_charges, receipt_of
 from degan.features.privacy.noisy_sum import NoisySum, noise_std, patient_weights
 from degan.features.privacy.paid_answers import PaidAnswer, PaidAnswers
 from degan.features.privacy.privacy_record import PrivacyRecord
@@ -32,7 +32,7 @@ from degan.settings import agreed, parse
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.privacy import Epsilon
 from degan.storage.runs import contributors
-from degan.storage.runs.provenance import digest_of, experiment_digest, seats_of
+from degan.storage.runs.provenance import digest_of, seats_of
 from degan.utils.paths import LEDGER_VARIABLE
 from degan.utils.service_terms import POLICY, own_keys
 from peers.bus.interface import Bus
@@ -100,13 +100,15 @@ class PrivateSite:
         self._witness = Witness(settings, worker, home)
         self._relay: Bus | None = None
         self._worker = worker
+        # The mu^2 charged since this start, and whether the budget is known to cover the stages that are left.
+        self._charged = 0.0
+        self._can_finish = False
         self._mu = mu_of(privacy.epsilon, privacy.delta)
         self._step = max((int(path.name) for path in home.glob("checkpoints/*") if path.name.isdecimal()), default=None)
         stored = privacy_record.read(home) if may_resume or self._step is not None else None
         receipt = secrets.token_hex(16)
         if may_resume and settings.security.study is not None:
-            # A site that has lost its folder finds what it has paid for.
-            receipt = digest_of([settings.name, experiment_digest(settings), seats_of(settings)[worker]])
+            receipt = receipt_of(settings, seats_of(settings)[worker])
         self._record = stored or PrivacyRecord(receipt, has_released_units=bool(self._step))
 
         released = released_digests()
@@ -156,8 +158,7 @@ class PrivateSite:
         lost = sum(self._lost_charges().values())
         lines = [
             f"privacy: epsilon {privacy.epsilon:g}, delta {privacy.delta:g} for {counts}{hint}",
-            f"privacy: epsilon {self.ledger.epsilon(lost):.2f} of the budget {self.ledger.budget:g} has been spent on "
-            f"this data; the ledger is {self.ledger.folder}",
+            f"privacy: {self._describe_spending(lost)}; the ledger is {self.ledger.folder}",
         ]
         if lost:
             lines.append(
@@ -168,13 +169,21 @@ class PrivateSite:
         if self._step and self.ledger.is_available(self.needed()) and not self.ledger.is_available(remaining):
             lines.append(
                 "warning: this site has paid for a round whose answer it lacks; if the round is repeated, the run "
-                f"stops shortly before its end, unless privacy.budget is {self.ledger.budget_for(remaining):g}"
+                f"stops there, unless privacy.budget is {self.ledger.budget_for(remaining):g}"
             )
         if privacy.delta * counts.units > 1:
             lines.append(
                 f"warning: privacy.delta is above 1 / {counts.units:,}, which allows a patient to be exposed; lower it"
             )
         return lines
+
+    def _describe_spending(self, lost: float) -> str:
+        spent, budget = self.ledger.epsilon(lost), self.ledger.budget
+        known = f"epsilon {spent:.2f} of the budget {budget:g} has been spent on this data"
+        if not (unheard := self._witness.gaps.unheard):
+            return known
+        amount = f"at least {known}" if spent else f"it is unknown how much of the budget {budget:g} has been spent"
+        return f"{amount}; state was lost, and {', '.join(unheard)} may know charges that this site lacks"
 
     def check_budget(self) -> None:
         """Refuse a run that the budget cannot cover, and reserve nothing. Raises UsageError."""
@@ -209,6 +218,7 @@ class PrivateSite:
         """Call this before an answer leaves. Raises PeersError."""
         if self._relay is not None:
             self._witness.note(self._record.receipt, self._record.charged)
+            self._witness.note_start(self._record.receipt, self._charged)
             self._witness.publish(self._relay)
 
     def catch_up(self, stage: int = 0) -> None:
@@ -237,6 +247,7 @@ class PrivateSite:
         for receipt, amount in lost.items():
             self.ledger.restore(amount, receipt)
         if lost:
+            self._can_finish = False
             self.warn(f"warning: the ledger had lost charges; with them it is at epsilon {self.ledger.epsilon():.2f}")
         return lost
 
@@ -299,7 +310,14 @@ class PrivateSite:
         self._follow_policy()
         sharing = secrets.token_hex(8) if self._sharing is None else self._sharing
         answer = PaidAnswer(values.astype(np.float32), state)
+        if not self._can_finish:
+            # Only the question shows which stages are repeated. Answers to a run that cannot end would be wasted.
+            stages = enumerate(self.recipe.stages[stage:], stage)
+            unpaid = [sums for number, sums in stages if (number, sharing) not in self._answers.paid]
+            self.ledger.check(self._share(unpaid) * self._mu**2)
+            self._can_finish = True
         self._answers.pay(stage, sharing, answer, amount, planned, record.receipt)
+        self._charged += amount
         counts = tuple(dict.fromkeys([*record.units, self.counts]))
         self._record = msgspec.structs.replace(record, charged=record.charged + amount, units=counts)
         self.write_record()
@@ -338,7 +356,9 @@ class PrivateSite:
 
     def share_with(self, identities: Sequence[str]) -> None:
         """See `degan.features.secure_sum.sites.SharedNoise`."""
-        self._sharing = digest_of(identities) if identities else None
+        sharing = digest_of(identities) if identities else None
+        self._can_finish &= sharing == self._sharing
+        self._sharing = sharing
 
     def paid_answer(self, stage: int) -> PaidAnswer | None:
         """The answer that a repetition of this stage gets; None if it needs a new one. Raises UsageError."""

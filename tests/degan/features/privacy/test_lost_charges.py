@@ -75,6 +75,26 @@ def test_a_lost_answer_that_is_given_again_counts_twice(study):
     assert study.answer(0, 1) == pytest.approx((1 + SHARES[0]) * squared(3))
 
 
+@pytest.mark.parametrize("sent", [(0,), (0, 1)])
+def test_a_restored_site_sends_nothing_for_a_run_whose_rest_it_cannot_afford(study, sent):
+    spent = study.answer(*sent)
+    study.lose_machine()
+    with pytest.raises(BudgetError) as raised:
+        study.answer(0, budget=3.4)
+    assert study.site.ledger.spent() == pytest.approx(spent)
+    assert study.answer(0, 1, budget=float(str(raised.value).rpartition("=")[2])) == pytest.approx(spent + squared(3))
+
+
+def test_a_run_that_is_repeated_before_the_partner_returns_counts_twice(study):
+    study.answer(0, 1)
+    study.answer(worker=1)
+    study.lose_machine()
+    study.hub = MemoryHub()
+    study.answer(0, 1)
+    study.answer(worker=1)
+    assert study.answer() == study.answer() == pytest.approx(2 * squared(3))
+
+
 def test_the_next_experiment_counts_all_earlier_ones_and_no_mark_lowers_them(study):
     study.answer(0, 1)
     study.answer(0, epsilon=2)
