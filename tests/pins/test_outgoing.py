@@ -203,7 +203,7 @@ def test_the_descriptions_of_each_kind(groups):
 
 
 def test_the_table_for_auditors():
-    assert hashlib.sha256(as_table(message_kinds().values()).encode()).hexdigest()[:12] == "c90fbdb39d1e"
+    assert hashlib.sha256(as_table(message_kinds().values()).encode()).hexdigest()[:12] == "33fe0d35ce8f"
 
 
 def test_the_kinds_outside_of_training():

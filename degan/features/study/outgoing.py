@@ -143,7 +143,7 @@ class StudyPolicy(OutgoingPolicy):
         MessageKind(
             ("service",),
             "that its service is online, each experiment's state, why it declines or holds one, and which seats a "
-            "difference of sums would expose",
+            "difference of sums would expose; the sites' privacy charges, if the relay has lost them",
             "`degan serve`; in its log",
             never,
             WithNoise.PUBLIC,

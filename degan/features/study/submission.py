@@ -16,6 +16,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from degan.errors import UsageError
+from degan.settings import yaml_text
 from degan.storage.runs.environment import version_of
 
 SIGNATURE_BYTES = 64
@@ -70,9 +71,24 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         """Identifies the experiment. Its number does not: an organiser restored from a backup may use that again."""
         return sha256(msgspec.json.encode(self))[:16]
 
+    @functools.cached_property
+    def has_epsilon(self) -> bool:
+        """Whether it spends privacy budget. The settings may need its code, so they are read as plain values."""
+        try:
+            return self.kind == "train" and bool(yaml_text.parse(self.settings)["privacy"]["epsilon"])
+        except (UsageError, LookupError, TypeError):
+            return False
+
     @property
     def label(self) -> str:
         return f"{self.number} ({', '.join(self.point)})" if self.point else str(self.number)
+
+
+class RelayLoss(msgspec.Struct, frozen=True, order=True):
+    """The index's `serial` and `last` when the organiser found that the relay had lost state."""
+
+    serial: int = 0
+    last: int = 0
 
 
 class QueueIndex(msgspec.Struct, frozen=True):
@@ -86,6 +102,7 @@ class QueueIndex(msgspec.Struct, frozen=True):
         wanted: by experiment, when the organiser last asked for its results.
         replaced: the digests of the experiments that have lost their number to another.
         withdrawn: the void invitations, as `SEAT:DIGEST` of their passwords. None is ever removed.
+        relay_loss: the latest one, in a study with private experiments.
     """
 
     study: str
@@ -96,6 +113,7 @@ class QueueIndex(msgspec.Struct, frozen=True):
     wanted: dict[int, float] = {}
     replaced: tuple[str, ...] = ()
     withdrawn: frozenset[str] = frozenset()
+    relay_loss: RelayLoss = RelayLoss()
 
     def is_resumed(self, number: int) -> bool:
         return number in self.resumed and number not in self.stopped

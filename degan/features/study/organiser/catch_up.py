@@ -64,6 +64,7 @@ def catch_up(queue: QueueFolder, relay: RelayQueue, study: str, states: States, 
         resumed=(*newest.resumed, *sorted(lifted.difference(newest.resumed))),
         replaced=tuple(sorted(replaced)),
         withdrawn=before.withdrawn.union(*(index.withdrawn for index in indices)),
+        relay_loss=max(index.relay_loss for index in indices),
     )
     if taken or after != before:
         for submission in taken.values():

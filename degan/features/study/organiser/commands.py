@@ -14,7 +14,6 @@ import msgspec
 import redis
 
 from degan.errors import UsageError
-from degan.features.study import invitation
 from degan.features.study.kinds import TRAIN
 from degan.features.study.organiser import drafts, study_folder
 from degan.features.study.organiser.catch_up import catch_up
@@ -24,8 +23,8 @@ from degan.features.study.relay.relay_queue import BY_ORGANISER, DROPPED_OUT, WI
 from degan.features.study.reports.comparison import number_ranges
 from degan.features.study.service import run_keys, schedule
 from degan.features.study.study_code import StudyCode
-from degan.features.study.submission import QueueIndex, Submission
-from degan.settings import Experiment, yaml_text
+from degan.features.study.submission import QueueIndex, RelayLoss, Submission, decode_unverified
+from degan.settings import Experiment
 from degan.settings.peers_wording import degan_wording
 from degan.storage.runs.provenance import seats_of
 from degan.utils.atomic import write_atomically
@@ -266,10 +265,7 @@ def settings_of(file: str, number: int) -> Experiment:
     """Load an experiment's settings as the sites do, with the study's current relay. Raises UsageError."""
     submitted = submission(file, number)
     inputs = inputs_of(file, number)
-    values = yaml_text.parse(submitted.settings)
-    digest = invitation.inputs_digest(inputs.code, inputs.weights, values["data"]["batch_size"])
-    overrides = [f"security.study={submitted.study}", f"security.inputs={json.dumps(digest)}"]
-    overrides += ["run.baseline=true"] if values["run"].get("share_verdict") else []
+    overrides = drafts.study_overrides(submitted, inputs.code)
     study = Organiser(file)
     if submitted.weights:
         overrides.append(f"init_from={json.dumps(str(study.queue.file(submitted.weights).absolute()))}")
@@ -285,11 +281,11 @@ def overview(file: str) -> Overview:
         with study.connected() as relay:
             with folder_errors(study.folder):
                 is_outdated = relay.index() != study.queue.signed_index() or relay.copy_keys()
-            if is_outdated or not study_folder.has_rules(study.folder, relay.rules()):
+            online = study.read_sites(relay)
+            if is_outdated or study.has_lost_answers or not study_folder.has_rules(study.folder, relay.rules()):
                 with study.locked():
                     study.catch_up(relay, Log())
                     study.publish(relay, Log())
-            online = study.read_sites(relay)
     except UsageError as error:
         why = str(error)
 
@@ -379,6 +375,8 @@ class Organiser:
         self.relay_url = drafts.relay_of(self.settings)
         # The sites' last known states.
         self.states = read_json_or_none(self.queue.states_file, dict[str, dict[int, SiteState]]) or {}
+        # Whether `read_sites` has found older states at the relay.
+        self.has_lost_answers = False
 
     def locked(self) -> contextlib.AbstractContextManager[None]:
         """`QueueFolder.locked`, after a check that the folder is a study's."""
@@ -411,6 +409,11 @@ class Organiser:
         with folder_errors(self.folder):
             seats = {*seats_of(self.settings), *(seat for one in self.queue.submissions() for seat in one.seats)}
         online, newest = relay.sites(sorted(seats))
+        self.has_lost_answers |= any(
+            schedule.state_of(newest, seat, number).serial < known.serial
+            for seat in newest
+            for number, known in self.states.get(seat, {}).items()
+        )
         if self.states | newest != self.states:
             self.states |= newest
             with contextlib.suppress(OSError):
@@ -425,6 +428,10 @@ class Organiser:
         study_folder.note_withdrawals(self.folder, {*re.findall(rf"~{WITHDRAWN}(\S+)", acl)})
         with folder_errors(self.folder):
             index = catch_up(self.queue, relay, study_folder.identity_of(self.folder), self.states, log)
+            if any(one.has_epsilon for one in self.queue.submissions()) and self._has_lost_state(relay):
+                # A site that was restored with the relay has no other sign that it may lack charges.
+                self.queue.commit(msgspec.structs.replace(index, relay_loss=RelayLoss(index.serial, index.last)))
+                index = self.queue.index()
         if invited != (passwords := self.passwords()) or not study_folder.has_rules(self.folder, acl):
             known = {*invited, *re.findall(r"user site-(\S+)", acl)}
             seats = ", ".join(sorted(known - passwords.keys())) or "no seat"
@@ -448,9 +455,24 @@ class Organiser:
                 self._update_users(relay, log)
                 if signed_index := self.queue.signed_index():
                     relay.publish(signed_index, signed, files)
+                    write_atomically(self.queue.published_file, str(index.serial))
             except redis.RedisError as error:
                 fix = f"the change is saved, and degan status {self.file} sends it"
                 raise UsageError(f"the relay did not accept the queue: {relay.explain(error)}; {fix}") from None
+
+    def _has_lost_state(self, relay: RelayQueue) -> bool:
+        """Whether the relay lacks an index or a site's answer that it once had."""
+        if self.has_lost_answers or not (published := read_json_or_none(self.queue.published_file, int)):
+            return self.has_lost_answers
+        # A relay that has just started is still loading its queue.
+        deadline = time.monotonic() + SAVE_TIMEOUT_S
+        while (signed := relay.index()) is None and time.monotonic() < deadline:
+            time.sleep(POLL_S)
+        try:
+            return signed is None or decode_unverified(signed, QueueIndex).serial < published
+        except msgspec.DecodeError:
+            # The run key has changed.
+            return False
 
     def _update_users(self, relay: RelayQueue, log: Log) -> None:
         users = study_folder.save(self.settings, self.folder, self.passwords(), log)

@@ -227,6 +227,14 @@ def fixed_overrides(submission: Submission, relay_url: str) -> list[str]:
     return [f"peers={json.dumps(peers)}", f"mode.name={json.dumps(mode)}"]
 
 
+def study_overrides(submission: Submission, code: StudyCode | None) -> list[str]:
+    """The overrides with which an experiment has the same digest as at its workers."""
+    values = yaml_text.parse(submission.settings)
+    digest = invitation.inputs_digest(code, submission.weights, values["data"]["batch_size"])
+    overrides = [f"security.study={submission.study}", f"security.inputs={json.dumps(digest)}"]
+    return overrides + (["run.baseline=true"] if values["run"].get("share_verdict") else [])
+
+
 def load(submission: Submission, code: StudyCode | None, relay_url: str, overrides: Sequence[str] = ()) -> Experiment:
     """Load a submitted experiment's settings; its code is parsed, not run. Raises UsageError, OSError."""
     with tempfile.TemporaryDirectory(prefix="degan-") as temporary:

@@ -7,6 +7,7 @@
 | queue/NUMBER | a signed `Submission`; missing if only a site of an earlier release has it |
 | queue/DIGEST.finished | marks that an experiment has been shown as finished |
 | queue/files/SHA256 | attached code and weights |
+| queue/published | the serial of the last index that the relay has accepted |
 | queue/states.json | the sites' last known states |
 """
 
@@ -40,6 +41,7 @@ class QueueFolder:
         self._study = study
         self._home = study / "queue"
         self.states_file = self._home / "states.json"
+        self.published_file = self._home / "published"
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:

@@ -76,6 +76,8 @@ class SiteState(msgspec.Struct, frozen=True, omit_defaults=True):
         is_lost: whether it has finished, and has lost its run folder since.
         awaited: the seats that its running worker waits for.
         serial, seen: how often the site has begun, ended or declined it; and by seat, the other sites' highest serials.
+        witnessed: the index's serial when the relay was found to have all privacy charges that the site knows; 0 while
+            it lacks some. The same in all states of a site; None up to degan 0.5.0.
     """
 
     state: State = "unseen"
@@ -91,6 +93,7 @@ class SiteState(msgspec.Struct, frozen=True, omit_defaults=True):
     awaited: tuple[str, ...] = ()
     serial: int = 0
     seen: dict[str, int] = {}
+    witnessed: int | None = None
 
 
 class QueueCopy(msgspec.Struct, frozen=True):
@@ -160,8 +163,21 @@ class RelayQueue:
     def _get(self, key: str) -> bytes | None:
         return self._decrypt(key, self.client.get(key))
 
-    def _set(self, key: str, content: bytes, **options: Any) -> None:
-        self.client.set(key, Cipher(self.run_key, key).field("", content), **options)
+    def _set(self, key: str, content: bytes, **options: Any) -> Any:
+        return self.client.set(key, Cipher(self.run_key, key).field("", content), **options)
+
+    def matching(self, pattern: str) -> list[bytes]:
+        """The values of all keys that match a pattern, without those that this user may not read."""
+        keys = [key.decode(errors="replace") for key in self.client.keys(pattern)]
+        pipeline = self.client.pipeline(transaction=False)
+        for key in keys:
+            pipeline.get(key)
+        values = zip(keys, pipeline.execute(raise_on_error=False), strict=True)
+        return [self._decrypt(key, value) or b"" for key, value in values if isinstance(value, bytes)]
+
+    def swap(self, key: str, content: bytes, ttl_s: int) -> bytes:
+        """Set a value atomically, and return the one that it has replaced."""
+        return self._decrypt(key, self._set(key, content, ex=ttl_s, get=True)) or b""
 
     # --- reading ------------------------------------------------------------------------------
 

@@ -42,6 +42,11 @@ def approve(target: str, which: str | None, is_declined: bool, log: Log) -> int:
             f"This service runs nothing, because {state.lost}. Stop it, and restore the newest folder or ledger. Or "
             f"else check {folder.policy}, decline what must not run, and approve any experiment."
         )
+    if state.doubt.is_open:
+        log.show(
+            f"No private experiment runs, because {state.doubt}. Wait until their services are online and up to date. "
+            "If you approve an experiment before that, the site may exceed its budget."
+        )
     if which is None:
         if is_declined:
             raise UsageError("--decline: expected an experiment's number or a digest of code; add it")
@@ -74,7 +79,7 @@ def approve(target: str, which: str | None, is_declined: bool, log: Log) -> int:
         for what in [*([f"the code {request.digest}"] if request.digest else []), *request.kinds, *added]:
             log.log(f"{folder.policy} now allows {what}, also in later experiments")
     else:
-        _retry(folder, number, record, state.lost, log)
+        _retry(folder, number, record, state.hold, log)
     return 0
 
 
@@ -111,7 +116,7 @@ def _resolve_number(which: str, records: dict[int, ExperimentRecord]) -> int:
     )
 
 
-def _retry(folder: ServiceFolder, number: int, record: ExperimentRecord, lost: str, log: Log) -> None:
+def _retry(folder: ServiceFolder, number: int, record: ExperimentRecord, hold: str, log: Log) -> None:
     if record.state == "declined" and not record.is_final:
         raise UsageError(
             f"experiment {number} is declined, and no approval changes that ({record.reason}); remove the cause, or "
@@ -121,7 +126,7 @@ def _retry(folder: ServiceFolder, number: int, record: ExperimentRecord, lost: s
         log.log(f"experiment {number} needs no approval: it is {record.state}")
         return
     with os_errors(f"cannot write {folder.retry(number)}", "make room there"):
-        write_atomically(folder.retry(number), lost)
+        write_atomically(folder.retry(number), hold)
     log.log("approved: the service continues" if record.request else f"the service tries experiment {number} again")
 
 

@@ -10,7 +10,7 @@
 | queue/records.json | the `ServiceState` |
 | queue/copy | the signed index and experiments, as a `QueueCopy` |
 | queue/NUMBER.yaml, queue/NUMBER.txt | its submitted settings, and its worker's output |
-| queue/NUMBER.retry | the operator's request to run it again; it holds the `lost` that this approves |
+| queue/NUMBER.retry | the operator's request to run it again; it holds the `hold` that this approves |
 | queue/sums-recorded | marks that the sums of degan 0.3.0 in this folder are in the record of exact sums |
 | files/ | attached code and weights |
 """
@@ -42,7 +42,7 @@ class ApprovalRequest(msgspec.Struct, frozen=True, omit_defaults=True):
         kinds: a description of each kind of data that the policy does not list.
         additions: by key of the policy, the values that an approval adds to it.
         reasons: a sentence on each addition. It may describe the site's data, so it is never published.
-        is_lost: whether it is about `ServiceState.lost`.
+        is_lost: whether it is about `ServiceState.hold`.
         folds: under `approve_each`, names the experiments of one grid that differ only in `data.fold`.
     """
 
@@ -98,6 +98,34 @@ class ExperimentRecord(msgspec.Struct, omit_defaults=True):
         return msgspec.structs.replace(shared, reason=reason, is_sum_held=bool({*asked} - {"classes"}))
 
 
+class Doubt(msgspec.Struct, omit_defaults=True):
+    """Which privacy charges a site may have lost; see `degan.features.study.service.charges`.
+
+    Attributes:
+        last: the number of the newest experiment that it covers.
+        is_certain: whether the site itself is known to have lost state, and not only the relay.
+        heard, unheard: the partners that have returned their charges since, and those that are still needed.
+        settled: the digests of the experiments that need no further partner.
+        is_approved: whether the operator lets the site continue without the `unheard`.
+    """
+
+    last: int = 0
+    is_certain: bool = False
+    heard: list[str] = []
+    unheard: tuple[str, ...] = ()
+    settled: list[str] = []
+    is_approved: bool = False
+
+    def __str__(self) -> str:
+        loss = "it has lost state" if self.is_certain else "the relay has lost state, perhaps with this site"
+        seats = ", ".join(self.unheard)
+        return f"this site's spent budget is unknown: {loss}, and {seats} may know charges that its ledger lacks"
+
+    @property
+    def is_open(self) -> bool:
+        return bool(self.unheard) and not self.is_approved
+
+
 class ServiceState(msgspec.Struct):
     """What a service remembers; `degan.features.study.service.memory` checks it.
 
@@ -106,6 +134,7 @@ class ServiceState(msgspec.Struct):
         path, policy: the service's folder, and the text of its last valid policy.
         sums, lacking: at the last check, the seat's sums in the ledger, and the mu^2 of its runs that it lacked.
         lost: how the service has found state missing or older, until its operator approves.
+        relay_loss: the serial of the last `RelayLoss` that `doubt` accounts for.
     """
 
     study: str
@@ -118,6 +147,13 @@ class ServiceState(msgspec.Struct):
     sums: int = 0
     lacking: float = 0.0
     lost: str = ""
+    relay_loss: int = 0
+    doubt: Doubt = msgspec.field(default_factory=Doubt)
+
+    @property
+    def hold(self) -> str:
+        """The loss of state that waits for the operator's approval; "" if none does."""
+        return self.lost or (str(self.doubt) if self.doubt.is_open else "")
 
 
 class ServiceFolder:

@@ -6,13 +6,14 @@ import contextlib
 import errno
 import shlex
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 
 import msgspec
 import redis
 
 from degan.errors import UsageError
 from degan.features.secure_sum.identities import KEY
+from degan.features.study.organiser.drafts import relay_of
 from degan.features.study.relay.relay_queue import (
     BY_ORGANISER,
     FOR_APPROVAL,
@@ -25,6 +26,7 @@ from degan.features.study.relay.relay_queue import (
 )
 from degan.features.study.service import run_keys, schedule
 from degan.features.study.service.admission import DeclinedError, ServiceSite, WorkerCommand, admit
+from degan.features.study.service.charges import ChargeKeeper
 from degan.features.study.service.folder import ApprovalRequest, ExperimentRecord
 from degan.features.study.service.memory import Memory
 from degan.features.study.service.queue_reader import QueueReader
@@ -64,6 +66,7 @@ class QueueInbox:
         self._memory = Memory(site)
         self.state = self._memory.state
         self.records = self.state.records
+        self.charges = ChargeKeeper(self.state, relay_of(site.settings), now)
         self._policy: Policy | None = None
         self._policy_text: bytes | None = None
         # The experiments to review at the next update.
@@ -93,7 +96,7 @@ class QueueInbox:
         """The differences of sums that the policy allows."""
         return self._policy.differences if self._policy else ()
 
-    def update(self, relay: RelayQueue, states: States, running: int | None) -> None:
+    def update(self, relay: RelayQueue, states: States, online: Collection[str], running: int | None) -> None:
         """Read new experiments and a changed policy, and review the affected ones; `running` is the worker's."""
         self._memory.compare(states)
         exposing = schedule.exposing(states, self._site.invited.site)
@@ -106,17 +109,23 @@ class QueueInbox:
             self._to_retry.clear()
         if self._reader.is_due(relay, is_retry):
             self._read_queue(relay, running)
+            # An experiment that looks new may be one that the site has forgotten.
+            self._memory.compare({seat: one for seat, one in states.items() if seat != self.state.site})
             self.check_ledger()
         if self._read_policy():
             self._due |= self.queue.keys()
         self.read_untrusted()
+        self.charges.update(relay, self.index, list(self.queue.values()), states, online)
         self._process_retries()
         if self.warn_once("lost", self.state.lost and f"no experiment runs: {self.state.lost}; {self._how_to_approve}"):
             self._due |= self.queue.keys()
+        doubt = self.state.doubt
+        fix = f"private experiments wait for {', '.join(doubt.unheard)}, or for approval; {self._how_to_approve}"
+        if self.warn_once("doubt", f"{doubt}; {fix}" if doubt.is_open else ""):
+            self._due |= self.queue.keys()
 
         for number, submission in self.queue.items():
-            record = self.records.setdefault(number, ExperimentRecord())
-            record.digest = submission.digest
+            record = self.records[number]
             if (record.state, record.reason) == ("stopped", BY_ORGANISER) and self.index.is_resumed(number):
                 self.records[number] = self.records[number].reopened()
             elif record.is_final:
@@ -173,6 +182,11 @@ class QueueInbox:
                 reason = f"{FOR_APPROVAL}a start after lost state" + (" with a new identity" if is_new else "")
                 decide("waiting", reason, request=ApprovalRequest(is_lost=True))
                 return None
+            if self.state.doubt.is_open and self.queue[number].has_epsilon and not record.is_final:
+                seats = ", ".join(self.state.doubt.unheard)
+                reason = f"{FOR_APPROVAL}a start without the privacy charges that {seats} may know"
+                decide("waiting", reason, request=ApprovalRequest(is_lost=True))
+                return None
             cause = "; ".join([*request.reasons, self._how_to_approve]) if request else ""
             if outcome is None:
                 decide("waiting", _describe_request(request or ApprovalRequest()), cause, request)
@@ -194,7 +208,9 @@ class QueueInbox:
         """Save the records, and return what the organiser and the other sites see of them."""
         self.save()
         return {
-            number: msgspec.structs.replace(record.published(), serial=self._memory.serials.get(number, 0))
+            number: msgspec.structs.replace(
+                record.published(), serial=self._memory.serials.get(number, 0), witnessed=self.charges.witnessed
+            )
             for number, record in self.records.items()
         }
 
@@ -280,6 +296,7 @@ class QueueInbox:
                 self._set_aside(relay, submission, running)
             elif self._site.invited.site in submission.seats and number not in self.queue:
                 self.queue = dict(sorted({**self.queue, number: submission}.items()))
+                self.records.setdefault(number, ExperimentRecord()).digest = submission.digest
                 self._due.add(number)
 
     def _is_of_another(self, submission: Submission) -> bool:
@@ -336,8 +353,9 @@ class QueueInbox:
             if number in self.queue:
                 path = self._site.folder.retry(number)
                 # A request from before the loss approves nothing.
-                if path.read_bytes() == self.state.lost.encode():
+                if self.state.hold and path.read_bytes() == self.state.hold.encode():
                     self.state.lost = ""
+                    self.state.doubt.is_approved = True
                 path.unlink()
                 if number in self.records and self.records[number].state != "running":
                     self.records[number] = self.records[number].reopened()

@@ -120,6 +120,7 @@ class Service:
         self.inbox = QueueInbox(site, log, self._announce, now)
         self.run: RunningWorker | None = None
         self._states: dict[str, dict[int, SiteState]] = {}
+        self._published: dict[int, SiteState] = {}
         self._online: set[str] = set()
         self._seats_read: set[str] = set()
         # By seat, the ID of its latest service.
@@ -185,7 +186,7 @@ class Service:
             return
         self._announce()
         running = None if self.run is None else self.run.number
-        self.inbox.update(self._relay, self._states, running)
+        self.inbox.update(self._relay, self._states, self._online, running)
         self._states = schedule.about(self.inbox.queue.values(), self._states)
         self._check_rules(self.run.submission if self.run else None)
         if self.run is not None:
@@ -234,6 +235,8 @@ class Service:
         self._online = {self._seat, *online, *(() if is_settled else before)}
         if self.run is not None and before - self._online:
             self.run.is_disturbed = True
+        if self._published and states.get(self._seat) != self._published:
+            self.inbox.charges.note_older_relay()
         self._states |= states
         if self._seat not in states:
             self._states.pop(self._seat, None)
@@ -256,6 +259,7 @@ class Service:
         if site_states != self._states.get(self._seat, {}):
             self._relay.put_states(self._seat, site_states)
             self._states[self._seat] = site_states
+        self._published = site_states
 
     def _log_waits(self, plan: dict[str, int]) -> None:
         """Log, once, what each accepted experiment waits for, or that too few sites are left for it."""

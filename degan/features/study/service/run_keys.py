@@ -1,13 +1,17 @@
-"""Reads and deletes the keys of a service's workers at the relay. Functions raise redis.RedisError."""
+"""Reads, restores and deletes the keys of a service's workers at the relay. Functions raise redis.RedisError."""
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Mapping, Sequence
 
+import redis
+
+from degan.features.privacy.lost_charges import MARK
 from degan.features.study.relay.relay_queue import RelayQueue
 from degan.features.study.submission import Submission
-from degan.storage.runs.provenance import STOPPED
+from degan.storage.runs.provenance import MARK_TTL_S, STOPPED
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.keys import Keys
 from peers.types import Lease
@@ -46,6 +50,20 @@ def stopped_models(relay: RelayQueue, submission: Submission) -> list[tuple[int,
     keys = relay.client.keys(f"degan:{submission.name}:*:board:{STOPPED}.*")
     found = (re.fullmatch(rb"degan:[^:]+:(\d+):([\w.-]+):board:\w+\.(\d+)", key) for key in keys)
     return [(int(one[3]), int(one[1]), one[2].decode()) for one in found if one]
+
+
+def charge_marks(relay: RelayQueue) -> list[bytes]:
+    """The marks of `degan.features.privacy.lost_charges`, of all runs and sites."""
+    return relay.matching(Keys("*").finished("*", MARK))
+
+
+def swap_charge_mark(relay: RelayQueue, queue: Sequence[Submission], seat: str, mark: bytes) -> bytes | None:
+    """Leave a mark in the oldest experiment that takes it; returns the mark before, or None if none takes it."""
+    for submission in queue:
+        # A restored relay has no rules for later experiments, and a full one refuses all writes.
+        with contextlib.suppress(redis.ResponseError):
+            return relay.swap(Keys(submission.name).finished(submission.seats.index(seat), MARK), mark, MARK_TTL_S)
+    return None
 
 
 def delete_own(relay: RelayQueue, submission: Submission, seat: str) -> None:
