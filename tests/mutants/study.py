@@ -7,6 +7,7 @@ SITES, SEATS, RELAY = (
     "tests/peers/membership/test_seats.py::",
     "tests/degan/features/study/test_relay.py::",
 )
+BUDGET = "tests/degan/features/study/service/test_drawn_budget.py::"
 CHARGES = "tests/degan/features/privacy/test_lost_charges.py::"
 OLDER = "tests/degan/features/study/service/test_older_relay.py::"
 
@@ -134,6 +135,27 @@ MUTANTS = (
         "self.catch_up(stage)",
         "self.catch_up()",
         CHARGES + "test_a_restored_site_continues_and_ends_with_the_whole_epsilon",
+    ),
+    Mutant(
+        "a restore: a site begins what it cannot afford",
+        "degan/features/privacy/site.py",
+        "if not self._can_finish:",
+        "if False:",
+        CHARGES + "test_a_restored_site_sends_nothing_for_a_run_whose_rest_it_cannot_afford",
+    ),
+    Mutant(
+        "a restore: a service returns no charges",
+        "degan/features/study/service/charges.py",
+        "while not self._seen.is_within(marks):",
+        "while False:",
+        BUDGET + "test_no_restore_takes_a_site_beyond_its_budget",
+    ),
+    Mutant(
+        "a restore: a site waits for no partner",
+        "degan/features/study/service/charges.py",
+        "if not self._has_outlived_relay:",
+        "if False:",
+        BUDGET + "test_a_site_waits_for_its_partner_or_its_operator_and_says_what_is_unknown",
     ),
     Mutant(
         "a restore: a site forgets a withdrawal",

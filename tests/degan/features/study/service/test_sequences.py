@@ -7,6 +7,7 @@ one server. A seed fixes the events, but not how far the workers have got, so th
 * Every stop of progress has a named cause, and the last experiment finishes once the operators have answered.
 * Only a restore lowers a ledger, or makes it pay twice for one stage.
 * At the end, each ledger has at least what an independent accountant gives for the answers that its site has sent.
+* No site sends more than its budget. Budgets bind until the last experiment, and operators decline experiments.
 * No worker starts against an edit of its policy, a withdrawal or a stop; an operator who is told repeats the edit.
 """
 
@@ -57,6 +58,9 @@ study = test_service.study
 
 SEATS = ("a", "b", "c")
 EPSILON, DELTA = 3, 1e-5
+# For one experiment, for one with some repeated rounds, and for two.
+BUDGETS = (3, 3.6, 4.47)
+AMPLE_BUDGET = 20
 STUDY = """\
 name: s
 peers: {{relay: "rediss://localhost:{port}", seats: [a, b, c]}}
@@ -99,11 +103,13 @@ class Site:
         self.variables = {"DEGAN_LEDGER": str(self.home / "ledger"), "DEGAN_CACHE": os.environ["DEGAN_CACHE"]}
         self.service, self.stack = None, contextlib.ExitStack()
         self.workers = []
+        self.now = lambda: SPEED * time.monotonic()
         self.most_spent = 0.0
         self.ledger = self.home / "ledger"
         # By its digest, the stage of each answer that the site has paid for, and may have sent.
         self.answers = {}
         self.min_patients = 0
+        self.budget, self.declined = None, ()
         pixels = np.random.default_rng(SEATS.index(seat))
         for image in range(24 + 4 * SEATS.index(seat)):
             (folder := self.home / "data" / "xy"[image % 2]).mkdir(parents=True, exist_ok=True)
@@ -139,6 +145,10 @@ class Site:
         allowed = policy.read(self.folder.policy)
         policy.write(self.folder.policy, msgspec.structs.replace(allowed, min_patients=self.min_patients))
 
+    def write_limits(self):
+        allowed = policy.read(self.folder.policy)
+        policy.write(self.folder.policy, msgspec.structs.replace(allowed, budget=self.budget, declined=self.declined))
+
     def boot(self):
         invited = invitation.read(Path(f"{self.seat}.invite"))
         log = Log()
@@ -151,11 +161,10 @@ class Site:
             name = self.folder.open(invited, f"{self.seat}-{len(self.workers)}")
             serve.init_policy(site, False, log)
             if site.settings.has_epsilon:
-                allowed = policy.read(self.folder.policy)
-                policy.write(self.folder.policy, msgspec.structs.replace(allowed, budget=20))
+                self.write_limits()
             self.relay = RelayQueue(drafts.relay_of(site.settings), *access_of(site.settings, invited.worker))
             self.stack.callback(self.relay.close)
-            self.service = loop.Service(site, name, self.relay, self, log, lambda: SPEED * time.monotonic())
+            self.service = loop.Service(site, name, self.relay, self, log, self.now)
 
     def crash(self):
         """End the service and its worker without a word. The relay notices at once."""
@@ -385,9 +394,16 @@ class World:
             assert any(is_same(trained, model) for trained in self.trained[seed_of(one)])
         return finished
 
-    def check_ledgers(self, shares_noise):
-        from opacus.accountants.analysis.gdp import eps_from_mu
+    def check_and_raise_budgets(self):
+        for site in self.sites:
+            site.note_answers()
+            sent = sum(stage_shares()[stage] for stage in site.answers.values())
+            print(f"{site.seat} has sent {sent:.3f} runs under a budget of {site.budget}")
+            assert epsilon_of_runs(sent) <= site.budget + 1e-6
+            site.budget = AMPLE_BUDGET
+            site.write_limits()
 
+    def check_ledgers(self, shares_noise):
         whole = mu_of(EPSILON, DELTA) ** 2
         for site in self.sites:
             begun = {(worker.name, worker.seed) for worker in site.workers}
@@ -396,9 +412,16 @@ class World:
             site.note_answers()
             if sent := whole * sum(stage_shares()[stage] for stage in site.answers.values()):
                 print(f"{site.seat} has sent {sent / whole:.3f} runs, and has paid for {site.most_spent / whole:.3f}")
-                assert epsilon_of(site.most_spent**0.5, DELTA) >= eps_from_mu(mu=sent**0.5, delta=DELTA) - 1e-6
+                assert epsilon_of(site.most_spent**0.5, DELTA) >= epsilon_of_runs(sent / whole) - 1e-6
             assert site.most_spent <= sent + len(site.workers) * whole * max(stage_shares())
         assert max(site.most_spent for site in self.sites) >= mu_of(EPSILON, DELTA) ** 2 * (1 - 1e-6)
+
+
+def epsilon_of_runs(runs):
+    """By an independent accountant."""
+    from opacus.accountants.analysis.gdp import eps_from_mu
+
+    return runs and eps_from_mu(mu=mu_of(EPSILON, DELTA) * runs**0.5, delta=DELTA)
 
 
 def backup_of(folder):
@@ -474,6 +497,13 @@ def test_a_study_survives_lost_state(protected, study, forks, protection, seed):
     for site in world.sites:
         study.stack.callback(site.crash)
 
+    if is_private := "epsilon" in PROTECTIONS[protection]:
+        limits = random.Random(f"limits {protection} {seed}")
+        for site in world.sites:
+            site.budget = limits.choice(BUDGETS)
+        # A secure sum needs every site, so there only the second experiment is declined.
+        limits.choice(world.sites).declined = limits.choice([(), (2,), (1,) if protection == "epsilon" else ()])
+
     events = events_of(f"{protection}-{seed}")
     for decision, restored, fault in events:
         world.boot()
@@ -495,8 +525,10 @@ def test_a_study_survives_lost_state(protected, study, forks, protection, seed):
 
     world.boot()
     world.run()
+    if is_private:
+        world.check_and_raise_budgets()
     world.submit()
     finished = world.check_reports()
     assert world.submitted in map(seed_of, finished)
-    if "epsilon" in PROTECTIONS[protection]:
+    if is_private:
         world.check_ledgers(shares_noise=protection == "both")
