@@ -32,7 +32,7 @@ from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.logs import Log
 from degan.utils.rank import IN_TASK, Rank
 from launch import placement, processes
-from launch.cluster import disks, task_redis
+from launch.cluster import resuming, task_redis
 from launch.cluster.rendezvous import MIN_SECRET_LENGTH, SECRET, Rendezvous, Store
 from launch.cluster.task_redis import ENDED, FAILED, GONE, INTERRUPTED, RUNNING, STOPPING
 from launch.hosts.control import resume_here
@@ -50,18 +50,6 @@ POLL_S, PEER_POLL_S = 0.1, 1.0
 PEERS_EXIT_TIMEOUT_S = 120.0
 # How long a worker may save when all ranks must start again.
 RESTART_GRACE_S = 60.0
-
-
-def _with_joiners(settings: Experiment) -> Experiment:
-    """Only with `bus.begin_with` do workers start without a common checkpoint."""
-    return replace(settings, bus=replace(settings.bus, begin_with=settings.bus.begin_with or settings.workers))
-
-
-def _would_lose_work(placed: placement.Placement) -> bool:
-    """Whether the others have trained on after a worker's death. A crash of all leaves at most one save incomplete."""
-    newest, every = placed.steps[-1], placed.now.run.checkpoint_every
-    is_one_save = newest - placed.step == every
-    return placed.step < newest and not is_one_save and not newcomers.why_fixed(placed.now)
 
 
 class Task:
@@ -127,8 +115,11 @@ class Task:
         if not (self.folder / SETTINGS).exists():
             check_folder(self.folder, self.settings, resume=False)
             return
+        # An earlier start may have set this.
+        bus = self.settings.bus
+        bus = replace(bus, begin_with=bus.begin_with or degan.settings.load(self.folder / SETTINGS).bus.begin_with)
         try:
-            check_folder(self.folder, self.settings, resume=True)
+            check_folder(self.folder, replace(self.settings, bus=bus), resume=True)
         except UsageError as error:
             raise UsageError(f"{error}; for a new run, choose another --out") from None
 
@@ -162,7 +153,7 @@ class Task:
         self._disks = self._find_disks(ranks) if store.address else [0] * self.rank.size
         found = ranks.gather(self._read_disk)
         if any(ranks.gather(lambda: self._arrange(found))):
-            self.settings = _with_joiners(self.settings)
+            self.settings = resuming.with_joiners(self.settings)
 
         password, address = ranks.gather(new_password)[0], os.environ.get(ADDRESS) or store.own_address
         self._urls = task_redis.urls_of(ranks.gather(lambda: (address, store.address, start_redis(password))), password)
@@ -216,12 +207,10 @@ class Task:
         settings, rank = self.settings, self.rank.number
         holds_run = rank in self._disks and (self.folder / SETTINGS).exists()
         if len(set(self._disks)) == 1:
-            if holds_run and _would_lose_work(placement.place(self.folder, settings)):
-                settings = _with_joiners(settings)
-            return holds_run and resume_here(self.folder, settings, self.log).bus.begin_with is not None
+            return holds_run and self._resume_in_one_folder()
 
         saved = {disk: [SavedWorker(*one) for one in found[disk]] for disk in self._disks}
-        seats = disks.assign(
+        seats = resuming.assign(
             self._disks, saved, bool(settings.data.site_roots) or isinstance(settings.bus.share, tuple)
         )
         self._numbers = [seat.number for seat in seats]
@@ -238,9 +227,17 @@ class Task:
             if is_renumbered or before != settings.places or len(here) < len(saved[rank]):
                 with os_errors(f"cannot write to {self.folder}"):
                     placement.arrange(self.folder, here, is_renumbered or before > settings.places)
-        return len({seat.saved.steps[-1] if seat.saved else 0 for seat in seats}) > 1 and not newcomers.why_fixed(
-            settings
+        return resuming.needs_joiners(
+            settings, [seat.saved.steps if seat.saved else (0,) for seat in seats if seat.number < settings.workers]
         )
+
+    def _resume_in_one_folder(self) -> bool:
+        settings, saved = self.settings, placement.place(self.folder, self.settings).saved
+        if resuming.needs_joiners(
+            settings, [saved[one].steps if one in saved else (0,) for one in range(settings.workers)]
+        ):
+            settings = resuming.with_joiners(settings)
+        return resume_here(self.folder, settings, self.log).bus.begin_with is not None
 
     # --- the training -------------------------------------------------------------------------
 

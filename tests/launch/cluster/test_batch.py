@@ -51,9 +51,14 @@ class Job:
         (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
         (self.folder / name).write_text(text)
 
-    def start(self, workers=2, squeue="echo 1:55", is_complete=True):
+    def start(self, workers=2, squeue="echo 1:55", is_complete=True, mode="partial_exchange"):
         program(self.folder / "squeue", squeue)
-        self.write("run/job.yaml", config.dump(config.load("smoke", [f"peers={workers}", "run.checkpoint_every=200"])))
+        self.write(
+            "run/job.yaml",
+            config.dump(
+                config.load("smoke", [f"peers={workers}", "run.checkpoint_every=200", f"mode={{name: {mode}}}"])
+            ),
+        )
         environment = {"PATH": f"{self.folder}:{os.environ['PATH']}", "PYTHONPATH": str(Path(__file__).parents[3])}
         environment |= {"SLURM_JOB_ID": "7", "SLURM_RESTART_COUNT": "2", "TMPDIR": str(self.folder)}
         for rank in range(workers if is_complete else 1):
@@ -130,16 +135,14 @@ def test_a_job_with_a_killed_worker_is_requeued(job, stops_alone):
     assert job.outcome() == ([137, 3 if stops_alone else 75], 1)
 
 
-@pytest.mark.parametrize(
-    ("survivor", "begin_with"), [((200,), None), ((200, 400), None), ((200, 390), 2), ((200, 600), 2)]
-)
-def test_the_work_after_a_workers_death_is_kept(job, survivor, begin_with):
+@pytest.mark.parametrize(("mode", "survivor"), [("partial_exchange", (200, 390)), ("gossip", (400, 600))])
+def test_the_work_after_a_workers_death_is_kept(job, mode, survivor):
     job.write("run/experiment.yaml", config.dump(config.load("smoke", ["peers=2"])))
     for worker, steps in enumerate([survivor, (200,)]):
         for step in steps:
             job.write(f"run/w{worker}/checkpoints/{step:06d}/manifest.json", '{"files": {"manifest.json": ""}}')
-    job.start()
-    assert {config.load(one).bus.begin_with for one in job.folder.glob("run/w*/settings.yaml")} == {begin_with}
+    job.start(mode=mode)
+    assert {config.load(one).bus.begin_with for one in job.folder.glob("run/w*/settings.yaml")} == {2}
 
 
 def test_a_long_pass_is_requeued_just_before_the_time_limit(job):

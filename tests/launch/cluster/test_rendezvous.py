@@ -5,9 +5,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+import config
 from degan.errors import UsageError
 from degan.utils.rank import Rank, launched_as
-from launch.cluster import disks, rendezvous, task_redis
+from launch.cluster import rendezvous, resuming, task_redis
 from launch.placement import SavedWorker
 
 
@@ -97,8 +98,8 @@ def test_the_innermost_launcher_counts_and_a_shell_of_slurm_is_none(more, expect
 
 def test_workers_keep_their_numbers_when_their_nodes_swap_ranks():
     saved = {disk: [SavedWorker(f"w{number}", "", (5,), 1.0)] for disk, number in enumerate([2, 0, 1])}
-    assert [seat.number for seat in disks.assign([0, 1, 2], saved, False)] == [2, 0, 1]
-    assert [seat.number for seat in disks.assign([0, 1, 2], saved, True)] == [0, 1, 2]
+    assert [seat.number for seat in resuming.assign([0, 1, 2], saved, False)] == [2, 0, 1]
+    assert [seat.number for seat in resuming.assign([0, 1, 2], saved, True)] == [0, 1, 2]
 
 
 def test_each_disk_continues_its_newest_checkpoint():
@@ -109,9 +110,25 @@ def test_each_disk_continues_its_newest_checkpoint():
         saved = {
             disk: [SavedWorker(f"w{one}", str(disk), (draw.randrange(3),), 0) for one in homes[disk]] for disk in homes
         }
-        seats = disks.assign(ranks, saved, draw.random() < 0.3)
+        seats = resuming.assign(ranks, saved, draw.random() < 0.3)
         assert sorted(seat.number for seat in seats) == list(range(len(ranks)))
         for disk, workers in saved.items():
             here = [seat.saved for seat, one in zip(seats, ranks, strict=True) if one == disk and seat.saved]
             assert len(set(here) & set(workers)) == len(here) == min(len(workers), ranks.count(disk))
             assert not workers or max(one.steps for one in here) == max(one.steps for one in workers)
+
+
+@pytest.mark.parametrize(
+    ("mode", "held", "expected"),
+    [
+        ("gossip", [(0,), (0,)], False),
+        ("gossip", [(200, 400), (200,)], False),
+        ("gossip", [(200, 390), (200,)], True),
+        ("multi_discriminator", [(400, 600), (200,)], True),
+        ("cellular", [(400, 600), (200,)], False),
+        ("local", [(400, 600), (200,)], False),
+    ],
+)
+def test_who_has_missed_more_than_one_save_joins_the_others(mode, held, expected):
+    settings = config.load("smoke", ["peers=4", "run.checkpoint_every=200", f"mode={{name: {mode}}}"])
+    assert resuming.needs_joiners(settings, held) == expected
