@@ -432,6 +432,9 @@ class Organiser:
                 # A site that was restored with the relay has no other sign that it may lack charges.
                 self.queue.commit(msgspec.structs.replace(index, relay_loss=RelayLoss(index.serial, index.last)))
                 index = self.queue.index()
+                log.warn(
+                    "warning: the relay has lost state; a site that was restored with it now waits for its partners"
+                )
         if invited != (passwords := self.passwords()) or not study_folder.has_rules(self.folder, acl):
             known = {*invited, *re.findall(r"user site-(\S+)", acl)}
             seats = ", ".join(sorted(known - passwords.keys())) or "no seat"

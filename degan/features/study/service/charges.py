@@ -2,10 +2,11 @@
 
 It keeps all sites' charges, and returns to the relay those that the relay lacks. Its states then say so (`witnessed`).
 
-It doubts its own charges if it has lost state. It also does if the relay has lost state while the service was not
-running, because a site that is restored with its relay finds no other sign. The doubt covers the private experiments up
-to then that the site has not finished. It ends for an experiment once the site has heard a partner that has finished
-it, or else all that may be in its sums. Until then no private experiment runs, unless the operator approves.
+It doubts its own charges if it has lost state, or its folder is a copy. It also does if the relay has lost state while
+the service was not running, because a site on a restored disk finds no other sign. The doubt covers the private
+experiments up to then that the site has not finished. It ends for an experiment once the site has heard a partner that
+has finished it, or else all that may be in its sums. Until then no private experiment runs, unless the operator
+approves.
 """
 
 from __future__ import annotations
@@ -103,7 +104,7 @@ class ChargeKeeper:
         if index.relay_loss.serial > state.relay_loss:
             state.relay_loss = index.relay_loss.serial
             if not self._has_outlived_relay:
-                state.doubt = Doubt(index.relay_loss.last, is_certain=before.is_certain and bool(before.unheard))
+                state.doubt = Doubt(index.relay_loss.last, before.is_certain and bool(before.unheard), before.is_copy)
         if state.lost:
             if state.doubt.is_approved or not state.doubt.is_certain:
                 state.doubt = Doubt(is_certain=True)
@@ -120,7 +121,9 @@ class ChargeKeeper:
                 is_heard = seat in online and not doubt.is_certain
             else:
                 # The states of an absent site may come from a restore of the relay that nobody has noticed.
-                is_heard = witnessed > self._state.relay_loss and (seat in online or not doubt.is_certain)
+                is_heard = witnessed > self._state.relay_loss and (
+                    seat in online or not (doubt.is_certain or doubt.is_copy)
+                )
             if is_heard:
                 doubt.heard.append(seat)
 

@@ -26,7 +26,7 @@ from degan.features.secure_sum.differences import Contribution
 from degan.features.secure_sum.sum_record import SumRecord
 from degan.features.study.relay.relay_queue import DROPPED_OUT, SiteState, States
 from degan.features.study.service.admission import ServiceSite
-from degan.features.study.service.folder import ExperimentRecord, ServiceState
+from degan.features.study.service.folder import Doubt, ExperimentRecord, ServiceState
 from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.logs import Log
 from degan.utils.paths import ledger_folder
@@ -47,6 +47,10 @@ class Memory:
         self.state = site.folder.read()
         self.state.path = str(site.folder.path)
         self._note_saved()
+        if site.folder.is_copy():
+            before = self.state.doubt
+            last = max([before.last, *self.state.records])
+            self.state.doubt = Doubt(last, before.is_certain and bool(before.unheard), is_copy=True)
 
     def save(self) -> None:
         """Write the state if it has changed. Raises OSError."""

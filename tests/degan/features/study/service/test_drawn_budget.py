@@ -341,15 +341,18 @@ def test_sites_that_have_lost_nothing_wait_for_no_absent_partner(world, event):
     assert all(line.startswith("privacy: epsilon") for line, _ in a.statements + b.statements)
 
 
-@pytest.mark.release
-def test_the_organiser_notices_a_relay_that_has_lost_only_answers(world):
+@pytest.mark.release(in_ci=["files"])
+@pytest.mark.parametrize("backup", ["files", "disk"])
+def test_a_restore_that_loses_only_answers_is_noticed_by_the_site_or_the_organiser(world, monkeypatch, backup):
     a, b, c = world.sites
     world.submit()
     world.poll(b)
     world.back_up()
     world.poll(a)
     world.run()
-    organiser.overview(FILE)
+    if backup == "disk":
+        monkeypatch.setattr("degan.features.study.service.folder.ServiceFolder.is_copy", lambda _: False)
+        organiser.overview(FILE)
     a.crash()
     b.restore_machine()
     world.restart_relay("restored")
