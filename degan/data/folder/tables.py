@@ -117,11 +117,13 @@ def _split_comments(rows: list[list[str]], is_image: Callable[[str], bool]) -> t
 
     others = [row[0] for row in rows if not text_files.COMMENT.match(row[0]) and any(map(is_image, row))]
     has_numbers = any(first[:1].isdigit() for first in others)
+    # Otherwise the label `#1` would look like the excluded image 1.png.
+    has_names_first = not others or any(map(is_image, others))
     data, doubtful = [], []
     for row in rows:
         if not text_files.COMMENT.match(row[0]) or len(row) > 1 and is_image(row[0]):
             data.append(row)
-        elif any(map(is_image, row[1:])) and not is_image(row[0].lstrip("# ")):
+        elif any(map(is_image, row[1:])) and not (has_names_first and is_image(row[0].lstrip("# "))):
             if not others and row[0][1:2] != " " or row[0][1:2].isdigit() and not has_numbers:
                 data.append(row)
             else:

@@ -43,6 +43,9 @@ def _spelling(title: str) -> str:
     """Drop case and word separators, but keep what distinguishes CD4+ from CD4-, or dose 1.5 from dose 15."""
     text = re.sub("[\u2010-\u2015\u2212]", "-", unicodedata.normalize("NFKC", title).casefold().strip())
     text = re.sub(r"^'(.*)'$|^(\d+)[.,]00?$", r"\1\2", text)
+    if "+" in text or text.endswith("-"):
+        # Beside other signs, as in CD4-CD8+, a hyphen after a digit is a sign too.
+        text = re.sub(r"(?<=\d)-", "\u2212", text)
     return re.sub(r"(?<!\d) | (?!\d)", "", _SEPARATORS.sub(" ", text)) or text
 
 

@@ -182,6 +182,8 @@ def _read_numbers(table: Table, places: list[int | None], request: Request, deci
             problem = RECALCULATE if cell == UNCALCULATED else f"{shown(cell)} is not a number{notation}; correct it"
             raise _cell_error(request, rows.start + row, name, problem) from None
 
+    if infinite := [name for name, column in zip(request.names, values.T, strict=True) if np.isinf(column).any()]:
+        table.warnings.append(f"{few(infinite)}: has infinite values, which no training can use; replace them")
     if "totals" not in request.rules.keep:
         last_rows = [row for block in last_blocks for row in block.rows(range(len(block))[-SEARCH_ROWS:])]
         table.warnings += check_totals(values, last_rows, request.where)

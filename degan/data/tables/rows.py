@@ -80,6 +80,8 @@ class RowFilter:
         # pandas numbers unnamed columns, and a case may well be 0,1. NA is also sodium.
         self._may_be_case = all(re.fullmatch(r"\d{0,3}", title) or title in MISSING for title in self._titles)
         self._cases = 0
+        # Whether a row begins with #, and looks like data.
+        self._has_marked_cases = False
         self._pending_empty = 0
         self._counts: Counter[tuple[str, str]] = Counter()
         self._first: dict[tuple[str, str], int] = {}
@@ -98,7 +100,12 @@ class RowFilter:
     def warnings(self) -> Iterator[str]:
         """Describe the decisions that the user has not made."""
         for (kind, action), count in self._counts.items():
-            if kind not in self._rules.skip:
+            if kind == "comments" and self._has_marked_cases and kind not in self._rules.skip:
+                yield (
+                    f"skipped notes that begin with # ({count}), and read other such rows as data; delete the notes, "
+                    'because skip=["comments"] would skip both'
+                )
+            elif kind not in self._rules.skip:
                 yield (
                     f"{action} rows that {SKIPPABLE[kind]} ({count}, the first after {self._first[kind, action]} "
                     f'rows of data); pass keep=["{kind}"] if they are data, or skip=["{kind}"] if not'
@@ -148,11 +155,9 @@ class RowFilter:
             return "" if self._may_be_case and "headers" not in self._rules.skip else "headers"
         if not first.startswith("#") or first in MISSING:
             return ""
-        if "comments" in self._rules.skip:
-            return "comments"
-        if self._numeric is not None and is_comment([first, *row[1:]], self._width, self._numeric):
-            return "comments"
-        return ""
+        is_note = self._numeric is not None and is_comment([first, *row[1:]], self._width, self._numeric)
+        self._has_marked_cases |= not is_note
+        return "comments" if is_note or "comments" in self._rules.skip else ""
 
     def _fitted(self, row: list[Any]) -> list[Any]:
         if len(row) > self._width and not MISSING.issuperset(map(to_text, row[len(self._titles) :])):

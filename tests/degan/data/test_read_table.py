@@ -11,6 +11,7 @@ import pytest
 
 import degan
 from degan.data.tables import delimited
+from degan.data.tables.headers import titled
 from degan.errors import UsageError
 from tests.support.wheels import ROOT
 
@@ -110,6 +111,7 @@ def test_other_spellings_of_a_header_are_found(read):
         ("a,x\nElm,10\n#1 Oak Lane,20\n# 2 Main St,4\n", {}, [10, 20, 4], ""),
         ("a,x\nElm,1\n# Oak,2\n#seen by Bob, today\n", {}, [1], "comments"),
         ("a,x\nElm,1\n# Oak,2\n", {"keep": ["comments"]}, [1, 2], ""),
+        ("a,x\n#1 Oak Lane,20\n# note\nElm,6\n", {}, [20, 6], "would skip both"),
         ("a,x\nElm,1\n#Oak,2\n", {"skip": ["comments"]}, [1], ""),
         ("a,x\n1,2\nNA,NA\n", {"defaults": {"x": 9}}, [2, 9], ""),
         ("a,x\n1,2\n,\n3,4\n,\n", {"defaults": {"x": 9}}, [2, 9, 4], "empty"),
@@ -125,7 +127,7 @@ def test_other_spellings_of_a_header_are_found(read):
         ("a,x\nALL,1\nAML,2\nALL,3\n", {}, [1, 2, 3], ""),
         ("a,x\nBP,1\nEni,2\nTotal,3\n", {"keep": ["totals"]}, [1, 2, 3], ""),
         ('x\n1,5\n""\n2\n', {"defaults": {"x": 9}}, [1.5, 9, 2], ""),
-        ("x\nTrue\nFALSE\n-inf\n", {}, [1, 0, -math.inf], ""),
+        ("x\nTrue\nFALSE\n-inf\n", {}, [1, 0, -math.inf], "infinite"),
         ("a;x\nb;1.125\nc;7\nd;2,5\n", {}, [1125, 7, 2.5], ""),
         ("a;x\n2,5;1.125\n", {}, [1125], "decimal="),
         (
@@ -213,3 +215,8 @@ def test_only_parquet_needs_its_extra(read, tmp_path, monkeypatch):
     assert np.array_equal(read(SAVED["german"]), VALUES)
     with pytest.raises(UsageError, match=r"degan\[parquet\]"):
         degan.read_table(tmp_path / "t.parquet", ["x"])
+
+
+@pytest.mark.parametrize(("name", "columns"), [("CD4 CD8+", []), ("CD4CD8-", []), ("cd4- cd8+", [0])])
+def test_a_minus_within_a_header_of_signs_counts(name, columns):
+    assert titled(["CD4-CD8+", "CD4-CD8-"], name) == columns
