@@ -360,6 +360,8 @@ class Simulation:
             is_even = len(self.hosts) > 2 * len(fault.who) == 2 and max(scenario.step_s) < 1.4 * min(scenario.step_s)
             # But if its last gradients reach only one of the two, their replicas differ.
             is_even &= "own" not in scenario.options and (not scenario.varies_work or fault.who == (0,))
+            # If it ends as the leases expire, some links return in time, which is a broken link and no contest.
+            is_even &= fault.kind != "partition" or not 0.75 * LEASE_S < fault.seconds <= LEASE_S
             if fault.kind in CLEAN_FAULTS | {"leave"} or fault.kind in ("partition", "freeze") and is_even:
                 self.check(joiners <= set(fault.who), f"a bystander has lost its model: {joiners}")
 
