@@ -41,7 +41,7 @@ def needs_joiners(settings: Experiment, held: Sequence[Sequence[int]]) -> bool:
         # Each worker continues from its own step.
         return False
     newest = max(steps[-1] for steps in held)
-    return not {newest, newest - settings.run.checkpoint_every}.intersection(*held)
+    return not {newest, newest - (settings.run.checkpoint_every or 0)}.intersection(*held)
 
 
 class Seat(NamedTuple):
