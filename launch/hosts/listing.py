@@ -45,11 +45,8 @@ def parse_hosts(given: str, python: str, ssh: str, brings_code: bool = False) ->
         words = {name.lower(): value for name, _, value in (part.partition("=") for part in more)}
         where = f"--hosts {given}, line {number}"
         count = _take_slots(words, where)
-        if re.fullmatch(r"[\w.-]+:\d*", target) and os.path.isfile(given):
-            raise UsageError(
-                f"{where}: {target!r} is no SSH target; write HOST slots=N for N workers, or ssh://HOST:PORT, and give "
-                "an Ansible inventory in the INI format"
-            )
+        if re.fullmatch(r"[\w.-]+:", target) and os.path.isfile(given):
+            raise UsageError(f"{where}: {target!r} is no SSH target; give an Ansible inventory in the INI format")
         if not _TARGET.fullmatch(target) or words.keys() - _OPTIONS or not all(words.values()):
             raise UsageError(
                 f"{where}: expected HOST [address=NAME[:PORT]] [python=PATH] [redis=HOST] [slots=N], "

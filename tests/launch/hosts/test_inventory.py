@@ -57,7 +57,6 @@ def test_the_workers_of_a_host_file(parse, text, group, targets):
 @pytest.mark.parametrize(
     ("text", "group", "cause"),
     [
-        ("a:2\nb:1\n", "", "slots"),
         ("all:\n  hosts:\n    a:\n", "", "INI"),
         ("a slots=0", "", "slots"),
         (INVENTORY, ":gpus", "cpu, gpu"),
