@@ -20,6 +20,7 @@ import random
 import tempfile
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 
@@ -80,6 +81,8 @@ class Simulation:
             self.program.install(self, patch)
             patch.setattr("peers.membership.enrolment.Visitor", partial(SimulatedVisitor, self.network))
             patch.setattr("peers.membership.lease.this_host", lambda: current().process.identity)
+            # Leases and logs hold the pid. Process 1 is alive like this one, and is the same in every replay.
+            patch.setattr("peers.membership.lease.os", SimpleNamespace(getpid=lambda: 1))
             # These polls would take most of the CPU time.
             for name in (
                 "membership.rendezvous",
