@@ -270,7 +270,7 @@ class ParameterRule(ExchangeRule):
                 self._diverged.add(part)
             aligned[worker] = message
         usable, max_norm = self._filter_contributions(part, aligned)
-        self.contributors = tuple(message.sender for message in usable)
+        self.contributors = tuple([message.sender for message in usable])
         terms = [(message.values, message.is_whole) for message in usable]
         # If this worker's weights are no longer finite, adopt the average of the others.
         is_non_finite = not any(message is mine for message in usable) and not is_finite(mine.values)
