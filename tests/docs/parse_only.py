@@ -22,7 +22,7 @@ from launch import commands
 ROOT = Path(__file__).resolve().parents[2]
 # These commands take an experiment, which must then load with their --set and --code.
 WITH_EXPERIMENT = ("local", "worker", "hosts", "slurm", "sweep", "doctor", "relay", "invite")
-OTHER_PROGRAMS = ("redis-server", "docker", "chmod", "sed", "bash", "ssh", "scp", "apt-get", "git", "kubectl", "export")
+OTHER_PROGRAMS = ("redis-server", "docker", "chmod", "sed", "bash", "ssh", "scp", "apt-get", "git", "kubectl", "cat")
 
 
 class ParsedError(BaseException):
@@ -82,7 +82,7 @@ def check(line: list[str], follows_new: bool = False) -> None:
             from torch.distributed.run import parse_args
 
             given = parse_args(words)
-            check(["python", "-m", given.training_script, *given.training_script_args])
+            check(["python", *["-m"] * given.module, given.training_script, *given.training_script_args])
         case ["srun", *words]:
             check(words[words.index("python") :])
         case ["python", "-m", "degan.worker", *words]:

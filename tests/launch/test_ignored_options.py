@@ -15,7 +15,7 @@ from degan.features.arena import command as arena
 from degan.features.study.organiser import commands as organiser
 from degan.features.study.organiser import invite
 from degan.features.study.relay import server
-from launch.cluster import slurm
+from launch.cluster import slurm, slurm_queue
 from launch.commands import main
 from tests.degan.features.study.test_join import started, study  # noqa: F401
 from tests.degan.features.study.test_study import make  # noqa: F401
@@ -81,7 +81,7 @@ def test_warnings_follow_log_json(tmp_path, capsys):
 def test_a_slurm_job_that_has_not_begun(ignored, monkeypatch, job, more, options):
     Path("mine.py").write_text("def at_sync(point): pass")
     monkeypatch.setattr(shutil, "which", lambda name: name)
-    monkeypatch.setattr(slurm, "_queued_job", lambda folder: job)
+    monkeypatch.setattr(slurm_queue, "queued_job", lambda folder: job)
     for name in ("_submit", "_wait"):
         monkeypatch.setattr(slurm, name, lambda *given: 0)
     assert ignored("slurm smoke --sbatch=--time=1 --workers 3 --set seed=5") == []

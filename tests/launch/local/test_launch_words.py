@@ -86,7 +86,7 @@ def test_a_run_on_hosts_holds_its_folder(monkeypatch, tmp_path, capsys):
         (
             ["kubernetes", "--image", "me/i:1", "--mount", "pictures:/data", "--gpus", "3"],
             "",
-            ["completions: 2", "image: me/i:1", "claimName: pictures", "nvidia.com/gpu: '3'"],
+            ["completions: 2", "image: me/i:1", "claimName: pictures", '"nvidia.com/gpu": "3"'],
         ),
         (
             ["compose", "--mount", "/pictures:/data", "--gpus", "1"],
