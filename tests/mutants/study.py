@@ -148,7 +148,7 @@ MUTANTS = (
         "degan/features/study/service/charges.py",
         "while not self._seen.is_within(marks):",
         "while False:",
-        BUDGET + "test_no_restore_takes_a_site_beyond_its_budget",
+        BUDGET + "test_a_partner_returns_the_charges_without_running_a_worker",
     ),
     Mutant(
         "a restore: a site waits for no partner",

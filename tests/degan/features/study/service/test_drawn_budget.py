@@ -28,6 +28,7 @@ from degan.data.shard import Shard
 from degan.datasets import dataset
 from degan.features.privacy.gaussian import epsilon_of
 from degan.features.privacy.ledger import BudgetError
+from degan.features.privacy.lost_charges import SeenCharges
 from degan.features.privacy.site import PrivateSite
 from degan.features.study.organiser import commands as organiser
 from degan.storage.runs import contributors
@@ -266,20 +267,20 @@ def test_no_restore_takes_a_site_beyond_its_budget(world, seed):
     world.check_ledgers()
 
 
-def spend_and_restore(world):
+def spend_and_restore(world, rounds=math.inf):
     """Sites a and b spend their budget. Then a goes offline, and b is restored with the relay."""
     a, b, _ = world.sites
     world.poll(a, b)
     world.back_up()
     world.submit()
-    world.run()
+    world.run(rounds)
     a.crash()
     b.restore_machine()
     world.restart_relay("restored")
     return world.sites
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_site_waits_for_its_partner_or_its_operator_and_says_what_is_unknown(world, capsys):
     a, b, c = spend_and_restore(world)
     world.poll(b, c)
@@ -296,6 +297,16 @@ def test_a_site_waits_for_its_partner_or_its_operator_and_says_what_is_unknown(w
 
     world.check_ledgers()
     assert b.statements[-1][0].startswith("privacy: epsilon 4.46")
+
+
+@pytest.mark.slow
+def test_a_partner_returns_the_charges_without_running_a_worker(world):
+    # The cost of a finished run would follow from the partner's state alone.
+    a, b, _ = spend_and_restore(world, rounds=2)
+    world.poll(a, b)
+    with mock.patch.dict(os.environ, b.variables):
+        known = SeenCharges(b.service.inbox.charges._state.study, "b").charges.get("b", {})
+    assert sum(known.values()) == pytest.approx(sum(SHARES[:2]) * squared(EPSILON))
 
 
 @pytest.mark.release
