@@ -49,8 +49,9 @@ def seconds_left(job: str) -> float | None:
 def queued_job(folder: Path) -> str | None:
     """The ID of the run's job, if it waits or runs, or Slurm does not say. A second job would share its folder."""
     jobs = {path.name.partition("-")[0] for path in (folder / NODES).glob("[1-9]*-*")}
-    for job in filter(state_of, sorted(jobs)):
-        return job
+    for job in sorted(jobs):
+        if state_of(job):
+            return job
     # A job that the user has submitted with sbatch leaves no trace until it starts.
     for line in _ask("--user", str(os.getuid()), "--format=%i %o").splitlines():
         job, _, command = line.partition(" ")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections import defaultdict
+from graphlib import CycleError, TopologicalSorter
 
 from degan.errors import UsageError
 
@@ -41,24 +42,41 @@ def entries(text: str, group: str, where: str) -> list[tuple[int, str]]:
         else:
             pattern, *words = _split(line, f"{where}, line {number}")
             groups.add(section)
-            for host in _expand(pattern):
+            if not (hosts := _expand(pattern)):
+                raise UsageError(f"{where}, line {number}: {pattern} names no host; write a range's lower end first")
+            for host in hosts:
                 lines.setdefault(host, number)
                 variables[host] |= _variables(words)
                 parents[host].append(f"[{section}]")
     if group not in groups:
         raise UsageError(f"{where}: there is no group {group}; choose one of {', '.join(sorted(groups))}")
 
+    order = _by_precedence(parents, variables, where)
     found = []
     for host, number in lines.items():
-        # The nearest definition of a variable counts.
         chain = [host]
         for name in chain:
             chain += [one for one in parents[name] if one not in chain]
         chain.append(f"[{ALL}]")
         if f"[{group}]" in chain:
-            values = {key: value for name in reversed(chain) for key, value in variables[name].items()}
+            values = {key: value for name in sorted(chain, key=order.index) for key, value in variables[name].items()}
             found.append((number, _entry(host, values, f"{where}, line {number}")))
     return found
+
+
+def _by_precedence(parents: dict[str, list[str]], variables: dict[str, dict[str, str]], where: str) -> list[str]:
+    """Groups and hosts by depth, priority and name. As in Ansible, the last definition of a variable counts."""
+    depths = {f"[{ALL}]": 0}
+    try:
+        for name in TopologicalSorter(parents).static_order():
+            depths.setdefault(name, 1 + max((depths[one] for one in parents[name]), default=0))
+    except CycleError as error:
+        raise UsageError(f"{where}: {error.args[1][0]} is among its own children; remove it there") from None
+    try:
+        priorities = {name: int(variables[name].get("ansible_group_priority", 1)) for name in depths}
+    except ValueError:
+        raise UsageError(f"{where}: expected an integer for ansible_group_priority") from None
+    return sorted(depths, key=lambda name: (depths[name], priorities[name], name.strip("[]")))
 
 
 def _split(line: str, where: str) -> list[str]:

@@ -58,6 +58,9 @@ def test_the_workers_of_a_host_file(parse, text, group, targets):
     ("text", "group", "cause"),
     [
         ("all:\n  hosts:\n    a:\n", "", "INI"),
+        ("[gpu]\na\nn[3:1]\n", "", "lower end"),
+        ("[gpu]\na\n[gpu:children]\ngpu\n", "", "own children"),
+        ("[gpu]\na\n[gpu:vars]\nansible_group_priority=high\n", "", "integer"),
         ("a slots=0", "", "slots"),
         (INVENTORY, ":gpus", "cpu, gpu"),
         ("[gpu]\n", "", "no host"),
@@ -75,3 +78,17 @@ def test_an_alias_with_a_command_of_its_own(tmp_path):
     (tmp_path / "config").write_text("IgnoreUnknown UseKeychain\nHost a\nUseKeychain yes\nRemoteCommand tmux\n")
     shown = subprocess.check_output(["ssh", "-G", "-F", tmp_path / "config", *ssh.OPTIONS, "a", "true"], text=True)
     assert "tmux" not in shown
+
+
+@pytest.mark.parametrize(
+    ("more", "user"),
+    [
+        ("", "b"),
+        ("[top:children]\na", "a"),
+        ("[a:vars]\nansible_group_priority=2", "a"),
+        ("[a]\nh ansible_user=c", "c"),
+    ],
+)
+def test_conflicting_groups_have_ansibles_precedence(parse, more, user):
+    (host,) = parse("[a]\nh\n[b]\nh\n[a:vars]\nansible_user=a\n[b:vars]\nansible_user=b\n" + more, "")
+    assert host.target == f"{user}@h"
