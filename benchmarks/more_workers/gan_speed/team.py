@@ -2,12 +2,13 @@
 
 With `own: delayed` or `lookahead`, and with parameters, the weights do not depend on when a part arrives. So they are
 those of a real run on any link, and `benchmarks.more_workers.gan_speed.timeline` adds the time afterwards.
+With `mode.local_time_s`, the caller says how many batches each worker finishes in a pass.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -39,6 +40,8 @@ class Worker:
         self.learner.adapt_to(self._shard)
         self._training = Training(settings, self.learner, print)
         self._training.copies = False
+        self._training.time_s = None
+        self._is_by_clock = settings.mode.traits.streams
         self._is_alone = settings.workers == 1
         self._sends_gradients = settings.mode.traits.exchanges_gradients and not self._is_alone
 
@@ -49,9 +52,10 @@ class Worker:
         self._rule.begin(0)
         self._training.pending = self._rule.pending
 
-    def compute(self, step: int, rate_share: float) -> Entries:
-        """The first half of a step; returns the published part."""
+    def compute(self, step: int, rate_share: float, batches: int = 1, due: Sequence[Entries] = ()) -> Entries:
+        """The first half of a step; returns the published part. A pass by the clock applies `due` before that."""
         self.learner.scale_rates(rate_share)
+        self._training.steps = batches
         self._training.begin(self._shard.next_batch)
         if self._sends_gradients:
             self._values = self._training.gradient()
@@ -59,19 +63,26 @@ class Worker:
             self._training.train()
         if self._is_alone:
             return []
+
+        if self._is_by_clock:
+            self._rule.end_pass(step, batches)
+            self._collect(step, due)
         part = self._rule.offer(step, self._layout.schedule.slice(step), self._values)
         return [(header, bytes(payload)) for header, payload in self._rule.encode(part, {})]
 
-    def apply(self, step: int, due: list[Entries]) -> None:
+    def apply(self, step: int, due: Sequence[Entries]) -> None:
         """The second half of a step. `due` has each worker's part of `slack` steps ago; it is empty at first."""
-        if not self._is_alone:
-            others = [(sender, entries) for sender, entries in enumerate(due) if sender != self.number]
-            messages = [decode_entries(self._layout, entries, sender, "0")[0][0] for sender, entries in others]
-            self._rule.collect(self._rule.through(step, False), self._values, messages, len(messages))
+        if not self._is_alone and not self._is_by_clock:
+            self._collect(step, due)
         if self._sends_gradients:
             self._training.has_usable_gradient = False
             self._training.apply(self._values)
         self._training.end()
+
+    def _collect(self, step: int, due: Sequence[Entries]) -> None:
+        others = [(sender, entries) for sender, entries in enumerate(due) if sender != self.number]
+        messages = [decode_entries(self._layout, entries, sender, "0")[0][0] for sender, entries in others]
+        self._rule.collect(self._rule.through(step, False), self._values, messages, len(messages))
 
     def timed(self, half: Callable[..., Any], *arguments: object) -> Any:
         began_s = time.process_time()
@@ -88,6 +99,7 @@ class Team:
     """
 
     def __init__(self, settings: Experiment, train: Source):
+        assert settings.mode.slack or not settings.mode.traits.streams, "passes by the clock are simulated with a slack"
         shards = split(settings.data.split, train.labels, settings.workers, settings.seed)
         self.workers = [Worker(settings, train, number, indices) for number, indices in enumerate(shards)]
         self.steps = 0
@@ -95,11 +107,15 @@ class Team:
         self._slack = settings.mode.slack
         self._in_flight: dict[int, list[Entries]] = {}
 
-    def step(self, rate_share: float) -> list[float]:
+    def step(self, rate_share: float, batches: Sequence[int] = ()) -> list[float]:
         """Take a step at this share of the learning rates; returns each worker's CPU seconds."""
         self.steps += 1
         before_s = [worker.cpu_s for worker in self.workers]
-        parts = [worker.timed(worker.compute, self.steps, rate_share) for worker in self.workers]
+        due = self._in_flight.get(self.steps - self._slack, [])
+        parts = [
+            worker.timed(worker.compute, self.steps, rate_share, batches[worker.number] if batches else 1, due)
+            for worker in self.workers
+        ]
         self._in_flight[self.steps] = parts
         self.part_bytes = sum(len(header) + len(payload) for header, payload in parts[0])
 
