@@ -222,7 +222,7 @@ class Received(Mapping[int, dict[str, np.ndarray]]):
 
 
 class AllExchange(Protocol):
-    """The communication backend of `OnAll`. For Redis, see `degan.core.runtime.on_all.runner.AllRunner`."""
+    """The communication backend of `OnAll`. For Redis, see `degan.core.runtime.partial_exchange.runner`."""
 
     def combine(self, gradient: np.ndarray) -> np.ndarray: ...
     def agree(self, model: np.ndarray) -> np.ndarray: ...
@@ -237,7 +237,7 @@ class AllExchange(Protocol):
 
 
 class GraphExchange(Protocol):
-    """The communication backend of `OnGraph`. For Redis, see `degan.core.runtime.on_graph.runner.GraphRunner`."""
+    """The communication backend of `OnGraph`. For Redis, see `degan.core.runtime.graph.runner.GraphRunner`."""
 
     def exchange(self, each: Callable[[int], Vectors] | None, vectors: Vectors) -> Received: ...
     def offer(self, vectors: Vectors) -> Received: ...

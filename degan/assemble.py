@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from degan.assemble_outgoing import outgoing_of
-from degan.core.worker.process.origin import OWN_PROCESS, ProcessContext
+from degan.core.job.process.origin import OWN_PROCESS, ProcessContext
 from degan.settings.schema.base import kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.base import ModeSettings
@@ -31,17 +31,17 @@ from degan.utils.command_names import INVITED
 
 if TYPE_CHECKING:
     from degan.algorithms import Algorithm
+    from degan.core.job.hooks import WorkerHook
+    from degan.core.job.membership import Quorum
+    from degan.core.job.plan import Job, Plan
+    from degan.core.job.setup import BuildLearner, Setup
+    from degan.core.job.workload import Workload
     from degan.core.runtime.context import Context
     from degan.core.runtime.deployment import Deployment
     from degan.core.runtime.mode import Runner
-    from degan.core.runtime.on_rounds.protocol import RoundProtocol
     from degan.core.runtime.program import Program
     from degan.core.runtime.requirements import Requirements
-    from degan.core.worker.hooks import WorkerHook
-    from degan.core.worker.membership import Quorum
-    from degan.core.worker.plan import Job, Plan
-    from degan.core.worker.setup import BuildLearner, Setup
-    from degan.core.worker.workload import Workload
+    from degan.core.runtime.rounds.protocol import RoundProtocol
     from degan.features.privacy.site import PrivateSite
     from degan.features.secure_sum.masks import BeforeMask
     from degan.training.protocol import Learner
@@ -49,10 +49,10 @@ if TYPE_CHECKING:
 
 def assemble(settings: Experiment) -> Plan:
     """The parts of one worker; `settings` are its own, as `Experiment.at_site` returns them."""
-    from degan.core.worker.hand_over import HandOver
-    from degan.core.worker.monitor import Status
-    from degan.core.worker.plan import Plan
-    from degan.core.worker.training_job import TrainingJob
+    from degan.core.job.hand_over import HandOver
+    from degan.core.job.monitor import Status
+    from degan.core.job.plan import Plan
+    from degan.core.job.training_job import TrainingJob
 
     job: Callable[..., Job] = TrainingJob
     hand_over, status = HandOver, Status
@@ -126,7 +126,7 @@ def build_setup(
     settings: Experiment, worker: int, origin: ProcessContext = OWN_PROCESS, inception: Path | None = None
 ) -> Setup:
     """Build a worker's data, learner and evaluator. Raises as `Setup.build`."""
-    from degan.core.worker.setup import Setup
+    from degan.core.job.setup import Setup
     from degan.datasets import dataset
 
     # With a reproducible batch order, a resume would repeat this site's update in a sum with different sites.
@@ -163,7 +163,7 @@ def _first_steps(settings: Experiment) -> Iterator[WorkerHook]:
 
 def _last_steps(settings: Experiment) -> Iterator[WorkerHook]:
     """A site reports before each step that may take hours, so that the organiser has all that is known."""
-    from degan.core.worker.hooks import EndEvent
+    from degan.core.job.hooks import EndEvent
 
     run = settings.run
     reports = settings.security.study is not None
@@ -190,7 +190,7 @@ def _last_steps(settings: Experiment) -> Iterator[WorkerHook]:
 
 
 def _quorum(settings: Experiment) -> Quorum:
-    from degan.core.worker.membership import ANY_PEER, Quorum
+    from degan.core.job.membership import ANY_PEER, Quorum
 
     privacy = settings.privacy
     if settings.has_epsilon:
@@ -223,15 +223,15 @@ def runner_of(mode: ModeSettings) -> type[Runner]:
 
             return AloneRunner
         case PartialExchange() if mode.traits.all_reduces:
-            from degan.core.runtime.on_all.reduced import ReducedAllRunner
+            from degan.core.runtime.partial_exchange.reduced import ReducedExchangeRunner
 
-            return ReducedAllRunner
+            return ReducedExchangeRunner
         case PartialExchange():
-            from degan.core.runtime.on_all.runner import AllRunner
+            from degan.core.runtime.partial_exchange.runner import ExchangeRunner
 
-            return AllRunner
+            return ExchangeRunner
         case Gossip():
-            from degan.core.runtime.on_graph.runner import GraphRunner
+            from degan.core.runtime.graph.runner import GraphRunner
 
             return GraphRunner
         case Cellular():
@@ -239,11 +239,11 @@ def runner_of(mode: ModeSettings) -> type[Runner]:
 
             return CellsRunner
         case Federated() if mode.traits.all_reduces:
-            from degan.core.runtime.on_reduce.runner import ReducedRoundsRunner
+            from degan.core.runtime.reduced_rounds.runner import ReducedRoundsRunner
 
             return ReducedRoundsRunner
         case Federated() | MultiDiscriminator():
-            from degan.core.runtime.on_rounds.runner import RoundsRunner
+            from degan.core.runtime.rounds.runner import RoundsRunner
 
             return RoundsRunner
         case OneShot():
@@ -251,7 +251,7 @@ def runner_of(mode: ModeSettings) -> type[Runner]:
 
             return OneShotRunner
         case AtTheEnd():
-            from degan.core.runtime.on_end.runner import EndRunner
+            from degan.core.runtime.final_exchange.runner import EndRunner
 
             return EndRunner
     raise AssertionError(f"{mode.algorithm} has no runner")
@@ -284,7 +284,7 @@ def program_of(settings: Experiment, before_mask: BeforeMask | None = None, site
 
         return Program(settings, algorithm)
     if settings.mode.traits.all_reduces:
-        from degan.core.runtime.on_reduce.program import ReducedProgram
+        from degan.core.runtime.reduced_rounds.program import ReducedProgram
 
         return ReducedProgram(settings, algorithm)
 
@@ -294,7 +294,7 @@ def program_of(settings: Experiment, before_mask: BeforeMask | None = None, site
         noise = site if site is not None and site.noise_sites > 1 else None
         protocol: RoundProtocol = SecureProtocol(settings, algorithm, before_mask, noise)
     else:
-        from degan.core.runtime.on_rounds.protocol import PlainProtocol
+        from degan.core.runtime.rounds.protocol import PlainProtocol
 
         protocol = PlainProtocol(settings, algorithm, awaits_restarts=settings.is_script)
     if settings.has_epsilon:

@@ -1,4 +1,4 @@
-"""The stream of `peers.averaging.Averaging` on either route; see its `Route` and `peers.rules.stream`.
+"""The stream of `peers.averaging.Averaging` on either route; see its `Route` and `peers.rules.contributions`.
 
 Running statistics must not take an outer step or a stale correction, which could make a variance negative. So the
 rounds see the shared values in their place, and only the final mean includes each worker's own.

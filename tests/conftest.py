@@ -89,7 +89,7 @@ def pytest_collection_modifyitems(config, items):
 
 def ask_no_placeholder_for_its_version() -> None:
     """A worker on a bus in memory has URLs without a server (port 1, or another host), which nothing may contact."""
-    from degan.core.worker import describe
+    from degan.core.job import describe
 
     ask = describe.server_version
 

@@ -27,7 +27,7 @@ from torch.func import functional_call, stack_module_state, vmap
 import config
 from benchmarks import ROOT
 from benchmarks.support.table import finish, show
-from degan.core.runtime.on_end.bundle import Bundle
+from degan.core.runtime.final_exchange.bundle import Bundle
 from degan.features.one_shot.makers import ImageNormalisation, Inverter
 from degan.features.one_shot.teachers import Teacher
 from degan.models import classifiers

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from typing import Any
 
 import degan.settings
+from degan.core.job.workload import Workload
 from degan.core.runtime import final_model
 from degan.core.runtime.connect import fingerprint
-from degan.core.worker.workload import Workload
 from degan.data.pixels import WIDE_KINDS
 from degan.settings.schema.data import Own
 from degan.settings.security import LEGACY_STUDY_PREFIX

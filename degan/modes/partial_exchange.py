@@ -4,7 +4,7 @@ The class below only chooses what is exchanged. The algorithm is in these files:
 
     peers/rules/gradients.py, weights.py    what is sent, and how received parts are applied; start here
     peers/exchange/exchange.py, bound.py    one round (`Exchange.exchange`), and its wait under the SSP bound
-    degan/core/runtime/on_all/runner.py     `combine_in_place` and `agree_in_place`, which call that round
+    degan/core/runtime/partial_exchange/runner.py     `combine_in_place` and `agree_in_place`, which call that round
 
 `exchange: gradients`
 

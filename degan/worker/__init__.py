@@ -1,1 +1,1 @@
-"""The entry points of a worker's process. The worker itself is `degan.core.worker`."""
+"""The entry points of a worker's process. The worker itself is `degan.core.job`."""

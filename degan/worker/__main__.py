@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import degan.settings
-from degan.core.worker import failures
-from degan.core.worker.console import Console
-from degan.core.worker.isolation import IsolatedError
-from degan.core.worker.process.origin import OWN_PROCESS, ProcessContext
-from degan.core.worker.process.signals import Signals, ThreadSignals
+from degan.core.job import failures
+from degan.core.job.console import Console
+from degan.core.job.isolation import IsolatedError
+from degan.core.job.process.origin import OWN_PROCESS, ProcessContext
+from degan.core.job.process.signals import Signals, ThreadSignals
 from degan.errors import UsageError
 from degan.settings import Experiment, code_option, default_file
 from degan.settings.loading import find_experiment, read_blocks
@@ -32,7 +32,7 @@ from degan.utils.paths import run_folder
 from degan.utils.rank import IN_TASK, Rank, launched_as, launcher_variables, size_warnings, worker_number
 
 if TYPE_CHECKING:
-    from degan.core.worker.incarnation import Incarnation
+    from degan.core.job.incarnation import Incarnation
 
 RESUME_JOINED = "to resume, run the same command with the worker number {} and --resume latest"
 
@@ -220,7 +220,7 @@ class _Worker:
         # Torch takes seconds to load; a mistyped key is reported before that.
         self.console.write("stage", "starting: importing torch")
         from degan.assemble import assemble
-        from degan.core.worker.incarnation import Incarnation
+        from degan.core.job.incarnation import Incarnation
         from degan.utils import backend_flags
 
         load_code(self)

@@ -14,9 +14,9 @@ import torch
 
 import degan.settings
 from degan import assemble, datasets
+from degan.core.job import capacity
 from degan.core.runtime.connect import node_requirements
 from degan.core.runtime.requirements import Requirements, float_bytes
-from degan.core.worker import capacity
 from degan.data.base import Source
 from degan.errors import UsageError
 from degan.planning.links import gradient_parts

@@ -151,9 +151,9 @@ def main(argv: list[str]) -> int:
     import torch
 
     from degan.assemble import assemble
-    from degan.core.worker import incarnation  # noqa: F401
-    from degan.core.worker.process.origin import ProcessContext
-    from degan.core.worker.process.signals import ThreadSignals
+    from degan.core.job import incarnation  # noqa: F401
+    from degan.core.job.process.origin import ProcessContext
+    from degan.core.job.process.signals import ThreadSignals
     from degan.metrics import intervals, task_evaluator  # noqa: F401
     from degan.storage.runs import environment
     from degan.training import encoder, gan_pair, task_learner  # noqa: F401

@@ -18,8 +18,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple, TextIO
 
-from degan.core.worker.console import Console
-from degan.core.worker.process.signals import Signals, ThreadSignals
+from degan.core.job.console import Console
+from degan.core.job.process.signals import Signals, ThreadSignals
 from degan.utils.console import open_streams
 from peers.vectors.turns import VECTOR_LOCK
 

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import degan.settings
 from degan import user_code
-from degan.core.worker.process.origin import OWN_PROCESS, ProcessContext
-from degan.core.worker.process.signals import CancelledError, Signals, ThreadSignals
+from degan.core.job.process.origin import OWN_PROCESS, ProcessContext
+from degan.core.job.process.signals import CancelledError, Signals, ThreadSignals
 from degan.errors import RunError, UsageError
 from degan.metrics import held_out
 from degan.settings import Experiment

@@ -18,11 +18,11 @@ import torch
 
 import degan.settings
 from degan import assemble, datasets, models, user_code
+from degan.core.job import capacity, trackers
+from degan.core.job.process import inherited
+from degan.core.job.rehearse import rehearse
+from degan.core.job.setup import LoadedData, check_classes, read
 from degan.core.runtime.task_check import check_task
-from degan.core.worker import capacity, trackers
-from degan.core.worker.process import inherited
-from degan.core.worker.rehearse import rehearse
-from degan.core.worker.setup import LoadedData, check_classes, read
 from degan.data.base import Source
 from degan.data.shard import Shard
 from degan.data.sharding import split

@@ -16,7 +16,7 @@ class StopWatch:
     """A deadline that counts the time in which no worker makes progress.
 
     Args:
-        activities: those whose records are progress; see `degan.core.worker.saving.Saver.status`.
+        activities: those whose records are progress; see `degan.core.job.saving.Saver.status`.
     """
 
     def __init__(

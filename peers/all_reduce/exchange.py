@@ -25,9 +25,9 @@ from peers.bus.interface import Bus
 from peers.bus.states import Vectors
 from peers.exchange.options import Options
 from peers.membership.rendezvous import Start
+from peers.rules.contributions import Contributions
 from peers.rules.gradients import GradientRule
 from peers.rules.remote import Vector
-from peers.rules.stream import Stream
 from peers.rules.weights import Sent, WeightRule
 from peers.vectors.buffers import BufferPool
 from peers.vectors.reduce import weighted_mean
@@ -101,7 +101,7 @@ class ReducedExchange:
         is_relative = sends_differences(self._plans, self._slack)
         differs = differs_after_round(self._plans, self._slack)
         rule = WeightRule(initial if differs or options.outer else None, options.outer)
-        stream = Stream(rule, [plan.span for plan in self._plans], is_relative) if options.outer else None
+        stream = Contributions(rule, [plan.span for plan in self._plans], is_relative) if options.outer else None
         return WeightChunks(rule, is_relative, differs, stream)
 
     @property

@@ -20,8 +20,8 @@ from peers.all_reduce.layout import Plan
 from peers.all_reduce.reducer import Result
 from peers.all_reduce.transfer import Term
 from peers.bus.states import Vectors
+from peers.rules.contributions import Contributions, Label
 from peers.rules.remote import Remote
-from peers.rules.stream import Label, Stream
 from peers.rules.weights import Sent, WeightRule
 from peers.types import Buffer, Slice
 from peers.vectors.divergence import Growth
@@ -97,7 +97,7 @@ class WeightChunks:
         ahead_until: before this round, a joiner's shared weights include results that the others have not applied.
     """
 
-    def __init__(self, rule: WeightRule, is_relative: bool, needs_flush: bool, stream: Stream | None = None):
+    def __init__(self, rule: WeightRule, is_relative: bool, needs_flush: bool, stream: Contributions | None = None):
         self.weights, self.stream = rule, stream
         self._ordinary = Sent.DIFFERENCES if is_relative else Sent.WEIGHTS
         self.needs_flush = needs_flush

@@ -35,6 +35,7 @@ from peers.errors import StalledError
 from peers.exchange import in_flight
 from peers.exchange.auto import AutoParts, queued_s
 from peers.exchange.bound import Bound
+from peers.exchange.diloco import DilocoRule, label_of
 from peers.exchange.gradients import GradientMessages
 from peers.exchange.inbox import Inbox
 from peers.exchange.joining import HelperProgress, merge_rule_vectors, split_rule_vectors
@@ -43,7 +44,6 @@ from peers.exchange.options import Options
 from peers.exchange.parameters import ParameterRule
 from peers.exchange.rule import ExchangeRule, OutgoingPart, Owner
 from peers.exchange.sent import SentRounds
-from peers.exchange.stream import StreamedParameters, label_of
 from peers.membership.join import SECOND, Joiner, JoinState
 from peers.membership.rendezvous import Start
 from peers.membership.roster import Roster
@@ -97,7 +97,7 @@ class Exchange:
         self._buffers = BufferPool(2 * len(peers) + 4)
         self._rule = make_rule(options, bus.worker, layout, initial, self._buffers, log)
         self.pending = self._rule.pending
-        self._stream = self._rule if isinstance(self._rule, StreamedParameters) else None
+        self._stream = self._rule if isinstance(self._rule, DilocoRule) else None
         if isinstance(self._rule, ParameterRule | GradientMessages):
             self._rule.roster = self.roster
         self._inbox = Inbox(bus.worker, self.roster, self._auto, self._rule.screen.note_invalid, self._rule.prepare)
@@ -657,7 +657,7 @@ def make_rule(
     if options.outer is not None:
         assert options.slack is not None and not layout.parts, "a stream has a bound and fixed parts"
         mean = robust.build(options.reduce, options.byzantine)
-        return StreamedParameters(worker, layout, initial, options.slack, options.outer, buffers, mean, update_filter)
+        return DilocoRule(worker, layout, initial, options.slack, options.outer, buffers, mean, update_filter)
     if options.exchange == "parameters":
         return ParameterRule(
             worker,

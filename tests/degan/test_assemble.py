@@ -20,9 +20,9 @@ assert main(sys.argv[1:]) == 0
 UNUSED = (
     "degan.features",
     "degan.core.runtime.newcomers",
-    "degan.core.runtime.on_rounds",
-    "degan.core.runtime.on_graph",
-    "degan.core.runtime.on_end",
+    "degan.core.runtime.rounds",
+    "degan.core.runtime.graph",
+    "degan.core.runtime.final_exchange",
     "degan.metrics.task_evaluator",
     "degan.models.custom",
     "degan.models.dcgan",
@@ -51,5 +51,5 @@ def test_a_plain_worker_imports_no_feature_no_other_runner_and_no_reports_before
     assert done.returncode == 0, done.stderr
 
     modules = done.stdout.split()
-    assert {"degan.core.runtime.on_all.runner", "peers.bus.redis.bus"} <= set(modules)
+    assert {"degan.core.runtime.partial_exchange.runner", "peers.bus.redis.bus"} <= set(modules)
     assert [name for name in modules if name.startswith(UNUSED)] == []

@@ -12,7 +12,7 @@ from torch import nn
 
 import degan
 from degan import user_code
-from degan.core.worker.best_round import BestRound
+from degan.core.job.best_round import BestRound
 from degan.errors import SettingsError, UsageError
 from degan.features.verdict import records as verdict
 from degan.storage.artifacts.checkpoints import Checkpoints

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import config
 from degan.assemble import build_setup
-from degan.core.worker.setup import Setup
+from degan.core.job.setup import Setup
 from degan.storage.artifacts.checkpoints import Checkpoints
 from tests.golden.weights import as_vectors
 from tests.support.fleets import in_threads, memory_buses

@@ -68,7 +68,7 @@ MUTANTS = (
     ),
     Mutant(
         "all sites count the same in an all-reduce",
-        "degan/core/runtime/on_reduce/runner.py",
+        "degan/core/runtime/reduced_rounds/runner.py",
         'if mode.weighting == "size" else 1.0',
         "if False else 1.0",
         "tests/degan/modes/test_all_reduce.py::test_the_route_changes_no_weight",

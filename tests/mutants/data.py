@@ -3,7 +3,7 @@
 from tests.mutants.mutant import Mutant
 
 SETUP, EVALUATE, SAVED, CHECKPOINTS = (
-    "degan/core/worker/setup.py",
+    "degan/core/job/setup.py",
     "degan/metrics/evaluate.py",
     "degan/trained/saved.py",
     "degan/storage/artifacts/checkpoints.py",

@@ -7,11 +7,11 @@ LOSSES, MAKERS, POOL = (
     "degan/features/one_shot/makers.py",
     "degan/features/one_shot/pool.py",
 )
-STUDENT, BUNDLES = "degan/features/one_shot/student.py", "degan/core/runtime/on_end/bundles.py"
+STUDENT, BUNDLES = "degan/features/one_shot/student.py", "degan/core/runtime/final_exchange/bundles.py"
 OF_LOSSES = "tests/degan/features/one_shot/test_losses.py::"
 OF_STAGES = "tests/degan/features/one_shot/test_stages.py::"
 OF_MODE = "tests/degan/modes/test_one_shot.py::"
-END, OF_END = "degan/core/runtime/on_end/runner.py", "tests/degan/modes/test_on_end.py::"
+END, OF_END = "degan/core/runtime/final_exchange/runner.py", "tests/degan/modes/test_on_end.py::"
 
 MUTANTS = (
     Mutant(

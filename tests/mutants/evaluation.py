@@ -70,7 +70,7 @@ MUTANTS = (
     ),
     Mutant(
         "the best round counts each site alike",
-        "degan/core/worker/best_round.py",
+        "degan/core/job/best_round.py",
         "cases = sum(self._workload.found.valid)",
         "cases = 1",
         COMMON,

@@ -70,7 +70,7 @@ MUTANTS = (
     Mutant("the verdict forgets that lower is better", COMPARISON, "        better=kind.better,\n", "", DIRECTION),
     Mutant(
         "the best round is always the highest",
-        "degan/core/worker/best_round.py",
+        "degan/core/job/best_round.py",
         "metric=kind.word, better=kind.better",
         "metric=kind.word",
         DIRECTION,
@@ -210,6 +210,6 @@ MUTANTS = (
         "degan/utils/heap.py",
         "compress(everything, is_wanted)",
         "everything",
-        "tests/degan/core/worker/test_inherited_threads.py",
+        "tests/degan/core/job/test_inherited_threads.py",
     ),
 )

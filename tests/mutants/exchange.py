@@ -5,7 +5,10 @@ from __future__ import annotations
 from tests.mutants.mutant import Mutant
 
 EXCHANGE, INBOX = "peers/exchange/exchange.py", "peers/exchange/inbox.py"
-OPTIONS, RUNNER = "degan/core/runtime/on_all/exchange_options.py", "degan/core/runtime/on_all/runner.py"
+OPTIONS, RUNNER = (
+    "degan/core/runtime/partial_exchange/exchange_options.py",
+    "degan/core/runtime/partial_exchange/runner.py",
+)
 GRADIENTS, PARAMETERS = "peers/exchange/gradients.py", "peers/exchange/parameters.py"
 RULE, INCARNATIONS = "tests/peers/exchange/test_gradient_rule.py", "tests/peers/exchange/test_gradient_incarnations.py"
 WEIGHTS, WEIGHTS_INCARNATIONS = (
@@ -34,7 +37,7 @@ MUTANTS = (
     ),
     Mutant(
         "an attacker keeps its runaway weights",
-        "degan/core/runtime/on_all/runner.py",
+        "degan/core/runtime/partial_exchange/runner.py",
         "np.copyto(combined, honest, where=~(np.abs(combined) < MAX_HONEST_WEIGHT))",
         "pass",
         f"{RUNNER_TEST}an_attacker_sends_the_attack_in_place_of_its_step_and_does_not_run_away",

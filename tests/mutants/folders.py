@@ -28,10 +28,10 @@ MUTANTS = (
     ),
     Mutant(
         "a symptom is logged again and again",
-        "degan/core/worker/progress.py",
+        "degan/core/job/progress.py",
         "self._reported |= {symptom.what for symptom in new}",
         "pass",
-        "tests/degan/core/worker/test_progress.py::test_each_symptom_is_one_warning",
+        "tests/degan/core/job/test_progress.py::test_each_symptom_is_one_warning",
     ),
     Mutant(
         "the old files of a mixture go before the new list is there",

@@ -3,7 +3,7 @@
 from tests.mutants.mutant import Mutant
 
 RUNNER, RELEASE, CHANNEL = (
-    f"degan/core/runtime/on_graph/{name}.py" for name in ("averages", "outgoing_pipeline", "channel")
+    f"degan/core/runtime/graph/{name}.py" for name in ("averages", "outgoing_pipeline", "channel")
 )
 NOISE, CHURN = "peers/vectors/noise.py", "peers/graphs/churn.py"
 TESTS = "tests/degan/modes/test_gossip.py::"
@@ -63,21 +63,21 @@ MUTANTS = (
     ),
     Mutant(
         "a vector that has not changed travels again",
-        "degan/core/runtime/on_graph/offers.py",
+        "degan/core/runtime/graph/offers.py",
         "if not encoding.update(vectors[name]) and self._versions[name]:",
         "if not encoding.update(vectors[name]) and False:",
         "tests/degan/modes/test_own_on_graph.py::test_an_offered_vector_travels_only_when_it_has_changed",
     ),
     Mutant(
         "a worker that returns forgets its own state",
-        "degan/core/runtime/on_graph/offers.py",
+        "degan/core/runtime/graph/offers.py",
         "rounds, keeps_own = 1, True",
         "rounds, keeps_own = 1, False",
         "tests/degan/modes/test_own_on_graph.py::test_a_worker_that_returns_goes_on_with_its_own_state",
     ),
     Mutant(
         "the vectors of an exchange change with the next one",
-        "degan/core/runtime/on_graph/averages.py",
+        "degan/core/runtime/graph/averages.py",
         "            newest.keep()\n",
         "            pass\n",
         "tests/degan/modes/test_own_on_graph.py::test_results_that_an_author_keeps_stay_as_they_were",

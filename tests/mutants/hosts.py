@@ -113,7 +113,7 @@ MUTANTS = (
     ),
     Mutant(
         "parts in flight survive a change of the workers' numbers",
-        "degan/core/worker/loop.py",
+        "degan/core/job/loop.py",
         '{"drops_in_flight": True}',
         "{}",
         "tests/simulator/test_regrouping.py::test_parts_in_flight_have_no_effect_after_a_change_of_the_workers_numbers",

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from tests.mutants.mutant import Mutant
 
-LEADER = "degan/core/runtime/on_rounds/leader.py"
-STATE = "degan/core/runtime/on_rounds/leader_state.py"
-SHARED = "degan/core/runtime/on_rounds/shared_vectors.py"
-COHORT = "degan/core/runtime/on_rounds/selection.py"
-LAYOUT = "degan/core/runtime/on_rounds/layout.py"
+LEADER = "degan/core/runtime/rounds/leader.py"
+STATE = "degan/core/runtime/rounds/leader_state.py"
+SHARED = "degan/core/runtime/rounds/shared_vectors.py"
+COHORT = "degan/core/runtime/rounds/selection.py"
+LAYOUT = "degan/core/runtime/rounds/layout.py"
 DISCRIMINATORS = "degan/modes/multi_discriminator.py"
 BY_HAND = "tests/degan/modes/test_federated_by_hand.py::test_"
 PARTS = "tests/degan/modes/test_leader_based.py::test_"
@@ -18,7 +18,7 @@ MUTANTS = (
     # --- federated rounds ---
     Mutant(
         "the quorum is rounded down: one of three answers is the model",
-        "degan/core/runtime/on_rounds/selection.py",
+        "degan/core/runtime/rounds/selection.py",
         "return math.ceil(round(",
         "return math.floor(round(",
         f"{BY_HAND}a_void_round_leaves_model_average_and_steps_as_they_were",
@@ -46,14 +46,14 @@ MUTANTS = (
     ),
     Mutant(
         "a successor takes any model that a member gives",
-        "degan/core/runtime/on_rounds/recovery.py",
+        "degan/core/runtime/rounds/recovery.py",
         "received is not None and digest_of(received.values) == digest",
         "received is not None",
         "tests/degan/modes/test_leader_based.py::test_a_model_of_another_digest_is_not_taken_and_the_loss_is_said",
     ),
     Mutant(
         "with half precision the model never changes",
-        "degan/core/runtime/on_rounds/shared_vectors.py",
+        "degan/core/runtime/rounds/shared_vectors.py",
         "return merged",
         "return merged if self.encoding.reference is None else self.model",
         f"{BY_HAND}with_half_precision_the_rounds_are_nearly_those_of_float32",

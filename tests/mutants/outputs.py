@@ -52,7 +52,7 @@ MUTANTS = (
     ),
     Mutant(
         "each worker keeps its own EMA",
-        "degan/core/worker/hand_over.py",
+        "degan/core/job/hand_over.py",
         "        self._agree_on_average(step)\n",
         "",
         AVERAGE + "test_all_workers_have_one_generator[parameters]",

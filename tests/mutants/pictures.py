@@ -7,7 +7,7 @@ LAYOUT, CHECK, FOLDER, TREE, SETUP = (
     "degan/data/folder/check.py",
     "degan/data/folder/source.py",
     "degan/data/folder/tree.py",
-    "degan/core/worker/setup.py",
+    "degan/core/job/setup.py",
 )
 TESTS = "tests/degan/data"
 

@@ -81,7 +81,7 @@ MUTANTS = (
     ),
     Mutant(
         "with zip the final model has the share that cancels the noise",
-        "degan/core/runtime/on_graph/outgoing_pipeline.py",
+        "degan/core/runtime/graph/outgoing_pipeline.py",
         "SEEN if isinstance(mode.noise, Zip) else KNOWN",
         "KNOWN",
         "tests/degan/features/privacy/test_joining.py::test_a_joiner_gets_nothing_that_the_neighbours_could_not_compute",

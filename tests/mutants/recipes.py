@@ -52,7 +52,7 @@ MUTANTS = (
     ),
     Mutant(
         "a worker does not flip",
-        "degan/core/worker/setup.py",
+        "degan/core/job/setup.py",
         ", settings.data.flip)",
         ")",
         "tests/benchmarks/test_gan_speed.py::" + "test_the_team_has_the_weights_of_real_workers",

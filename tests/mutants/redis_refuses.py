@@ -38,10 +38,10 @@ MUTANTS = (
     ),
     Mutant(
         "a worker takes more threads when another one has gone",
-        "degan/core/worker/process/cores.py",
+        "degan/core/job/process/cores.py",
         "and threads < torch.get_num_threads()",
         "and threads != torch.get_num_threads()",
-        "tests/degan/core/worker/test_cores.py::test_a_worker_takes_its_share_and_less_when_another_one_comes",
+        "tests/degan/core/job/test_cores.py::test_a_worker_takes_its_share_and_less_when_another_one_comes",
     ),
     Mutant(
         "a state is awaited from a worker that was started again",

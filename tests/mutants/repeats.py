@@ -7,7 +7,7 @@ from tests.mutants.mutant import Mutant
 MUTANTS = (
     Mutant(
         "a turn is compared with a position, not with a worker's number",
-        "degan/core/runtime/on_rounds/selection.py",
+        "degan/core/runtime/rounds/selection.py",
         "workers[index] > turn",
         "index > turn",
         "tests/degan/core/runtime/test_selection.py"

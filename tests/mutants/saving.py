@@ -5,13 +5,13 @@ from tests.mutants.mutant import Mutant
 CHECKPOINTS, LARGE = "degan/storage/artifacts/checkpoints.py", "tests/degan/storage/artifacts/test_large_checkpoints.py"
 SCRIPT, SIMULATOR = "tests/degan/features/script/test_saving.py::", "tests/simulator/test_simulator.py::"
 FORKED = SCRIPT + "test_a_longer_schedule_is_reported_at_a_resume_and_followed_in_a_fork"
-RESUME = "tests/degan/core/worker/test_resume.py::"
+RESUME = "tests/degan/core/job/test_resume.py::"
 REPLICAS = "tests/degan/core/runtime/test_replicas.py::"
 
 MUTANTS = (
     Mutant(
         "a resume goes back to a common step",
-        "degan/core/worker/loop.py",
+        "degan/core/job/loop.py",
         "takes_newest(settings) and not must_return",
         "False",
         "tests/simulator/test_resuming.py",
@@ -25,14 +25,14 @@ MUTANTS = (
     ),
     Mutant(
         "codebooks are averaged",
-        "degan/core/runtime/on_all/replicas.py",
+        "degan/core/runtime/partial_exchange/replicas.py",
         "mean[place] = chosen[name].reshape(-1)",
         "pass",
         REPLICAS + "test_the_final_codebook_is_one_workers",
     ),
     Mutant(
         "rounding counts as a difference",
-        "degan/core/runtime/on_all/replicas.py",
+        "degan/core/runtime/partial_exchange/replicas.py",
         "= 1e-3, 1e-6",
         "= 0.0, 0.0",
         REPLICAS + "test_replicas_that_differ_by_rounding_are_left_alone",
@@ -42,11 +42,11 @@ MUTANTS = (
         "degan/training/learner.py",
         "return self._open_steps > 0",
         "return False",
-        "tests/degan/core/worker/test_saving.py",
+        "tests/degan/core/job/test_saving.py",
     ),
     Mutant(
         "the copy of a pass's top follows the live tensors",
-        "degan/core/worker/saving.py",
+        "degan/core/job/saving.py",
         "self._copy = _copy_of(checkpoint)",
         "self._copy = checkpoint",
         SCRIPT + "test_a_worker_saves_if_the_signal_has_also_killed_its_data_loader",
@@ -76,7 +76,7 @@ MUTANTS = (
     ),
     Mutant(
         "an error during a stop saves nothing",
-        "degan/core/worker/saving.py",
+        "degan/core/job/saving.py",
         "if self._stop.is_requested:",
         "if False:",
         SCRIPT + "test_a_worker_saves_if_the_signal_has_also_killed_its_data_loader",

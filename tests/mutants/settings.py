@@ -14,7 +14,7 @@ UNDIGESTED = "tests/degan/compat/test_undigested_settings.py"
 SWEEP = "tests/launch/sweep/test_run_settings.py"
 INCARNATIONS = "tests/degan/worker/test_worker_incarnations.py"
 DOCTOR = "tests/degan/worker/test_doctor_figures.py"
-PARTIAL = "degan/core/runtime/on_all/exchange_options.py"
+PARTIAL = "degan/core/runtime/partial_exchange/exchange_options.py"
 CONNECT = "degan/core/runtime/connect.py"
 
 MUTANTS = (
@@ -28,7 +28,7 @@ MUTANTS = (
     ),
     Mutant(
         "feedbacks travel with the codec of batches",
-        "degan/core/runtime/on_rounds/protocol.py",
+        "degan/core/runtime/rounds/protocol.py",
         "answer_codec(self.settings, learner, rehearsal)",
         "build_codec(self.settings.mode.codec)",
         MULTI,
@@ -147,7 +147,7 @@ MUTANTS = (
     ),
     Mutant(
         "the next incarnation takes over once more",
-        "degan/core/worker/incarnation.py",
+        "degan/core/job/incarnation.py",
         'resume="latest", may_take_over=False, ',
         'resume="latest", ',
         f"{INCARNATIONS}::test_a_worker_that_was_away_for_too_long_begins_another_incarnation_with_its_checkpoint",
@@ -189,7 +189,7 @@ MUTANTS = (
     ),
     Mutant(
         "a refused worker records its error in the folder of the one that runs",
-        "degan/core/worker/console.py",
+        "degan/core/job/console.py",
         "if _is_same_file(folder / LOG, self._stderr.stream):",
         "if folder.is_dir():",
         "tests/degan/storage/runs/test_state.py::test_an_early_error_is_recorded_only_under_a_launcher",

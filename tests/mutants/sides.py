@@ -134,14 +134,14 @@ MUTANTS = (
     ),
     Mutant(
         "a leader's term decides a partition",
-        "degan/core/runtime/on_rounds/runner.py",
+        "degan/core/runtime/rounds/runner.py",
         "0 if may_split and",
         "0 if False and",
         f"{WORKERS}test_a_lone_leaders_higher_term_does_not_erase_the_others_work",
     ),
     Mutant(
         "a diverged answer is summed early",
-        "degan/core/runtime/on_rounds/aggregator.py",
+        "degan/core/runtime/rounds/aggregator.py",
         "if measure.growth > 1 or measure.excess:",
         "if False:",
         "tests/degan/core/runtime/test_aggregator.py",
@@ -155,7 +155,7 @@ MUTANTS = (
     ),
     Mutant(
         "void rounds count as training",
-        "degan/core/worker/monitor.py",
+        "degan/core/job/monitor.py",
         "-= spent_s[timesheet.VOID]",
         "-= 0",
         f"{WORKERS}test_a_broken_links_void_rounds_are_counted_and_are_no_training",

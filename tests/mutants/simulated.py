@@ -7,7 +7,7 @@ SEEDS = "tests/simulator/test_simulator.py::test_the_invariants_hold"
 MUTANTS = (
     Mutant(
         "a stream's means are zero",
-        "peers/exchange/stream.py",
+        "peers/exchange/diloco.py",
         "sent, average, term)",
         "sent, 0 * average, term)",
         SEEDS,
@@ -49,7 +49,7 @@ MUTANTS = (
     ),
     Mutant(
         "a worker of an exchange of weights keeps its helper's steps",
-        "degan/core/runtime/on_all/runner.py",
+        "degan/core/runtime/partial_exchange/runner.py",
         "self._training.change_weights(self._exchange.catch_up)",
         "pass",
         "tests/simulator/test_workers.py::test_a_helpers_steps_count_no_more_than_a_bystanders",

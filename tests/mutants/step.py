@@ -139,7 +139,7 @@ MUTANTS = (
     ),
     Mutant(
         "a settled exchange keeps its own statistics",
-        "degan/core/runtime/on_all/runner.py",
+        "degan/core/runtime/partial_exchange/runner.py",
         "self._learner.load_statistics(self._mean_statistics)",
         "self._learner.load_statistics(own)",
         "tests/degan/training/test_step.py::test_a_synchronous_exchange_is_plain_torch_on_the_mean",

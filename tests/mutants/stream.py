@@ -10,14 +10,14 @@ ROUNDS = f"{STREAM}test_every_round_equals_the_reference_and_all_end_with_the_sa
 MUTANTS = (
     Mutant(
         "a term counts by the work of one pass",
-        "peers/rules/stream.py",
+        "peers/rules/contributions.py",
         "weight = float(self._work.sum())",
         "weight = work",
         ROUNDS,
     ),
     Mutant(
         "with slack 1, the steps since sending are lost",
-        "peers/exchange/stream.py",
+        "peers/exchange/diloco.py",
         "self._newest, self._work = round, work",
         "self._work = work",
         ROUNDS,
@@ -31,14 +31,14 @@ MUTANTS = (
     ),
     Mutant(
         "alignments that begin in different rounds never meet",
-        "peers/rules/stream.py",
+        "peers/rules/contributions.py",
         "if labels[0].check or labels[0].sent is not self._ordinary:",
         "if labels:",
         "tests/peers/test_alignment.py",
     ),
     Mutant(
         "workers with different shared weights are never aligned",
-        "peers/rules/stream.py",
+        "peers/rules/contributions.py",
         " or len(checks) > 1",
         "",
         f"{STREAM}test_workers_that_begin_apart_come_to_share_their_weights",
@@ -52,7 +52,7 @@ MUTANTS = (
     ),
     Mutant(
         "a resumed stream forgets its work",
-        "peers/exchange/stream.py",
+        "peers/exchange/diloco.py",
         '{"stream": self',
         '{"streams": self',
         "tests/degan/modes/test_streaming_diloco.py::test_a_stream_of_unequal_work_resumes_bitwise",
@@ -66,7 +66,7 @@ MUTANTS = (
     ),
     Mutant(
         "the final mean counts the work of one pass",
-        "peers/rules/stream.py",
+        "peers/rules/contributions.py",
         "float(self._work.sum()) or",
         "float(self._work[-1]) or",
         "tests/peers/test_streaming.py::test_every_round_equals_the_reference_and_all_end_with_the_same_weights",

@@ -28,7 +28,7 @@ MUTANTS = (
     ),
     Mutant(
         "the round in which the last peer leaves counts",
-        "degan/core/runtime/on_rounds/leader.py",
+        "degan/core/runtime/rounds/leader.py",
         "if gathered.is_unheard and self._is_deserted():",
         "if False:",
         SITES + "test_a_round_in_which_the_last_peer_dies_is_repeated",

@@ -23,14 +23,14 @@ MUTANTS = (
     ),
     Mutant(
         "a worker trains on with the mean statistics of a sync point",
-        "degan/core/runtime/on_all/runner.py",
+        "degan/core/runtime/partial_exchange/runner.py",
         "            self._learner.load_statistics(self._own)\n",
         "            pass\n",
         QUIET,
     ),
     Mutant(
         "an answer begins with the model that was shown",
-        "degan/core/runtime/on_rounds/shared_vectors.py",
+        "degan/core/runtime/rounds/shared_vectors.py",
         "        self.release()\n",
         "",
         f"{LOCAL}::test_evaluating_leaves_the_personal_layers_of_a_users_algorithm",

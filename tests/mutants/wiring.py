@@ -273,7 +273,7 @@ MUTANTS = (
     ),
     Mutant(
         "min_patients counts images",
-        "degan/core/worker/setup.py",
+        "degan/core/job/setup.py",
         "return len(np.unique(self.shard.groups))",
         "return len(self.shard.groups)",
         DATA,
@@ -287,7 +287,7 @@ MUTANTS = (
     ),
     Mutant(
         "the best round weighs sites by training images",
-        "degan/core/worker/best_round.py",
+        "degan/core/job/best_round.py",
         "cases = sum(self._workload.found.valid)",
         "cases = sum(self._workload.found.train)",
         VERDICT,
@@ -336,7 +336,7 @@ MUTANTS = (
     ),
     Mutant(
         "a site's weight is its patients",
-        "degan/core/worker/workload.py",
+        "degan/core/job/workload.py",
         '{"samples": self.samples,',
         '{"samples": self.patients,',
         VERDICT,

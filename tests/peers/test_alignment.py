@@ -5,7 +5,7 @@ import itertools
 import numpy as np
 import pytest
 
-from peers.rules.stream import Stream
+from peers.rules.contributions import Contributions
 from peers.rules.weights import Sent, WeightRule
 from peers.types import Slice
 
@@ -14,7 +14,7 @@ from peers.types import Slice
 def test_alignments_that_begin_in_different_rounds_meet(slack):
     for noticed_in in itertools.product(range(1, slack + 2), repeat=3):
         rules = [WeightRule(np.full(2, worker + 1.0)) for worker in range(3)]
-        streams = [Stream(rule, [Slice(0, 2)], is_relative=True) for rule in rules]
+        streams = [Contributions(rule, [Slice(0, 2)], is_relative=True) for rule in rules]
         labels, verdicts = {}, []
         for round in range(1, 8 * slack + 1):
             for rule, stream, first in zip(rules, streams, noticed_in, strict=True):

@@ -19,8 +19,8 @@ from peers import averaging
 from peers.averaging import Averaging
 from peers.errors import DisagreementError, SetupError
 from peers.membership import join as joining
+from peers.rules.contributions import Contributions, Label
 from peers.rules.outer import OuterStep
-from peers.rules.stream import Label, Stream
 from peers.rules.weights import Sent, WeightRule
 from peers.types import Slice
 from tests.peers.draws.sessions import patch_product
@@ -444,7 +444,7 @@ def test_work_and_steps_need_a_stream(open_worker):
 
 
 def test_a_round_with_other_shared_weights_or_kinds_is_void_and_the_part_is_aligned_next():
-    stream = Stream(WeightRule(INITIAL, OuterStep(1, 0.5)), [Slice(0, SIZE)], is_relative=True)
+    stream = Contributions(WeightRule(INITIAL, OuterStep(1, 0.5)), [Slice(0, SIZE)], is_relative=True)
     first = stream.label(1, 2.0)
     assert stream.judge(1, [first, first._replace(check=0)]) is Sent.DIFFERENCES
 

@@ -12,9 +12,9 @@ from safetensors.torch import save_file
 
 import degan.settings
 from degan import user_code
+from degan.core.job.process.origin import ProcessContext
+from degan.core.job.process.signals import Signals, ThreadSignals
 from degan.core.runtime import connect
-from degan.core.worker.process.origin import ProcessContext
-from degan.core.worker.process.signals import Signals, ThreadSignals
 from degan.settings.private_defaults import ROUNDS
 from degan.storage.runs.lines import read_lines
 from degan.worker import __main__ as program

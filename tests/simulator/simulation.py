@@ -27,7 +27,7 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from degan.core.worker.isolation import IsolatedError
+from degan.core.job.isolation import IsolatedError
 from degan.errors import UsageError
 from peers.bus.redis.client import SOCKET_TIMEOUT_S
 from peers.errors import SetupError, StalledError

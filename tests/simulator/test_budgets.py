@@ -5,7 +5,7 @@ from functools import partial
 import numpy as np
 import pytest
 
-from degan.core.worker.budget import BudgetPoll
+from degan.core.job.budget import BudgetPoll
 from tests.simulator.scenario import Fault, Scenario
 from tests.simulator.scheduler import Task, current, sleep
 from tests.simulator.simulation import Simulation

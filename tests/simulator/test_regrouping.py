@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import degan.settings
-from degan.core.worker.process.signals import ThreadSignals
+from degan.core.job.process.signals import ThreadSignals
 from degan.storage.artifacts.checkpoints import Checkpoints, read
 from launch.placement import MACHINE, checkpoints_of, place
 from tests.simulator.scenario import Fault, Scenario

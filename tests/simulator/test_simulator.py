@@ -265,7 +265,7 @@ def test_the_path_of_large_parts_gives_the_same_weights(monkeypatch, codec, slac
     scenario = Scenario(options, (0.2,) * 3, [], last_round=6, is_weighted=True)
     expected = Simulation(scenario).run().hosts[0].weights
     for name in (
-        "exchange.stream.MAX_KEPT_BYTES",
+        "exchange.diloco.MAX_KEPT_BYTES",
         "vectors.buffers.MAX_KEPT_BYTES",
         "exchange.parameters.MAX_DECODED_VALUES",
         "rules.weights.BLOCK",

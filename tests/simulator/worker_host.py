@@ -11,15 +11,15 @@ import numpy as np
 import degan.core
 import degan.settings
 from degan.assemble import assemble
+from degan.core.job.budget import BudgetPoll
+from degan.core.job.console import Console
+from degan.core.job.incarnation import Incarnation
+from degan.core.job.isolation import IsolatedError
+from degan.core.job.loop import Loop
+from degan.core.job.monitor import Monitor
+from degan.core.job.process.origin import ProcessContext
+from degan.core.job.process.signals import Signals, ThreadSignals
 from degan.core.runtime.meeting import Meeting
-from degan.core.worker.budget import BudgetPoll
-from degan.core.worker.console import Console
-from degan.core.worker.incarnation import Incarnation
-from degan.core.worker.isolation import IsolatedError
-from degan.core.worker.loop import Loop
-from degan.core.worker.monitor import Monitor
-from degan.core.worker.process.origin import ProcessContext
-from degan.core.worker.process.signals import Signals, ThreadSignals
 from degan.errors import UsageError
 from degan.storage.runs import final_weights
 from tests.simulator.host import Host
@@ -113,7 +113,7 @@ class WorkerHost(Host):
 
         patch.setattr("degan.core.runtime.connect.RedisBus", partial(SimulatedBus, simulation.network))
         # A killed greenlet releases no lock on a file.
-        patch.setattr("degan.core.worker.home.lock", lambda *_: io.StringIO())
+        patch.setattr("degan.core.job.home.lock", lambda *_: io.StringIO())
         patch.setattr("os.fsync", lambda file: None)
         for name in (
             "progress.WorkerProgress.start",
@@ -121,7 +121,7 @@ class WorkerHost(Host):
             "monitor.Monitor.draw",
             "process.cores.Cores.share",
         ):
-            patch.setattr(f"degan.core.worker.{name}", lambda *_, **__: None)
+            patch.setattr(f"degan.core.job.{name}", lambda *_, **__: None)
         patch.setattr(BudgetPoll, "decide", estimate)
         after(Meeting, "meet", WorkerHost._note_start)
         after(Loop, "__init__", WorkerHost._note_learner)

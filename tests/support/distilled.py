@@ -6,7 +6,7 @@ import numpy as np
 import torch
 
 import config
-from degan.core.runtime.on_end.bundle import Bundle
+from degan.core.runtime.final_exchange.bundle import Bundle
 from degan.data.shard import Shard
 from degan.data.sharding import split
 from degan.datasets import dataset, load

@@ -6,8 +6,8 @@ from degan import assemble
 from degan.assemble import build_setup
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.context import Context
-from degan.core.runtime.on_end.bundle import FOLDER
-from degan.core.runtime.on_end.bundles import RECORD_FILE
+from degan.core.runtime.final_exchange.bundle import FOLDER
+from degan.core.runtime.final_exchange.bundles import RECORD_FILE
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.runs.lines import read_object
 from tests.support.fleets import in_threads

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 import config
-from degan.core.runtime.on_graph.runner import GraphRunner
+from degan.core.runtime.graph.runner import GraphRunner
 from degan.settings.graph import graph_of
 from degan.training.task_learner import TaskLearner
 from tests.support.averages import memory_bus, redis_bus

@@ -19,10 +19,10 @@ from PIL import Image
 
 import config
 from degan.assemble_outgoing import outgoing_of
-from degan.core.worker import loop, sample_grids
-from degan.core.worker.process.signals import Signals
-from degan.core.worker.progress import StepReport
-from degan.core.worker.setup import Setup
+from degan.core.job import loop, sample_grids
+from degan.core.job.process.signals import Signals
+from degan.core.job.progress import StepReport
+from degan.core.job.setup import Setup
 from degan.data.base import Batch
 from degan.data.dataset_summary import DatasetSummary
 from degan.metrics.evaluate import Evaluator

@@ -7,7 +7,7 @@ import copy
 import torch
 
 import config
-from degan.core.runtime.on_rounds.swaps import derangement
+from degan.core.runtime.rounds.swaps import derangement
 from degan.training.gan_pair import GanPair
 from tests.support.fleets import close, in_threads
 from tests.support.learner_views import average_of, network_of, tensors_of, unlabelled

@@ -8,7 +8,7 @@ from collections.abc import Collection
 
 import pytest
 
-from degan.core.runtime.on_rounds.runner import RoundsRunner
+from degan.core.runtime.rounds.runner import RoundsRunner
 from tests.support.fleets import HANG_S
 
 

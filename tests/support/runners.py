@@ -8,7 +8,7 @@ from degan import assemble
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.alone import AloneRunner
 from degan.core.runtime.context import Context
-from degan.core.runtime.on_graph.runner import GraphRunner
+from degan.core.runtime.graph.runner import GraphRunner
 from degan.core.runtime.split_step import SplitStep
 from degan.settings.graph import graph_of
 

@@ -24,8 +24,8 @@ from safetensors.numpy import load_file
 import config
 from degan.assemble import build_setup, deployment_of
 from degan.assemble_outgoing import outgoing_of
+from degan.core.job.setup import Setup
 from degan.core.runtime import connect, final_model
-from degan.core.worker.setup import Setup
 from degan.errors import UsageError
 from degan.features.study import invitation
 from degan.features.study.organiser import fetch_result, report, study_folder
@@ -229,7 +229,7 @@ class RealStudy(Study):
 
 
 class Site:
-    """What a site with one invitation does at the relay, in the order of `degan.core.worker.loop.Loop`."""
+    """What a site with one invitation does at the relay, in the order of `degan.core.job.loop.Loop`."""
 
     def __init__(self, study: Study, name: str):
         self.study, self.name, self.settings = study, name, study.invite(name)

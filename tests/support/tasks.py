@@ -9,7 +9,7 @@ from torch.utils.data import TensorDataset
 import degan.settings
 from degan import user_code
 from degan.assemble import build_setup
-from degan.core.worker.setup import Setup
+from degan.core.job.setup import Setup
 
 _RANDOM = torch.Generator().manual_seed(5)
 INPUTS = 3 * torch.randn(120, 4, generator=_RANDOM)

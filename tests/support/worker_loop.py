@@ -5,9 +5,9 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from degan.assemble import assemble
-from degan.core.worker.hooks import Site
-from degan.core.worker.loop import Loop
-from degan.core.worker.process.signals import Signals
+from degan.core.job.hooks import Site
+from degan.core.job.loop import Loop
+from degan.core.job.process.signals import Signals
 
 
 def new_loop(setup, mode, out, checkpoints, steps, log, *callbacks, signals=None, hooks=()) -> Loop:

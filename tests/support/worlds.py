@@ -23,19 +23,19 @@ import config
 import degan.settings.security
 from degan import datasets
 from degan.assemble import assemble
+from degan.core.job import setup
+from degan.core.job.console import Console
+from degan.core.job.incarnation import Incarnation
+from degan.core.job.isolation import Isolation
+from degan.core.job.process.cores import Cores
+from degan.core.job.process.signals import Signals
 from degan.core.runtime import connect as wire
-from degan.core.runtime.on_graph.averages import Averages
-from degan.core.runtime.on_rounds import selection
-from degan.core.runtime.on_rounds.aggregator import PlainAggregator
-from degan.core.runtime.on_rounds.swaps import Swaps
+from degan.core.runtime.graph.averages import Averages
 from degan.core.runtime.rivals import Rivals
+from degan.core.runtime.rounds import selection
+from degan.core.runtime.rounds.aggregator import PlainAggregator
+from degan.core.runtime.rounds.swaps import Swaps
 from degan.core.runtime.split_step import SplitStep
-from degan.core.worker import setup
-from degan.core.worker.console import Console
-from degan.core.worker.incarnation import Incarnation
-from degan.core.worker.isolation import Isolation
-from degan.core.worker.process.cores import Cores
-from degan.core.worker.process.signals import Signals
 from degan.data import sharding
 from degan.data.base import ImageSource
 from degan.data.data_set import DataSet

@@ -19,10 +19,10 @@ import numpy as np
 from torch import nn
 
 import degan.settings
+from degan.core.job import describe
+from degan.core.job.process.origin import ProcessContext
+from degan.core.job.process.signals import Signals, ThreadSignals
 from degan.core.runtime import connect
-from degan.core.worker import describe
-from degan.core.worker.process.origin import ProcessContext
-from degan.core.worker.process.signals import Signals, ThreadSignals
 from degan.models import private_classifier
 from degan.settings.private_defaults import ROUNDS
 from degan.storage.runs.lines import read_lines

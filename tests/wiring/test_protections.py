@@ -21,8 +21,8 @@ import degan.settings
 from degan import datasets, user_code
 from degan.assemble import assemble, build_setup
 from degan.assemble_outgoing import outgoing_of
+from degan.core.job import setup
 from degan.core.runtime.gate import Gate, UnlistedMessageError
-from degan.core.worker import setup
 from degan.errors import SettingsError
 from degan.features.secure_sum.sum_record import SumRecord
 from degan.storage.runs import events

@@ -25,10 +25,10 @@ from torch.utils.data import DataLoader, TensorDataset
 import degan
 import degan.settings
 from degan.assemble import assemble
+from degan.core.job.console import Console
+from degan.core.job.incarnation import Incarnation
+from degan.core.job.process.signals import Signals, ThreadSignals
 from degan.core.runtime import connect
-from degan.core.worker.console import Console
-from degan.core.worker.incarnation import Incarnation
-from degan.core.worker.process.signals import Signals, ThreadSignals
 from degan.features.script import environment, rounds, site
 from degan.features.script.starting import StartupLock
 from degan.features.verdict import records as verdict

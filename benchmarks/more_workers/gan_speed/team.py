@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from degan.core.runtime.on_all.exchange_options import layout_of, options_of
+from degan.core.runtime.partial_exchange.exchange_options import layout_of, options_of
 from degan.core.runtime.training import Training
 from degan.data.base import Source
 from degan.data.shard import Shard

@@ -1,6 +1,6 @@
 """What a joiner takes from its helper only if the user asks: `mode.optimiser_state: carry`, or a script's `carry=`.
 
-It is sent with a joiner's state. Rounds with a leader have none, and use `degan.core.runtime.on_rounds.joiners`.
+It is sent with a joiner's state. Rounds with a leader have none, and use `degan.core.runtime.rounds.joiners`.
 """
 
 from __future__ import annotations

@@ -53,7 +53,7 @@ class Contributors:
 
 
 class BundleDelivery:
-    """How the bundles of `degan.core.runtime.on_end.bundles` reach their readers: here only workers that have met."""
+    """How the bundles of `degan.core.runtime.final_exchange` reach their readers: here only workers that have met."""
 
     def publish(self, bus: Bus, post: Callable[[dict[str, Any]], None], shape: dict[str, Any]) -> None:
         """Call `post` with the fields to add to a bundle; `shape` has those for a reader without data."""

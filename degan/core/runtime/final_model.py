@@ -104,7 +104,7 @@ def _state_to_send(
 ) -> tuple[Vectors, dict[str, int]] | None:
     if not settings.mode.traits.has_noise:
         return learner.state(wanted)
-    from degan.core.runtime.on_graph.outgoing_pipeline import state_to_send
+    from degan.core.runtime.graph.outgoing_pipeline import state_to_send
 
     return state_to_send(settings, learner, wanted, saved)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from degan.core.worker.hand_over import HandOver
+from degan.core.job.hand_over import HandOver
 from degan.storage.runs.provenance import RESULT
 from peers.bus.interface import Bus
 

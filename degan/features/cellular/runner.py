@@ -13,10 +13,10 @@ from typing import Any
 
 from degan.algorithms import DETAILS
 from degan.core.runtime.context import Context
+from degan.core.runtime.graph import offers
+from degan.core.runtime.graph.offers import Offers
+from degan.core.runtime.graph.runner import GraphRunner
 from degan.core.runtime.mode import Arrays
-from degan.core.runtime.on_graph import offers
-from degan.core.runtime.on_graph.offers import Offers
-from degan.core.runtime.on_graph.runner import GraphRunner
 from degan.core.runtime.peer_runner import connect
 from degan.core.runtime.program import Program
 from degan.core.runtime.rehearsal import Rehearsal

@@ -32,7 +32,7 @@ def _parser() -> console.Parser:
 def main(argv: list[str]) -> int:
     arguments = _parser().parse_args(argv)
     # Torch takes seconds to load; a mistyped option is reported before that.
-    from degan.core.runtime.on_end.bundle import FOLDER
+    from degan.core.runtime.final_exchange.bundle import FOLDER
     from degan.data.shard import Shard
     from degan.data.sharding import split
     from degan.datasets import dataset, load

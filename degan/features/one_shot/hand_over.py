@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from degan.core.worker.hand_over import HandOver
+from degan.core.job.hand_over import HandOver
 from degan.features.one_shot import student
 from degan.storage.artifacts.rebuilding import load_student
 from degan.storage.runs.provenance import RESULT

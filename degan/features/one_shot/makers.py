@@ -15,7 +15,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from degan.core.runtime.on_end.bundle import Bundle
+from degan.core.runtime.final_exchange.bundle import Bundle
 from degan.features.one_shot.losses import disagreement, total_variation
 from degan.features.one_shot.teachers import Teacher, logits_of
 from degan.models.classifiers import fuse_batch_norm

@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 
 from degan.core.runtime.context import Context
+from degan.core.runtime.final_exchange.bundles import BundleLayout
+from degan.core.runtime.final_exchange.runner import EndRunner
 from degan.core.runtime.mode import Arrays
-from degan.core.runtime.on_end.bundles import BundleLayout
-from degan.core.runtime.on_end.runner import EndRunner
 from degan.core.runtime.program import Program
 from degan.core.runtime.rehearsal import Rehearsal
 from degan.core.runtime.requirements import Requirements

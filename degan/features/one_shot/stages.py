@@ -22,8 +22,8 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import nn
 
-from degan.core.runtime.on_end.bundle import FOLDER as BUNDLES
-from degan.core.runtime.on_end.bundle import Bundle, workers_in
+from degan.core.runtime.final_exchange.bundle import FOLDER as BUNDLES
+from degan.core.runtime.final_exchange.bundle import Bundle, workers_in
 from degan.data.base import to_floats
 from degan.data.shard import Shard
 from degan.errors import UsageError

@@ -9,7 +9,7 @@ import torch.nn.functional as F
 from torch import nn
 
 from degan import models
-from degan.core.runtime.on_end.bundle import Bundle
+from degan.core.runtime.final_exchange.bundle import Bundle
 from degan.features.one_shot.losses import BatchNormDistance
 from degan.models import classifiers
 from degan.settings.schema.experiment import Experiment

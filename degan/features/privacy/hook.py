@@ -7,10 +7,10 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from degan.core.job.hooks import Site, WorkerHook
+from degan.core.job.setup import Setup
+from degan.core.job.workload import Workload
 from degan.core.runtime.connect import open_briefly
-from degan.core.worker.hooks import Site, WorkerHook
-from degan.core.worker.setup import Setup
-from degan.core.worker.workload import Workload
 from degan.features.privacy import privacy_record
 from degan.features.privacy.private_rounds import recipe_of
 from degan.features.privacy.recipe import PrivateRecipe

@@ -20,9 +20,9 @@ import numpy as np
 from degan.algorithms import AllExchange, GraphExchange, OnRounds, Received, Vectors
 from degan.core.runtime.context import Context
 from degan.core.runtime.driver import Driver
-from degan.core.runtime.on_rounds.protocol import RoundProtocol, Side
-from degan.core.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.core.runtime.rehearsal import Rehearsal
+from degan.core.runtime.rounds.protocol import RoundProtocol, Side
+from degan.core.runtime.rounds.shared_vectors import SharedVectors
 from degan.core.runtime.training import Training
 from degan.errors import UsageError
 from degan.features.privacy.classifier_recipe import ClassifierRecipe

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 
-from degan.core.worker.hooks import Outcome, Site, WorkerHook
+from degan.core.job.hooks import Outcome, Site, WorkerHook
 from degan.features.script import verdict
 from degan.features.script.workload import ScriptWorkload
 from degan.features.verdict import driver

@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from degan.core.worker.incarnation import Incarnation
+from degan.core.job.incarnation import Incarnation
 from degan.errors import UsageError
 from degan.features.script import early_failure, environment, rounds, site
 from degan.features.script.execute import error_of, execute

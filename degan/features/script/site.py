@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
 from degan import user_code
-from degan.core.worker.incarnation import Incarnation
+from degan.core.job.incarnation import Incarnation
 from degan.errors import DamagedError, UsageError
 from degan.features.script import refusals
 from degan.features.script.files import summary

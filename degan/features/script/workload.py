@@ -12,8 +12,8 @@ import torch
 
 import degan.settings
 from degan import user_code
-from degan.core.runtime.on_rounds.shared_vectors import OWN_NETWORKS_PREFIX
-from degan.core.worker.workload import ModeState, Workload
+from degan.core.job.workload import ModeState, Workload
+from degan.core.runtime.rounds.shared_vectors import OWN_NETWORKS_PREFIX
 from degan.data import contents
 from degan.data.dataset_summary import UNLABELLED, DatasetSummary
 from degan.errors import UsageError

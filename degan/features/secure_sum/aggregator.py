@@ -8,7 +8,7 @@ import numpy as np
 
 from degan.algorithms import Received as Answers
 from degan.algorithms import Vectors
-from degan.core.runtime.on_rounds.aggregator import Aggregation, Aggregator
+from degan.core.runtime.rounds.aggregator import Aggregation, Aggregator
 from degan.features.secure_sum import masks
 from degan.features.secure_sum.contract import MeansOnly
 from degan.features.secure_sum.fixed_point import FixedPoint

@@ -18,9 +18,9 @@ import msgspec
 
 from degan.algorithms import Vectors
 from degan.core.runtime.mode import DesertedError
-from degan.core.runtime.on_rounds.leader import Gathered, Leader, Round
-from degan.core.runtime.on_rounds.member import RoundParts
-from degan.core.runtime.on_rounds.reminders import DECLINE
+from degan.core.runtime.rounds.leader import Gathered, Leader, Round
+from degan.core.runtime.rounds.member import RoundParts
+from degan.core.runtime.rounds.reminders import DECLINE
 from degan.data.base import Batch
 from degan.features.secure_sum.aggregator import MASKED, SEED, SecureAggregator
 from degan.features.secure_sum.fixed_point import FixedPoint

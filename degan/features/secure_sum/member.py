@@ -6,8 +6,8 @@ import msgspec
 import numpy as np
 
 from degan.algorithms import Vectors
-from degan.core.runtime.on_rounds.member import Member, RoundParts
-from degan.core.runtime.on_rounds.reminders import DECLINE
+from degan.core.runtime.rounds.member import Member, RoundParts
+from degan.core.runtime.rounds.reminders import DECLINE
 from degan.errors import UsageError
 from degan.features.secure_sum.aggregator import MASKED, SEED
 from degan.features.secure_sum.fixed_point import FixedPoint, RangeError, Update

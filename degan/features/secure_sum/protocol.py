@@ -9,9 +9,9 @@ from pathlib import Path
 from degan.algorithms import Algorithm, Received, Vectors
 from degan.core.runtime.context import Context
 from degan.core.runtime.driver import Driver
-from degan.core.runtime.on_rounds.member import RoundParts
-from degan.core.runtime.on_rounds.protocol import RoundProtocol, Side
 from degan.core.runtime.rehearsal import Rehearsal
+from degan.core.runtime.rounds.member import RoundParts
+from degan.core.runtime.rounds.protocol import RoundProtocol, Side
 from degan.features.secure_sum import contract
 from degan.features.secure_sum.aggregator import MASKED, SEED
 from degan.features.secure_sum.before_training import MaskedSumOverSites

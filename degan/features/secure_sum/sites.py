@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from degan.core.runtime.on_rounds.recovery import FETCH_ERRORS
+from degan.core.runtime.rounds.recovery import FETCH_ERRORS
 from degan.features.secure_sum.identities import UntrustedError
 from degan.features.secure_sum.masks import Card, Keyring, RefusedError
 from degan.settings.schema.experiment import Experiment

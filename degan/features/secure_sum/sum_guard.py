@@ -8,9 +8,9 @@ from pathlib import Path
 
 import msgspec
 
-from degan.core.worker.hooks import Site, WorkerHook
-from degan.core.worker.setup import Setup
-from degan.core.worker.workload import Workload
+from degan.core.job.hooks import Site, WorkerHook
+from degan.core.job.setup import Setup
+from degan.core.job.workload import Workload
 from degan.data.base import Source
 from degan.data.custom.raw_contents import item_digests
 from degan.errors import UsageError

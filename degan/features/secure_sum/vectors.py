@@ -12,12 +12,12 @@ from collections.abc import Collection
 import numpy as np
 
 from degan.core.runtime.driver import Driver
-from degan.core.runtime.on_rounds.aggregator import Aggregator
-from degan.core.runtime.on_rounds.link import Link
-from degan.core.runtime.on_rounds.peer_fields import read_counters
-from degan.core.runtime.on_rounds.recovery import Version, version_of
-from degan.core.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.core.runtime.program import Program
+from degan.core.runtime.rounds.aggregator import Aggregator
+from degan.core.runtime.rounds.link import Link
+from degan.core.runtime.rounds.peer_fields import read_counters
+from degan.core.runtime.rounds.recovery import Version, version_of
+from degan.core.runtime.rounds.shared_vectors import SharedVectors
 from degan.core.runtime.training import Training
 from degan.features.secure_sum.aggregator import SecureAggregator
 from degan.features.secure_sum.masks import sha256

@@ -13,8 +13,8 @@ from typing import Protocol
 
 import msgspec
 
-from degan.core.worker.hooks import Site
-from degan.core.worker.progress import LINE_S
+from degan.core.job.hooks import Site
+from degan.core.job.progress import LINE_S
 from degan.errors import UsageError
 from degan.features.verdict import model_advice, records, verdict_text
 from degan.features.verdict.records import Personal, Verdict

@@ -7,8 +7,8 @@ import functools
 from collections.abc import Iterator
 from pathlib import Path
 
-from degan.core.worker.hooks import Outcome, Site, WorkerHook
-from degan.core.worker.setup import Setup
+from degan.core.job.hooks import Outcome, Site, WorkerHook
+from degan.core.job.setup import Setup
 from degan.features.verdict import baseline, driver, model_testing
 from degan.features.verdict.alone_training import BatchesAStep
 from degan.metrics import held_out

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import msgspec
 
+from degan.core.job.console import Console
+from degan.core.job.setup import Setup
 from degan.core.runtime import connect, final_model
-from degan.core.worker.console import Console
-from degan.core.worker.setup import Setup
 from degan.data.unseen import SEEN
 from degan.errors import UsageError
 from degan.features.verdict import model_tests, own_models

@@ -53,7 +53,7 @@ NEAREST = "nearest.png"
 YIELDED = "yielded"
 # In a checkpoint's values: its weights were ruined, so no run resumes from it.
 RUINED_KEY = "is_ruined"
-# In a checkpoint's values: it was saved during a step, and lacks what was in flight. See `degan.core.worker.saving`.
+# In a checkpoint's values: it was saved during a step, and lacks what was in flight. See `degan.core.job.saving`.
 INTERIM_KEY = "is_interim"
 # In a checkpoint's values: `peers.membership.sides.History.incarnations`.
 INCARNATIONS_KEY = "incarnations"

@@ -12,8 +12,8 @@ from PIL import Image
 
 import config
 from degan.assemble import build_setup
-from degan.core.worker.describe import shards_json
-from degan.core.worker.setup import Setup
+from degan.core.job.describe import shards_json
+from degan.core.job.setup import Setup
 from degan.datasets import load
 from degan.metrics import feature_classifier
 from degan.worker import prepare

@@ -9,8 +9,8 @@ from typing import Any
 
 import config
 from degan.assemble import program_of
-from degan.core.runtime.on_graph.runner import GraphRunner
-from degan.core.runtime.on_rounds.runner import RoundsRunner
+from degan.core.runtime.graph.runner import GraphRunner
+from degan.core.runtime.rounds.runner import RoundsRunner
 from degan.datasets import load
 from degan.features.arena import world
 from degan.features.arena.conditions import Conditions, Range, TraceChange

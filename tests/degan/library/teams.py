@@ -13,8 +13,8 @@ import torch
 
 import config
 from degan.assemble import program_of
-from degan.core.runtime.on_graph.runner import GraphRunner
-from degan.core.runtime.on_rounds.runner import RoundsRunner
+from degan.core.runtime.graph.runner import GraphRunner
+from degan.core.runtime.rounds.runner import RoundsRunner
 from degan.data.base import Batch
 from degan.settings.graph import graph_of
 from degan.settings.schema.experiment import Experiment

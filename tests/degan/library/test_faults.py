@@ -17,8 +17,8 @@ import pytest
 import config
 import degan
 from degan.algorithms import OnGraph
-from degan.core.runtime.on_end.bundles import Bundles
-from degan.core.runtime.on_rounds.aggregator import MeansOnce
+from degan.core.runtime.final_exchange.bundles import Bundles
+from degan.core.runtime.rounds.aggregator import MeansOnce
 from degan.core.runtime.stand_in import StandIn
 from degan.datasets import load
 from degan.features.arena import world

@@ -31,7 +31,7 @@ mode: {name: local}
 run: {steps: 4, log_every: 2, evaluate_every: 2, evaluate_samples: 64, log: [tensorboard]}
 """
 LOG_LINE = """
-from degan.core.worker.progress import metric_fields, text_of
+from degan.core.job.progress import metric_fields, text_of
 fields = metric_fields({"fid64_classifier": 3, "spread64_classifier": 7})
 print(text_of({"step": 1, "steps": 2, "losses": {}, **fields}))
 """

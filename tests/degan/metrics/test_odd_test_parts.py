@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from degan.cli import checkpoint_metrics
-from degan.core.worker.progress import text_of
+from degan.core.job.progress import text_of
 from degan.data.base import ImageSource
 from degan.datasets import dataset
 from degan.metrics import feature_classifier as classifiers

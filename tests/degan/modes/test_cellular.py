@@ -11,7 +11,7 @@ import torch
 
 from config import UsageError
 from degan.assemble import program_of
-from degan.core.runtime.on_graph.offers import OFFER
+from degan.core.runtime.graph.offers import OFFER
 from degan.core.runtime.rivals import Rivals
 from degan.core.runtime.training import Training
 from degan.features.cellular.coevolution.population import ROLES

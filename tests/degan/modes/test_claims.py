@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from degan.core.runtime.on_rounds.peer_fields import answer_extras, mean_losses, read_count, valid_peer_info
+from degan.core.runtime.rounds.peer_fields import answer_extras, mean_losses, read_count, valid_peer_info
 from peers.errors import MessageError
 
 LARGEST = 2**48 - 1

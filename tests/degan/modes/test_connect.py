@@ -150,7 +150,7 @@ def test_all_that_a_folder_has_is_shown(tmp_path):
 def test_a_name_stands_for_its_runner(opened):
     names = {
         "local": "AloneRunner",
-        "partial_exchange": "AllRunner",
+        "partial_exchange": "ExchangeRunner",
         "federated": "RoundsRunner",
         "gossip": "GraphRunner",
         "multi_discriminator": "RoundsRunner",

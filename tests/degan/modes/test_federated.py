@@ -11,9 +11,9 @@ import pytest
 import torch
 
 import config
-from degan.core.runtime.on_rounds import selection
-from degan.core.runtime.on_rounds.peer_fields import valid_peer_info
-from degan.core.runtime.on_rounds.runner import stragglers
+from degan.core.runtime.rounds import selection
+from degan.core.runtime.rounds.peer_fields import valid_peer_info
+from degan.core.runtime.rounds.runner import stragglers
 from degan.training.gan_pair import GanPair
 from peers.chaos.attacks import Attack
 from peers.errors import LeaseExpiredError, StalledError

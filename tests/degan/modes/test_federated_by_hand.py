@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from degan.core.runtime.on_rounds.runner import stragglers
+from degan.core.runtime.rounds.runner import stragglers
 from peers.chaos.attacks import Attack
 from tests.support.federations import SHAPE, Fleet, assert_same_model, experiment, stream
 from tests.support.fleets import memory_buses

@@ -9,7 +9,7 @@ import pytest
 
 import config
 from config import UsageError
-from degan.core.runtime.on_graph.channel import Channel
+from degan.core.runtime.graph.channel import Channel
 from degan.settings.graph import graph_of
 from degan.worker import prepare
 from tests.support.classifiers import new_classifier, stream

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from degan.core.runtime.on_rounds.recovery import join
+from degan.core.runtime.rounds.recovery import join
 from peers.codecs.registry import CODECS
 from peers.errors import LeaseExpiredError, MessageError
 from peers.membership.rendezvous import Start

@@ -11,7 +11,7 @@ import config
 from config import SettingsError
 from degan import assemble, user_code
 from degan.assemble import build_setup
-from degan.core.worker.setup import read
+from degan.core.job.setup import read
 from degan.data.base import Batch
 from degan.datasets import dataset
 from degan.training import build

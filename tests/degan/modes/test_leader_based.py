@@ -13,8 +13,8 @@ import pytest
 import torch
 
 from degan.core.runtime.mode import DesertedError
-from degan.core.runtime.on_rounds import runner as rounds
-from degan.core.runtime.on_rounds import shared_vectors
+from degan.core.runtime.rounds import runner as rounds
+from degan.core.runtime.rounds import shared_vectors
 from degan.settings.schema.bus import Bus as BusSettings
 from degan.training.gan_pair import GanPair
 from peers.errors import BusError

@@ -11,8 +11,8 @@ import pytest
 import torch
 
 import config
-from degan.core.runtime.on_rounds.selection import CohortPolicy
-from degan.core.runtime.on_rounds.swaps import derangement
+from degan.core.runtime.rounds.selection import CohortPolicy
+from degan.core.runtime.rounds.swaps import derangement
 from degan.training.gan_pair import GanPair
 from tests.support.fleets import memory_buses, redis_buses
 from tests.support.learner_views import counters_of, network_of

@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from degan.storage.runs.lines import read_lines
-from tests.degan.core.worker.test_resume import Run, ends, same
+from tests.degan.core.job.test_resume import Run, ends, same
 from tests.support.workers import paced, wait_for
 
 pytestmark = pytest.mark.slow

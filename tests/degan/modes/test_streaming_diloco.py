@@ -11,7 +11,7 @@ import yaml
 import config
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.checkpoint_lag import checkpoint_lag, kept_checkpoints
-from degan.core.runtime.on_all.exchange_options import margin_warning
+from degan.core.runtime.partial_exchange.exchange_options import margin_warning
 from degan.core.runtime.stand_in import StandIn
 from degan.core.runtime.training import Training
 from degan.errors import SettingsError

@@ -10,10 +10,10 @@ import pytest
 
 from degan.assemble import program_of
 from degan.assemble_outgoing import outgoing_of
-from degan.core.runtime.on_rounds.layout import state_kinds
-from degan.core.runtime.on_rounds.link import Link, Traffic
-from degan.core.runtime.on_rounds.runner import deadline_of
-from degan.core.runtime.on_rounds.swaps import WANT, Swaps
+from degan.core.runtime.rounds.layout import state_kinds
+from degan.core.runtime.rounds.link import Link, Traffic
+from degan.core.runtime.rounds.runner import deadline_of
+from degan.core.runtime.rounds.swaps import WANT, Swaps
 from peers.options import Options
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership

@@ -13,8 +13,8 @@ from config import SettingsError, UsageError
 from degan import user_code
 from degan.assemble import build_setup
 from degan.cli import export
+from degan.core.job.setup import read
 from degan.core.runtime.split_step import SplitStep
-from degan.core.worker.setup import read
 from degan.data.base import ImageSource
 from degan.data.shard import Shard
 from degan.datasets import dataset

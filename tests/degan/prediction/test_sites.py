@@ -9,7 +9,7 @@ import pytest
 
 import degan.settings
 from degan.cli import evaluate, export
-from degan.core.worker.setup import Setup
+from degan.core.job.setup import Setup
 from degan.datasets import load
 from degan.trained.saved import Saved
 from tests.degan.prediction.conftest import noise, trained

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from degan.core.runtime import final_average
-from degan.core.runtime.on_rounds.runner import stragglers
+from degan.core.runtime.rounds.runner import stragglers
 from degan.storage.runs.recordings import recordings
 from tests.degan.settings.test_settings_ranges import TABLE, same
 from tests.support.cells import Grid
@@ -584,7 +584,7 @@ def test_every_setting_of_a_mode_has_its_row(mode):
     """
     mine = {path for path in leaves() if path.startswith((f"mode[{mode}]", "bus.", "run.", "data.", "security."))}
     mine |= {path for path in leaves() if "." not in path}
-    # Of trackers and further metrics see tests/degan/core/worker/test_trackers.py and tests/degan/metrics.
+    # Of trackers and further metrics see tests/degan/core/job/test_trackers.py and tests/degan/metrics.
     mine = {path for path in mine if not path.startswith(("data.split", "loss", "conditional", *ELSEWHERE))}
     # Of these see test_keep_local.py and test_unequal_classes.py in tests/degan/modes.
     mine -= {"keep_local", "class_statistics", "mode[multi_discriminator].own_classes"}
@@ -598,7 +598,7 @@ def test_every_setting_of_a_mode_has_its_row(mode):
     mine -= {"init_from", *(f"data.{name}" for name in OF_SITES)}
     # Of these see tests/degan/data/test_validation.py and tests/degan/test_best_round.py.
     mine -= {"data.validation", "run.patience", "run.evaluate_batch_size"}
-    # Of these see tests/degan/core/worker/test_budget.py.
+    # Of these see tests/degan/core/job/test_budget.py.
     mine -= {"run.minutes", "run.epochs", "run.target"}
     mine -= {"run.log", "run.metrics", "run.record", "run.baseline", "run.personal", "run.share_verdict"}
     mine -= {"run.share_curves", "run.share_classes"}

@@ -3,7 +3,7 @@
 import pytest
 
 import degan.settings
-from degan.core.runtime.on_all.exchange_options import margin_warning
+from degan.core.runtime.partial_exchange.exchange_options import margin_warning
 from degan.errors import UsageError
 from degan.settings.loading import default_lease_s
 from launch.local.plan import check_same_settings

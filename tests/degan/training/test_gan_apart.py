@@ -7,9 +7,9 @@ import pytest
 import torch
 
 from degan.assemble import program_of
+from degan.core.job.faults import FaultInjector
 from degan.core.runtime.stand_in import StandIn
 from degan.core.runtime.training import Training
-from degan.core.worker.faults import FaultInjector
 from degan.training.random_generators import WorkerRandomState
 from peers.chaos.faults import Faults
 from tests.support import classifiers

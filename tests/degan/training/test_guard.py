@@ -12,7 +12,7 @@ import config
 from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.core.runtime.connect import injected_attack
-from degan.core.runtime.on_all.runner import AllRunner
+from degan.core.runtime.partial_exchange.runner import ExchangeRunner
 from degan.training.gan_pair import GanPair
 from degan.training.guard import MAX_CONSECUTIVE_SKIPS, MAX_MAGNITUDE, NonFiniteGuard, is_usable
 from peers.chaos.attacks import Attack
@@ -135,13 +135,13 @@ def test_nothing_that_is_not_finite_leaves_a_worker(monkeypatch, block):
             spoil(pair, {2, 3, 5})
 
     monkeypatch.setattr(GanPair, "__init__", init)
-    close = AllRunner.close
+    close = ExchangeRunner.close
 
     def note(mode):
         made.append((mode.bus.worker, mode.stats()))
         close(mode)
 
-    monkeypatch.setattr(AllRunner, "close", note)
+    monkeypatch.setattr(ExchangeRunner, "close", note)
     for pair in train_fleet(settings, memory_buses(3), 6):
         assert all(np.isfinite(array).all() for array in final(pair).values())
     dropped = {worker: stats["dropped"] for worker, stats in made}

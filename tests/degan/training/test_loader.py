@@ -227,7 +227,7 @@ def test_no_loader_worker_inherits_the_pipe_of_another_threads_subprocess(tmp_pa
         return "{}"
 
     monkeypatch.setattr(Loader, "_start", start_and_tell)
-    monkeypatch.setattr("degan.core.worker.describe.describe", describe)
+    monkeypatch.setattr("degan.core.job.describe.describe", describe)
     settings = {"peers": 2, "mode": {"name": "partial_exchange", "slack": 0}, "run": {"steps": 2, "evaluate_every": 0}}
     settings["data"] = {"batch_size": 8, "num_workers": 1}
     degan.train(settings, model=tasks.model, loss=tasks.loss, data=tasks.DATA, out=tmp_path / "run", processes=False)

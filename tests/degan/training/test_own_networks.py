@@ -18,8 +18,8 @@ from degan.assemble import program_of
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.alone import AloneRunner
 from degan.core.runtime.context import Context
-from degan.core.runtime.on_end.bundle import Bundle
-from degan.core.runtime.on_end.bundles import run_digest
+from degan.core.runtime.final_exchange.bundle import Bundle
+from degan.core.runtime.final_exchange.bundles import run_digest
 from degan.core.runtime.rivals import Rivals
 from degan.data.base import Batch
 from degan.errors import SettingsError, UsageError

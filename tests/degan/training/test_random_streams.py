@@ -12,7 +12,7 @@ from torch import nn
 import config
 from degan import user_code
 from degan.assemble import build_setup
-from degan.core.worker import describe
+from degan.core.job import describe
 from degan.storage.runs.folder import REALS
 from degan.utils.seeds import spawn_seed
 

@@ -301,7 +301,7 @@ def test_each_setting_of_the_split_has_its_effect(path):
     assert found() == expected
 
 
-# The spectral norm has a test above, the loop sets the rates (tests/degan/core/worker/test_loop.py), and own networks
+# The spectral norm has a test above, the loop sets the rates (tests/degan/core/job/test_loop.py), and own networks
 # are in tests/degan/test_user_code.py.
 ELSEWHERE = {"regularisation.spectral_norm", "optimiser.schedule", "optimiser.warm_up"}
 ELSEWHERE |= {"model[own].latent", "model[own].image_size"}

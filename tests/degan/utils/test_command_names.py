@@ -7,7 +7,7 @@ import errno
 import pytest
 
 from config import UsageError
-from degan.core.worker import failures
+from degan.core.job import failures
 from degan.utils.command_names import INVITED, VARIABLE, program
 
 

@@ -11,8 +11,8 @@ import torch
 
 import config
 from degan.assemble_outgoing import outgoing_of
+from degan.core.job.setup import Setup
 from degan.core.runtime.requirements import Requirements
-from degan.core.worker.setup import Setup
 from degan.data.dataset_summary import DatasetSummary
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
 from degan.training.gan_pair import GanPair

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from degan.core.worker.process.signals import Signals
+from degan.core.job.process.signals import Signals
 from degan.worker import group
 from degan.worker.group import ThreadJob
 

@@ -9,7 +9,7 @@ from safetensors.numpy import load_file
 
 import config
 from degan.assemble import build_setup
-from degan.core.worker import describe
+from degan.core.job import describe
 from degan.errors import SettingsError
 from degan.reports.sections.faults import fault_sentences
 from degan.settings import dump

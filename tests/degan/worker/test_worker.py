@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from config import UsageError
-from degan.core.worker import home
+from degan.core.job import home
 from degan.utils.rank import RANK_VARIABLES, SIZE_VARIABLES, worker_number
 from degan.worker.__main__ import main
 from tests.support.pictures import make

@@ -16,15 +16,15 @@ import config
 from config import UsageError
 from degan import assemble
 from degan.assemble_outgoing import outgoing_of
+from degan.core.job import setup, training_job
+from degan.core.job.console import Console
+from degan.core.job.faults import GRADIENT_METHODS, LOAD_METHODS, FaultInjector, parse
+from degan.core.job.incarnation import Incarnation
+from degan.core.job.isolation import IsolatedError
+from degan.core.job.process.origin import ProcessContext
+from degan.core.job.process.signals import Signals
 from degan.core.runtime.context import Context
 from degan.core.runtime.split_step import SplitStep
-from degan.core.worker import setup, training_job
-from degan.core.worker.console import Console
-from degan.core.worker.faults import GRADIENT_METHODS, LOAD_METHODS, FaultInjector, parse
-from degan.core.worker.incarnation import Incarnation
-from degan.core.worker.isolation import IsolatedError
-from degan.core.worker.process.origin import ProcessContext
-from degan.core.worker.process.signals import Signals
 from degan.storage.artifacts.checkpoints import MANIFEST, MODEL
 from degan.training.gan_pair import GanPair
 from degan.utils.rank import RANK_VARIABLES, size_warnings, worker_number

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import config
-from degan.core.worker.faults import FaultInjector
+from degan.core.job.faults import FaultInjector
 from peers.chaos.attacks import NAMES
 from peers.chaos.faults import BEGIN, HOOKS, SAVING, WIRE_HOOKS, FaultPlan, Faults
 from peers.chaos.faulty_bus import FaultyBus
@@ -203,7 +203,7 @@ def test_between_the_chunks_of_a_state_its_first_entry_is_on_the_board():
 
 def test_a_slow_worker_sleeps_in_proportion_to_its_computing(monkeypatch):
     slept, clock = [], iter([1.0, 2.0, 3.5, 3.5, 7.0])
-    monkeypatch.setattr("degan.core.worker.faults.time.sleep", slept.append)
+    monkeypatch.setattr("degan.core.job.faults.time.sleep", slept.append)
     injector = FaultInjector(Faults.parse("w0@step2:slow:11").for_worker(0), now_s=lambda: next(clock))
     injector.begin(1)
     injector.begin(2)

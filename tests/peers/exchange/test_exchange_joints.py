@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import config
-from degan.core.runtime.on_all.exchange_options import keep_rounds, layout_of, min_keep_rounds, options_of
+from degan.core.runtime.partial_exchange.exchange_options import keep_rounds, layout_of, min_keep_rounds, options_of
 from peers.bus.busy import BusyTimer
 from peers.codecs.registry import build
 from peers.exchange.auto import AutoParts

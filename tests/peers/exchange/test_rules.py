@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import config
-from degan.core.runtime.on_all.exchange_options import keep_rounds, min_keep_rounds
+from degan.core.runtime.partial_exchange.exchange_options import keep_rounds, min_keep_rounds
 from peers.errors import StalledError
 from peers.exchange import exchange
 from peers.exchange.exchange import Exchange, make_rule

@@ -7,13 +7,13 @@ import pytest
 
 from peers.codecs.registry import CODECS
 from peers.errors import LeaseExpiredError
+from peers.exchange.diloco import DilocoRule, label_of
 from peers.exchange.gradients import GradientMessages
 from peers.exchange.parameters import ParameterRule
 from peers.exchange.sent import SentRounds
-from peers.exchange.stream import StreamedParameters, label_of
+from peers.rules.contributions import Contributions, Label
 from peers.rules.gradients import GradientRule
 from peers.rules.outer import OuterStep
-from peers.rules.stream import Label, Stream
 from peers.rules.weights import Sent, WeightRule
 from peers.types import MAX_WEIGHT, PeerMessage, Slice
 from peers.vectors import reduce
@@ -144,9 +144,7 @@ def test_an_array_returns_to_the_pool_when_its_round_is_no_longer_in_flight():
 def streams(codec, aggregate):
     layout = make_layout(SIZE, 1, codec, may_be_whole=True)
     return {
-        worker: StreamedParameters(
-            worker, layout, full(100), 0, OuterStep(1, 0), BufferPool(), aggregate, UpdateFilter(worker)
-        )
+        worker: DilocoRule(worker, layout, full(100), 0, OuterStep(1, 0), BufferPool(), aggregate, UpdateFilter(worker))
         for worker in WORKERS
     }
 
@@ -187,7 +185,7 @@ def test_a_synchronous_stream_of_weights_adopts_the_mean_without_a_rounding_erro
 
 @pytest.mark.parametrize(("sent", "diverged"), [(Sent.ALIGNMENT, []), (Sent.DIFFERENCES, [0])])
 def test_only_an_alignment_of_the_peers_replaces_the_one_that_is_due(sent, diverged):
-    stream = Stream(WeightRule(full(1)), [WHOLE], is_relative=True)
+    stream = Contributions(WeightRule(full(1)), [WHOLE], is_relative=True)
     stream.note_diverged([0])
     assert stream.judge(1, [Label(sent, 1.0)]) is sent and stream.diverged_parts() == diverged
 
@@ -206,7 +204,7 @@ def test_a_label_needs_each_field_within_its_range():
 
 @pytest.mark.parametrize("part", range(SIZE))
 def test_only_the_part_that_has_diverged_is_aligned_and_each_time(part):
-    stream = Stream(WeightRule(full(1)), [Slice(start, start + 1) for start in range(SIZE)], is_relative=True)
+    stream = Contributions(WeightRule(full(1)), [Slice(start, start + 1) for start in range(SIZE)], is_relative=True)
     void, found = [1 + part, 10 + part], {}
     for round in range(1, 19):
         own = stream.label(round, 1.0)

@@ -12,8 +12,8 @@ import torch
 
 from degan.algorithms import AllExchange
 from degan.core.runtime import final_average
-from degan.core.runtime.on_all.exchange_options import layout_of, options_of
-from degan.core.runtime.on_all.runner import check_exchange
+from degan.core.runtime.partial_exchange.exchange_options import layout_of, options_of
+from degan.core.runtime.partial_exchange.runner import check_exchange
 from degan.errors import UsageError
 from degan.features.arena.world.equals import LeaderlessWorker, run
 from degan.features.arena.world.wire import decode_entries

@@ -8,11 +8,11 @@ from collections import Counter
 import numpy as np
 
 from degan.algorithms import Received
-from degan.core.runtime.on_end.bundles import BundleLayout
-from degan.core.runtime.on_end.rounding import BundleRounding
-from degan.core.runtime.on_rounds.selection import quorum
+from degan.core.runtime.final_exchange.bundles import BundleLayout
+from degan.core.runtime.final_exchange.rounding import BundleRounding
 from degan.core.runtime.rehearsal import copy_vectors
 from degan.core.runtime.requirements import float_bytes
+from degan.core.runtime.rounds.selection import quorum
 from degan.features.arena.world.equals import LeaderlessWorker, run
 from degan.features.arena.world.workers import SimulatedWorker, World
 from degan.settings.schema.modes.one_shot import AtTheEnd

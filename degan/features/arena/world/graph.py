@@ -1,4 +1,4 @@
-"""Simulated `OnGraph`: the averages of a real run (`degan.core.runtime.on_graph.averages`), over simulated boards."""
+"""Simulated `OnGraph`: the averages of a real run (`degan.core.runtime.graph.averages`), over simulated boards."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import numpy as np
 import torch
 
 from degan.algorithms import DETAILS, GraphExchange, Received, Vectors
-from degan.core.runtime.on_graph import offers
-from degan.core.runtime.on_graph.averages import Averages
-from degan.core.runtime.on_graph.offer_encoding import OfferEncoding
+from degan.core.runtime.graph import offers
+from degan.core.runtime.graph.averages import Averages
+from degan.core.runtime.graph.offer_encoding import OfferEncoding
 from degan.core.runtime.rehearsal import copy_vectors, sizes_of
 from degan.errors import UsageError
 from degan.features.arena.world.boards import BROADCAST, SimulatedBoard
@@ -44,7 +44,7 @@ def play(world: World) -> None:
 
 
 class Neighbour(LeaderlessWorker, GraphExchange):
-    """A worker on a graph; for `Averages` it implements `degan.core.runtime.on_graph.channel.Boards`."""
+    """A worker on a graph; for `Averages` it implements `degan.core.runtime.graph.channel.Boards`."""
 
     def __init__(self, world: World, board: SimulatedBoard, graph: Graph, gap: float | None, buffers: BufferPool):
         super().__init__(world, board.worker, self)

@@ -11,19 +11,19 @@ from collections import Counter
 import numpy as np
 
 from degan.core.runtime.connect import begin_with
-from degan.core.runtime.on_rounds import swaps
-from degan.core.runtime.on_rounds.aggregator import Aggregation, Aggregator
-from degan.core.runtime.on_rounds.layout import (
+from degan.core.runtime.rounds import swaps
+from degan.core.runtime.rounds.aggregator import Aggregation, Aggregator
+from degan.core.runtime.rounds.layout import (
     ASKED,
     MODEL,
     moment_names,
     state_kinds,
 )
-from degan.core.runtime.on_rounds.protocol import RoundProtocol
-from degan.core.runtime.on_rounds.runner import deadline_of, stragglers
-from degan.core.runtime.on_rounds.selection import CohortPolicy
-from degan.core.runtime.on_rounds.shared_vectors import HeldVectors
-from degan.core.runtime.on_rounds.swaps import derangement
+from degan.core.runtime.rounds.protocol import RoundProtocol
+from degan.core.runtime.rounds.runner import deadline_of, stragglers
+from degan.core.runtime.rounds.selection import CohortPolicy
+from degan.core.runtime.rounds.shared_vectors import HeldVectors
+from degan.core.runtime.rounds.swaps import derangement
 from degan.errors import UsageError
 from degan.features.arena.world.secure_sums import SecureSums
 from degan.features.arena.world.workers import SimulatedWorker, World

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from degan.core.runtime.on_rounds.aggregator import Aggregation
+from degan.core.runtime.rounds.aggregator import Aggregation
 from degan.features.arena.world.workers import SimulatedWorker, World, null_log
 from degan.features.secure_sum.aggregator import MASKED, SEED, SecureAggregator
 from degan.features.secure_sum.fixed_point import RangeError

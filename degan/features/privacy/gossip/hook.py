@@ -7,8 +7,8 @@ import json
 from collections.abc import Callable
 from typing import Any
 
+from degan.core.job.hooks import Site, WorkerHook
 from degan.core.runtime.program import Program
-from degan.core.worker.hooks import Site, WorkerHook
 from degan.features.privacy.gossip.guarantee import count_releases
 from degan.features.privacy.gossip.resumes import record_resume, with_resumes
 from degan.features.privacy.gossip.start import log_guarantee

@@ -11,8 +11,8 @@ from collections.abc import Callable
 
 import numpy as np
 
-from degan.core.runtime.on_end.bundle import Bundle, BundleError
-from degan.core.runtime.on_end.bundles import BOARD, BundleLayout, sample_fractions
+from degan.core.runtime.final_exchange.bundle import Bundle, BundleError
+from degan.core.runtime.final_exchange.bundles import BOARD, BundleLayout, sample_fractions
 from degan.features.study import published_models
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import AtTheEnd

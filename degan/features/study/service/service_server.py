@@ -15,17 +15,17 @@ import sys
 from collections.abc import Sequence
 from multiprocessing.connection import Connection
 
-from degan.core.worker.process.origin import ProcessContext
+from degan.core.job.process.origin import ProcessContext
 from degan.worker import fork_server
 
 # The first step of a torch.optim optimiser imports torch._dynamo, which takes seconds.
 PRELOADED = (
     "torch",
     "torch._dynamo",
-    "degan.core.worker.incarnation",
-    "degan.core.worker.training_job",
-    "degan.core.worker.setup",
-    "degan.core.runtime.on_rounds.runner",
+    "degan.core.job.incarnation",
+    "degan.core.job.training_job",
+    "degan.core.job.setup",
+    "degan.core.runtime.rounds.runner",
     "degan.metrics.intervals",
     "degan.metrics.task_evaluator",
     "degan.training.task_learner",

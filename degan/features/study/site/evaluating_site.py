@@ -15,14 +15,14 @@ import msgpack
 import msgspec
 
 import degan.settings
+from degan.core.job import describe
+from degan.core.job.hooks import Outcome, Site
+from degan.core.job.plan import Plan
+from degan.core.job.setup import Setup
+from degan.core.job.training_job import resumable_steps
 from degan.core.runtime import final_model
 from degan.core.runtime.connect import agreed_values, fingerprint
 from degan.core.runtime.final_model import StopRequestedError
-from degan.core.worker import describe
-from degan.core.worker.hooks import Outcome, Site
-from degan.core.worker.plan import Plan
-from degan.core.worker.setup import Setup
-from degan.core.worker.training_job import resumable_steps
 from degan.errors import UsageError
 from degan.features.study import published_models
 from degan.features.verdict import model_testing
@@ -49,7 +49,7 @@ EMPTY_HELLO = msgpack.packb({"agreed": {}, "checkpoints": [], "peer_info": {}})
 
 
 class EvaluatingSite:
-    """The `degan.core.worker.plan.Job` of a worker that only tests. Raises UsageError: its folder has another run."""
+    """The `degan.core.job.plan.Job` of a worker that only tests. Raises UsageError: its folder has another run."""
 
     is_resumed = False
     waits_for = "the final model"

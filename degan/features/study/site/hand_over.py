@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from degan.compat import unmarked_result
+from degan.core.job.hand_over import HandOver
 from degan.core.runtime import final_model
-from degan.core.worker.hand_over import HandOver
 from degan.features.privacy import privacy_record
 from peers.bus.interface import Bus
 

@@ -6,7 +6,7 @@ import os
 import shlex
 from collections.abc import Callable
 
-from degan.core.worker.hooks import Site, WorkerHook
+from degan.core.job.hooks import Site, WorkerHook
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.guesses import as_yaml
 from degan.errors import DataError

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from degan.core.worker.monitor import Status
+from degan.core.job.monitor import Status
 from degan.features.study.records.site_details import ByClass, ClassResult, History, Versions, withheld_classes
 from degan.features.verdict.records import Verdict
 from degan.storage.runs import attendance, facts, metrics

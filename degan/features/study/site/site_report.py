@@ -9,9 +9,9 @@ from typing import Any
 
 import msgspec
 
+from degan.core.job.hooks import Outcome, Site, WorkerHook
+from degan.core.job.workload import Workload
 from degan.core.runtime import connect, final_model
-from degan.core.worker.hooks import Outcome, Site, WorkerHook
-from degan.core.worker.workload import Workload
 from degan.features.study.records.sites import SiteReport
 from degan.features.study.site import data_tags
 from degan.features.study.site.site_details import SiteDetails

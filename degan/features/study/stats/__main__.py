@@ -14,9 +14,9 @@ import msgspec
 import degan.settings
 from degan import user_code
 from degan.assemble_outgoing import outgoing_of
+from degan.core.job.console import Console
 from degan.core.runtime import connect
 from degan.core.runtime.gate import Gate
-from degan.core.worker.console import Console
 from degan.data.data_set import DataSet
 from degan.errors import UsageError
 from degan.features.secure_sum.differences import is_guarded

@@ -8,9 +8,9 @@ import math
 import numpy as np
 import pytest
 
-from degan.core.runtime.on_rounds.aggregator import Aggregation
-from degan.core.runtime.on_rounds.selection import CohortPolicy
 from degan.core.runtime.rehearsal import Rehearsal
+from degan.core.runtime.rounds.aggregator import Aggregation
+from degan.core.runtime.rounds.selection import CohortPolicy
 from peers.types import PeerMessage
 from peers.vectors.buffers import BufferPool
 from peers.vectors.divergence import Growth

@@ -7,7 +7,7 @@ import pytest
 from scipy.special import softmax
 from scipy.stats import entropy
 
-from degan.core.runtime.on_rounds.selection import Cohort, CohortPolicy
+from degan.core.runtime.rounds.selection import Cohort, CohortPolicy
 from tests.support import multi_discriminators
 from tests.support.federations import experiment
 

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from degan.core.runtime.on_rounds.swaps import derangement
+from degan.core.runtime.rounds.swaps import derangement
 from peers.codecs.registry import CODECS
 from peers.codecs.scaling import exponent_for_float16, unscale
 

@@ -7,8 +7,8 @@ import ast
 import pytest
 
 from degan import HOME
-from degan.core.runtime.on_rounds.leader_state import LeaderState
-from degan.core.runtime.on_rounds.selection import CohortPolicy
+from degan.core.runtime.rounds.leader_state import LeaderState
+from degan.core.runtime.rounds.selection import CohortPolicy
 from peers.errors import MessageError
 from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.leadership import Leadership
@@ -71,7 +71,7 @@ def test_a_successor_does_not_rely_on_a_malformed_round(odd):
 def test_no_part_of_the_rounds_assigns_to_a_field_of_another():
     written = {
         f"{file.name}: {ast.unparse(node)}"
-        for file in (HOME / "degan/core/runtime/on_rounds").glob("*.py")
+        for file in (HOME / "degan/core/runtime/rounds").glob("*.py")
         for node in ast.walk(ast.parse(file.read_text(encoding="utf-8")))
         if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and ast.unparse(node.value) != "self"
     }

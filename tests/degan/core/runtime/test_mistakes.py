@@ -10,7 +10,7 @@ import pytest
 import config
 from degan import assemble, user_code
 from degan.algorithms import OnGraph
-from degan.core.worker.rehearse import rehearse
+from degan.core.job.rehearse import rehearse
 from degan.worker.prepare import main as prepare
 from tests.support.algorithms import experiment_of
 from tests.support.classifiers import experiment, new_classifier
@@ -108,7 +108,7 @@ def test_a_person_is_told_where_an_algorithm_hangs(monkeypatch):
     # The time must not run out before the algorithm is in its step.
     timer = threading.Timer
     monkeypatch.setattr(threading, "Timer", lambda seconds, tell: timer(seconds, lambda: HANGS.wait(30) and tell()))
-    monkeypatch.setattr("degan.core.worker.rehearse.print", show, raising=False)
+    monkeypatch.setattr("degan.core.job.rehearse.print", show, raising=False)
     settings = experiment_of(Hanging)
     rehearse(settings, new_classifier(settings), assemble.dry_run, slow_s=0.01)
     assert re.fullmatch(r"Hanging has not .*; it is in test_mistakes.py, line \d+: assert HANGS.*wait\(30\)", lines[1])

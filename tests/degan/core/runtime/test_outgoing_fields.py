@@ -13,10 +13,10 @@ from PIL import Image
 
 import config
 from degan.assemble_outgoing import message_kinds, outgoing_of
+from degan.core.job.process.origin import ProcessContext
+from degan.core.job.process.signals import Signals, ThreadSignals
+from degan.core.runtime.final_exchange.bundles import BOARD
 from degan.core.runtime.gate import Gate, UnlistedMessageError
-from degan.core.runtime.on_end.bundles import BOARD
-from degan.core.worker.process.origin import ProcessContext
-from degan.core.worker.process.signals import Signals, ThreadSignals
 from degan.features.study import outgoing as study_outgoing
 from degan.features.study.disclosure import disclosure
 from degan.features.study.records.sites import SiteReport

@@ -10,8 +10,8 @@ import pytest
 
 from degan.algorithms import OnGraph
 from degan.assemble import program_of
-from degan.core.runtime.on_graph.channel import Channel
-from degan.core.runtime.on_graph.outgoing_pipeline import Release
+from degan.core.runtime.graph.channel import Channel
+from degan.core.runtime.graph.outgoing_pipeline import Release
 from degan.features.privacy.gossip.accountant import account
 from degan.features.privacy.gossip.guarantee import count_releases
 from peers.neighbours.sharing import MODEL

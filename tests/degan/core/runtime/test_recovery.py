@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from degan.core.runtime.on_rounds.recovery import ModelRecovery, digest_of
+from degan.core.runtime.rounds.recovery import ModelRecovery, digest_of
 
 
 def test_a_successor_that_was_in_the_cohort_asks_the_others_that_are_here():

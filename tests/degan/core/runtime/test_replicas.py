@@ -8,8 +8,8 @@ from torch import nn
 
 import degan
 from degan import user_code
-from degan.core.runtime.on_all.replicas import Replicas, is_close, sketch_of
-from degan.core.worker.console import Console
+from degan.core.job.console import Console
+from degan.core.runtime.partial_exchange.replicas import Replicas, is_close, sketch_of
 from degan.training.buffers import are_unrelated
 
 GRADIENTS = {"name": "partial_exchange", "exchange": "gradients", "own": "lookahead", "parts": 2, "slack": 1}

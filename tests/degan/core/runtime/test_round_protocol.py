@@ -9,8 +9,8 @@ import config
 from degan import assemble
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.context import Context
-from degan.core.runtime.on_rounds.runner import RoundsRunner
 from degan.core.runtime.program import Program
+from degan.core.runtime.rounds.runner import RoundsRunner
 from degan.core.runtime.stand_in import StandIn
 from degan.core.runtime.training import Training
 from degan.errors import UsageError

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from degan.core.runtime.on_rounds.selection import (
+from degan.core.runtime.rounds.selection import (
     BalancedState,
     balanced,
     cohort_size,

@@ -12,7 +12,7 @@ import torch
 
 import config
 from config import UsageError
-from degan.core.runtime.on_end.bundle import FOLDER, Bundle
+from degan.core.runtime.final_exchange.bundle import FOLDER, Bundle
 from degan.features.one_shot.makers import GanSampler, ImageNormalisation, Inverter
 from degan.features.one_shot.pool import ImagePool
 from degan.features.one_shot.student import Student

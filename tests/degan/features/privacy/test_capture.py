@@ -22,8 +22,8 @@ import pytest
 import torch
 from PIL import Image
 
-from degan.core.worker.process.origin import ProcessContext
-from degan.core.worker.process.signals import Signals, ThreadSignals
+from degan.core.job.process.origin import ProcessContext
+from degan.core.job.process.signals import Signals, ThreadSignals
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
 from degan.worker.__main__ import main
 from tests.support.fleets import in_threads

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from degan.core.runtime.on_graph.outgoing_pipeline import Release
+from degan.core.runtime.graph.outgoing_pipeline import Release
 from degan.features.privacy.gossip.accountant import AttackerExposure
 from degan.features.privacy.gossip.exposure import NO_TIME_LIMIT
 from peers.neighbours.sharing import MODEL

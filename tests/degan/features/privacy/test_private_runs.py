@@ -20,7 +20,7 @@ from degan.assemble_outgoing import outgoing_of
 from degan.cli import export, generate, record
 from degan.core.runtime import connect
 from degan.core.runtime.gate import Gate
-from degan.core.runtime.on_rounds.leader import Leader
+from degan.core.runtime.rounds.leader import Leader
 from degan.datasets import dataset
 from degan.errors import SettingsError
 from degan.features.privacy import command as privacy

@@ -17,7 +17,7 @@ from tests.support.workers import wait_for
 RARELY = "run.checkpoint_every=100"
 QUICKLY = """\
 import time
-from degan.core.worker import saving
+from degan.core.job import saving
 saving.QUICK_STOP_S = 0
 """
 LONG_PASS = """\

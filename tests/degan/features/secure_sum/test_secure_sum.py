@@ -13,8 +13,8 @@ import pytest
 import config
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.gate import UnlistedMessageError
-from degan.core.runtime.on_rounds.aggregator import Aggregation
 from degan.core.runtime.rehearsal import Rehearsal
+from degan.core.runtime.rounds.aggregator import Aggregation
 from degan.errors import SettingsError, UsageError
 from degan.features.privacy import protection
 from degan.features.secure_sum import before_training, identities

@@ -16,7 +16,7 @@ import degan
 import degan.settings
 from degan import user_code
 from degan.assemble_outgoing import outgoing_of
-from degan.core.worker import setup
+from degan.core.job import setup
 from degan.data import history
 from degan.datasets import dataset
 from degan.errors import DataError, RunError, SettingsError, UsageError

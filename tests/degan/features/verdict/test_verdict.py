@@ -19,9 +19,9 @@ import degan
 from degan import user_code
 from degan.assemble import batches_a_step, build_setup
 from degan.cli import compare, evaluate
-from degan.core.worker.console import Console
-from degan.core.worker.hooks import Outcome, Site
-from degan.core.worker.process.signals import Signals
+from degan.core.job.console import Console
+from degan.core.job.hooks import Outcome, Site
+from degan.core.job.process.signals import Signals
 from degan.features.arena.command import main as arena
 from degan.features.verdict import records as verdict
 from degan.features.verdict.hook import VerdictHook

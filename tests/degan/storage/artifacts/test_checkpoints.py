@@ -16,8 +16,8 @@ import torch
 import config
 from config import UsageError
 from degan.assemble import build_setup, program_of
+from degan.core.job.setup import Setup
 from degan.core.runtime.alone import AloneRunner
-from degan.core.worker.setup import Setup
 from degan.errors import DamagedError
 from degan.storage.artifacts.checkpoints import (
     MANIFEST,

@@ -6,7 +6,7 @@ import io
 
 import pytest
 
-from degan.core.worker.console import Console
+from degan.core.job.console import Console
 from degan.storage.runs import lock, state
 from degan.storage.runs.folder import read_latest
 from degan.utils.logs import Log, add_timestamps

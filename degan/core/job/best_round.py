@@ -1,0 +1,153 @@
+"""Selects the best round by the validation metric.
+
+Workers that end with the same model choose together (`degan.core.runtime.validation_board`). Any other worker chooses
+by its own metric, as does a worker that must not send its metrics because the run has noise, and a worker of
+a stream, which evaluates its own model.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from degan import user_code
+from degan.core.job.workload import Workload
+from degan.core.runtime import final_model
+from degan.core.runtime.mode import Mode
+from degan.core.runtime.validation_board import ValidationBoard
+from degan.metrics.metric import Metric
+from degan.storage.runs import choice as choices
+from degan.storage.runs.choice import BestRoundChoice, ValidationRecord, ValidationScore
+from degan.storage.runs.metrics import kind_of
+from degan.storage.runs.provenance import BEST
+from degan.storage.runs.values import MAX_MAGNITUDE
+from degan.training.schedule import EARLIEST_END
+from peers.bus.interface import Bus
+
+
+class BestRound:
+    """Tracks the best round for one worker. Not thread-safe.
+
+    Args:
+        is_stopped: whether the user has asked this worker to leave.
+
+    Attributes:
+        choice: the latest choice of the best round.
+    """
+
+    def __init__(
+        self,
+        workload: Workload,
+        mode: Mode,
+        home: Path,
+        log: Callable[[str], None],
+        is_stopped: Callable[[], bool],
+    ):
+        self._workload = workload
+        self._settings = workload.settings
+        self._home = home
+        self._log = log
+        self._mode = mode
+        bus = mode.bus if mode.bus is not None and workload.outgoing.sends("validation") else None
+        self._board = None if bus is None else ValidationBoard(bus, mode.company, self._settings, log, is_stopped)
+        self._curve: dict[int, float] = {}
+        self.choice = BestRoundChoice()
+
+    def begin(self, step: int) -> None:
+        """Start after `step`, with the `choice` of the loaded checkpoint. Raises BusError."""
+        record = choices.read(self._home)
+        self._curve = {at: value for at, value in record.curve.items() if at <= step} if record else {}
+        if record is not None:
+            self._write()
+        if self._board is not None and (self._workload.found.valid or self._board.all_have_boards):
+            self._board.begin(step, self.choice)
+
+    def judge(self, step: int, metric: Metric | None) -> None:
+        """Update the choice after a step's evaluation; `metric` is this worker's, if it has one. Raises BusError."""
+        score = None
+        previous = self.choice
+        if metric is not None and isinstance(metric.value, float):
+            kind = kind_of(metric.name)
+            previous = msgspec.structs.replace(previous, metric=kind.word, better=kind.better)
+            if abs(metric.value) < math.sqrt(MAX_MAGNITUDE):
+                cases = sum(self._workload.found.valid)
+                score = ValidationScore(self._workload.worker, metric.value, cases, self._is_premature(step))
+                self._curve[step] = metric.value
+            else:
+                user_code.warn(
+                    f"{kind.word} is not finite on this worker's validation data, so it cannot select the best model"
+                )
+
+        if previous.step >= step:
+            # A resumed run evaluates its last step again, and a slow worker may already have a later round's choice.
+            return
+        if self._board is not None:
+            self.choice = self._board.judge(step, previous, score)
+        elif metric is not None:
+            run = self._settings.run
+            self.choice = previous.after(step, [score] if score else [], run.patience, run.target)
+        if previous.is_outdated(self.choice.figures):
+            unit = self._settings.unit
+            self._log(f"warning: the validation data has changed, so the best {unit} is chosen from {unit} {step:,} on")
+        if self.choice.step:
+            self._write()
+
+    def _is_premature(self, step: int) -> bool:
+        """Whether a run that ended after this step would leave its upsampler untrained."""
+        length = self._mode.length
+        if not self._settings.has_two_stages or step >= length.last:
+            return False
+        return length.progress(self._settings.optimiser, step + 1) < EARLIEST_END
+
+    def has_ended(self, step: int) -> bool:
+        """Whether `run.patience` or `run.target` ends the run after this step."""
+        return self.choice.ended is not None and step >= self.choice.ended
+
+    def end(self, warn: Callable[[str], None]) -> None:
+        """Log the best round after the last step."""
+        choice = self.choice
+        unit = self._settings.unit
+        if self._board is not None:
+            self._board.end()
+        target = self._settings.run.target
+        if target is not None and choice.ended and not choice.stale:
+            self._log(f"ended early at {unit} {choice.ended:,}: the validation metric has reached run.target")
+        elif target is not None and choice.best is not None:
+            warn(f"warning: the validation {choice.metric} has not reached run.target ({target:g})")
+        if choice.ended and choice.stale:
+            self._log(
+                f"ended early at {unit} {choice.ended:,}: {choice.stale} evaluations without progress (run.patience)"
+            )
+        if choice.best is not None:
+            suffix = f", the mean of {len(choice.figures)} workers" if len(choice.figures) > 1 else ""
+            self._log(f"the best {unit} is {choice.best:,}: validation {choice.metric} {choice.value:.4g}{suffix}")
+        elif setting := self._settings.run.early_stopping:
+            self._log(f"warning: {setting} has had no effect, because no worker had a validation metric")
+
+    @property
+    def values(self) -> dict[str, Any]:
+        """The choice, as entries for `Checkpoint.values`."""
+        return {choices.CHECKPOINT_KEY: msgspec.to_builtins(self.choice)} if self.choice.step else {}
+
+    def _write(self) -> None:
+        with contextlib.suppress(OSError):
+            choices.write(self._home, ValidationRecord(self.choice, self._curve))
+
+    def holders(self) -> frozenset[int]:
+        """The live workers that have the best round's model, because they evaluated it."""
+        return frozenset(one.worker for one in self.choice.figures) & (self._board.present() if self._board else set())
+
+    def learn(self, bus: Bus, last_step: int) -> None:
+        """Adopt the best round that the finished workers report; for a worker that was absent at the end."""
+        votes = final_model.vote(bus, self._settings, BEST)
+        if (best := votes.step) is not None and best != self.choice.best:
+            self.choice = BestRoundChoice(step=last_step, best=best)
+        if last_step < self._settings.run.steps:
+            self.choice = msgspec.structs.replace(self.choice, step=last_step, ended=last_step)
+        if self.choice.step:
+            self._write()

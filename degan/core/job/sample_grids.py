@@ -1,0 +1,55 @@
+"""A worker's generated and real samples as images, in the same layout."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import numpy as np
+import torch
+
+from degan.data.base import Source
+from degan.metrics.evaluators import conditional_generator
+from degan.settings.schema.experiment import Experiment
+from degan.storage.artifacts.class_grid import class_grid
+from degan.storage.artifacts.image_grids import grid, is_drawable
+from degan.training.protocol import SteppedLearner
+from degan.utils.seeds import spawn_seed
+
+# A grid of samples is square.
+GRID_COLUMNS = 8
+
+
+def fakes(settings: Experiment, learner: SteppedLearner, classes: Sequence[str]) -> np.ndarray | None:
+    """Generated samples; None if they are neither images nor points."""
+    if (
+        settings.conditional
+        and _are_images(learner.sample_shape)
+        and (generator := conditional_generator(learner)) is not None
+    ):
+
+        def take(label: int, count: int) -> torch.Tensor | None:
+            random = torch.Generator().manual_seed(spawn_seed(settings.seed, "grid", label))
+            return generator.draw(count, random, label) if label in generator.classes else None
+
+        return class_grid(classes, learner.sample_shape, take, "no site holds this class")
+
+    samples = learner.show(GRID_COLUMNS**2)
+    return None if samples is None or not is_drawable(samples.shape[1:]) else grid(samples, GRID_COLUMNS)
+
+
+def reals(settings: Experiment, source: Source, sample: Callable[[int], torch.Tensor]) -> np.ndarray:
+    """Training samples; `sample` is `degan.core.job.setup.Setup.sample_reals`."""
+    if not (settings.conditional and _are_images(source.sample_shape)):
+        return grid(sample(GRID_COLUMNS**2), GRID_COLUMNS)
+    random = np.random.default_rng(spawn_seed(settings.seed, "reals"))
+
+    def take(label: int, count: int) -> torch.Tensor | None:
+        chosen = random.permutation(np.flatnonzero(source.labels == label))[:count]
+        return source.take(chosen) if len(chosen) else None
+
+    return class_grid(tuple(source.classes), source.sample_shape, take, "none at this site")
+
+
+def _are_images(shape: tuple[int, ...]) -> bool:
+    """Only a conditional GAN of images has one labelled row per class."""
+    return len(shape) == 3 and is_drawable(shape)

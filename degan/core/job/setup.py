@@ -1,0 +1,376 @@
+"""Builds one worker's data, shard, learner and evaluator from the settings."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+import torch
+
+import degan.settings
+from degan import user_code
+from degan.core.job import sample_grids
+from degan.core.job.process import inherited
+from degan.core.job.process.origin import OWN_PROCESS, ProcessContext
+from degan.core.job.workload import Evaluation, ModeState, Workload
+from degan.core.runtime.context import Context
+from degan.core.runtime.task_check import check_task
+from degan.data.base import Batch, Source
+from degan.data.contents import comparable
+from degan.data.data_set import Reader
+from degan.data.dataset_summary import DatasetSummary
+from degan.data.history import History
+from degan.data.pixels import WIDE_KINDS
+from degan.data.shard import Shard
+from degan.data.sharding import check_all_held, class_counts, split
+from degan.errors import UsageError
+from degan.metrics import held_out
+from degan.metrics.evaluate import Evaluator
+from degan.metrics.evaluators import create_evaluator, measure_utility
+from degan.metrics.metric import Metric, validation_metric
+from degan.settings.across_sites import check_model_given
+from degan.settings.code_option import HOOKS
+from degan.settings.schema.data import Own
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.models import AnyOwn, OwnModel
+from degan.storage.artifacts import learner_state
+from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, WORKER_COUNT_KEY, Checkpoint, data_identity
+from degan.storage.artifacts.image_grids import grid, is_drawable
+from degan.storage.runs.named_classes import CLASS_NAMES
+from degan.storage.runs.outgoing import Outgoing
+from degan.training import class_digest, class_weights, initial_weights
+from degan.training.device import pick_device
+from degan.training.learner import GradientLearner
+from degan.training.loader import Loader
+from degan.training.random_generators import RNG_LOCK, WorkerRandomState, seeded
+from degan.utils.allocator import reuse_large_blocks
+from degan.utils.seeds import seed_libraries, spawn_seed
+
+if TYPE_CHECKING:
+    from degan.metrics.task_evaluator import TaskEvaluator
+
+log = logging.getLogger(__name__)
+
+# The number of leading weights by which workers check that custom networks are initialised identically.
+COMPARED_WEIGHTS = 1000
+
+
+# Builds a worker's learner, from the settings, the data and its summary, the worker's number, its device and a log.
+BuildLearner = Callable[[Experiment, Source, DatasetSummary, int, torch.device, Callable[[str], None]], GradientLearner]
+
+
+class LoadedData(NamedTuple):
+    """The loaded dataset.
+
+    Attributes:
+        source: the training set; the test set for a worker that only tests.
+        generators: the process's random generators, if it has run user code.
+        history, changes, valid: see `degan.data.data_set.DataSet`.
+    """
+
+    found: DatasetSummary
+    source: Source
+    generators: Sequence[Any] = ()
+    history: History | None = None
+    changes: str = ""
+    valid: Source | None = None
+
+
+def read(reader: Reader, settings: Experiment) -> LoadedData:
+    """Read the data. Raises UsageError: the data is missing or not readable."""
+    check_model_given(settings)
+    data_set = reader(settings.data)
+    summary = data_set.record(settings.data.name, with_contents=True)
+    source = data_set.read("test" if settings.data.is_test_only else "train").resized(settings.image_size)
+    has_user_code = _has_custom_networks(settings) or settings.data.name == "own"
+    generators = inherited.generators(source, data_set, *map(user_code.optional_part, HOOKS)) if has_user_code else ()
+    valid = None if data_set.valid is None else data_set.valid.resized(settings.image_size)
+    return LoadedData(summary, source, generators, data_set.history, data_set.changes, valid)
+
+
+@dataclass
+class Setup(Workload):
+    """The workload whose data, learner and evaluator degan builds.
+
+    Attributes:
+        sample_reals: returns k training samples for reals.png, float32 (k, *sample_shape); the same ones for the same
+            data. None for samples that cannot be plotted, such as ratings.
+        generators: the random generators of `LoadedData` that this worker seeds; None if it seeds none.
+    """
+
+    settings: Experiment
+    worker: int
+    outgoing: Outgoing
+    shard: Shard
+    learner: GradientLearner
+    evaluator: Evaluator | TaskEvaluator
+    classes: tuple[str, ...]
+    counts: list[list[int]]
+    facts: dict[str, Any]
+    found: DatasetSummary
+    sample_reals: Callable[[int], torch.Tensor] | None
+    origin: ProcessContext = OWN_PROCESS
+    generators: Sequence[Any] | None = None
+    history: History | None = None
+    changes: str = ""
+
+    @classmethod
+    def build(
+        cls,
+        settings: Experiment,
+        worker: int,
+        outgoing: Outgoing,
+        origin: ProcessContext,
+        order_seed: int,
+        reader: Reader,
+        build_learner: BuildLearner,
+        inception: Path | None,
+    ) -> Setup:
+        """Load the data, select the shard, build the networks; `degan.assemble.build_setup` has the arguments.
+
+        Args:
+            order_seed: decides the order of the batches.
+
+        Raises:
+            UsageError: the data or the initial weights are missing, or the device does not exist.
+        """
+        device = pick_device(settings.device, settings.local_rank(worker))
+        log.info("starting: reading the data")
+        # Threads share one custom dataset, which may hold an open file with a shared position, so they read it in turn.
+        is_serialised = origin.is_thread and settings.data.name == "own"
+        with seeded(settings.seed) if is_serialised else contextlib.nullcontext():
+            summary, source, generators, history, changes, valid = origin.data or read(reader, settings)
+        if is_serialised:
+            source = copy.copy(source)
+        parts = split(settings.data.split, source.labels, settings.places, settings.seed, source.people)
+        check_classes(settings, source, parts)
+        # A worker that was not planned has its own data, or else a copy of another worker's shard.
+        parts = [parts[number % len(parts)] for number in range(max(len(parts), worker + 1))]
+        trains = not settings.data.is_test_only
+        shard = Shard(source, parts[worker], order_seed, worker, settings.data.batch_size, settings.data.flip)
+        if trains and len(shard) < settings.data.batch_size:
+            log.info(
+                "data: %d samples do not fill a batch of %d, so they are repeated", len(shard), settings.data.batch_size
+            )
+        log.info("starting: building the networks")
+        learner = build_learner(settings, source, summary, worker, device, log.info)
+        if trains:
+            with seeded(settings.seed) if is_serialised else contextlib.nullcontext():
+                learner.adapt_to(shard)
+        learner.samples = len(shard)
+        evaluator = create_evaluator(reader, settings, inception, device, source, valid, generators or ())
+        if trains and origin.data is None:
+            # The fork server has already run this check.
+            with seeded(settings.seed):
+                check_task(learner, shard, evaluator)
+        shared_classes = class_weights.shared_classes(learner, settings, source)
+        # Dropout uses torch's global generator, and user code may use any.
+        seed = spawn_seed(settings.seed, "global", worker)
+        if origin.is_thread:
+            generator = WorkerRandomState(seed, device)
+            learner.wrap(generator.hold)
+            if is_serialised:
+                generator.hold(source)
+        else:
+            torch.manual_seed(seed)
+        if origin.is_thread and origin.data is None:
+            # Threads in the user's program take turns on that program's own generators.
+            generators = None
+        else:
+            # The lock prevents reseeding during another thread's batch, which uses the same generators.
+            with RNG_LOCK:
+                seed_libraries(seed, generators)
+        shard.reader = Loader(settings, worker, source, device, generators or ())
+        if device.type == "cpu":
+            reuse_large_blocks()
+
+        counts = class_counts(source.labels, parts, len(source.classes)).tolist()
+        if isinstance(settings.data.split, Own):
+            # Only the other hosts know their own shards.
+            counts = [row if number == worker and trains else [] for number, row in enumerate(counts)]
+
+        def sample_reals(size: int) -> torch.Tensor:
+            random = np.random.default_rng(spawn_seed(settings.seed, "reals"))
+            return source.take(random.choice(len(source), min(size, len(source)), replace=False))
+
+        if isinstance(settings.model, OwnModel):
+            from degan.models.custom import check_range
+
+            check_range(learner.modules, sample_reals(64))
+        return cls(
+            settings=settings,
+            worker=worker,
+            outgoing=outgoing,
+            shard=shard,
+            learner=learner,
+            evaluator=evaluator,
+            classes=tuple(source.classes),
+            counts=counts,
+            facts=_facts(settings, summary, source, learner, shared_classes),
+            found=summary,
+            sample_reals=sample_reals if trains and is_drawable(source.sample_shape) else None,
+            origin=origin,
+            generators=generators,
+            history=history,
+            changes=changes,
+        )
+
+    @property
+    def samples(self) -> int:
+        return len(self.shard)
+
+    @property
+    def patients(self) -> int:
+        return len(np.unique(self.shard.groups))
+
+    @property
+    def drawn(self) -> int:
+        return self.shard.drawn
+
+    @property
+    def wait_s(self) -> float:
+        return self.shard.wait_s
+
+    @property
+    def shares_cores(self) -> bool:
+        # Workers that are threads compute one at a time.
+        return not self.origin.is_thread
+
+    def check(self) -> list[str]:
+        return [] if self.settings.data.is_test_only else super().check()
+
+    def context(self, log: Callable[[str], None]) -> Context:
+        samples = comparable(self.found.contents) if self.settings.data.name == "own" else None
+        return super().context(log)._replace(evaluator=self.evaluator, shard=self.shard, samples=samples)
+
+    def begin_step(self, step: int, rate_share: float) -> None:
+        optimiser = self.settings.optimiser
+        if optimiser.schedule or optimiser.warm_up:
+            self.learner.scale_rates(rate_share)
+
+    def next_batch(self) -> Batch:
+        return self.shard.next_batch()
+
+    def measure(self, validates: bool) -> Evaluation:
+        learner = self.learner
+        evaluator = self.evaluator
+        metrics = []
+        if held_out.has_enough_test_samples(self.settings, self.found):
+            metrics = [*learner.measure(evaluator.evaluate), *measure_utility(learner, evaluator, self.shard)]
+        if not isinstance(evaluator, Evaluator):
+            valid = learner.measure(evaluator.validate) if validates else None
+            return Evaluation(metrics, valid, confusion=evaluator.newest_confusion)
+        pairs = evaluator.nearest
+        return Evaluation(metrics, validation_metric(metrics), None if pairs is None else grid(pairs, len(pairs) // 2))
+
+    def measure_snapshot(self) -> list[Metric]:
+        has_tests = held_out.has_enough_test_samples(self.settings, self.found)
+        return self.learner.measure(self.evaluator.evaluate) if has_tests else []
+
+    def fakes(self) -> np.ndarray | None:
+        return sample_grids.fakes(self.settings, self.learner, self.classes)
+
+    def reals(self) -> np.ndarray | None:
+        sample = self.sample_reals
+        return None if sample is None else sample_grids.reals(self.settings, self.shard.source, sample)
+
+    def close(self) -> None:
+        self.shard.close()
+
+    def checkpoint(self, step: int, mode_state: ModeState, **values: Any) -> Checkpoint:
+        arrays, mode_values = mode_state
+        optimiser = {
+            **learner_state.optimiser_tensors(self.learner),
+            **{f"mode.{name}": torch.from_numpy(array) for name, array in arrays.items()},
+        }
+        all_values = {
+            "counters": learner_state.counters(self.learner),
+            "data": self.shard.state(),
+            **data_identity(self.found),
+            "mode": mode_values,
+            "sample_shape": list(self.learner.sample_shape),
+            **values,
+        }
+        if self.settings.classifier or self.settings.conditional:
+            all_values |= {"classes": len(self.classes), CLASS_NAMES: list(self.shard.source.class_names)}
+        frozen = learner_state.frozen_tensors(self.learner)
+        saved_once = {}
+        if frozen and self.learner.frozen is not None:
+            all_values[FROZEN_DIGEST_KEY] = self.learner.frozen.digest(frozen)
+            saved_once = frozen if self.learner.frozen.is_saved_once else {}
+        model = learner_state.model_tensors(self.learner, frozen)
+        return Checkpoint(step, model, optimiser, all_values, degan.settings.agreed(self.settings), saved_once)
+
+    def _has_same_shard(self, checkpoint: Checkpoint) -> bool:
+        previous_workers = checkpoint.agreed.get(WORKER_COUNT_KEY, self.settings.workers)
+        is_same_split = previous_workers == self.settings.workers and not checkpoint.is_regrouped
+        return is_same_split or not self.settings.splits_one_dataset
+
+    def restore(self, checkpoint: Checkpoint) -> ModeState:
+        try:
+            counters = checkpoint.values["counters"]
+            model = checkpoint.with_frozen(next(iter(self.learner.modules.values())))
+            learner_state.load(self.learner, model, checkpoint.optimiser, counters)
+            # After a change of the data or the number of workers, the shard has different samples and a new order.
+            if checkpoint.values.get("data_digest", self.found.digest) != self.found.digest:
+                self.shard.continue_after(checkpoint.values["data"])
+            elif self._has_same_shard(checkpoint):
+                self.shard.load_state(checkpoint.values["data"])
+            if self.generators is not None:
+                # The checkpoint restores torch's generator; without reseeding, the other generators would repeat the
+                # first steps' numbers.
+                seed = spawn_seed(self.settings.seed, "global", self.worker, checkpoint.step)
+                with RNG_LOCK:
+                    seed_libraries(seed, self.generators)
+        except (ValueError, KeyError) as error:
+            which = f"{self.settings.unit} {checkpoint.step}"
+            fix = "resume with the run's own settings and code, or choose another --out"
+            raise UsageError(f"the checkpoint of {which} does not fit: {error}; {fix}") from None
+        arrays = {n.removeprefix("mode."): t.numpy() for n, t in checkpoint.optimiser.items() if n.startswith("mode.")}
+        return arrays, checkpoint.values["mode"]
+
+
+def check_classes(settings: Experiment, source: Source, parts: Sequence[np.ndarray]) -> None:
+    """Refuse a class that no worker holds, in a run whose result is a generator of all classes. Raises DataError."""
+    if settings.splits_one_dataset and (settings.tracks_classes or "utility" in settings.run.metrics):
+        check_all_held(class_counts(source.labels, parts, len(source.classes)), source.classes)
+
+
+def _has_custom_networks(settings: Experiment) -> bool:
+    return isinstance(settings.model or settings.classifier, AnyOwn)
+
+
+def _data_facts(settings: Experiment, found: DatasetSummary, source: Source, classes: Sequence[str]) -> dict[str, Any]:
+    """The data properties that must match across workers. Each value names the setting that fixes a mismatch."""
+    has_own_data = isinstance(settings.data.split, Own)
+    facts = class_digest.as_fact(classes, has_own_data)
+    if not has_own_data:
+        return facts | {"data (samples)": len(source), "data (digest)": found.digest}
+
+    facts["data (channels)"] = f"{found.channels} (declare them in data.channels)"
+    if not settings.data.is_declared:
+        fix = "declare data.window, or data.channels to scale by bit depth"
+        facts |= {f"data (range of {kind})": f"{found.scales.get(kind, 'none')} ({fix})" for kind in WIDE_KINDS}
+    return facts
+
+
+def _facts(
+    settings: Experiment, found: DatasetSummary, source: Source, learner: GradientLearner, classes: Sequence[str]
+) -> dict[str, Any]:
+    """The values other than settings on which all workers must agree; they must stay small."""
+    facts = _data_facts(settings, found, source, classes)
+    if settings.init_from:
+        facts["model (init_from)"] = initial_weights.digest(learner)
+    facts |= user_code.code_metadata()
+    if _has_custom_networks(settings):
+        # Custom networks may be initialised differently on each host. Rounding errors are ignored.
+        first = learner.parameters((0, min(learner.size, COMPARED_WEIGHTS)))
+        facts["model (sum of the first weights)"] = round(float(first.sum(dtype=np.float64)), 4)
+        facts |= learner.untrained_metadata()
+    return facts

@@ -1,0 +1,410 @@
+"""The runner of `OnAll`: an algorithm whose workers exchange one vector with all others, a part of it in each step.
+
+    combine: the gradient -> into the window -> publish part t mod p -> wait under the SSP bound -> reduce this worker's
+        and the received gradients by mean, sum or robust aggregation
+    agree: the weights -> publish part t mod p -> wait under the SSP bound -> the part of step t - slack moves to the
+        average of what all workers published in that step
+
+Invariants: each gradient of each worker reaches each live peer exactly once, at most p - 1 + slack steps late
+(with slack null, without a bound). With a slack bound, a run that is resumed as a whole continues as if it had not
+stopped. With slack null it loses the gradients in flight. Parameters are bitwise reproducible under any slack, and all
+workers end with the same weights.
+
+With a bound, the workers wait for each other at a step that is evaluated, drawn or last. Such a step evaluates and
+saves the mean of their running statistics; each worker then continues with its own. A checkpoint alone is no barrier,
+and has the worker's own statistics. In a stream with a slack, neither is an evaluation: it has the worker's own model.
+`replicas` has the buffers that must not be averaged, and compares the weights.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from degan import user_code
+from degan.algorithms import AllExchange
+from degan.core.runtime.connect import agreed_values, fingerprint
+from degan.core.runtime.context import Context
+from degan.core.runtime.meeting import Meeting, peers_met
+from degan.core.runtime.mode import Arrays, Interim, Load
+from degan.core.runtime.partial_exchange import exchange_options, replicas
+from degan.core.runtime.partial_exchange.exchange_options import layout_of, options_of
+from degan.core.runtime.peer_runner import PeerRunner, connect
+from degan.core.runtime.program import Program
+from degan.core.runtime.rehearsal import Rehearsal
+from degan.core.runtime.requirements import Requirements
+from degan.core.runtime.training import Training
+from degan.data.base import Batch
+from degan.errors import UsageError
+from degan.settings.loading import default_lease_s
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.models import AnyOwn
+from degan.settings.schema.modes.partial_exchange import PartialExchange
+from degan.training.device_vector import DeviceVector
+from degan.training.names import BATCHES
+from degan.training.protocol import Learner, Vectors
+from peers.bus.interface import Bus
+from peers.codecs.base import AGREED
+from peers.errors import BusError
+from peers.exchange.exchange import Exchange
+from peers.rules.remote import Remote, Vector
+from peers.types import Cursor
+from peers.wire.layout import payload_sizes
+from peers.wording import names
+
+if TYPE_CHECKING:
+    from peers.all_reduce.exchange import ReducedExchange
+
+INSPECT_EVERY = 32
+# An upper bound on the magnitude of an honest worker's weights.
+MAX_HONEST_WEIGHT = 1e6
+# In a checkpoint: the running statistics with which this worker continues training.
+OWN_STATISTICS = "trained.statistics"
+# In a checkpoint whose model has this worker's own running statistics: their newest mean.
+MEAN_STATISTICS = "mean.statistics"
+
+
+def check_exchange(settings: Experiment, learner: Learner, found: Rehearsal) -> None:
+    """Refuse an algorithm whose exchange does not match the settings and the learner. Raises UsageError."""
+    mode = settings.mode_as(PartialExchange)
+    if found.exchanges != 1:
+        raise UsageError(f"{mode.algorithm}: a step must call combine or agree once, not {found.exchanges} times")
+    ((kind, size),) = found.given.items()
+    if kind != mode.exchange:
+        method = "combine" if kind == "gradients" else "agree"
+        raise UsageError(f"mode.exchange: {mode.algorithm} calls {method}, which exchanges {kind}; set it to that")
+    expected = learner.size + (learner.statistics().size if kind == "parameters" else 0)
+    if size != expected:
+        raise UsageError(f"{mode.algorithm}: exchanges {size:,} values; expected all {expected:,} {kind}")
+
+
+def _overwrite_head(vector: np.ndarray, head: np.ndarray) -> np.ndarray:
+    """Overwrite the vector's first values; numpy skips the copy if `head` is a view of them."""
+    vector[: head.size] = head
+    return vector
+
+
+class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
+    """See `degan.core.runtime.mode.Mode`.
+
+    Attributes:
+        may_replay: whether a restarted worker can read the rounds since its checkpoint again.
+        shared_key: the name of the shared weights in the exchange's state.
+    """
+
+    may_replay = True
+    shared_key = "reference"
+
+    def __init__(self, program: Program, context: Context, bus: Bus):
+        super().__init__(context, bus)
+        settings, learner, log = context.settings, context.learner, context.log
+        self._mode = settings.mode_as(PartialExchange)
+        agreed = agreed_values(settings, learner, context.facts)
+        if self._mode.slack is None and self._mode.exchange == "parameters" and self._mode.codec != "raw":
+            agreed |= AGREED
+        self._layout = layout_of(settings, learner, fingerprint(agreed))
+        self._options = options_of(settings, self._layout)
+        log(self._describe())
+        self._training = Training(settings, learner, log)
+        self._clock = None
+        if self._mode.local_time_s and self._options.margin_s:
+            from peers.session.pass_clock import PassClock
+
+            self._clock = PassClock(self._mode.local_time_s)
+        warning = exchange_options.margin_warning(self._options, default_lease_s(settings))
+        if self._clock and settings.max_workers > 1 and warning:
+            log(warning)
+        self.driver = program.driver(bus.worker, self._training, self)
+        self._full_exchange_bytes = self._applied_step = 0
+        # The weights before this step; kept only for an attack, which corrupts the step's update.
+        self._weights_before = np.zeros(0, np.float32)
+        self._is_last_step = self._is_flushing = self._has_exchanged = False
+        # The mean statistics of the newest sync point, and this worker's statistics while the learner holds the mean.
+        self._mean_statistics = np.zeros(self._layout.state_size, np.float32)
+        self._own: np.ndarray | None = None
+        self._replicas = self._buffers = None
+        if context.outgoing.sends(replicas.KIND):
+            self._replicas = replicas.Replicas(bus, settings, learner, self._training.layers)
+        if context.outgoing.sends(replicas.BUFFER_BOARD):
+            self._buffers = replicas.CustomBuffers(bus, learner, self._mode.slack is not None)
+        self.meeting = Meeting(
+            context, bus, agreed, self._options, follows_all=True, may_replay=self.may_replay, slack=self._options.slack
+        )
+        parts = max(self._layout.parts, default=self._layout.schedule.parts)
+        self.watch_divergence(self._mode.reduce, parts + (self._options.slack or 0))
+
+    def _describe(self) -> str:
+        """The exchange's traffic and requirements, for the log."""
+        round_bytes = sum(payload_sizes(self._layout.largest.size, self._layout.codec))
+        needed = exchange_options.needs(self._settings, self._learner)
+        return (
+            f"{self._learner.size:,} values in {self._mode.parts} parts of at most {round_bytes / 1024:,.0f} KiB; "
+            f"the outbox keeps {self._options.keep_rounds} rounds; {needed}"
+        )
+
+    def _new_exchange(self, initial: np.ndarray) -> Exchange | ReducedExchange:
+        return Exchange(self.bus, self._layout, initial, self._options, self._log)
+
+    @classmethod
+    def open(cls, program: Program, context: Context) -> ExchangeRunner:
+        return cls(program, context, connect(context))
+
+    @classmethod
+    def needs(cls, program: Program, learner: Learner) -> Requirements:
+        check_exchange(program.settings, learner, program.rehearse(learner))
+        return exchange_options.needs(program.settings, learner)
+
+    @property
+    def _exchange(self) -> Exchange | ReducedExchange:
+        return self.meeting.pattern
+
+    # --- beginning ----------------------------------------------------------------------------
+
+    def begin(self, checkpoints: list[int], saved: dict[str, Any], load: Load) -> int:
+        cursors = {int(peer): Cursor.from_plain(fields) for peer, fields in saved.get("followed", {}).items()}
+        followed = {peer: (cursor.incarnation, cursor.sequence) for peer, cursor in cursors.items()}
+        start = self.meeting.meet(checkpoints, followed)
+        is_newcomer = self.bus.worker >= self._settings.workers and not self.context.is_rejoining
+        if is_newcomer and self._clock and self._mode.local_time_s:
+            from peers.membership.link_check import check_link
+
+            share = self._settings.bus.share_of(self.bus.worker) if self._mode.traits.all_reduces else None
+            part_bytes = self._layout.codec.encoded_bytes(self._layout.largest.size)
+            check_link(self.bus, start, part_bytes, self._mode.local_time_s, share)
+        self.meeting.pattern = self._new_exchange(self._learner.parameters((0, self._learner.size)))
+        self.meeting.attach()
+        self._training.pending = self._exchange.pending
+        arrays: Vectors = {}
+        if start.kind == "join":
+            if checkpoints:
+                # No peer has this worker's place in the data, its local tensors, or what a script only keeps.
+                load(checkpoints[-1])
+            with self.meeting.joining():
+                last_step = self._exchange.start(start, 0, self._learner.sizes | self.carry.sizes, self.take_over)
+                if self._mode.exchange == "parameters":
+                    self._training.change_weights(self._exchange.catch_up)
+            self.meeting.lease.joined(last_step)
+        else:
+            if start.step:
+                arrays, values = load(start.step)
+                self._exchange.load_state(arrays, values | {"drops_in_flight": True} if start.is_interim else values)
+                if self._mode.exchange == "parameters":
+                    self._training.change_weights(self._exchange.note_loaded)
+                self._mean_statistics = arrays.get(MEAN_STATISTICS, self._learner.statistics()).copy()
+                self._own = arrays.get(OWN_STATISTICS)
+            last_step = self._exchange.start(start, start.step)
+        self.meeting.check()
+        self.driver.start(arrays)
+        self._applied_step = last_step
+        how = {"together": "begins", "replay": "replays", "join": "joins"}[start.kind]
+        self._log(f"{how} at step {last_step} with {peers_met(start)}")
+        return last_step
+
+    # --- a step -------------------------------------------------------------------------------
+
+    def step(self, step: int, next_batch: Callable[[], Batch], is_sync_point: bool) -> dict[str, float]:
+        if self._own is not None:
+            self._learner.load_statistics(self._own)
+        self._own, self._is_last_step = None, step == self.length.last
+        if self._clock is not None:
+            roster = self._exchange.roster
+            self._training.time_s = self._clock.begin(step, time.monotonic(), roster.wait_s, roster.clocks())
+            self._training.overtime = self._clock.overtime(roster, self._exchange.is_held_up, self._options.lease_s)
+        if step == 1 and self._replicas and isinstance(self._settings.model or self._settings.classifier, AnyOwn):
+            self._replicas.note_initial()
+        losses = self._run_step(step, next_batch)
+        self._applied_step = step
+        self._full_exchange_bytes += 4 * self._learner.size * max(1, len(self._exchange.roster.live()))
+        if is_sync_point or self._is_inspection_due(step):
+            self.note_weights(step, are_averaged=self._mode.exchange == "parameters")
+        self._exchange.serve(self._joiner_state)
+        self._exchange.roster.note_round(step, self._exchange.work)
+        self.meeting.lease.progress(step)
+        return losses
+
+    def _is_inspection_due(self, step: int) -> bool:
+        """An accelerator must wait for the weights' norm, so between single steps it computes that only at times."""
+        if self._options.outer is not None or self._learner.device_tensors() is None:
+            return True
+        return step % INSPECT_EVERY == 0 or self.meeting.history.health.has_jumped or bool(self.company().returning)
+
+    def serve(self, step: int) -> bool:
+        self._exchange.roster.check()
+        self._exchange.serve(self._joiner_state)
+        return bool(self._exchange.roster.members())
+
+    def _joiner_state(self) -> tuple[Vectors, dict[str, Any]]:
+        vectors, counters = self.carry.add_to(*self._learner.state())
+        local = self._learner.local_state()[1] if self._settings.has_discriminator else {}
+        return vectors, counters | {name: count for name, count in local.items() if name == BATCHES}
+
+    def _run_step(self, step: int, next_batch: Callable[[], Batch] | None) -> dict[str, float]:
+        """Run one step of the algorithm. Raises UsageError: it has exchanged nothing."""
+        if self.attack:
+            self._weights_before = self._learner.parameters((0, self._learner.size)).copy()
+        self._has_exchanged = False
+        losses = self.driver.step(step, next_batch)
+        if not self._has_exchanged:
+            name = self._settings.mode.algorithm
+            raise UsageError(f"{name}: step {step} exchanges nothing; call combine or agree in every step")
+        self._training.end()
+        return losses
+
+    def combine(self, gradient: np.ndarray) -> np.ndarray:
+        """As `OnAll.combine`; changes the vector of a `zero_copy` algorithm in place."""
+        gradient = self._begin_exchange("gradients", gradient)
+        return _overwrite_head(gradient, self._combine(gradient[: self._learner.size]))
+
+    def agree(self, model: np.ndarray) -> np.ndarray:
+        """As `OnAll.agree`; changes the vector of a `zero_copy` algorithm in place."""
+        model = self._begin_exchange("parameters", model)
+        # The running statistics are averaged only at sync points.
+        return _overwrite_head(model, self._agree(model[: self._learner.size]))
+
+    def agree_in_place(self) -> bool:
+        def agree(weights: np.ndarray | Remote) -> None:
+            if self._is_flushing:
+                self._exchange.finish(weights)
+            else:
+                self._exchange.exchange(weights, lambda: self._is_last_step)
+
+        if self.attack:
+            return False
+        with self.driver.exchanging():
+            self._count_exchange("parameters")
+            self._training.change_weights(agree)
+        return True
+
+    def combine_in_place(self) -> bool:
+        def combine(gradient: DeviceVector) -> None:
+            with self.driver.exchanging():
+                self._count_exchange("gradients")
+                self._exchange_gradient(gradient)
+
+        return not self.attack and self._training.step_on_device(combine)
+
+    def _begin_exchange(self, kind: str, vector: np.ndarray) -> np.ndarray:
+        """Count the exchange, and return a vector that it may modify. Raises as `_count_exchange`."""
+        self._count_exchange(kind)
+        return vector.copy() if self._training.copies else vector
+
+    def _count_exchange(self, kind: str) -> None:
+        """Raises ValueError: the step has exchanged already, or the kind is wrong."""
+        if kind != self._mode.exchange or self._has_exchanged:
+            raise ValueError("a step must call combine or agree once, and the same one in every step")
+        self._has_exchanged = True
+        if self._options.outer is not None:
+            self._exchange.work = float(self._training.work)
+        if self._clock is not None:
+            self._clock.end(time.monotonic())
+
+    def _combine(self, gradient: np.ndarray) -> np.ndarray:
+        """The combined gradient; zeros if nothing is left after the last step."""
+        if self._is_flushing:
+            combined = self._exchange.finish(gradient)
+            return np.zeros_like(gradient) if combined is None else combined
+        if self.attack:
+            gradient[:] = self.attack(gradient)
+        return self._exchange_gradient(gradient)
+
+    def _exchange_gradient(self, gradient: Vector) -> Vector:
+        if self._replicas:
+            self._replicas.align_initialised(self._exchange.roster)
+        # With `own: delayed` all replicas apply the same update, so only values that all workers have may decide
+        # whether to apply it.
+        self._training.has_usable_gradient &= self._mode.own == "immediate"
+        return self._exchange.exchange(gradient, lambda: self._is_last_step)
+
+    def _agree(self, weights: np.ndarray) -> np.ndarray:
+        if self._is_flushing:
+            combined = self._exchange.finish(weights)
+            return weights if combined is None else combined
+        if not self.attack:
+            return self._exchange.exchange(weights, lambda: self._is_last_step)
+        honest = weights.copy()
+        weights[:] = self._weights_before + self.attack(weights - self._weights_before)
+        combined = self._exchange.exchange(weights, lambda: self._is_last_step)
+        # A byzantine worker must keep training, so its own runaway weights are restored.
+        np.copyto(combined, honest, where=~(np.abs(combined) < MAX_HONEST_WEIGHT))
+        return combined
+
+    # --- sync points and the end --------------------------------------------------------------
+
+    def synchronise(self, step: int) -> bool:
+        if self._is_no_barrier(step):
+            return True
+        self._exchange.complete()
+        own = self._learner.statistics() if self._own is None else self._own
+        if self._buffers:
+            self._buffers.post(step, own)
+        mean = self._exchange.average(own)
+        # A statistic that no live worker has ever updated, such as that of a dead worker's class, keeps its last mean.
+        self._mean_statistics = np.where(mean == 0, self._mean_statistics, mean)
+        if self._buffers:
+            self._buffers.mend(self._exchange.roster, step, own, self._mean_statistics)
+        self._learner.load_statistics(self._mean_statistics)
+        self._own = own if own.size and step < self.length.last else None
+        return True
+
+    def _is_no_barrier(self, step: int) -> bool:
+        """Whether no worker waits at a sync point, as at a mere checkpoint; the same answer at all workers."""
+        run = self._settings.run
+        is_saved, *is_shown = (
+            every and step % every == 0
+            for every in (self._settings.checkpoint_every, run.evaluate_every, run.snapshot_every)
+        )
+        is_last = step == self.length.last or self.is_stopping(step)
+        is_only_saved = bool(is_saved) and not any(is_shown) and user_code.optional_part("at_sync") is None
+        return not is_last and (is_only_saved or self._settings.evaluates_apart)
+
+    def finish(self) -> None:
+        self.meeting.lease.leaving()
+        self._is_flushing = True
+        self._run_step(self.driver.algorithm.t + 1, None)
+        if self._replicas and self._mode.ends_equal_but_for_rounding:
+            try:
+                same, self.final_digest = self._replicas.compare_final(self._exchange.roster, self._applied_step)
+            except BusError as error:
+                self._log(f"{error}; the final weights were not compared")
+                return
+            if same:
+                self._log(f"the final weights equal those of worker {names(same)}, up to rounding")
+
+    def leave(self, is_together: bool) -> None:
+        self.meeting.lease.leaving()
+        self._exchange.leave(is_resumable=is_together)
+
+    def ask_to_stop(self, step: int) -> None:
+        self._exchange.ask_to_stop(step)
+
+    def is_first(self) -> bool:
+        return all(self.bus.worker < peer for peer in self._exchange.roster.members())
+
+    def state(self) -> tuple[Arrays, dict[str, Any]]:
+        arrays, values = self._exchange.state()
+        own = {} if self._own is None else {OWN_STATISTICS: self._own}
+        if self._own is None and self._mean_statistics.any() and not self._is_flushing:
+            own = {MEAN_STATISTICS: self._mean_statistics}
+        return arrays | own | self.driver.state(), values
+
+    @contextlib.contextmanager
+    def interim(self, step: int) -> Iterator[Interim | None]:
+        arrays, values = self._exchange.interim_state()
+        arrays |= {} if self._own is None else {OWN_STATISTICS: self._own}
+        # Replicas of one step must be equal, so the step is that of the latest update.
+        yield max(step, self._applied_step), (arrays | self.driver.state(), values)
+
+    def shared_model(self) -> np.ndarray | None:
+        arrays = self._exchange.interim_state()[0]
+        return arrays.get(self.shared_key)
+
+    def stats(self) -> dict[str, Any]:
+        stats = self._exchange.stats()
+        return stats | {
+            "full_exchange_bytes": self._full_exchange_bytes,
+            "dropped": self._training.guard.dropped(stats["dropped"]),
+        }
