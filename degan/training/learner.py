@@ -34,6 +34,7 @@ from degan.training.keep_local import local_tensors
 from degan.training.names import AVERAGE, BUFFERS, LOCAL, MOMENTS, network_of
 from degan.training.optimisers import Descent, optimiser_of
 from degan.training.passes import Passes
+from degan.training.preconditioner import state_size
 from degan.training.protocol import Counters, Metrics, Part, Place, Section, State, Step, SteppedLearner, Vectors
 from degan.training.random_generators import generators_of, seeded, swap_states
 from degan.training.transfers import copy_into
@@ -109,7 +110,7 @@ class GradientLearner(SteppedLearner):
         self.size = sum(sizes)
         self.local_size = sum(map(count_parameters, networks.values())) - self.size
         if self._is_on_cpu:
-            _check_memory(self.size + self.local_size, optimiser)
+            _check_memory(networks, optimiser)
         self._values, self._gradient = (torch.zeros(self.size, device=device) for _ in range(2))
         self.passes = Passes([module.to(device) for module in networks.values()], optimiser, device)
         views = zip(networks.items(), self._values.split(sizes), self._gradient.split(sizes), strict=True)
@@ -661,10 +662,15 @@ def _load_statistics(groups: Sequence[Group], values: np.ndarray | torch.Tensor)
         group.load_statistics(part)
 
 
-def _check_memory(size: int, optimiser: Optimiser) -> None:
+def _check_memory(networks: Mapping[str, nn.Module], optimiser: Optimiser) -> None:
     """Refuse networks whose gradient and optimiser state do not fit into host memory. Raises UsageError."""
     moments = int(optimiser.momentum > 0) if optimiser.algorithm == "sgd" else len(MOMENTS)
-    memory.check(4 * (1 + moments) * size, f"the gradient and optimiser of {size:,} weights", "use smaller networks")
+    size = sum(map(count_parameters, networks.values()))
+    values = (1 + moments) * size
+    if optimiser.algorithm == "soap":
+        trained = [one for network in networks.values() for one in network.parameters() if one.requires_grad]
+        values += sum(state_size(one.shape) for one in trained)
+    memory.check(4 * values, f"the gradient and optimiser of {size:,} weights", "use smaller networks")
 
 
 def _check_no_shared_parameters(networks: Mapping[str, nn.Module]) -> None:

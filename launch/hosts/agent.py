@@ -45,7 +45,7 @@ from degan.utils.logs import EVENTS, LOG
 from degan.utils.paths import is_disk_full
 from degan.utils.pid_files import hand_over, hold, holder
 from launch import placement, processes
-from launch.hosts import boot, export, links, nodes
+from launch.hosts import boot, export, links, nodes, speeds
 from launch.hosts.reach import reach
 from launch.local import servers
 
@@ -78,6 +78,7 @@ def describe() -> dict[str, Any]:
         "reached_at": server,
         "reached_from": client,
         "measures_links": True,
+        "times_steps": True,
         "takes_projects": True,
         "resumes_anywhere": True,
         "lists_newcomers": True,
@@ -363,10 +364,11 @@ def _remove(path: Path, kept: set[Path]) -> None:
 
 ACTIONS: dict[str, Callable[..., dict[str, Any]]] = {
     one.__name__: one
-    for one in (describe, prepare, write_secrets, write_newcomer, start_redis, reach, start_worker, look, send, end)
-} | {
-    one.__name__: one
-    for one in (arrange, write_file, write_run, read_newcomer, enrol, newcomers, newest, links.listen, links.probe)
+    for one in (
+        *(describe, prepare, write_secrets, write_newcomer, start_redis, reach, start_worker, look, send, end),
+        *(arrange, write_file, write_run, read_newcomer, enrol, newcomers, newest),
+        *(links.listen, links.probe, speeds.time_step),
+    )
 }
 
 

@@ -1,4 +1,4 @@
-"""The contestants, and one simulated race of them on a set of images.
+"""The contestants, and one simulated race of them on a set of images, with the files of `degan new`.
 
 The machine's speed varies, so the contestants of a race take turns, a few steps at a time. Each has a fixed number of
 steps, over which its learning rates decay; so its weights are reproducible, and its time is measured.
@@ -6,50 +6,74 @@ steps, over which its learning rates decay; so its weights are reproducible, and
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterator, Mapping, Sequence
+import functools
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 
-import config
+import degan.settings
 from benchmarks.more_workers.gan_speed import timeline
 from benchmarks.more_workers.gan_speed.team import Team
 from benchmarks.recipes.variety import UTILITY_SAMPLES, utility_of
-from degan.compat import recipe_search
 from degan.datasets import load
 from degan.metrics.dinov2 import FAST_INPUT_SIDE, Dinov2
 from degan.metrics.dinov2_metrics import Likeness
-from degan.settings import Experiment, dotted
+from degan.planning.inputs import Options
+from degan.planning.survey import survey
+from degan.settings import Experiment
+from degan.settings.dotted import Blocks, Values, with_values
 from degan.storage.artifacts.image_grids import grid, save_png
 from degan.training import schedule
 
-PIXELS, TURNS = 64, 60
+PIXELS, MINUTES, WORKERS, TURNS = 64, 2, 4, 60
 
 
 class Contestant(NamedTuple):
-    """Changes to the experiment `detail`, the steps, and the number of evenly spaced measurements."""
+    """One way to train.
 
-    values: dotted.Values
+    Attributes:
+        values: changes to the file of `degan new`.
+        points: the number of evenly spaced measurements.
+        batches: with passes by the clock, the mean number of each worker's batches in a pass.
+    """
+
+    values: Values
     steps: int
-    points: int
+    points: int = 1
+    batches: tuple[float, ...] = ()
 
 
-ALONE = {"peers": 1, "data.batch_size": 4, "optimiser.generator_lr": 0.0008}
-SYNCHRONOUS = recipe_search.FULL_EXCHANGE | {"peers": 4, "data.batch_size": 4, "optimiser.generator_lr": 0.0011}
+def rates(generator: float, discriminator: float) -> Values:
+    return {"optimiser.generator_lr": generator, "optimiser.discriminator_lr": discriminator}
+
+
+def by_the_clock(*batches: float) -> Contestant:
+    return Contestant(IN_PASSES, round(STEPS / max(batches)), batches=batches)
+
+
+STEPS = 350
+IN_PASSES: Values = {"recipe_exchange": "update_passes"}
+# What PyTorch's DDP computes with its fp16 hook on the generator alone.
+DDP: Values = {"mode.exchange": "gradients", "mode.own": "delayed", "mode.parts": 1, "mode.slack": 0}
+DDP |= {"mode.codec": "float16"}
 CONTESTANTS = {
-    "alone": Contestant(ALONE, 1000, 3),
-    "alone_half": Contestant(ALONE, 500, 1),
-    "parts": Contestant({"peers": 4, "data.batch_size": 4} | recipe_search.partitioned_gradients(4), 460, 3),
-    "ddp": Contestant(SYNCHRONOUS, 150, 1),
+    "alone": Contestant({"peers": 1}, 3 * STEPS, 3),
 }
 
 
-def settings_of(data: Path, seed: int, values: dotted.Values, overrides: Sequence[str] = ()) -> Experiment:
-    common = {"data.root": str(data), "data.split": {"kind": "iid"}, "model.image_size": PIXELS, "seed": seed}
-    return config.load("detail", [*(f"{key}={json.dumps(one)}" for key, one in (common | values).items()), *overrides])
+@functools.cache
+def planned(data: Path) -> Blocks:
+    """The blocks of `degan new --root DATA --kind photos --size 64 --workers 4 --minutes 2`."""
+    source = {"name": "folder", "root": str(data)}
+    options = Options(name="race", data=source, kind="photos", size=PIXELS, workers=WORKERS, minutes=MINUTES)
+    return survey(options, has_data=True).blocks
+
+
+def settings_of(data: Path, values: Values) -> Experiment:
+    return degan.settings.build(with_values(planned(data), values))
 
 
 class Judge:
@@ -76,37 +100,37 @@ class Judge:
 
 
 def race(
-    data: Path, seed: int, contestants: Mapping[str, Contestant], overrides: Sequence[str], samples: int, out: Path
+    data: Path, seed: int, contestants: Mapping[str, Contestant], judge: Judge, out: Path
 ) -> Iterator[dict[str, Any]]:
     """Yield a row for each contestant. A point has its `seconds` on each link."""
-    settings = {name: settings_of(data, seed, one.values, overrides) for name, one in contestants.items()}
-    judge = Judge(next(iter(settings.values())), samples)
+    settings = {name: settings_of(data, one.values | {"seed": seed}) for name, one in contestants.items()}
     teams = {name: Team(settings[name], judge.train) for name in contestants}
     cpu_s: dict[str, list[list[float]]] = {name: [] for name in contestants}
     points: dict[str, list[dict[str, Any]]] = {name: [] for name in contestants}
 
     for turn in range(1, TURNS + 1):
-        for name, (_, steps, count) in contestants.items():
+        for name, (_, steps, count, means) in contestants.items():
             team = teams[name]
-            while team.steps < steps * turn / TURNS:
-                cpu_s[name].append(team.step(schedule.share(settings[name].optimiser, team.steps + 1, steps)))
+            while (done := team.steps) < steps * turn / TURNS:
+                batches = [int((done + 1) * mean) - int(done * mean) for mean in means]
+                cpu_s[name].append(team.step(schedule.share(settings[name].optimiser, done + 1, steps), batches))
             if turn % (TURNS // count) == 0:
                 image = out / f"{data.name}-{name}-{seed}.png" if turn == TURNS else None
-                seconds = _seconds(name, settings[name], np.array(cpu_s[name]), team.part_bytes)
+                seconds = _seconds(settings[name], np.array(cpu_s[name]), team.part_bytes)
                 points[name].append({"step": team.steps, "seconds": seconds} | judge.measure(team, image))
 
     for name, contestant in contestants.items():
         np.save(out / f"{data.name}-{name}-{seed}-cpu_s.npy", cpu_s[name])
-        row = {"data": data.name, "seed": seed, "name": name, "values": contestant.values, "overrides": overrides}
+        row = {"data": data.name, "seed": seed, "name": name, "values": contestant.values}
         yield row | {"part_bytes": teams[name].part_bytes, "points": points[name]}
 
 
-def _seconds(name: str, settings: Experiment, cpu_s: np.ndarray, part_bytes: int) -> dict[str, float]:
+def _seconds(settings: Experiment, cpu_s: np.ndarray, part_bytes: int) -> dict[str, float]:
     def on(link: timeline.Link) -> float:
         if settings.workers == 1:
             return cpu_s.sum()
-        if name == "ddp":
+        if settings.mode.slack == 0:
             return timeline.under_ddp(cpu_s, part_bytes, link)[-1]
         return timeline.under_ssp(cpu_s, part_bytes, settings.mode.slack, link)[-1]
 
-    return {"near": round(on(timeline.NEAR), 1), "distant": round(on(timeline.DISTANT), 1)}
+    return {"near": round(on(timeline.NEAR), 1), "home": round(on(timeline.HOME), 1)}

@@ -22,6 +22,7 @@ from degan.core.job.bottleneck import advised_workers
 from degan.core.job.hooks import Site
 from degan.core.job.progress import StepReport
 from degan.core.job.trackers import Trackers
+from degan.core.job.waiting import WaitWatch
 from degan.core.runtime.mode import Mode, Runner
 from degan.metrics.metric import Metric, score
 from degan.settings.schema.models import OwnTask
@@ -99,6 +100,7 @@ class Monitor:
         # Training time, time waiting for data, and samples drawn before this incarnation's first step.
         self._initial_totals = 0.0, 0.0, 0
         self._has_advised = False
+        self._waits = WaitWatch(self._settings)
 
     def forget_after(self, step: int) -> None:
         """Drop the statistics after `step`, because the worker trains these steps again."""
@@ -162,6 +164,8 @@ class Monitor:
         if alone_steps:
             record["alone_steps"] = alone_steps
         record |= self._advice(trained_s)
+        if warning := self._waits.warning(spent_s, step - self._since):
+            self._log(warning)
 
         self._journal.stats(record)
         self._publish_newest(step)
@@ -209,6 +213,8 @@ class Monitor:
             is_chosen: whether this worker evaluates for all, if `FinalEvaluation` has decided that.
         """
         run = self._settings.run
+        if self._is_due(step, run.evaluate_every):
+            self._waits.restart()
         if not self._evaluates(is_chosen):
             self.skip(step)
         else:
