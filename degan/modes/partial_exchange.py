@@ -1,22 +1,25 @@
 """Partial exchange (DEGAN, Ako): every worker trains its own replica, and one part is exchanged in each step.
 
-The class below only chooses what is exchanged. The algorithm is in these files:
+The class below only chooses what is exchanged. `docs/gradient.md` follows a gradient through these files:
 
-    peers/rules/gradients.py, weights.py    what is sent, and how received parts are applied; start here
-    peers/exchange/exchange.py, bound.py    one round (`Exchange.exchange`), and its wait under the SSP bound
-    degan/core/runtime/partial_exchange/runner.py     `combine_in_place` and `agree_in_place`, which call that round
+    peers/exchange/exchange.py              one round (`Exchange.exchange`); start here
+    peers/vectors/partition.py              the part of each round
+    peers/rules/gradients.py, weights.py    what is sent, and how received parts are applied
+    peers/bus/redis/writer.py, client.py    the Redis stream
+    peers/exchange/bound.py                 the SSP bound
+    peers/vectors/pool.py                   the thread pool that decodes and sums
 
 `exchange: gradients`
 
     gradient of step t -> push into the window -> publish part t mod p -> wait under the SSP bound
-    -> collect the peers' windows -> Adam on (own + collected), as mean or sum -> EMA of G
+    -> collect the peers' windows -> optimiser on (own + collected), as mean or sum -> EMA of G
 
-With `own: delayed` or `lookahead`, Adam gets the mean of all workers' parts of step t - slack instead. `lookahead`
+With `own: delayed` or `lookahead`, the optimiser gets the mean of all workers' parts of step t - slack. `lookahead`
 takes the gradient of step t after a trial step with this worker's unapplied gradients (`peers.rules.gradients`).
 
 `exchange: parameters`
 
-    gradient of step t -> Adam on it -> publish part t mod p of the weights -> wait under the SSP bound
+    gradient of step t -> optimiser -> publish part t mod p of the weights -> wait under the SSP bound
     -> move the part of step t - slack to the average of what all workers published in it -> EMA of G
 
 Invariants: replicas start from the same weights; each gradient of each worker reaches each

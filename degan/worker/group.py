@@ -7,7 +7,7 @@
 | connections and their threads | their fate if the process is killed |
 
 One worker at a time computes (`degan.training.random_generators`), and one thread at a time reads or sums vectors
-(`peers.vectors.turns`), so a machine needs as many processes as it has cores.
+(`peers.vectors.pool`), so a machine needs as many processes as it has cores.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import NamedTuple, TextIO
 from degan.core.job.console import Console
 from degan.core.job.process.signals import Signals, ThreadSignals
 from degan.utils.console import open_streams
-from peers.vectors.turns import VECTOR_LOCK
+from peers.vectors.pool import VECTOR_LOCK
 
 POLL_S = 0.1
 

@@ -55,7 +55,7 @@ from peers.types import Buffer, Cursor, PeerMessage
 from peers.vectors import reduce as robust
 from peers.vectors.buffers import BufferPool
 from peers.vectors.partition import Schedule
-from peers.vectors.turns import VECTOR_LOCK
+from peers.vectors.pool import VECTOR_LOCK
 from peers.vectors.update_filter import UpdateFilter
 from peers.wire.header import MAX_ROUND
 

@@ -20,10 +20,10 @@ from peers.errors import BusError, MessageError, PeersError
 from peers.membership.lease import heartbeat_s
 from peers.membership.roster import failed
 from peers.membership.state import DEPARTURES, Poll
-from peers.session.decode import Decoder
 from peers.session.mailbox import Mailbox
 from peers.types import MIN_TRANSFER_BYTES, Lease, StreamEntry
 from peers.vectors.pool import POOL
+from peers.wire.assembler import Decoder
 from peers.wire.header import is_chunk
 
 MAX_DRAIN_READS = 64

@@ -23,13 +23,13 @@ from peers.errors import StalledError
 from peers.membership.join import Handshake
 from peers.membership.roster import failed, no_progress
 from peers.options import Options
-from peers.session.decode import Decoder
 from peers.session.mailbox import Mailbox
 from peers.session.reader import ReaderThreads, ServerReader
 from peers.session.sender import Sender
 from peers.types import Buffer, Slice
 from peers.vectors.buffers import BufferPool
 from peers.vectors.update_filter import UpdateFilter
+from peers.wire.assembler import Decoder
 from peers.wire.encode import encode_fields, encode_vector
 from peers.wire.layout import Layout
 from peers.wording import names

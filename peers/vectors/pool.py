@@ -17,9 +17,11 @@ Invariants:
 from __future__ import annotations
 
 import os
+import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
 import numpy as np
@@ -100,6 +102,28 @@ def _pop_or_none(waiting: deque[Item]) -> Item | None:
         return None
 
 
+class VectorLock:
+    """Serialises non-blocking vector work when many workers are threads of one process; off until `begin`.
+
+    The GIL changes hands at every numpy call. With dozens of runnable threads, a process spends much of its time on
+    these switches.
+    """
+
+    def __init__(self) -> None:
+        self._lock: AbstractContextManager[Any] = nullcontext()
+
+    def begin(self) -> None:
+        """Enable the lock. Call this before starting any threads."""
+        self._lock = threading.RLock()
+
+    def __enter__(self) -> None:
+        self._lock.__enter__()
+
+    def __exit__(self, *error: object) -> None:
+        self._lock.__exit__(None, None, None)
+
+
+VECTOR_LOCK = VectorLock()
 POOL = ThreadPool()
 # A forked child has none of the threads.
 os.register_at_fork(after_in_child=lambda: POOL.resize(1))

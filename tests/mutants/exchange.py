@@ -5,9 +5,9 @@ from __future__ import annotations
 from tests.mutants.mutant import Mutant
 
 EXCHANGE, INBOX = "peers/exchange/exchange.py", "peers/exchange/inbox.py"
-OPTIONS, RUNNER = (
+OPTIONS, BACKEND = (
     "degan/core/runtime/partial_exchange/exchange_options.py",
-    "degan/core/runtime/partial_exchange/runner.py",
+    "degan/core/runtime/partial_exchange/backend.py",
 )
 GRADIENTS, PARAMETERS = "peers/exchange/gradients.py", "peers/exchange/parameters.py"
 RULE, INCARNATIONS = "tests/peers/exchange/test_gradient_rule.py", "tests/peers/exchange/test_gradient_incarnations.py"
@@ -37,8 +37,8 @@ MUTANTS = (
     ),
     Mutant(
         "an attacker keeps its runaway weights",
-        "degan/core/runtime/partial_exchange/runner.py",
-        "np.copyto(combined, honest, where=~(np.abs(combined) < MAX_HONEST_WEIGHT))",
+        "degan/core/runtime/partial_exchange/backend.py",
+        "np.copyto(weights, honest, where=~(np.abs(weights) < MAX_HONEST_WEIGHT))",
         "pass",
         f"{RUNNER_TEST}an_attacker_sends_the_attack_in_place_of_its_step_and_does_not_run_away",
     ),
@@ -142,7 +142,7 @@ MUTANTS = (
     ),
     Mutant(
         "own delayed: our own gradient decides whether a step is applied",
-        RUNNER,
+        BACKEND,
         'self._training.has_usable_gradient &= self._mode.own == "immediate"',
         "pass",
         "tests/degan/modes/test_partial_exchange_mode.py::test_gradients_step_by_step",

@@ -124,7 +124,7 @@ MUTANTS = (
     ),
     Mutant(
         "a new incarnation finishes a message of the one before",
-        "peers/session/decode.py",
+        "peers/wire/assembler.py",
         "if stream is None or stream.incarnation != entry.incarnation:",
         "if stream is None:",
         "tests/peers/rounds/test_messages.py::test_a_new_incarnation_finishes_no_message_of_the_one_before",

@@ -50,7 +50,7 @@ MUTANTS = (
     Mutant(
         "a worker of an exchange of weights keeps its helper's steps",
         "degan/core/runtime/partial_exchange/runner.py",
-        "self._training.change_weights(self._exchange.catch_up)",
+        "self._exchange.catch_up(weights)",
         "pass",
         "tests/simulator/test_workers.py::test_a_helpers_steps_count_no_more_than_a_bystanders",
     ),

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from peers.errors import MessageError
-from peers.session.decode import Decoder
 from peers.types import StreamEntry
 from peers.vectors.buffers import BufferPool
+from peers.wire.assembler import Decoder
 
 
 class Feed:

@@ -209,17 +209,17 @@ class Training:
     def _statistics_size(self) -> int:
         return self.learner.statistics().size
 
-    def change_weights(self, change: Callable[[np.ndarray | Remote], object]) -> None:
-        """Let a function change the parameters in place."""
+    @contextlib.contextmanager
+    def weights_in_place(self) -> Iterator[np.ndarray | Remote]:
+        """The parameters, for the caller to change within this context."""
         if (on_device := self.learner.device_tensors()) is not None:
-            change(DeviceVector(on_device[0]))
-            return
-        if (remote := self.learner.remote_weights()) is not None:
-            change(remote)
-            return
-        weights = self.learner.parameters(self._full_section)
-        change(weights)
-        self.learner.load_parameters(self._full_section, weights)
+            yield DeviceVector(on_device[0])
+        elif (remote := self.learner.remote_weights()) is not None:
+            yield remote
+        else:
+            weights = self.learner.parameters(self._full_section)
+            yield weights
+            self.learner.load_parameters(self._full_section, weights)
 
     def to_device(self, values: np.ndarray) -> Any:
         """As `Algorithm.to_device`. Raises ValueError: this is not a vector."""
@@ -336,8 +336,8 @@ class Training:
                 if is_usable and correct is not None and on_device and isinstance(gradient, torch.Tensor):
                     gradient = self._correct_on_device(correct, gradient, section)
                 elif is_usable and correct is not None:
-                    weights = self._readable(self.learner.parameters(section))
-                    gradient = correct(self._readable(to_numpy(gradient)), weights, slice(*section))
+                    weights = self.isolated(self.learner.parameters(section))
+                    gradient = correct(self.isolated(to_numpy(gradient)), weights, slice(*section))
                     check_vector(gradient, "the corrected gradient")
                     is_usable = self.guard.allows(gradient)
                 if is_usable:
@@ -396,7 +396,7 @@ class Training:
         if self._next_batch is None:
             return np.zeros(self.learner.size, np.float32)
         # The gradient leaves the GPU only here, where peers need it.
-        return self._readable(to_numpy(self._gradient(same_batch)))
+        return self.isolated(to_numpy(self._gradient(same_batch)))
 
     def _gradient(self, same_batch: bool = False) -> np.ndarray | torch.Tensor:
         assert self._next_batch is not None, "this step has data"
@@ -425,25 +425,28 @@ class Training:
             return contextlib.nullcontext()
         return stepped(self.learner).looking_ahead(self.pending, self._lookahead_scale)
 
-    def step_on_device(self, change: Callable[[DeviceVector], object]) -> bool:
-        """Compute, `change` and apply a gradient on the device; returns False without an accelerator or data."""
-        if self.learner.device_tensors() is None or self._next_batch is None:
-            return False
+    @property
+    def can_step_on_device(self) -> bool:
+        """Whether there is an accelerator, and this step has data."""
+        return self.learner.device_tensors() is not None and self._next_batch is not None
+
+    @contextlib.contextmanager
+    def step_on_device(self) -> Iterator[Remote]:
+        """Compute a gradient on the device, for the caller to change within this context, and then apply it."""
         gradient = self._gradient()
         assert isinstance(gradient, torch.Tensor), "it is on the accelerator"
         vector = DeviceVector(gradient, self.guard.largest)
-        change(vector)
+        yield vector
         assert vector.bound is not None, "it had one before"
         # Synchronise with the device only if the bound is inconclusive.
         is_usable = vector.bound < MAX_MAGNITUDE / 2 or self.guard.allows_combined(gradient)
         if is_usable and (self.has_usable_gradient or vector.bound):
             stepped(self.learner).apply(self._full_section, gradient)
             self.optimiser_steps[self._full_section] += 1
-        return True
 
-    def _readable(self, values: np.ndarray) -> np.ndarray:
-        """Copy the learner's memory for the algorithm, unless the algorithm is `zero_copy`."""
-        return values.copy() if self.copies else values
+    def isolated(self, values: np.ndarray) -> np.ndarray:
+        """Copy an array to or from the algorithm, unless that is `zero_copy`. The rehearsal refuses other types."""
+        return values.copy() if self.copies and isinstance(values, np.ndarray) else values
 
     def apply(self, gradient: np.ndarray) -> None:
         """As `Algorithm.apply`. Zeros cause no step, unless they are this worker's own gradient."""

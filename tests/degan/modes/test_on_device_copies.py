@@ -139,7 +139,8 @@ def test_a_gradient_that_becomes_too_large_in_the_exchange_is_not_applied(device
     learner = TaskLearner(settings, SHAPE, CLASSES, device)
     training, before = Training(settings, learner, print), learner.parameters((0, learner.size))
     training.begin(teams.stream(0))
-    training.step_on_device(lambda gradient: gradient.add(Slice(0, 1), np.float32([2e19])))
+    with training.step_on_device() as gradient:
+        gradient.add(Slice(0, 1), np.float32([2e19]))
     np.testing.assert_array_equal(learner.parameters((0, learner.size)), before)
     assert training.guard.counts == {"not_finite": 1}
 

@@ -13,9 +13,9 @@ from peers.neighbours.options import Options
 from peers.neighbours.reachability import Reachability
 from peers.neighbours.reader import NeighbourReader
 from peers.neighbours.states import NeighbourMailbox
-from peers.session.decode import Decoder
 from peers.types import PostedRound, RoundQuery, Slice, StreamEntry
 from peers.vectors.buffers import BufferPool
+from peers.wire.assembler import Decoder
 from peers.wire.encode import encode_fields, encode_vector
 from tests.support.averages import SIZE, layout
 

@@ -1,14 +1,7 @@
 """The runner of `OnAll`: an algorithm whose workers exchange one vector with all others, a part of it in each step.
 
-    combine: the gradient -> into the window -> publish part t mod p -> wait under the SSP bound -> reduce this worker's
-        and the received gradients by mean, sum or robust aggregation
-    agree: the weights -> publish part t mod p -> wait under the SSP bound -> the part of step t - slack moves to the
-        average of what all workers published in that step
-
-Invariants: each gradient of each worker reaches each live peer exactly once, at most p - 1 + slack steps late
-(with slack null, without a bound). With a slack bound, a run that is resumed as a whole continues as if it had not
-stopped. With slack null it loses the gradients in flight. Parameters are bitwise reproducible under any slack, and all
-workers end with the same weights.
+It meets the peers, calls the algorithm, and handles joins, sync points and checkpoints. The vector itself goes from the
+algorithm through `backend` to `peers.exchange.exchange`. `degan.modes.partial_exchange` has the invariants.
 
 With a bound, the workers wait for each other at a step that is evaluated, drawn or last. Such a step evaluates and
 saves the mean of their running statistics; each worker then continues with its own. A checkpoint alone is no barrier,
@@ -26,12 +19,12 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from degan import user_code
-from degan.algorithms import AllExchange
 from degan.core.runtime.connect import agreed_values, fingerprint
 from degan.core.runtime.context import Context
 from degan.core.runtime.meeting import Meeting, peers_met
 from degan.core.runtime.mode import Arrays, Interim, Load
 from degan.core.runtime.partial_exchange import exchange_options, replicas
+from degan.core.runtime.partial_exchange.backend import ExchangeBackend
 from degan.core.runtime.partial_exchange.exchange_options import layout_of, options_of
 from degan.core.runtime.peer_runner import PeerRunner, connect
 from degan.core.runtime.program import Program
@@ -44,14 +37,12 @@ from degan.settings.loading import default_lease_s
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import AnyOwn
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.training.device_vector import DeviceVector
 from degan.training.names import BATCHES
 from degan.training.protocol import Learner, Vectors
 from peers.bus.interface import Bus
 from peers.codecs.base import AGREED
 from peers.errors import BusError
 from peers.exchange.exchange import Exchange
-from peers.rules.remote import Remote, Vector
 from peers.types import Cursor
 from peers.wire.layout import payload_sizes
 from peers.wording import names
@@ -60,8 +51,6 @@ if TYPE_CHECKING:
     from peers.all_reduce.exchange import ReducedExchange
 
 INSPECT_EVERY = 32
-# An upper bound on the magnitude of an honest worker's weights.
-MAX_HONEST_WEIGHT = 1e6
 # In a checkpoint: the running statistics with which this worker continues training.
 OWN_STATISTICS = "trained.statistics"
 # In a checkpoint whose model has this worker's own running statistics: their newest mean.
@@ -82,13 +71,7 @@ def check_exchange(settings: Experiment, learner: Learner, found: Rehearsal) -> 
         raise UsageError(f"{mode.algorithm}: exchanges {size:,} values; expected all {expected:,} {kind}")
 
 
-def _overwrite_head(vector: np.ndarray, head: np.ndarray) -> np.ndarray:
-    """Overwrite the vector's first values; numpy skips the copy if `head` is a view of them."""
-    vector[: head.size] = head
-    return vector
-
-
-class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
+class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"]):
     """See `degan.core.runtime.mode.Mode`.
 
     Attributes:
@@ -118,11 +101,8 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         warning = exchange_options.margin_warning(self._options, default_lease_s(settings))
         if self._clock and settings.max_workers > 1 and warning:
             log(warning)
-        self.driver = program.driver(bus.worker, self._training, self)
         self._full_exchange_bytes = self._applied_step = 0
-        # The weights before this step; kept only for an attack, which corrupts the step's update.
-        self._weights_before = np.zeros(0, np.float32)
-        self._is_last_step = self._is_flushing = self._has_exchanged = False
+        self._is_flushing = False
         # The mean statistics of the newest sync point, and this worker's statistics while the learner holds the mean.
         self._mean_statistics = np.zeros(self._layout.state_size, np.float32)
         self._own: np.ndarray | None = None
@@ -134,6 +114,10 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         self.meeting = Meeting(
             context, bus, agreed, self._options, follows_all=True, may_replay=self.may_replay, slack=self._options.slack
         )
+        self._backend = ExchangeBackend(
+            self._mode, self._options, self._training, self.meeting, self._replicas, self._clock, self.attack
+        )
+        self.driver = program.driver(bus.worker, self._training, self._backend)
         parts = max(self._layout.parts, default=self._layout.schedule.parts)
         self.watch_divergence(self._mode.reduce, parts + (self._options.slack or 0))
 
@@ -186,14 +170,16 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
             with self.meeting.joining():
                 last_step = self._exchange.start(start, 0, self._learner.sizes | self.carry.sizes, self.take_over)
                 if self._mode.exchange == "parameters":
-                    self._training.change_weights(self._exchange.catch_up)
+                    with self._training.weights_in_place() as weights:
+                        self._exchange.catch_up(weights)
             self.meeting.lease.joined(last_step)
         else:
             if start.step:
                 arrays, values = load(start.step)
                 self._exchange.load_state(arrays, values | {"drops_in_flight": True} if start.is_interim else values)
                 if self._mode.exchange == "parameters":
-                    self._training.change_weights(self._exchange.note_loaded)
+                    with self._training.weights_in_place() as weights:
+                        self._exchange.note_loaded(weights)
                 self._mean_statistics = arrays.get(MEAN_STATISTICS, self._learner.statistics()).copy()
                 self._own = arrays.get(OWN_STATISTICS)
             last_step = self._exchange.start(start, start.step)
@@ -209,14 +195,18 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
     def step(self, step: int, next_batch: Callable[[], Batch], is_sync_point: bool) -> dict[str, float]:
         if self._own is not None:
             self._learner.load_statistics(self._own)
-        self._own, self._is_last_step = None, step == self.length.last
+        self._own = None
         if self._clock is not None:
             roster = self._exchange.roster
             self._training.time_s = self._clock.begin(step, time.monotonic(), roster.wait_s, roster.clocks())
             self._training.overtime = self._clock.overtime(roster, self._exchange.is_held_up, self._options.lease_s)
         if step == 1 and self._replicas and isinstance(self._settings.model or self._settings.classifier, AnyOwn):
             self._replicas.note_initial()
-        losses = self._run_step(step, next_batch)
+
+        with self._backend.step(step, is_last=step == self.length.last):
+            losses = self.driver.step(step, next_batch)
+        self._training.end()
+
         self._applied_step = step
         self._full_exchange_bytes += 4 * self._learner.size * max(1, len(self._exchange.roster.live()))
         if is_sync_point or self._is_inspection_due(step):
@@ -241,96 +231,6 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
         vectors, counters = self.carry.add_to(*self._learner.state())
         local = self._learner.local_state()[1] if self._settings.has_discriminator else {}
         return vectors, counters | {name: count for name, count in local.items() if name == BATCHES}
-
-    def _run_step(self, step: int, next_batch: Callable[[], Batch] | None) -> dict[str, float]:
-        """Run one step of the algorithm. Raises UsageError: it has exchanged nothing."""
-        if self.attack:
-            self._weights_before = self._learner.parameters((0, self._learner.size)).copy()
-        self._has_exchanged = False
-        losses = self.driver.step(step, next_batch)
-        if not self._has_exchanged:
-            name = self._settings.mode.algorithm
-            raise UsageError(f"{name}: step {step} exchanges nothing; call combine or agree in every step")
-        self._training.end()
-        return losses
-
-    def combine(self, gradient: np.ndarray) -> np.ndarray:
-        """As `OnAll.combine`; changes the vector of a `zero_copy` algorithm in place."""
-        gradient = self._begin_exchange("gradients", gradient)
-        return _overwrite_head(gradient, self._combine(gradient[: self._learner.size]))
-
-    def agree(self, model: np.ndarray) -> np.ndarray:
-        """As `OnAll.agree`; changes the vector of a `zero_copy` algorithm in place."""
-        model = self._begin_exchange("parameters", model)
-        # The running statistics are averaged only at sync points.
-        return _overwrite_head(model, self._agree(model[: self._learner.size]))
-
-    def agree_in_place(self) -> bool:
-        def agree(weights: np.ndarray | Remote) -> None:
-            if self._is_flushing:
-                self._exchange.finish(weights)
-            else:
-                self._exchange.exchange(weights, lambda: self._is_last_step)
-
-        if self.attack:
-            return False
-        with self.driver.exchanging():
-            self._count_exchange("parameters")
-            self._training.change_weights(agree)
-        return True
-
-    def combine_in_place(self) -> bool:
-        def combine(gradient: DeviceVector) -> None:
-            with self.driver.exchanging():
-                self._count_exchange("gradients")
-                self._exchange_gradient(gradient)
-
-        return not self.attack and self._training.step_on_device(combine)
-
-    def _begin_exchange(self, kind: str, vector: np.ndarray) -> np.ndarray:
-        """Count the exchange, and return a vector that it may modify. Raises as `_count_exchange`."""
-        self._count_exchange(kind)
-        return vector.copy() if self._training.copies else vector
-
-    def _count_exchange(self, kind: str) -> None:
-        """Raises ValueError: the step has exchanged already, or the kind is wrong."""
-        if kind != self._mode.exchange or self._has_exchanged:
-            raise ValueError("a step must call combine or agree once, and the same one in every step")
-        self._has_exchanged = True
-        if self._options.outer is not None:
-            self._exchange.work = float(self._training.work)
-        if self._clock is not None:
-            self._clock.end(time.monotonic())
-
-    def _combine(self, gradient: np.ndarray) -> np.ndarray:
-        """The combined gradient; zeros if nothing is left after the last step."""
-        if self._is_flushing:
-            combined = self._exchange.finish(gradient)
-            return np.zeros_like(gradient) if combined is None else combined
-        if self.attack:
-            gradient[:] = self.attack(gradient)
-        return self._exchange_gradient(gradient)
-
-    def _exchange_gradient(self, gradient: Vector) -> Vector:
-        if self._replicas:
-            self._replicas.align_initialised(self._exchange.roster)
-        # With `own: delayed` all replicas apply the same update, so only values that all workers have may decide
-        # whether to apply it.
-        self._training.has_usable_gradient &= self._mode.own == "immediate"
-        return self._exchange.exchange(gradient, lambda: self._is_last_step)
-
-    def _agree(self, weights: np.ndarray) -> np.ndarray:
-        if self._is_flushing:
-            combined = self._exchange.finish(weights)
-            return weights if combined is None else combined
-        if not self.attack:
-            return self._exchange.exchange(weights, lambda: self._is_last_step)
-        honest = weights.copy()
-        weights[:] = self._weights_before + self.attack(weights - self._weights_before)
-        combined = self._exchange.exchange(weights, lambda: self._is_last_step)
-        # A byzantine worker must keep training, so its own runaway weights are restored.
-        np.copyto(combined, honest, where=~(np.abs(combined) < MAX_HONEST_WEIGHT))
-        return combined
 
     # --- sync points and the end --------------------------------------------------------------
 
@@ -364,7 +264,10 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"], AllExchange):
     def finish(self) -> None:
         self.meeting.lease.leaving()
         self._is_flushing = True
-        self._run_step(self.driver.algorithm.t + 1, None)
+        step = self.driver.algorithm.t + 1
+        with self._backend.step(step, is_flush=True):
+            self.driver.step(step, None)
+        self._training.end()
         if self._replicas and self._mode.ends_equal_but_for_rounding:
             try:
                 same, self.final_digest = self._replicas.compare_final(self._exchange.roster, self._applied_step)

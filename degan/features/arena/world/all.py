@@ -105,7 +105,8 @@ class Replica(LeaderlessWorker, AllExchange):
         if helper is not None:
             arrays, values = helper._rule.shared()
             self._rule.load_shared(arrays, values, helper._me, step, helper._rule.applied(step))
-            self.training.change_weights(self._rule.adopt_shared)
+            with self.training.weights_in_place() as own:
+                self._rule.adopt_shared(own)
             self._inbox = defaultdict(list, {sender: list(parts) for sender, parts in helper._inbox.items()})
         self.driver.start({})
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from peers.session.decode import Decoder
 from peers.types import Buffer, PeerMessage, StreamEntry
 from peers.vectors.buffers import BufferPool
+from peers.wire.assembler import Decoder
 from peers.wire.layout import Layout
 
 

@@ -3,7 +3,7 @@
 import contextlib
 import threading
 
-from peers.vectors.turns import VectorLock
+from peers.vectors.pool import VectorLock
 
 
 def most_at_once(turns, count=4):
