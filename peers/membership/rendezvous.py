@@ -21,9 +21,9 @@ diameter, and needs no connections beyond the followed peers.
 
 With `begin_with`, some workers may be absent. The lowest-numbered worker with the latest checkpoint then decides who
 starts, and at which step. The others start with it, or join if they lack a checkpoint of that step, as do workers that
-arrive later. If not all workers follow each other, each decides for itself. A worker with a different experiment is
-left out. It exits only once its group is known to have the wrong experiment (`_check_mismatched`); until then both
-groups wait for more workers.
+arrive later. If not all workers follow each other, each decides for itself.
+
+`peers.membership.comparison` decides what happens to a worker with a different experiment.
 
 A dead run's leases take a while to expire. A lease from this host counts as dead if its process is gone. A lease from
 another host counts as training only if it has been renewed since it was first seen.
@@ -35,7 +35,7 @@ import math
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import msgpack
 
@@ -43,6 +43,7 @@ from peers.bus.interface import Bus
 from peers.bus.parallel import ask_all
 from peers.errors import AbsentError, BusError, DisagreementError, LeaseExpiredError, MessageError, ResultWantedError
 from peers.membership.arrival import Arrival
+from peers.membership.comparison import Comparison, Description
 from peers.membership.lease import LeaseKeeper, heartbeat_s, poll_leases
 from peers.membership.processes import is_dead
 from peers.membership.roster import Roster
@@ -51,7 +52,7 @@ from peers.membership.state import OwnEvent
 from peers.options import Options
 from peers.types import Lease
 from peers.wire.fields import decode_fields
-from peers.wording import term
+from peers.wording import names, term
 
 if TYPE_CHECKING:
     from peers.membership.directory import DirectoryKeeper
@@ -65,8 +66,6 @@ PEER_START_TIMEOUT_S = 10.0
 MAX_NOTICE_S = 60.0
 # The longest interval between log lines during an indefinite wait.
 MAX_LOG_INTERVAL_S = 600.0
-# How an error names `Policy.samples`.
-SAMPLES = "data (digest of the samples)"
 
 
 @dataclass
@@ -93,14 +92,6 @@ class Start:
     peer_infos: dict[int, dict[str, Any]] = field(default_factory=dict)
     is_interim: bool = False
     joiners: dict[int, str] = field(default_factory=dict)
-
-
-class MismatchedPeer(NamedTuple):
-    """A peer with a different experiment: its incarnation, the values that differ, and a message about them."""
-
-    incarnation: str
-    values: dict[str, Any]
-    said: str
 
 
 @dataclass(frozen=True)
@@ -182,7 +173,6 @@ class Rendezvous:
         self._peer_infos: dict[int, dict[str, Any]] = {}
         self._is_interim: dict[int, bool] = {}
         self._takes_newest: dict[int, bool] = {}
-        self._mismatched: dict[int, MismatchedPeer] = {}
         # When to give up, while only peers with ruined weights are training.
         self._awaits_sound_until = math.inf
         self._finished: Collection[int] = ()
@@ -191,6 +181,9 @@ class Rendezvous:
         self._follows_all = workers is None
         self._may_start_apart = options.may_start_apart and options.begin_with is None
         self._log = log
+        experiment = Description(agreed, policy.also_agreed, policy.implied, policy.changed, policy.samples)
+        visible = len(self._all_workers if self._follows_all else self._peers)
+        self._comparison = Comparison(bus.worker, experiment, len(self._all_workers), visible, options, log)
         self.lease = LeaseKeeper(bus, options.lease_s, log, on_failure, 1 + max(self._all_workers))
         self.lease.side = self._arrival.side
         self.lease.is_ruined = lambda: self._policy.history.health.is_ruined
@@ -269,6 +262,14 @@ class Rendezvous:
             ResultWantedError: see `History.has_result`.
             BusError, LeaseExpiredError: another incarnation has taken this number, or Redis has lost the lease.
         """
+        try:
+            return self._poll(checkpoints, followed)
+        except DisagreementError:
+            time.sleep(SEEN_S)
+            raise
+
+    def _poll(self, checkpoints: list[int], followed: dict[int, tuple[str, int]]) -> Start:
+        comparison = self._comparison
         deadline = time.monotonic() + self._timeout_s
         agreeing: dict[int, tuple[str, list[int]]] = {}
         incarnations: dict[int, str] = {}
@@ -295,25 +296,25 @@ class Rendezvous:
             unchecked = {
                 peer: lease
                 for peer, lease in leases.items()
-                if lease and (agreeing.get(peer) or self._mismatched.get(peer) or ("",))[0] != lease.incarnation
+                if lease and (agreeing.get(peer) or comparison.mismatched.get(peer) or ("",))[0] != lease.incarnation
             }
             hellos = ask_all(self._try_hello, unchecked.items())
             for (peer, lease), hello in zip(unchecked.items(), hellos, strict=True):
-                # The next incarnation of a peer may have other settings.
                 agreeing.pop(peer, None)
-                self._mismatched.pop(peer, None)
+                comparison.forget(peer)
                 common = self._check(peer, lease, hello)
                 if common is not None:
                     agreeing[peer] = (lease.incarnation, common)
             present = {peer: lease for peer, lease in leases.items() if lease is not None and peer in agreeing}
             is_timed_out = time.monotonic() >= deadline or self._are_all_others_absent(leases)
-            self._check_run_keys(1 + len(present), is_timed_out)
+            comparison.check_run_keys(self._bus.strangers(), 1 + len(present), is_timed_out)
             sound = [peer for peer, lease in present.items() if not lease.is_ruined]
             if any(peer not in self._unplanned or any(agreeing[peer][1]) or present[peer].step for peer in sound):
                 self.member_seen_at = time.monotonic()
             self._arrival.note(present)
             start = self._try_join(checkpoints, followed, present)
-            if start is None and not self._check_mismatched(leases, {self._bus.worker, *present}, is_timed_out):
+            alike = {self._bus.worker, *present}
+            if start is None and not comparison.must_yield(leases, alike, is_timed_out, self._is_beating):
                 start = self._begin(checkpoints, leases, agreeing, is_timed_out)
             if start is not None:
                 return start
@@ -356,7 +357,7 @@ class Rendezvous:
         failed = sorted(set(self._policy.failed()).intersection(missing))
         if failed and self._begin_with is None and not has_begun:
             raise AbsentError(
-                f"worker {_names(failed)} has failed before the start, and the run needs all workers; start it again "
+                f"worker {names(failed)} has failed before the start, and the run needs all workers; start it again "
                 f"and then this one, or set {term('begin_with')}"
             )
 
@@ -366,7 +367,7 @@ class Rendezvous:
         present_count = max(1, len(self.heard))
         if away := sorted(set(self._finished) - self.heard):
             return (
-                f"because worker {_names(away)} has the final model, which this worker cannot get yet; a finished "
+                f"because worker {names(away)} has the final model, which this worker cannot get yet; a finished "
                 "worker must run its command again, and this worker needs the same classes and code"
             )
         if self._begin_with is None or present_count >= self._begin_with:
@@ -376,9 +377,9 @@ class Rendezvous:
     def _describe_awaited(self, missing: list[int]) -> str:
         addresses = ", ".join(self._policy.places[peer] for peer in missing if peer in self._policy.places)
         if missing:
-            return f" for worker {_names(missing)} to start{f' (at {addresses})' if addresses else ''}"
+            return f" for worker {names(missing)} to start{f' (at {addresses})' if addresses else ''}"
         unheard = self._unreported_workers()
-        return f" for worker {_names(unheard)}, which no peer has seen" if unheard else ""
+        return f" for worker {names(unheard)}, which no peer has seen" if unheard else ""
 
     def _unreported_workers(self) -> list[int]:
         """Return the workers that are not direct peers, and that no peer has reported."""
@@ -433,7 +434,7 @@ class Rendezvous:
         if not all(map(self._is_beating, present.values())):
             # A sound peer may not have shown yet that it lives.
             return None
-        what = f"the training of worker {_names(ruined)} has diverged"
+        what = f"the training of worker {names(ruined)} has diverged"
         if checkpoints:
             self._log(f"{what}; continuing with this worker's own weights")
             return self._start_together(checkpoints[-1], {})
@@ -471,7 +472,6 @@ class Rendezvous:
         if (heard := self.lease.merge_heartbeats(aware.values())) != self.heard:
             self.heard, self._heard_at = heard, time.monotonic()
         if error := self._arrival.foreign(aware, needs_all=self._begin_with is None):
-            time.sleep(SEEN_S)
             raise error
         is_complete = len(aware) == len(self._peers) and not self._unreported_workers()
         if self._begin_with is not None:
@@ -589,7 +589,6 @@ class Rendezvous:
         return self._start_together(chosen, {peer: aware[peer].incarnation for peer in candidates if peer in aware})
 
     def _no_common_step_error(self, checkpoints: list[int], theirs: dict[int, list[int]]) -> DisagreementError:
-        time.sleep(SEEN_S)
         return DisagreementError(
             f"worker {self._bus.worker} has checkpoints of steps {checkpoints or 'none'}, but "
             + ", ".join(f"worker {peer} of {steps or 'none'}" for peer, steps in theirs.items())
@@ -609,11 +608,11 @@ class Rendezvous:
         unheard = self._unreported_workers()
         if not missing and unheard:
             return AbsentError(
-                f"worker {self._bus.worker} waited {self._timeout_s:g} s for worker {_names(unheard)}, which "
-                f"no peer has seen; reachable workers: {_names(sorted(self.heard))}; {fix}"
+                f"worker {self._bus.worker} waited {self._timeout_s:g} s for worker {names(unheard)}, which "
+                f"no peer has seen; reachable workers: {names(sorted(self.heard))}; {fix}"
             )
         return AbsentError(
-            f"worker {self._bus.worker} waited {self._timeout_s:g} s for worker {_names(missing or sorted(leases))}, "
+            f"worker {self._bus.worker} waited {self._timeout_s:g} s for worker {names(missing or sorted(leases))}, "
             + "; ".join(["which did not come", *hints, "give all hosts the same settings" if hints else fix])
         )
 
@@ -630,12 +629,12 @@ class Rendezvous:
 
     def _address_hints(self, leases: dict[int, Lease | None], missing: list[int]) -> list[str]:
         """Return log lines with evidence that the hosts' lists of nodes differ."""
-        if not missing and self._mismatched:
-            return [f"worker {_names(sorted(self._mismatched))} has a different experiment"]
+        if not missing and self._comparison.mismatched:
+            return [f"worker {names(self._comparison.mismatched)} has a different experiment"]
         unaware = self._unaware_peers(leases)
         if unaware:
             who = (
-                f"worker {_names(unaware)} is here but still waits: it looks for worker {self._bus.worker} or another "
+                f"worker {names(unaware)} is here but still waits: it looks for worker {self._bus.worker} or another "
                 "worker"
             )
             hints = [f"{who} at a different address than the one in this worker's {term('urls')}"]
@@ -678,28 +677,6 @@ class Rendezvous:
         if self._begin_with is not None and self._saw_end and all(lease.is_meeting for lease in held):
             raise LeaseExpiredError(f"worker {self._bus.worker} started while the other workers were finishing the run")
 
-    @property
-    def _is_tolerant(self) -> bool:
-        """Whether a mismatch may be the peer's fault, and so is not immediately fatal for this worker."""
-        return self._begin_with is not None or self._policy.changed is not None
-
-    def _check_run_keys(self, alike: int, is_timed_out: bool) -> None:
-        """Raise DisagreementError if a peer has a different run key.
-
-        With `_is_tolerant`, raise only if such peers outnumber the `alike` workers, or the wait for all has timed out.
-        """
-        key_mismatches = self._bus.strangers()
-        is_final = is_timed_out and self._begin_with is None
-        if self._is_tolerant and not is_final and len(key_mismatches) <= alike:
-            return
-        for peer, why in key_mismatches.items():
-            time.sleep(SEEN_S)
-            raise DisagreementError(
-                f"worker {self._bus.worker} and worker {peer} cannot read each other's messages: {why}; give "
-                f"all the same {term('run_key')} (if worker {peer} is not running any more, its lease ends "
-                f"within {self._lease_s:g} s)"
-            )
-
     def _try_hello(self, holder: tuple[int, Lease]) -> dict[str, Any]:
         """Return the hello of a peer with this lease; empty if it cannot be read yet."""
         try:
@@ -709,88 +686,14 @@ class Rendezvous:
 
     def _check(self, peer: int, lease: Lease, hello: dict[str, Any]) -> list[int] | None:
         """Return the checkpoints of a peer with the same experiment; None if it differs or has not published yet."""
-        also_agreed = self._policy.also_agreed or {}
         try:
-            theirs = {**hello["agreed"], **hello.get("also_agreed", also_agreed)}
             checkpoints = [int(step) for step in hello["checkpoints"]]
             self._peer_infos[peer] = dict(hello["peer_info"])
             self._is_interim[peer] = "is_interim" in hello
             self._takes_newest[peer] = "takes_newest" in hello
         except (KeyError, TypeError, ValueError, OverflowError):
             return None
-        if not all(isinstance(key, str) for key in theirs):
-            return None
-        ours, theirs = {**self._policy.implied, **self._agreed, **also_agreed}, {**self._policy.implied, **theirs}
-        if self._policy.samples is not None and (samples := self._other_samples(peer, hello)):
-            ours[SAMPLES], theirs[SAMPLES] = self._policy.samples[0], samples
-        different = sorted(key for key in ours.keys() | theirs.keys() if ours.get(key) != theirs.get(key))
-        if different:
-            named = [key for key in different if key in self._policy.implied] or different[:3]
-            differences = "; ".join(f"{key} is {ours.get(key)!r} here and {theirs.get(key)!r} there" for key in named)
-            message = (
-                f"worker {self._bus.worker} and worker {peer} ({lease.host.split('/', 1)[0]}, process "
-                f"{lease.pid}) have different experiments: {differences}"
-            )
-            if not self._is_tolerant or set(different) & set(self._policy.changed or ()):
-                time.sleep(SEEN_S)
-                raise self._disagreement(peer, {key: theirs.get(key) for key in different}, message)
-            self._log(f"{message}; starting without worker {peer}, unless the majority agrees with it")
-            self._mismatched[peer] = MismatchedPeer(
-                lease.incarnation, {key: theirs.get(key) for key in different}, message
-            )
-            return None
-        return checkpoints
-
-    def _other_samples(self, peer: int, hello: dict[str, Any]) -> str:
-        """The digest of a peer's samples, if they certainly differ from this worker's; else empty."""
-        match self._policy.samples, hello.get("samples"):
-            case (ours, our_platform), [str(theirs), platform] if ours != theirs:
-                if platform == our_platform:
-                    return theirs
-                self._log(
-                    f"warning: the samples of worker {peer} differ from this worker's; its processor or libraries may "
-                    "only round differently, but check that both have the same dataset"
-                )
-        return ""
-
-    def _disagreement(self, peer: int, theirs: Mapping[str, Any], message: str) -> DisagreementError:
-        error = DisagreementError(message)
-        error.peer = peer
-        ours = self._agreed | (self._policy.also_agreed or {})
-        error.ours = {key: ours.get(key) for key in theirs}
-        error.theirs = theirs
-        return error
-
-    def _check_mismatched(self, leases: Mapping[int, Lease | None], agreeing: set[int], is_timed_out: bool) -> bool:
-        """Whether a group with a different experiment has priority: it is larger, or ties with a lower worker number.
-
-        Args:
-            agreeing: the workers that agree with this one, itself included.
-            is_timed_out: whether `timeout_s` has passed since the last worker arrived.
-
-        Raises:
-            DisagreementError: such a group has most of the seats or is training, or the wait for all workers has timed
-                out.
-        """
-        present = {
-            peer: (mismatch, lease)
-            for peer, mismatch in sorted(self._mismatched.items())
-            if (lease := leases.get(peer)) is not None and lease.incarnation == mismatch.incarnation
-        }
-        needed = self._begin_with or len(self._all_workers)
-        # Require two training workers as evidence, because a single one may have started alone with its own
-        # `begin_with`. But on a graph, only one peer may be visible.
-        min_training = min(2, needed, len(self._all_workers) if self._follows_all else len(self._peers))
-        must_yield = False
-        for peer, (mismatch, _) in present.items():
-            group = [lease for other, lease in present.values() if other.values == mismatch.values]
-            training = [lease for lease in group if lease.is_training and self._is_beating(lease)]
-            is_over = is_timed_out and self._begin_with is None
-            if is_over or len(training) >= min_training or 2 * len(group) > len(self._all_workers):
-                time.sleep(SEEN_S)
-                raise self._disagreement(peer, mismatch.values, mismatch.said)
-            must_yield |= len(group) >= needed and (len(group), -group[0].worker) > (len(agreeing), -min(agreeing))
-        return must_yield
+        return checkpoints if self._comparison.agrees(peer, lease, hello) else None
 
     def _read_hello(self, peer: int, incarnation: str) -> dict[str, Any]:
         state = self._bus.get_state(peer, incarnation, ["hello"])
@@ -836,7 +739,3 @@ def _with_joiners(start: Start, present: Mapping[int, str]) -> Start:
     joiners = {peer: incarnation for peer, incarnation in present.items() if peer not in start.incarnations}
     # No joiner can read the parts in flight that a checkpoint holds.
     return replace(start, joiners=joiners, is_interim=start.is_interim or bool(joiners))
-
-
-def _names(workers: list[int]) -> str:
-    return ", ".join(map(str, workers))

@@ -63,8 +63,8 @@ MUTANTS = (
     ),
     Mutant(
         "a released site is taken to have the default rates",
-        "peers/membership/rendezvous.py",
-        'hello.get("also_agreed", also_agreed)',
+        "peers/membership/comparison.py",
+        'hello.get("also_agreed", own.also_agreed or {})',
         'hello.get("also_agreed", {})',
         f"{UNDIGESTED}::test_a_released_site_and_a_new_one_accept_each_other",
     ),

@@ -21,8 +21,8 @@ MUTANTS = (
     ),
     Mutant(
         "one wrong worker that waits ends a right one",
-        "peers/membership/rendezvous.py",
-        "is_over = is_timed_out and self._begin_with is None",
+        "peers/membership/comparison.py",
+        "is_over = is_timed_out and self._options.begin_with is None",
         "is_over = is_timed_out",
         SEATS + "test_wrong_workers_do_not_end_a_right_one_that_waits",
     ),
