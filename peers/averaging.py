@@ -410,7 +410,7 @@ class Averaging:
     def _open_route(self) -> Route:
         if self._method.is_gossip:
             route = self._method.open_gossip(self._bus, self._graph, self._options, self._life.lease, self._log)
-            route.roster.growth = self._history.growth.begin()
+            route.divergence.growth = self._history.growth.begin()
             return route
 
         route = self._method.open(self._bus, len(self._urls), self.values.reshape(-1), self._limits, self._log)

@@ -28,6 +28,7 @@ from peers.rules.outer import OuterStep
 from peers.session.pass_clock import PassClock
 from peers.streaming import LateAverage, StreamedAverage, Streaming
 from peers.types import Slice
+from peers.vectors.divergence import DivergenceWatch
 from peers.vectors.reduce import weighted_mean
 from peers.vectors.tensors import Tensors
 
@@ -36,6 +37,7 @@ class Route(Protocol):
     """How the values are sent. They are float32 (size,)."""
 
     roster: Roster
+    divergence: DivergenceWatch
 
     def start(self, start: Start, values: np.ndarray, take: Take = take_nothing) -> tuple[int, np.ndarray]:
         """Return the round after which this worker continues, and its values: for a joiner, those of a peer.

@@ -80,6 +80,7 @@ class StreamedAverage:
         self, exchange: Exchange | ReducedExchange, worker: int, statistics: Sequence[Slice], clock: PassClock | None
     ):
         self.exchange, self.roster = exchange, exchange.roster
+        self.divergence = exchange.divergence
         self._worker, self._statistics, self._clock = worker, statistics, clock
 
     def begin_pass(self, round: int) -> float | None:

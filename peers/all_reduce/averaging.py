@@ -40,6 +40,7 @@ class SynchronousAverage:
     ):
         self._group = Group(bus, LAYOUT, reduce, options, log)
         self.roster = self._group.roster
+        self.divergence = self._group.divergence
         self._plan, self._weight = plan, weight
         self._feedback = ErrorFeedback(plan.span.size)
         # With a lossy codec: the latest mean.
@@ -102,6 +103,7 @@ class StaleAverage:
         self._exchange = ReducedExchange(bus, LAYOUT, [plan], values, options, log, reduce)
         self._exchange.weight = weight
         self.roster = self._exchange.roster
+        self.divergence = self._exchange.divergence
         self._worker, self._may_overwrite = bus.worker, may_overwrite
         self._needs_reference = sends_differences([plan], options.slack)
 

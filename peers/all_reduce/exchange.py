@@ -81,6 +81,7 @@ class ReducedExchange:
         reduce = reduce or (weighted_mean if is_stream and rule == "mean" else unweighted(rule, options.byzantine))
         self._group = Group(bus, layout, reduce, options, log, self._slack if is_stream else None)
         self.roster = self._group.roster
+        self.divergence = self._group.divergence
         self.pending: np.ndarray | None = None
         self._rule = self._gradient_rule(options) if is_gradient else self._weight_rule(initial, options)
         self._stream = self._rule if is_stream and isinstance(self._rule, WeightChunks) else None
@@ -175,7 +176,7 @@ class ReducedExchange:
         if self._stream:
             self._group.announce(round, is_following=False)
             self._stream.turn = round, self.work
-        self._rule.growth = self.roster.growth
+        self._rule.growth = self.divergence.growth
         results = self._collect(round - self._slack)
         is_last = is_sync_point()
         has_joiners = any(vote.joiners for result in results for vote in result.votes.values())
@@ -194,7 +195,7 @@ class ReducedExchange:
     def align(self, values: np.ndarray) -> bool:
         """Run a synchronous round that sends all weights exactly; returns whether the workers hold the same now."""
         self._round += 1
-        self._rule.growth = self.roster.growth
+        self._rule.growth = self.divergence.growth
         results: list[Result] = []
 
         def submit(term: Term) -> list[Result]:

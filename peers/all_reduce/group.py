@@ -108,6 +108,7 @@ class Group:
         self._screen = UpdateFilter(bus.worker, 0.0, options.offences, log=log)
         self._ballots = Ballots(bus.worker, self.roster, self._screen.note_invalid)
         self._session = Session(bus, layout, self._ballots, options, log, BufferPool(0))
+        self.divergence = self._session.divergence
         wire = Wire(bus, layout, reduce, self._ballots.count)
         self._reducer = Reducer(wire, self._session, self._ballots, options, log)
         if stream_slack is not None:
@@ -233,7 +234,7 @@ class Group:
 
     def _note_left_out(self, result: Result) -> None:
         round = result.operation.round
-        self.roster.leave_out(self.worker, round, measures_of(result.votes))
+        self.divergence.leave_out(self.worker, round, measures_of(result.votes))
         if workers := [worker for worker, vote in result.votes.items() if not vote.is_finite]:
             self._ballots.count("not_finite", len(workers))
             self._log(f"round {round}: the values of worker {names(workers)} are not finite; left out")

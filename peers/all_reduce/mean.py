@@ -67,7 +67,7 @@ def add_reference(result: Result, reference: Reference) -> None:
 
 def measure(group: Group, term: Term, values: np.ndarray, reference: Reference = no_reference) -> Measure:
     """The measure of a contribution with these values, if the group checks for divergence."""
-    plan, growth = term.plan, group.roster.growth
+    plan, growth = term.plan, group.divergence.growth
     if not term.weight or not growth.limit:
         return Measure()
     pairs = ((values[plan.local(one)], reference(one)) for one in plan.chunks if not one.is_statistic)

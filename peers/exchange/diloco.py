@@ -90,8 +90,8 @@ class DilocoRule(ParameterRule):
         else:
             weights = values.read(part)()
         measure = Measure()
-        if self.roster is not None and self.roster.growth.limit:
-            growth, shared = self.roster.growth, self.weights.shared_in(part)
+        if self.divergence is not None and self.divergence.growth.limit:
+            growth, shared = self.divergence.growth, self.weights.shared_in(part)
             update = growth.distance(part, weights, shared)
             update = update and max(update, ROUNDING * growth.distance(part, shared, None))
             measure = growth.measure(part, update, label.weight)

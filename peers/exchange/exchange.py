@@ -98,10 +98,13 @@ class Exchange:
         self._rule = make_rule(options, bus.worker, layout, initial, self._buffers, log)
         self.pending = self._rule.pending
         self._stream = self._rule if isinstance(self._rule, DilocoRule) else None
-        if isinstance(self._rule, ParameterRule | GradientMessages):
-            self._rule.roster = self.roster
         self._inbox = Inbox(bus.worker, self.roster, self._auto, self._rule.screen.note_invalid, self._rule.prepare)
         self._session = Session(bus, layout, self._inbox, options, log, self._buffers)
+        self.divergence = self._session.divergence
+        if isinstance(self._rule, ParameterRule):
+            self._rule.divergence = self.divergence
+        elif isinstance(self._rule, GradientMessages):
+            self._rule.roster = self.roster
         self.work = 1.0
         self._round = 0
         # The round of the last call of `serve`.

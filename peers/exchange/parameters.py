@@ -43,13 +43,12 @@ from peers.codecs.registry import CODECS
 from peers.exchange.early_sums import EarlySums
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.rule import ExchangeRule, OutgoingPart, Owner, PublishedRounds, State
-from peers.membership.roster import Roster
 from peers.rules import remote
 from peers.rules.remote import Gathered, Remote, Vector
 from peers.rules.weights import Sent, WeightRule
 from peers.types import Buffer, PeerMessage, Slice
 from peers.vectors.buffers import BufferPool
-from peers.vectors.divergence import Measure
+from peers.vectors.divergence import DivergenceWatch, Measure
 from peers.vectors.reduce import Reduce, add_to, distance, is_finite, mean, norm, subtract
 from peers.vectors.update_filter import UpdateFilter
 from peers.wire.encode import decode_own_entries, encode_vector
@@ -72,7 +71,7 @@ class ParameterRule(ExchangeRule):
     """
 
     # Measures and judges the contributions; None for no check of divergence.
-    roster: Roster | None = None
+    divergence: DivergenceWatch | None = None
     # With a bound, the workers in the latest mean.
     contributors: tuple[int, ...] = ()
 
@@ -197,16 +196,17 @@ class ParameterRule(ExchangeRule):
 
     def _measure(self, leaving: OutgoingPart) -> None:
         is_ordinary = self._reference is None or not leaving.is_whole
-        if self.roster is not None and self.roster.growth.limit and is_ordinary:
-            measure = self.roster.growth.measure_weights if self._reference is None else self.roster.growth.measure
+        if self.divergence is not None and self.divergence.growth.limit and is_ordinary:
+            growth = self.divergence.growth
+            measure = growth.measure_weights if self._reference is None else growth.measure
             leaving.extras.update(measure(leaving.part, norm(leaving.values)).extras())
 
     def _without_diverged(self, round: int, mine: PeerMessage | None, items: list[PeerMessage]) -> list[PeerMessage]:
-        """The peers' contributions that may count. Raises as `Roster.leave_out`."""
+        """The peers' contributions that may count. Raises as `DivergenceWatch.leave_out`."""
         # A worker that was ahead and has joined again sends some rounds twice. Its later contribution counts.
         items = list({one.sender: one for one in items}.values())
         measures = {one.sender: Measure.of(one.extras) for one in (mine, *items) if one is not None}
-        left_out = self.roster.leave_out(self._worker, round, measures) if self.roster else []
+        left_out = self.divergence.leave_out(self._worker, round, measures) if self.divergence else []
         return [one for one in items if one.sender not in left_out]
 
     def _add_origin(self, message: PeerMessage) -> None:

@@ -34,6 +34,7 @@ from peers.membership.rendezvous import Start
 from peers.membership.roster import Roster
 from peers.options import Options
 from peers.types import Lease, RoundQuery
+from peers.vectors.divergence import DivergenceWatch
 from peers.wire.layout import WholeVectors
 
 # The longest interval between two polls of a lease during a transfer.
@@ -95,12 +96,14 @@ class Handshake:
         bus: Bus,
         fingerprint: bytes,
         roster: Roster,
+        divergence: DivergenceWatch,
         options: Options,
         log: Callable[[str], None],
         submit: Callable[[Callable[[], None]], None],
     ):
         self._bus, self._fingerprint, self._roster = bus, fingerprint, roster
         self._options, self._log, self._submit = options, log, submit
+        self._divergence = divergence
         self._states = JoinStates(bus, options.lease_s)
 
     def join(self, start: Start, joiner: Joiner) -> None:
@@ -139,7 +142,7 @@ class Handshake:
 
     def give(self, peer: int, incarnation: str, vectors: Vectors, facts: Give, number: int = 0) -> None:
         """Post a state for an incarnation of a peer, after all earlier messages. The sender thread calls `facts`."""
-        if self._roster.health.is_ruined:
+        if self._divergence.health.is_ruined:
             # The members may already wait for the joiner. Every release rejects an empty state at once.
             vectors, facts = {}, dict
         self._submit(lambda: self._states.put(self._fingerprint, peer, incarnation, vectors, facts(), number))

@@ -27,6 +27,7 @@ from peers.membership.rendezvous import POLL_S, Policy, Rendezvous, Start
 from peers.membership.roster import Roster
 from peers.options import Options
 from peers.types import Lease
+from peers.vectors.divergence import DivergenceWatch
 from peers.wording import names
 
 RUINED_WARNING = (
@@ -37,6 +38,7 @@ RUINED_WARNING = (
 
 class HasRoster(Protocol):
     roster: Roster
+    divergence: DivergenceWatch
 
     def close(self) -> None: ...
 
@@ -120,8 +122,14 @@ class Lifecycle(Generic[Pattern]):
     def attach(self) -> None:
         """After `meet`, and before the pattern starts: let the peers' leases decide who yields."""
         roster = self.pattern.roster
-        roster.health, roster.on_leases = self.history.health, self._yield_if_ruined
+        roster.on_leases = self._yield_if_ruined
         self.rendezvous.attach(roster)
+
+        divergence = self.pattern.divergence
+        divergence.health = self.history.health
+        if roster.arbiter is not None:
+            divergence.growth = self.history.growth.begin()
+            roster.on_arbitration_end = divergence.stop_measuring
 
     def await_joiners(self, is_stopped: Callable[[], bool], serve: Callable[[], object] | None = None) -> bool:
         """Before the first round, wait until the peers with an older checkpoint have asked; False without any.

@@ -227,7 +227,7 @@ class Rendezvous:
         """After `meet`: let work decide who yields, if this worker and its peers keep a history."""
         roster.arbiter = self._arrival.arbiter(roster.table, self._policy.slack or 0, self._lease_s, self._log)
         if roster.arbiter is not None:
-            roster.growth, roster.publish_side = roster.arbiter.history.growth.begin(), self.lease.show_side
+            roster.publish_side = self.lease.show_side
         self.lease.side = roster.side
 
     def wait_for_peers_to_start(self) -> None:

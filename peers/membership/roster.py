@@ -20,7 +20,6 @@ import contextlib
 import math
 import threading
 import time
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
@@ -32,7 +31,6 @@ from peers.membership.state import RETURNING, Event, Membership, State
 from peers.options import Options
 from peers.timesheet import LINK, OTHER, QUORUM
 from peers.types import LOG_AFTER_S, MIN_TRANSFER_BYTES, Lease, MembershipView, Side
-from peers.vectors.divergence import Growth, Health, Measure, diverged, unusual, unusual_warning
 from peers.wording import term
 
 
@@ -100,10 +98,8 @@ class Roster:
         sent_at: when each peer sent the message that is arriving from it, as its reader thread estimates.
         stop_at: the step after which the run stops; None to run to the end.
         moved_bytes: returns the bytes that this worker has read and written; the session sets it.
-        growth: measures this worker's contributions, if its peers can judge them.
-        health: that of this worker's weights.
         on_leases: called with each poll of the peers' leases, and with the lock.
-        diverging: how many contributions were left out because their worker had diverged, by a reason that names it.
+        on_arbitration_end: called with the lock, when a peer turns out to keep no history.
     """
 
     def __init__(
@@ -122,9 +118,8 @@ class Roster:
         self.sent_at: dict[int, float] = {}
         self.stop_at: int | None = None
         self.moved_bytes: Callable[[], int] = lambda: 0
-        self.growth, self.diverging = Growth(), Counter[str]()
-        self.health = Health()
         self.on_leases: Callable[[Mapping[int, Lease | None]], None] = lambda leases: None
+        self.on_arbitration_end: Callable[[], None] = lambda: None
         self._options = options
         self._log = log
         self._now = now
@@ -217,7 +212,8 @@ class Roster:
             self.on_leases(leases)
             if self.arbiter and any(lease is not None and lease.side is None for lease in leases.values()):
                 self._log(NO_HISTORY)
-                self.arbiter, self.growth = None, Growth()
+                self.arbiter = None
+                self.on_arbitration_end()
             if self.arbiter is None:
                 return
             self.arbiter.silent -= leases.keys()
@@ -323,18 +319,6 @@ class Roster:
         with self.lock:
             if self.arbiter is not None:
                 self.arbiter.note_round(step, work)
-
-    def leave_out(self, worker: int, round: int, measures: Mapping[int, Measure]) -> list[int]:
-        """Return the peers that have diverged in a round. Raises PeersError if `worker`, which is this one, has."""
-        found = diverged(measures)
-        if worker in found:
-            raise self.growth.error(round, measures)
-        for number in found:
-            self.diverging[f"worker {number} diverged"] += 1
-            self._log(f"round {round}: the training of worker {number} has diverged; left out")
-        for number in filter(self.growth.is_first_warning, unusual(measures)):
-            self._log(unusual_warning(number, round))
-        return found
 
     def live(self) -> tuple[int, ...]:
         """Return the live peers, including those that are joining."""

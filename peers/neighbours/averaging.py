@@ -65,6 +65,7 @@ class GraphAverage:
         self._layout = StateLayout(b"averages", {KIND: (self._size, codec)})
         self._neighbours = Neighbours(bus, self._layout, graph, options, lease, log)
         self.roster = self._neighbours.roster
+        self.divergence = self._neighbours.divergence
         hops = graph.diameter if graph.is_directed or graph.is_dynamic else 1
         self._lead = math.inf if options.slack is None else (1 + options.slack) * hops + LEAD_ROUNDS
         self._sharing = FullSharing(self._size, codec)
@@ -88,7 +89,7 @@ class GraphAverage:
         return self._sharing.read(peer, state._replace(vectors={MODEL: state.vectors[KIND]}))
 
     def average(self, round: int, values: np.ndarray, give: Give = dict) -> tuple[np.ndarray, tuple[int, ...]]:
-        growth, whole = self.roster.growth, Slice(0, self._size)
+        growth, whole = self.divergence.growth, Slice(0, self._size)
         measure = growth.measure_weights(whole, growth.distance(whole, values, None))
         offer = self._sharing.offer(round, values)
         self._neighbours.post(round, {KIND: offer.vectors[MODEL]}, {**offer.extras, **measure.extras()})

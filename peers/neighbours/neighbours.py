@@ -105,6 +105,7 @@ class Neighbours:
         self.states.hears = lambda sender: bool(self.states.followed([sender]))
         self._buffers = BufferPool(16)
         self._session = Session(bus, layout, self.states, options, log, self._buffers)
+        self.divergence = self._session.divergence
         self._round = 0
         self._measure = Measure()
         self._staleness: list[int] = []
@@ -286,9 +287,9 @@ class Neighbours:
                 the state lacks that vector.
         """
         states = self.collect(round, absent)
-        if self.roster.growth.limit:
+        if self.divergence.growth.limit:
             measures = {peer: Measure.of(state.extras) for peer, state in states.items()} | {self._me: self._measure}
-            for peer in self.roster.leave_out(self._me, round, measures):
+            for peer in self.divergence.leave_out(self._me, round, measures):
                 del states[peer]
         accepted, distances = self._weighing.weigh(round, states, own, read)
         used, weights = accepted.states, accepted.weights

@@ -124,6 +124,7 @@ class LeaderRounds:
         self.messages = RoundMailbox(self.roster, deadline, self.screen.note_invalid)
         self.messages.hears = lambda sender: self.leader() in (bus.worker, sender)
         self.session = Session(bus, layout, self.messages, options, log, self.buffers)
+        self.divergence = self.session.divergence
         # The latest valid announcement so far, the number of messages processed, and the latest arrival time.
         self._newest: PeerMessage | None = None
         self._processed_count, self._processed_at = 0, 0.0

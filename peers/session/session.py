@@ -28,6 +28,7 @@ from peers.session.reader import ReaderThreads, ServerReader
 from peers.session.sender import Sender
 from peers.types import Buffer, Slice
 from peers.vectors.buffers import BufferPool
+from peers.vectors.divergence import DivergenceWatch
 from peers.vectors.update_filter import UpdateFilter
 from peers.wire.assembler import Decoder
 from peers.wire.encode import encode_fields, encode_vector
@@ -44,6 +45,7 @@ class Session:
         options: the timeouts.
 
     Attributes:
+        divergence: leaves out the contributions of a worker whose training diverges.
         handshake: by which this worker joins, and helps others to.
     """
 
@@ -65,7 +67,8 @@ class Session:
         self._decoder = Decoder(layout, buffers)
         self._roster.moved_bytes = lambda: moved_bytes(bus)
         self._sender = Sender(lambda error: self._roster.fail(failed(error, "publishing")), lambda: bus.written_bytes)
-        self.handshake = Handshake(bus, layout.fingerprint, self._roster, options, log, self.submit)
+        self.divergence = DivergenceWatch(log)
+        self.handshake = Handshake(bus, layout.fingerprint, self._roster, self.divergence, options, log, self.submit)
         self._readers: ReaderThreads | None = None
 
     # --- start and end ------------------------------------------------------------------------
@@ -202,7 +205,7 @@ class Session:
             "received_bytes": self._bus.received_bytes,
             "live_peers": len(self._roster.company(0).live),
             "dropped": total(
-                *dropped, self._roster.diverging, self._mailbox.counts(), screen.counts, self._bus.refused()
+                *dropped, self.divergence.counts, self._mailbox.counts(), screen.counts, self._bus.refused()
             ),
             **screen.stats(),
             "retries": self._bus.retries,

@@ -17,7 +17,8 @@ Invariant: the verdict is a function of one round's measures, so all workers tha
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import median_low
 from typing import NamedTuple
 
@@ -325,3 +326,35 @@ class Growth:
         if self._resets < MAX_RESETS:
             return DivergedError(what, round)
         return PeersError(f"{what}, for the {MAX_RESETS}th time; lower its learning rate, or check its data")
+
+
+class DivergenceWatch:
+    """Judges the rounds of one incarnation. It measures nothing until it gets the worker's `Growth`.
+
+    Attributes:
+        growth: measures this worker's contributions, if its peers can judge them.
+        health: that of this worker's weights, also if `growth` measures nothing.
+        counts: how many contributions were left out, by a reason that names their worker.
+    """
+
+    def __init__(self, log: Callable[[str], None]):
+        self.growth = Growth()
+        self.health = Health()
+        self.counts = Counter[str]()
+        self._log = log
+
+    def stop_measuring(self) -> None:
+        """For a run with a peer that cannot judge the measures, and would average what the others leave out."""
+        self.growth = Growth()
+
+    def leave_out(self, worker: int, round: int, measures: Mapping[int, Measure]) -> list[int]:
+        """Return the peers that have diverged in a round. Raises PeersError if `worker`, which is this one, has."""
+        found = diverged(measures)
+        if worker in found:
+            raise self.growth.error(round, measures)
+        for number in found:
+            self.counts[f"worker {number} diverged"] += 1
+            self._log(f"round {round}: the training of worker {number} has diverged; left out")
+        for number in filter(self.growth.is_first_warning, unusual(measures)):
+            self._log(unusual_warning(number, round))
+        return found

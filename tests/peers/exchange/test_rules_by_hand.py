@@ -110,7 +110,7 @@ def test_a_joiner_corrects_the_rounds_in_flight_as_its_helper_does():
 @pytest.mark.parametrize(("codec", "step"), [("raw", 2 + MIN_CHANGE * 100), ("float16", 2)])
 def test_a_part_reports_the_norm_of_its_update_and_not_of_the_weights(codec, step):
     rule = ParameterRule(2, make_layout(SIZE, 1, codec), full(100), 0)
-    rule.roster = SimpleNamespace(growth=Growth(30.0, scale=100.0))
+    rule.divergence = SimpleNamespace(growth=Growth(30.0, scale=100.0))
     assert published(rule, 2, 1, full(102)).extras["norm"] == pytest.approx(reduce.norm(full(step)))
 
 

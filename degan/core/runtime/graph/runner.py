@@ -230,7 +230,8 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         self.meeting.attach()
         # A norm would pass the noise by, and the sites of a study have not agreed to send it.
         if isinstance(transport, Averages) and not (self._settings.mode.traits.has_noise or self._settings.seats):
-            transport.growth = self._states.roster.growth = self.watch_divergence(delay=1 + (self._options.slack or 0))
+            transport.growth = self.watch_divergence(delay=1 + (self._options.slack or 0))
+            self._states.divergence.growth = transport.growth
         step = step_to_load(start, checkpoints)
         arrays, values = load(step) if step else ({}, {})
         keeps_checkpoint = step > 0 and transport.keeps_own

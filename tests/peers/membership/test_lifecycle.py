@@ -1,0 +1,32 @@
+"""What an incarnation passes from its worker's history to its pattern."""
+
+import contextlib
+from types import SimpleNamespace
+
+import pytest
+
+from peers.membership.lifecycle import Lifecycle
+from peers.membership.rendezvous import Policy
+from peers.membership.roster import Roster
+from peers.membership.sides import History
+from peers.options import Options
+from peers.types import Lease, Slice
+from peers.vectors.divergence import DivergenceWatch, Growth
+from tests.support.fleets import memory_buses
+
+
+@pytest.mark.parametrize(("slack", "norm"), [(1, 3.0), (None, 0.0)])
+def test_updates_are_measured_only_while_all_peers_can_judge_them(slack, norm):
+    history, roster, watch = History(growth=Growth(5.0)), Roster([1], Options()), DivergenceWatch(print)
+    policy = Policy(history=history, slack=slack)
+    with contextlib.closing(Lifecycle(memory_buses(1)[0], {}, Options(), print, policy)) as life:
+        life.meet([])
+        life.pattern = SimpleNamespace(roster=roster, divergence=watch, close=lambda: None)
+        life.attach()
+        assert watch.growth.measure(Slice(0, 9), 3.0).norm == norm
+
+        # The lease of an early release shows no side.
+        roster.judge({1: Lease(1, "old", "elsewhere", 1, 0)})
+        assert watch.growth.measure(Slice(0, 9), 3.0).norm == 0
+        history.health.condemn()
+        assert watch.health.is_ruined
