@@ -43,7 +43,7 @@ def _outgoing_policies(settings: Experiment | None) -> Iterator[OutgoingPolicy]:
         from degan.features.script.outgoing import ScriptPolicy
 
         yield ScriptPolicy()
-    if settings is None or settings.security.study is not None and outgoing_kinds.has_peers(settings):
+    if settings is None or (settings.security.study is not None and outgoing_kinds.has_peers(settings)):
         from degan.features.study.outgoing import StudyPolicy
 
         yield StudyPolicy()

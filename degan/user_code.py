@@ -233,7 +233,7 @@ def _unusable_parts(file: str, usual: list[str], parts: Mapping[str, Any], decla
         if not (callable(candidate) or hasattr(candidate, "step")):
             is_lone_model = name == "model" and name in parts and not has_network
             fixes[name] = "make it a function, and add loss(model, batch)" if is_lone_model else ""
-        elif name == "model" and has_network or "generator" in parts:
+        elif (name == "model" and has_network) or "generator" in parts:
             fixes[name] = ""
         elif has_task:
             # Mistakes in a task's parts are reported later.
@@ -272,7 +272,7 @@ def signature_problem(name: str, parts: Mapping[str, Any]) -> str:
         fix, count = "write def optimiser(parameters): return torch.optim.AdamW(parameters)", 1
     else:
         fix, count = f"write {name}(model, batch) or {name}(outputs, targets)", 2
-    if not callable(function) or isinstance(function, type) and name != "optimiser":
+    if not callable(function) or (isinstance(function, type) and name != "optimiser"):
         return fix
     try:
         signature = inspect.signature(getattr(function, "forward", function))
@@ -544,7 +544,7 @@ class DatasetFactory:
         fix = "set data.root, or give a site's --root"
         others = [one for one in inspect.signature(self._source).parameters.values() if one.name != name]
         if any(
-            one.name == "part" or one.name in (*SPLIT_PARAMS, *BOOLEAN_SPLIT_PARAMS) and one.default is one.empty
+            one.name == "part" or (one.name in (*SPLIT_PARAMS, *BOOLEAN_SPLIT_PARAMS) and one.default is one.empty)
             for one in others
         ):
             raise UsageError(f"your dataset needs its {name}; {fix}")

@@ -147,7 +147,7 @@ def _board(bus: Bus, size_bytes: int) -> Board:
 
 
 def _is_array(value: Any) -> bool:
-    return isinstance(value, np.ndarray) or "torch" in sys.modules and sys.modules["torch"].is_tensor(value)
+    return isinstance(value, np.ndarray) or ("torch" in sys.modules and sys.modules["torch"].is_tensor(value))
 
 
 def _encode(value: Any) -> Any:

@@ -177,7 +177,7 @@ def _evaluate_full_fid(run: Path, overrides: list[str], arguments: argparse.Name
 
     labels = np.random.default_rng(arguments.seed).permutation(train.labels).tolist() if sampler.classes else [0]
     is_count_given = any(one.startswith("run.evaluate_samples=") for one in overrides)
-    count = is_count_given and settings.run.evaluate_samples or full_fid.SAMPLES
+    count = (is_count_given and settings.run.evaluate_samples) or full_fid.SAMPLES
     _warn(f"comparing {count:,} samples {sampler.origin} with {len(train):,} training images")
     samples = (batch.samples for batch in sampler.batches(count, arguments.seed, labels))
     metric = full_fid.measure(network, samples, train, settings.run.evaluate_batch_size or full_fid.BATCH_SIZE)
@@ -220,7 +220,7 @@ class _EvaluationSetup:
 
     def _select_cases(self, evaluator: TaskEvaluator, is_unseen: np.ndarray | None) -> Cases | None:
         cases = evaluator.valid if self._arguments.part == "valid" else evaluator.test
-        if cases is None or not len(cases) and not self.settings.data.site_roots:
+        if cases is None or (not len(cases) and not self.settings.data.site_roots):
             where = self.settings.data.folder or self.settings.data.name
             raise UsageError(
                 f"{where} has no {self._arguments.part or 'test'} part; add --set data.root=DIR for other data"
@@ -273,7 +273,7 @@ class _EvaluationSetup:
 
 def _needs_parts(name: str) -> bool:
     """Whether a metric compares training images with held-out ones; external data has no such parts."""
-    return kind_of(name) == COPIES or parse(name).is_floor and kind_of(name) not in LIKENESS
+    return kind_of(name) == COPIES or (parse(name).is_floor and kind_of(name) not in LIKENESS)
 
 
 def _select_device(settings: degan.settings.Experiment, arguments: argparse.Namespace) -> torch.device:

@@ -66,7 +66,7 @@ def _describe_guarantee(folder: Path) -> str:
     run = read_run(folder, with_images=False)
     if run.experiment is not None and (run.experiment.has_epsilon or run.experiment.privacy.has_secure_sum):
         return "\n".join(protection.statement(outgoing_of(run.experiment), run_units.read(folder, run.experiment)))
-    if run.privacy or run.experiment is not None and run.experiment.has_noise:
+    if run.privacy or (run.experiment is not None and run.experiment.has_noise):
         return f"The vectors had noise; degan privacy {folder} shows what that guarantees."
     if run.experiment is None:
         return f"{folder} has no readable settings, so it is unknown whether noise was added."

@@ -34,8 +34,8 @@ def version(
     today, earlier = read(CHANGED), read(EARLIER)
     stored = read(resumed(earlier["name"])) if resumed and earlier else {}
     today_matches, matches = (sum(one.get(key) == stored[key] for key in stored) for one in (today, earlier))
-    is_refused = parts & PARTS or keys & KEYS and not today
-    if not earlier or not is_refused and matches <= today_matches:
+    is_refused = parts & PARTS or (keys & KEYS and not today)
+    if not earlier or (not is_refused and matches <= today_matches):
         return CHANGED
     why = "its lookahead does not fit this command" if is_refused else "the resumed run has the earlier settings"
     log.warning("%s: %s, so %s is used; write that name", CHANGED.stem, why, EARLIER.stem)

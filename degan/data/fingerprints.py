@@ -105,7 +105,7 @@ def _reduced(values: np.ndarray) -> np.ndarray:
     if values.dtype == np.uint8:
         return values
     low, high = float(values.min()), float(values.max())
-    if not -(2**31) <= low <= high < 2**31 or values.dtype.kind == "f" and (values != values.round()).any():
+    if not -(2**31) <= low <= high < 2**31 or (values.dtype.kind == "f" and (values != values.round()).any()):
         # Adding zero turns -0.0 into 0.0.
         return np.asarray(values.astype(np.float32) + np.float32(0))
     values = values.astype(np.int32, copy=False)

@@ -76,7 +76,7 @@ def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses
             parts, names, others = _group_arrays(archive, keys, has_labels=data.label_column != NONE)
     except (OSError, ValueError, EOFError, TypeError, zipfile.BadZipFile, zlib.error) as error:
         raise DataError(f"{where} cannot be read ({error_line(error)}); replace it, or {BY_CODE}") from None
-    if not ("train" in parts or parts and data.is_external) or not all("images" in part for part in parts.values()):
+    if not ("train" in parts or (parts and data.is_external)) or not all("images" in part for part in parts.values()):
         raise DataError(f"{where} has the arrays {few(keys)}; expected train_images and train_labels, or {BY_CODE}")
 
     first = next(iter(parts.values()))

@@ -125,7 +125,7 @@ class Scaling:
     def _of_values(self, extremes: Extremes, option: str) -> str:
         if self.format.kind == EIGHT_BITS:
             return self._of_8_bits()
-        if self.is_missing or self.scale is not None and not self.source:
+        if self.is_missing or (self.scale is not None and not self.source):
             return ""
         if self.format.has_other_unit and (self.scale is None or self.source == CT):
             return f"scaled as Hounsfield units, but its RescaleType is not HU; {option} gives another range"
@@ -161,7 +161,7 @@ class Scaling:
     def _of_range(self, scale: Scale, extremes: Extremes, option: str) -> str:
         """The remark about a file that is scaled by a range of the training."""
         new = self.format
-        if new.kind == self.source == CT or self.source == FILE_RANGE and new.header_range == (scale.low, scale.high):
+        if new.kind == self.source == CT or (self.source == FILE_RANGE and new.header_range == (scale.low, scale.high)):
             return ""
         fix = f"; {option} gives another" if self.source != EIGHT_BITS else ""
         if self.source == CT:
@@ -184,7 +184,7 @@ class Scaling:
     def _of_inversion(self) -> str:
         trained = self._trained
         # A window says how the file is displayed, also if it is inverted.
-        if self.is_missing or self.scale is None and self.format.has_window:
+        if self.is_missing or (self.scale is None and self.format.has_window):
             return ""
         if trained.has_details:
             is_new = self.format.is_inverted not in trained.inverted

@@ -290,7 +290,7 @@ def _groupings(samples: SampleTable, past: Past, rules: SplitRules) -> Iterator[
     has_copies = len(set(samples.pixels)) < len(samples.pixels)
     units = [("patient", samples.groups)] if any(samples.patients) else []
     for unit, groups in (*units, ("file", samples.files), ("slice", samples.keys)):
-        if rules.always_joins_copies or has_copies and past.version >= Rules.CHECKED:
+        if rules.always_joins_copies or (has_copies and past.version >= Rules.CHECKED):
             yield unit, samples.joined(groups)
         if not rules.always_joins_copies:
             yield unit, groups

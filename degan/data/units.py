@@ -84,6 +84,6 @@ def _window_of(steps: Preprocessing, kind: str) -> tuple[float, float] | None:
 
 def _dtype_of(kinds: Collection[str], low: float, high: float) -> DType:
     # DICOM's rescaled values may be fractions. Rounding keeps the training's 256 levels only in a wide window.
-    may_round = {*kinds} <= {INTEGERS, CT} or high - low >= 255 and not {FLOATS, UNSCALED} & {*kinds}
+    may_round = {*kinds} <= {INTEGERS, CT} or (high - low >= 255 and not {FLOATS, UNSCALED} & {*kinds})
     fitting = (one for one in _INTEGER_TYPES if np.iinfo(one).min <= low and high <= np.iinfo(one).max)
     return next(fitting, "float32") if may_round else "float32"

@@ -98,8 +98,7 @@ class CustomMetrics:
         if (
             custom.loss is None
             or LOSS in self._keys
-            or has_primary_metric
-            and (for_interval or self._should_skip_loss(cases))
+            or (has_primary_metric and (for_interval or self._should_skip_loss(cases)))
         ):
             return results
         try:

@@ -220,7 +220,7 @@ class _Measurement:
 
     def _per_case_values(self, batch_pass: Pass, values: Values) -> Values:
         """Return the per-case values of a batch, for the keys whose batch value is the mean of those values."""
-        if batch_pass.count == 1 or self._is_random and self._function.is_loss:
+        if batch_pass.count == 1 or (self._is_random and self._function.is_loss):
             return {key: np.broadcast_to(value, batch_pass.count) for key, value in values.items()}
         per_case = {key: value for key, value in values.items() if value.ndim}
         if len(per_case) == len(values):
@@ -238,7 +238,7 @@ class _Measurement:
 
     def _holds_for_pairs(self, key: str, values: np.ndarray, batches: _BatchResults) -> bool:
         """Whether a key is also a mean on pairs of cases across batches: the extreme pair, and some random pairs."""
-        if len(values) < 2 or self._is_random and (self._function.is_loss or key in batches.are_explicit):
+        if len(values) < 2 or (self._is_random and (self._function.is_loss or key in batches.are_explicit)):
             return True
         random = np.random.default_rng(0)
         ranked = np.argsort(values)[: max(2, len(values) - int(np.isnan(values).sum()))]
@@ -252,7 +252,7 @@ class _Measurement:
                 results = [one() for one in passes], passes[0].joined(passes)()
             except (UsageError, CollationError):
                 # If no pair can be tested, the only evidence is per-case values, or batches of several cases.
-                return key in batches.are_explicit or min(batches.sizes) > 1 and not _is_constant(values)
+                return key in batches.are_explicit or (min(batches.sizes) > 1 and not _is_constant(values))
             singles = np.array([self._function.values(result, 1)[key].item() for result in results[0]])
             if not _is_mean(nanmean(self._function.values(results[1], 2)[key].reshape(-1)), singles):
                 return False

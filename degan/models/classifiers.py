@@ -235,7 +235,7 @@ def build(settings: AnyClassifier, sample_shape: tuple[int, ...], classes: int, 
     """
     name = str(settings.__struct_config__.tag)
     shape = tuple(sample_shape)
-    if isinstance(settings, OwnTask) or isinstance(settings, OwnClassifier) and not shape:
+    if isinstance(settings, OwnTask) or (isinstance(settings, OwnClassifier) and not shape):
         return custom.build_model("model" if isinstance(settings, OwnTask) else "classifier")
     if not shape:
         raise SettingsError(f"classifier.name: {name} cannot read the batches of your model; leave it out")

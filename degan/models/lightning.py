@@ -197,7 +197,7 @@ def _capture_logs(model: nn.Module) -> Iterator[dict[str, Any]]:
 def _is_replaceable(model: nn.Module, name: str) -> bool:
     """Whether an attribute is missing or Lightning's own."""
     attribute = getattr(model, name, None)
-    return attribute is None or inspect.ismethod(attribute) and "lightning" in attribute.__module__.partition(".")[0]
+    return attribute is None or (inspect.ismethod(attribute) and "lightning" in attribute.__module__.partition(".")[0])
 
 
 def _attribute_errors_to(method: Function, function: Function) -> Function:
@@ -249,7 +249,7 @@ def _wrap_metrics(name: str, method: Function, epoch_end: Function | None) -> Fu
 
 
 def _is_number(value: Any) -> bool:
-    return isinstance(value, int | float) or isinstance(value, torch.Tensor) and not value.dim()
+    return isinstance(value, int | float) or (isinstance(value, torch.Tensor) and not value.dim())
 
 
 def _wrap_optimiser(method: Function) -> Function:

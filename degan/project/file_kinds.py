@@ -99,7 +99,7 @@ def why_not_unasked(path: Path, is_in_package: bool) -> str:
         content = path.read_bytes()
     except OSError:
         return "unreadable"
-    if DATA_CONTENT.search(content) or not is_in_package and _has_rows(path, content):
+    if DATA_CONTENT.search(content) or (not is_in_package and _has_rows(path, content)):
         return OTHER_TYPE
     if path.name.startswith("env.") and path.suffix not in (*SOURCES, *JSON):
         return SECRET

@@ -374,15 +374,15 @@ class _Search:
     def _follow_import(self, module: str, folders: Sequence[Path]) -> None:
         first, *rest = module.split(".")
         for folder in folders:
-            is_degan = first == "degan" or folder == HOME and first in NAMES
-            if is_degan or first in sys.stdlib_module_names and folder != self._main.parent:
+            is_degan = first == "degan" or (folder == HOME and first in NAMES)
+            if is_degan or (first in sys.stdlib_module_names and folder != self._main.parent):
                 continue
             stems = [folder.joinpath(first, *rest[:depth]) for depth in range(len(rest) + 1)]
             files = [
                 one for stem in stems for one in (Path(f"{stem}{SUFFIX}"), stem / "__init__.py") if os.path.isfile(one)
             ]
             # A folder without such files may have the name of an installed package, as `wandb` does.
-            if files or os.path.isdir(stems[0]) and any(stems[0].glob(f"*{SUFFIX}")):
+            if files or (os.path.isdir(stems[0]) and any(stems[0].glob(f"*{SUFFIX}"))):
                 # Code that imports a module called `tokens` asks for it.
                 self._add([one for one in files if self._may_travel(one, is_imported=True)], self.imported, folder)
                 if os.path.isdir(stems[0]) and not os.path.isfile(f"{stems[0]}{SUFFIX}"):
@@ -448,7 +448,7 @@ class _Search:
     def _why_not_at(self, target: Path) -> str:
         for root in filter(target.is_relative_to, self._data_roots):
             # The data root may also be a package.
-            if not os.path.isfile(root / "__init__.py") or os.path.isfile(target) and target.suffix != SUFFIX:
+            if not os.path.isfile(root / "__init__.py") or (os.path.isfile(target) and target.suffix != SUFFIX):
                 return "the data root"
         return "" if target.is_relative_to(self.root) else "outside of the project"
 

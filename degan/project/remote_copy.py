@@ -247,7 +247,7 @@ def link_rest(source: Path, copy: Path, run: Path, is_mirrored: bool = False) ->
 
 
 def is_run(path: Path) -> bool:
-    return os.path.isfile(path / FOLDER / RECORD) or os.path.isfile(path / FILE) and any(path.glob("w[0-9]*/pid"))
+    return os.path.isfile(path / FOLDER / RECORD) or (os.path.isfile(path / FILE) and any(path.glob("w[0-9]*/pid")))
 
 
 def _is_small_folder(path: Path) -> bool:

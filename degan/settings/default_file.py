@@ -94,7 +94,7 @@ def _why_not_for_scripts() -> str:
 
     values = values if isinstance(values, dict) else {}
     keys = {_setting_like(key, value) for key, value in values.items()}
-    is_degans = keys - COMMON_KEYS - {None} or keys and None not in keys
+    is_degans = keys - COMMON_KEYS - {None} or (keys and None not in keys)
     if not _has_networks_or_data(values):
         return "" if is_degans or PROTECTION.search(text) else "it is no experiment of degan"
     with contextlib.suppress(UsageError):

@@ -89,7 +89,7 @@ def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[
     card.guarantee = _guarantee(sampler, request, note) if is_dataset else None
     # Synthetic training data needs no protection, and is no measure of utility.
     is_inherited = card.guarantee is not None and not sampler.settings.has_epsilon
-    if (is_dataset and not is_inherited or request.drop_copies) and (
+    if ((is_dataset and not is_inherited) or request.drop_copies) and (
         reals := _load_real_images(sampler, request, note)
     ):
         card.reals, card.copies = reals, CopyCheck(reals)

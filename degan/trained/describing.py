@@ -142,7 +142,7 @@ def _network_settings(settings: Experiment) -> dict[str, Any]:
     blocks: dict[str, Any] = {"mode": {"name": "mixture" if settings.mode.mixes_generators else "local"}}
     for key, value in degan.settings.agreed(settings).items():
         *path, last = key.split(".")
-        if key.startswith(_TRAINING_SETTINGS) or path[:1] == ["data"] and last not in _INPUT_SETTINGS:
+        if key.startswith(_TRAINING_SETTINGS) or (path[:1] == ["data"] and last not in _INPUT_SETTINGS):
             continue
         block = blocks
         for name in path:

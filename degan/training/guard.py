@@ -166,4 +166,4 @@ def is_usable(gradient: np.ndarray) -> bool:
     if gradient.size <= SMALL_MODEL_VALUES and np.vdot(gradient, gradient) < MAX_MAGNITUDE:
         return True
     magnitude = norm(gradient.reshape(-1))
-    return magnitude < MAX_MAGNITUDE or math.isfinite(magnitude) and float(np.abs(gradient).max()) < MAX_MAGNITUDE
+    return magnitude < MAX_MAGNITUDE or (math.isfinite(magnitude) and float(np.abs(gradient).max()) < MAX_MAGNITUDE)

@@ -133,7 +133,7 @@ class Loader:
         # The threads of a process share a custom dataset and the global generators.
         self._lock = RNG_LOCK if settings.data.name == "own" else contextlib.nullcontext()
         self._batches: _SeededBatches | None = None
-        if settings.data.num_workers or settings.data.num_workers == 0 and settings.data.name == "own":
+        if settings.data.num_workers or (settings.data.num_workers == 0 and settings.data.name == "own"):
             with RNG_LOCK:
                 held = [*find_reachable(source), *generators] if settings.data.name == "own" else []
             unique = list({id(one): one for one in held}.values())

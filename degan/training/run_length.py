@@ -113,7 +113,7 @@ class RunLength(msgspec.Struct, frozen=True, kw_only=True):
         # The recent steps may have had no evaluation, and the next ones may have one.
         soonest = min(left, now._steps_left())
         interval = max(1, min(MAX_GROWTH * step, int(MAX_SHARE * (step + left)), soonest // 2))
-        is_final = interval >= left or max(now._shares()) >= FINAL_SHARE and left <= 2 * soonest
+        is_final = interval >= left or (max(now._shares()) >= FINAL_SHARE and left <= 2 * soonest)
         return replace(now, segments=segments, due=None if is_final else step + interval)
 
     def resumed(self, settings: Experiment, step: int) -> RunLength:

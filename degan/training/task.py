@@ -150,7 +150,7 @@ def as_scalar(name: str, given: Callable[..., Any], result: Any) -> torch.Tensor
 
 
 def _is_scalar(value: Any) -> bool:
-    return isinstance(value, float) or isinstance(value, torch.Tensor) and not value.dim()
+    return isinstance(value, float) or (isinstance(value, torch.Tensor) and not value.dim())
 
 
 def as_batch_fn(settings: Experiment, name: str, given: Callable[..., Any]) -> BatchFn:

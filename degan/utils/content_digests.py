@@ -97,7 +97,7 @@ def write(home: Path, now: ContentDigests | None, is_resumed: bool) -> bool:
         return False
     before = read(home) if is_resumed else None
     is_new = before is not None and before.method == now.method and before.digest != now.digest
-    has_changed = is_new or before is not None and before.has_changed
+    has_changed = is_new or (before is not None and before.has_changed)
     write_atomically(home / FILE, msgspec.json.encode(now.as_changed() if has_changed else now))
     return is_new
 

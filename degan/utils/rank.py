@@ -72,7 +72,7 @@ def _is_slurm_shell(environment: Mapping[str, str]) -> bool:
     if not (status := _process_file(task, "stat")):
         return os.isatty(0)
     _state, parent, _group, _session, terminal, *_ = status.rpartition(")")[2].split()
-    return terminal != "0" and task != str(os.getpid()) or ".batch]" in _process_file(parent, "cmdline")
+    return (terminal != "0" and task != str(os.getpid())) or ".batch]" in _process_file(parent, "cmdline")
 
 
 def _process_file(pid: str, name: str) -> str:

@@ -102,7 +102,7 @@ def prepare(
 
 
 def _has_custom_functions(settings: degan.settings.Experiment, code: str | None) -> bool:
-    return settings.loss == "own" or settings.classifier is not None and bool(code)
+    return settings.loss == "own" or (settings.classifier is not None and bool(code))
 
 
 def _may_need_a_leader(settings: degan.settings.Experiment) -> bool:

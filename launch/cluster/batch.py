@@ -73,7 +73,7 @@ class BatchTask(Task):
                 time.monotonic() + (NOTICE_S if left_s is None else left_s),
             )
         is_due = self._limit_s is not None and time.monotonic() > self._limit_s - MARGIN_S
-        if is_due or signal.SIGTERM in self.signals and self._limit_s is not None and not self._knows_limit:
+        if is_due or (signal.SIGTERM in self.signals and self._limit_s is not None and not self._knows_limit):
             self._requeue()
         elif signal.SIGTERM in self.signals:
             # The user has cancelled the job, or Slurm has pre-empted it, and requeues it by its own rules.
@@ -95,7 +95,7 @@ class BatchTask(Task):
             self.tick()
         # A worker that a killed peer has left alone stops, and both can resume.
         has_lost_peer = code == console.ISOLATED and (self._start / KILLED).exists()
-        if has_lost_peer or code == EXIT_UNFINISHED and self._limit_s is not None:
+        if has_lost_peer or (code == EXIT_UNFINISHED and self._limit_s is not None):
             self._requeue()
         return super().conclude(code)
 

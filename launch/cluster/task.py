@@ -312,7 +312,9 @@ class Task:
         # Whoever has asked a task to stop also sets its deadline.
         is_urgent = self._agent_pid is not None and self._states[rank] == FAILED
         deadline_s = time.monotonic() + (2 * PEER_POLL_S if is_urgent else PEERS_EXIT_TIMEOUT_S)
-        while STOPPING in self._states and not is_urgent or RUNNING in self._states and time.monotonic() < deadline_s:
+        while (STOPPING in self._states and not is_urgent) or (
+            RUNNING in self._states and time.monotonic() < deadline_s
+        ):
             self.tick()
             time.sleep(2 * POLL_S)
             self._poll(everyone)

@@ -326,7 +326,7 @@ def fetched(run: Path, real_images: bool, log: Log) -> Iterator[Path]:
         for place in remote.places:
             place.host.gives_real_images = real_images
         remote.poll()
-        if has_launcher or remote.is_training and not remote.has_finished_elsewhere():
+        if has_launcher or (remote.is_training and not remote.has_finished_elsewhere()):
             remote.fetch()
         else:
             remote.stop()

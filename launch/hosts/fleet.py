@@ -63,7 +63,7 @@ class HostWorker(WorkerProcess):
         return time.monotonic() - self.seen_at > LOST_AFTER_S
 
     def state(self, seen: bool) -> str:
-        is_unknown = self.lost_because or self.code is None and self.place.problem
+        is_unknown = self.lost_because or (self.code is None and self.place.problem)
         # A resumed worker has its earlier records before it has begun.
         return "unreachable" if is_unknown else super().state(seen and self.pid is not None)
 

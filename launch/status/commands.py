@@ -74,7 +74,7 @@ def _screen(as_json: bool, is_watched: bool, log: Log) -> Iterator[Callable[[Sna
 
 def _snapshots(target: str, is_watched: bool, numbers: Sequence[int]) -> Iterator[Snapshot]:
     folder = Path(target)
-    if numbers or folder.is_file() and _has_queue(target):
+    if numbers or (folder.is_file() and _has_queue(target)):
         yield from _queue_snapshots(target, is_watched, numbers)
         return
     if folder.is_dir() and any(place.is_active for place in places.read(folder)):

@@ -188,7 +188,7 @@ def _site_record(
 
 def _newer(reported: _Detail | None, live: _Detail | None) -> _Detail | None:
     """Pick the newer record. A report may predate a resume, but at the same step it is the more complete one."""
-    return reported if live is None or reported is not None and reported.step >= live.step else live
+    return reported if live is None or (reported is not None and reported.step >= live.step) else live
 
 
 def _report(settings: degan.settings.Experiment, status: NodeStatus) -> SiteReport | None:

@@ -180,7 +180,7 @@ class ReducedExchange:
         results = self._collect(round - self._slack)
         is_last = is_sync_point()
         has_joiners = any(vote.joiners for result in results for vote in result.votes.values())
-        is_synchronous = is_last or has_joiners and not self._stream or not self._slack
+        is_synchronous = is_last or (has_joiners and not self._stream) or not self._slack
 
         def submit(term: Term) -> list[Result]:
             newer = self._submit(term, is_synchronous)

@@ -117,8 +117,7 @@ class FaultPlan:
             and (
                 fault.step is None
                 or fault.step == step
-                or fault.step < step
-                and (may_be_late or fault.is_redis or fault.action in LASTING)
+                or (fault.step < step and (may_be_late or fault.is_redis or fault.action in LASTING))
             )
         ]
         recurring = [fault for fault in due if fault.step is None and fault.action not in LASTING]

@@ -154,7 +154,7 @@ class AutoParts:
             -(-max(min_steps, (self._slack or 0) + 1) // schedule.parts) * schedule.parts
             for min_steps in (FIRST_DECISION_STEPS, DECISION_INTERVAL_STEPS)
         )
-        return steps % every == 0 or not schedule.since and steps == early
+        return steps % every == 0 or (not schedule.since and steps == early)
 
     def to_plain(self, schedule: Schedule) -> dict[str, Any]:
         """Serialise the current schedule and the pending proposals, for a checkpoint or a joining worker."""

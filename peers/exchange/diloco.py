@@ -139,7 +139,7 @@ class DilocoRule(ParameterRule):
 
         is_fresh = round == self._newest and sent is not Sent.DIFFERENCES
         term: np.ndarray | None
-        if mine is None or own is None or own.sent is not sent or not own.weight and not is_final:
+        if mine is None or own is None or own.sent is not sent or (not own.weight and not is_final):
             term = self.weights.idle_term(part, sent)
         elif is_final or is_fresh or not (math.isfinite(mine.norm) or is_finite(mine.values)):
             term = None

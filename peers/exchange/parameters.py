@@ -307,17 +307,17 @@ class ParameterRule(ExchangeRule):
             assert reference is not None, "differences need a reference"
             changes = [subtract(term, reference) if is_whole else term for term, is_whole in terms]
             average = self._reduced(round, changes) if changes else None
-        if average is None or max_norm * len(terms) > MAX_SAFE_NORM and not is_finite(average):
+        if average is None or (max_norm * len(terms) > MAX_SAFE_NORM and not is_finite(average)):
             # All workers reach this decision together, and keep their own weights.
             self._shifts.pop(round, None)
             return
-        is_fresh = are_weights and (round == self._newest or self._is_flushing and mine.is_whole)
+        is_fresh = are_weights and (round == self._newest or (self._is_flushing and mine.is_whole))
         if is_skipped and not is_fresh:
             self._shifts.pop(round, None)
             return
         if are_weights and reference is not None:
             self._realigned_in_round[part] = self._newest
-        if is_fresh or are_weights and is_non_finite:
+        if is_fresh or (are_weights and is_non_finite):
             self._shifts.pop(round, None)
             self.weights.apply(values, part, Sent.WEIGHTS, average, None)
         elif is_idle:

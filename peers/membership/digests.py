@@ -61,7 +61,7 @@ def compare(
         leaving = {
             peer: one.incarnation
             for peer, one in live_leases(bus).items()
-            if one.is_leaving or side.members.get(peer) == one.incarnation and one.step <= round
+            if one.is_leaving or (side.members.get(peer) == one.incarnation and one.step <= round)
         }
         marks |= read()
         if all(peer in marks and marks[peer].incarnation == one for peer, one in leaving.items()):
@@ -78,7 +78,7 @@ def compare(
         line = f"worker {names(others)} has finished round {round} with other weights than worker {names(same)}"
         more_work = marks[others[0]].work - side.work
         has_more_holders = (len(others), -others[0]) > (len(same), -same[0])
-        is_better = more_work > side.lead or more_work >= -side.lead and has_more_holders
+        is_better = more_work > side.lead or (more_work >= -side.lead and has_more_holders)
         if not marks[others[0]].is_ruined and (ours.is_ruined or is_better):
             error = DisagreementError(f"{line}; the model of worker {others[0]} is the result")
             error.peer = others[0]

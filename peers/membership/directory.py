@@ -108,7 +108,7 @@ class Directory:
         """A worker may name a guest only if that is an earlier one, so that there is no cycle."""
         if not isinstance(one.node, int):
             return not one.moves
-        is_acyclic = one.node < one.number or bool(one.moves) and one.node not in (one.number, *self.guests())
+        is_acyclic = one.node < one.number or (bool(one.moves) and one.node not in (one.number, *self.guests()))
         return is_acyclic and bool(self.url(one.node))
 
     def guests(self) -> list[int]:
@@ -145,7 +145,7 @@ class Directory:
                 f"{term('max_workers')}: a new worker gets one password, but the URLs in {term('urls')} have different "
                 "ones; give all nodes the same"
             )
-        has_secret = has_run_key or nodes[0].has_login or access is not None and access.password is not None
+        has_secret = has_run_key or nodes[0].has_login or (access is not None and access.password is not None)
         if not has_secret and not all(node.is_local for node in nodes):
             raise SetupError(
                 f"{term('max_workers')}: without a secret anybody could join; give every Redis a password "

@@ -49,7 +49,7 @@ Result = TypeVar("Result")
 
 def can_heal(error: BaseException) -> bool:
     """Whether a new incarnation can continue, once this worker's own Redis answers."""
-    return isinstance(error, LeaseExpiredError) or isinstance(error, BusError) and error.code != TAKEN_OVER
+    return isinstance(error, LeaseExpiredError) or (isinstance(error, BusError) and error.code != TAKEN_OVER)
 
 
 def heal(

@@ -476,7 +476,7 @@ class Rendezvous:
         is_complete = len(aware) == len(self._peers) and not self._unreported_workers()
         if self._begin_with is not None:
             is_enough = is_timed_out and len(aware) == len(present) and len(self.heard) >= self._begin_with
-            is_complete = is_complete or is_enough and self.heard.issuperset(self._finished)
+            is_complete = is_complete or (is_enough and self.heard.issuperset(self._finished))
         if is_complete and newest and newest not in common and self._policy.history.has_result:
             raise ResultWantedError("a worker lacks the final model")
         has_interim = any(self._is_interim.values())
@@ -494,7 +494,7 @@ class Rendezvous:
             if not is_timed_out or time.monotonic() < self._heard_at + 2 * self._timeout_s:
                 return None
         # On a graph, the worker with an interim checkpoint may be no neighbour.
-        may_differ = has_interim or bool(checkpoints) and len(self._peers) + 1 < len(self._all_workers)
+        may_differ = has_interim or (bool(checkpoints) and len(self._peers) + 1 < len(self._all_workers))
         # A peer that already joins the others acknowledges nobody.
         has_begun_apart = may_differ and not common and any(lease.is_training for lease in aware.values())
         if not is_complete and not has_begun_apart:
@@ -581,7 +581,7 @@ class Rendezvous:
             chosen = max(recent, key=lambda step: (sum(step in steps for steps in held.values()), step))
         candidates = [worker for worker, steps in held.items() if chosen in steps]
         # A newcomer without a state must not begin the run again, where its members are only away.
-        if self._bus.worker != min(candidates) or self._bus.worker in self._unplanned and not chosen:
+        if self._bus.worker != min(candidates) or (self._bus.worker in self._unplanned and not chosen):
             return None
         if self._policy.history.needs_equal_start and any(self._is_interim.values()):
             # During a shutdown, each may have finished its last step without the others.

@@ -351,7 +351,7 @@ class Roster:
             return frozenset(
                 number
                 for number, peer in self.peers.items()
-                if peer.is_here or peer.last is not None and peer.last >= round
+                if peer.is_here or (peer.last is not None and peer.last >= round)
             )
 
     def incarnations(self) -> dict[int, str]:

@@ -193,7 +193,7 @@ class Arbiter:
     def _round_work(self) -> float:
         work = self._pace
         for number, peer in self._table.peers.items():
-            if peer.takes_part and peer.since <= self._step or (peer.last or 0) > self._step:
+            if (peer.takes_part and peer.since <= self._step) or (peer.last or 0) > self._step:
                 side = self._leases[number].side if number in self._leases else None
                 work += self._pace if side is None else side.pace
         return work
@@ -290,7 +290,7 @@ class Arbiter:
             # A follower that cannot hear its leader takes no round, in which it would lose it.
             missed = missed | self._table.having(*SILENT).items()
         for peer, incarnation in sorted(theirs.members.items() & missed):
-            may_live = peer in self.silent or peer in self._leases and self._leases[peer].incarnation == incarnation
+            may_live = peer in self.silent or (peer in self._leases and self._leases[peer].incarnation == incarnation)
             if may_live and peer not in theirs.silent:
                 since_s, beats = before.get(peer, (now_s, -1))
                 kept[peer] = since_s, beats + 1

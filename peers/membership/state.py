@@ -200,9 +200,9 @@ class Membership:
             if is_new:
                 return False
 
-        was_missed = peer.is_missed or is_new and peer.takes_part
+        was_missed = peer.is_missed or (is_new and peer.takes_part)
         peer.incarnation, peer.state, peer.last = incarnation, state, None
-        peer.is_missed = peer.is_lost or was_missed and state in RETURNING
+        peer.is_missed = peer.is_lost or (was_missed and state in RETURNING)
         if is_new:
             peer.goodbye_due_s = None
         if event is not Event.CONTRIBUTES:

@@ -67,7 +67,7 @@ class InitialReference:
 
     def begin(self, values: np.ndarray, round: int, saved: Mapping[str, np.ndarray]) -> None:
         """As in `FullSharing`."""
-        if ORIGIN in saved or not round and values.any():
+        if ORIGIN in saved or (not round and values.any()):
             self._own = Reference.of(saved.get(ORIGIN, values))
 
     def state(self) -> dict[str, np.ndarray]:

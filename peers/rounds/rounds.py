@@ -316,11 +316,11 @@ class LeaderRounds:
                         return read_state(layout, posted, names, self.buffers)
                 except (BusError, MessageError) as error:
                     # Retry once: the data may have been corrupted in transit, or the connection may be stale.
-                    if has_failed or isinstance(error, MessageError) and not error.is_damage:
+                    if has_failed or (isinstance(error, MessageError) and not error.is_damage):
                         raise
                     has_failed = True
                     continue
-                if posted is not None or is_last and not read_bytes:
+                if posted is not None or (is_last and not read_bytes):
                     raise StalledError(f"worker {sender} no longer has the state of round {round}")
                 timer.tick()
                 activity.safe_point()

@@ -209,7 +209,7 @@ class ServerReader:
         self._roster.judge(leases)
         for peer, lease in leases.items():
             poll = self._roster.peers[peer].interpret(lease, lease is not None and self._roster.is_apart(lease))
-            if poll is Poll.NOTHING or poll is Poll.EXPIRED and time.monotonic() < self._grace_until:
+            if poll is Poll.NOTHING or (poll is Poll.EXPIRED and time.monotonic() < self._grace_until):
                 continue
             if lease is None or poll in DEPARTURES:
                 self._drain()

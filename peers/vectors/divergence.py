@@ -93,7 +93,7 @@ def diverged(measures: Mapping[int, Measure]) -> list[int]:
             norm, growth = median_low(one.norm for one in others), median_low(one.growth for one in others)
             has_grown = own.growth > max(1, APART * growth) and own.norm > APART * norm
             has_exploded = own.excess and own.norm > max(FIRST_APART, own.excess) * norm
-            if has_grown or has_exploded or own.is_early and own.norm > EARLY_APART * norm:
+            if has_grown or has_exploded or (own.is_early and own.norm > EARLY_APART * norm):
                 found.append(worker)
     return found
 
@@ -196,7 +196,7 @@ class Health:
         self._ruined_rounds = self._ruined_rounds + 1 if self.is_ruined else 0
         self._accepted_rounds = self._accepted_rounds + 1 if self.has_jumped and is_accepted else 0
         # The first steps may take the values to a scale of their own.
-        is_settled = self._is_initial and not self.has_jumped or self._has_no_scale
+        is_settled = (self._is_initial and not self.has_jumped) or self._has_no_scale
         if (is_settled or self._accepted_rounds > self.delay) and 0 < magnitude < math.inf:
             self.adopt(magnitude)
         elif not self.is_ruined:

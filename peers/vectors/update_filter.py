@@ -182,7 +182,7 @@ class UpdateFilter:
         if self._gates_early and not running_median and others_median and len(latest_norms) > 2:
             return EARLY_LIMIT_FACTOR * limit_factor * others_median
         # A worker with only its own norm has no others to compare with.
-        if not running_median or self._filters_identically and not others_median:
+        if not running_median or (self._filters_identically and not others_median):
             return math.inf
         return limit_factor * max(running_median, others_median)
 

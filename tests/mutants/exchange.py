@@ -80,7 +80,7 @@ MUTANTS = (
     Mutant(
         "weights whose sum overflows become infinite",
         PARAMETERS,
-        "if average is None or max_norm * len(terms) > MAX_SAFE_NORM and not is_finite(average):",
+        "if average is None or (max_norm * len(terms) > MAX_SAFE_NORM and not is_finite(average)):",
         "if average is None:",
         f"{WEIGHTS_INCARNATIONS}::test_weights_whose_sum_overflows_stay_unchanged",
     ),

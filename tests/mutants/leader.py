@@ -83,7 +83,7 @@ MUTANTS = (
     Mutant(
         "a leader whose last peer leaves as a round begins trains it alone",
         LEADER,
-        "or self._needs_a_peer and set(live) <= {self._me}",
+        "or (self._needs_a_peer and set(live) <= {self._me})",
         "or self._needs_a_peer and not live",
         f"{PARTS}a_leader_whose_last_peer_leaves_as_a_round_begins_does_not_train_alone",
     ),

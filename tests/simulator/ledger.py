@@ -102,7 +102,7 @@ class Ledger:
         scenario = self._scenario
         workers, until_s = len(scenario.step_s), min((fault.at_s for fault in scenario.faults), default=math.inf)
         lives = sorted(self.lives[:workers], key=lambda life: life.host.number)
-        if len(lives) < workers or not scenario.has_history and scenario.slack:
+        if len(lives) < workers or (not scenario.has_history and scenario.slack):
             # With a slack, gossip takes whichever state has arrived.
             return
 

@@ -126,8 +126,8 @@ class Scenario:
     def ends_equal(self):
         if "own" in self.options:
             return self.options["own"] != "immediate"
-        return (
-            self.compares_weights or not self.has_workers and (self.options["route"], self.slack) == ("all_reduce", 0)
+        return self.compares_weights or (
+            not self.has_workers and (self.options["route"], self.slack) == ("all_reduce", 0)
         )
 
     def peers_of(self, worker):
@@ -187,7 +187,7 @@ def _draw_small(seed, draws, owns):
     options |= draws.choice([{}, stream, parts | {"own": draws.choice(owns)}])
     scenario = Scenario(options, tuple(draws.choice([0.3, 0.4, 0.5]) for _ in range(3)), [], seed)
     scenario.varies_work = scenario.compares_weights
-    may_weigh = scenario.compares_weights or options["route"] == "all_reduce" and "own" not in options
+    may_weigh = scenario.compares_weights or (options["route"] == "all_reduce" and "own" not in options)
     scenario.is_weighted = may_weigh and draws.random() < 0.7
     return scenario
 

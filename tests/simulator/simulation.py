@@ -320,7 +320,7 @@ class Simulation:
                 is_open = not self.network.down[peer.name] and not self.network.cuts[reader.name, peer.name]
                 is_up = peer.is_running and peer.process.resumes_at <= self.scheduler.now
                 # A peer that has said goodbye is not lost, and a newcomer may publish on any node.
-                if is_open and is_up or peer.stops or peer.number >= len(self.scenario.step_s):
+                if (is_open and is_up) or peer.stops or peer.number >= len(self.scenario.step_s):
                     self._reached_at_s[reader, peer] = self.scheduler.now
             sleep(1.0)
 
@@ -429,7 +429,7 @@ class Simulation:
             is_even &= "own" not in scenario.options and (not scenario.varies_work or fault.who == (0,))
             # If it ends as the leases expire, some links return in time, which is a broken link and no contest.
             is_even &= fault.kind != "partition" or not 0.75 * LEASE_S < fault.seconds <= LEASE_S
-            if fault.kind in CLEAN_FAULTS | {"leave"} or fault.kind in ("partition", "freeze") and is_even:
+            if fault.kind in CLEAN_FAULTS | {"leave"} or (fault.kind in ("partition", "freeze") and is_even):
                 self.check(joiners <= set(fault.who), f"a bystander has lost its model: {joiners}")
 
     def _may_fail(self, host):
@@ -452,6 +452,6 @@ class Simulation:
         is_refused = host.worker is None and (len(kinds) > 1 or "thin" in kinds)
         peers = [one for one in self.hosts if one.worker in self.scenario.peers_of(host.worker)]
         is_alone = self.scenario.has_workers and not any(one.outcome == "finished" for one in peers)
-        is_alone &= any(one.process.is_dead or one is not host and one.outcome != "finished" for one in self.hosts)
+        is_alone &= any(one.process.is_dead or (one is not host and one.outcome != "finished") for one in self.hosts)
         is_explained = isinstance(host.outcome, SetupError | UsageError | IsolatedError)
         return is_explained and (is_refused or is_alone or not is_calm)

@@ -142,7 +142,7 @@ class WorkerHost(Host):
     def check_arithmetic(simulation, finished):
         """Each step adds to a coordinate of its worker, and to a common one, which so counts the rounds."""
         scenario, steps = simulation.scenario, simulation.steps
-        if not scenario.has_known_steps or not finished or not scenario.has_history and scenario.slack:
+        if not scenario.has_known_steps or not finished or (not scenario.has_history and scenario.slack):
             return
         workers = len(simulation.hosts)
         *own, common = np.mean([host.weights - host.initial for host in finished], axis=0)[: workers + 1] / KNOWN_STEP

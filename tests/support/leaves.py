@@ -114,7 +114,7 @@ def plain(path: str, *value: Any, **more: Any) -> dict[str, Any]:
         data = data | {"data": {"name": DATA[kind]}}
     for word in (path.rpartition(".")[2], *value):
         data = data | (BLOCKS.get(word, {}) if isinstance(word, str) else {})
-    if "[private]" in path or path in OF_EPSILON and (path != "privacy.epsilon" or value not in ((), (None,))):
+    if "[private]" in path or (path in OF_EPSILON and (path != "privacy.epsilon" or value not in ((), (None,)))):
         network = {"classifier" if path.startswith("classifier") else "model": {"name": "private"}}
         privacy = {"epsilon": 3} | ({"secure_sum": "all"} if path == "privacy.colluders" else {})
         data = {key: data[key] for key in ("name", "peers", "data")} | network | {"privacy": privacy}

@@ -83,7 +83,7 @@ class Messages:
             place
             for place in self.rows
             if place[2] not in attackers
-            and (place[3] in attackers or place[3] == -1 and self.weights[list(attackers), place[2]].any())
+            and (place[3] in attackers or (place[3] == -1 and self.weights[list(attackers), place[2]].any()))
         ]
         return places, np.stack([self.rows[place] for place in places])
 

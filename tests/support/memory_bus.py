@@ -262,7 +262,7 @@ class MemoryBus:
             stream = self._hub.streams.get((peer, incarnation, TO_ALL))
             if stream is None:
                 return False
-            return stream.last == after or bool(stream.entries) and stream.entries[0][0] <= after + 1 <= stream.last
+            return stream.last == after or (bool(stream.entries) and stream.entries[0][0] <= after + 1 <= stream.last)
 
     def newest(self, peer: int, incarnation: str) -> int:
         with self._hub.changed:

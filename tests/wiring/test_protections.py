@@ -136,7 +136,7 @@ KINDS = EXACT | {"result", "masked", "masked_sums", "card", "model", "initial", 
 
 def may_send(case: Case, site: int) -> set[str]:
     """Which of `KINDS` a site may send."""
-    if case.mode == "local" or case.evaluate_only and not case.study:
+    if case.mode == "local" or (case.evaluate_only and not case.study):
         return set()
 
     averages = case.mode not in ("one_shot", "cellular")

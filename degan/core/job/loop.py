@@ -128,7 +128,7 @@ class Loop:
         self.is_outdated = has_finished and trained_on not in (None, self._workload.found.digest)
         is_dynamic = attendance.has_dynamic_membership(self._settings)
         # The others may have finished the run before this worker's first checkpoint.
-        may_be_late = is_dynamic and self._site.resume is not None or not self._site.is_first
+        may_be_late = (is_dynamic and self._site.resume is not None) or not self._site.is_first
         if self._mode.bus is not None and self._mode.ends_alike:
             results = self._hand_over.own_results(self._mode.bus)
             # A peer that has taken the final model comes to no rendezvous.
@@ -260,7 +260,7 @@ class Loop:
                 monitor.show(step)
                 is_best = settings.run.keep_best and self._best.choice.best == step
                 is_best |= saves_each_evaluation(settings) and step % settings.run.evaluate_every == 0
-                if is_best or settings.checkpoint_every and step % settings.checkpoint_every == 0:
+                if is_best or (settings.checkpoint_every and step % settings.checkpoint_every == 0):
                     self.saver.try_to_save(step)
             elif is_periodic:
                 monitor.skip(step)
@@ -334,7 +334,10 @@ class Loop:
         offers_result = self._mode.ends_alike and settings.bus.keep_result_h > 0
         is_unbounded = isinstance(settings.mode, Cellular | Gossip) and settings.mode.slack is None
         # Nobody can join a finished worker. A user who names a checkpoint asks to go back.
-        must_return = has_finished and not (offers_result or is_unbounded) or self._site.resume not in (None, "latest")
+        must_return = (has_finished and not (offers_result or is_unbounded)) or self._site.resume not in (
+            None,
+            "latest",
+        )
         history.takes_newest = takes_newest(settings) and not must_return
         history.has_result = has_finished and offers_result and not values.get("is_taken")
 
@@ -464,7 +467,7 @@ class Loop:
         arrays, values = self._workload.restore(checkpoint)
         is_resized = checkpoint.agreed.get(WORKER_COUNT_KEY, self._settings.workers) != self._settings.workers
         # The number of workers sets the bounds of an all-reduce's chunks.
-        if checkpoint.is_regrouped or is_resized and self._settings.mode.traits.all_reduces:
+        if checkpoint.is_regrouped or (is_resized and self._settings.mode.traits.all_reduces):
             values = values | {"drops_in_flight": True}
         return arrays, values
 

@@ -136,13 +136,13 @@ class Membership:
 
         # Peers that are ahead may have reached the end, or an agreed stop.
         def is_ending() -> bool:
-            return mode.company().has_finished or mode.is_stopping(steps) and may_train_alone
+            return mode.company().has_finished or (mode.is_stopping(steps) and may_train_alone)
 
         if not is_ending():
             save(step)
             self._log(f"{missing} after {self._settings.unit} {step}; waiting for {awaited}")
         while not is_ending() and not mode.serve(step):
-            if is_stopped() or mode.is_stopping(steps) and not may_train_alone:
+            if is_stopped() or (mode.is_stopping(steps) and not may_train_alone):
                 return False
             self._watch()
             activity.current().note_waiting()

@@ -242,7 +242,7 @@ def mark_fetched(
 ) -> None:
     """Like `mark`, after `take`. Keeps an earlier mark for the same weights, which may point to the model."""
     previous = own_provenance(bus, settings) if bus.worker in marks(bus, settings) else None
-    if previous is None or previous.models and models and previous.models.get(BOARD) != models.get(BOARD):
+    if previous is None or (previous.models and models and previous.models.get(BOARD) != models.get(BOARD)):
         mark(bus, settings, facts, models, is_taken=True, account=account, ttl_s=ttl_s)
 
 
@@ -439,10 +439,12 @@ def choose_offer(
     offer = None
     for slot, entry in slot_marks.items():
         declared = entry.provenance.models.get(board) if entry.provenance else None
-        if declared is not None and not votes.accepts(settings, declared.weights) or len(sketches) == MAX_OFFERS:
+        if (declared is not None and not votes.accepts(settings, declared.weights)) or len(sketches) == MAX_OFFERS:
             continue
         candidate = read(slot)
-        if candidate is None or not (declared is None and accepts_legacy or votes.accepts(settings, candidate.weights)):
+        if candidate is None or not (
+            (declared is None and accepts_legacy) or votes.accepts(settings, candidate.weights)
+        ):
             continue
         if votes.agreed is not None:
             return candidate

@@ -39,6 +39,6 @@ class OwnResults:
         history = self._history
         # Up to degan 0.6.0, a mark has no history, and a checkpoint has no incarnations.
         is_named = bool(mark.provenance and mark.provenance.history)
-        if history.incarnations or history.identity and is_named:
+        if history.incarnations or (history.identity and is_named):
             return not mark.names.isdisjoint(history.names)
-        return earlier is None or not earlier.fits or is_named and mark.names.isdisjoint(earlier.names)
+        return earlier is None or not earlier.fits or (is_named and mark.names.isdisjoint(earlier.names))

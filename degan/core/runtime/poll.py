@@ -221,4 +221,4 @@ class Poll(Generic[Choice, Figure]):
 
 def _is_live(lease: Lease | None, is_member: bool) -> bool:
     """A member that starts together with this worker may not have left the rendezvous yet."""
-    return lease is not None and (lease.is_training or lease.is_leaving or is_member and lease.is_meeting)
+    return lease is not None and (lease.is_training or lease.is_leaving or (is_member and lease.is_meeting))

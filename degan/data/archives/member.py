@@ -88,7 +88,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True, gc=False):
                     "again"
                 ) from None
             raise self.error(f"is damaged ({error_line(error)}); {DOWNLOAD_AGAIN}") from None
-        if len(content) != self.size or not self.link and zlib.crc32(content) != self.crc:
+        if len(content) != self.size or (not self.link and zlib.crc32(content) != self.crc):
             raise self.error(f"is damaged, or has changed since the start (wrong checksum); {DOWNLOAD_AGAIN}")
         return content
 

@@ -47,7 +47,7 @@ class _Page(NamedTuple):
     @property
     def is_fast(self) -> bool:
         limit = _MEDIUM_PAGE_BYTES if self.values <= _FEW_VALUES else SMALL_PAGE_BYTES
-        return not self.block.codec or self.block.codec in _CODECS.values() and self.block.size <= limit
+        return not self.block.codec or (self.block.codec in _CODECS.values() and self.block.size <= limit)
 
 
 def digest(content: bytes) -> bytes:

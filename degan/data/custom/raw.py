@@ -287,7 +287,7 @@ def _are_columns(first: Any, second: Any) -> bool:
     """Whether a pair is (inputs, targets), as opposed to (train, test)."""
     if _is_array(first) and _is_array(second):
         return bool(len(first) == len(second) or first.shape[1:] != second.shape[1:])
-    if not all(_is_array(one) or isinstance(one, list) and one for one in (first, second)):
+    if not all(_is_array(one) or (isinstance(one, list) and one) for one in (first, second)):
         return False
     return len(first) == len(second) and not isinstance(second[0], tuple | Mapping)
 
@@ -302,7 +302,7 @@ def _to_dataset(data: Any) -> Any:
         raise UsageError(f"your data has {len(data)} datasets; {EXPECTED_PARTS}")
     if isinstance(data, Mapping) and len(data) > 2 and set(data) == set(range(len(data))):
         return [data[number] for number in range(len(data))]
-    if isinstance(data, Mapping | tuple) or isinstance(data, list) and len(data) == 2:
+    if isinstance(data, Mapping | tuple) or (isinstance(data, list) and len(data) == 2):
         rows = ZippedColumns(data)
         are_tensors = not hasattr(data, "_make") and all(isinstance(one, torch.Tensor) for one in data)
         return TensorDataset(*data) if are_tensors else rows

@@ -104,7 +104,7 @@ def _leaf_bytes(value: Any, unpack: Callable[[Any], Any] = _refuse) -> Iterator[
     """Yield the bytes of a nested value. Raises TypeError or RuntimeError if `unpack` cannot read an unknown type."""
     if isinstance(value, torch.Tensor) and value.layout == torch.strided:
         yield value.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
-    elif isinstance(value, Image.Image) or isinstance(value, np.ndarray | np.generic) and value.dtype != object:
+    elif isinstance(value, Image.Image) or (isinstance(value, np.ndarray | np.generic) and value.dtype != object):
         yield value.tobytes()
     elif isinstance(value, Mapping | tuple | list):
         for one in value.values() if isinstance(value, Mapping) else value:

@@ -50,7 +50,7 @@ def label_at(item: Any, key: Any) -> int | str | None:
         value = item[key]
     if isinstance(value, torch.Tensor | np.ndarray | np.generic) and math.prod(value.shape) == 1:
         value = value.item()
-    return value if isinstance(value, str) or isinstance(value, int) and 0 <= value < MAX_CLASSES else None
+    return value if isinstance(value, str) or (isinstance(value, int) and 0 <= value < MAX_CLASSES) else None
 
 
 def with_label(item: Any, key: Any, label: int) -> Any:

@@ -180,7 +180,7 @@ def build_data_set(datasets: Sequence[Any], data: Data = _DEFAULT_SETTINGS, vali
 
     item_patients = None if patients is None else patients[0]
     (train, test), labels, split_warnings = _assign_parts(train, test, labels, is_single, item_patients, past)
-    if not len(labels[0]) or needs_test and not len(labels[1]):
+    if not len(labels[0]) or (needs_test and not len(labels[1])):
         raise DataError(
             "data.classes: one part of your dataset has no samples of these classes; map more labels, or add samples"
         )

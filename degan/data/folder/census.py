@@ -206,7 +206,7 @@ def _decode(path: Path, file: ImageFile) -> Iterator[np.ndarray]:
             yield from file.reader.value_versions(local)
     else:
         with open_file(path, file.member) as stream, Image.open(stream) as image:
-            is_plain = (
-                kind_of(image.mode) in WIDE_KINDS or image.mode in ("L", "RGB") and "transparency" not in image.info
+            is_plain = kind_of(image.mode) in WIDE_KINDS or (
+                image.mode in ("L", "RGB") and "transparency" not in image.info
             )
             yield np.asarray(image if is_plain else image.convert("RGBA"))[None]

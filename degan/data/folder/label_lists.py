@@ -301,7 +301,7 @@ class LabelLists(Lists):
         for column in sorted(columns):
             problem = f"{table.where}, column {shown(table.titles[column])}: {RECALCULATE}"
             is_empty_label = normalise_header(table.titles[column]) in LABEL_HEADERS and not table.named(LABEL_HEADERS)
-            if column in needed or is_empty_label and self._data.label_column is None:
+            if column in needed or (is_empty_label and self._data.label_column is None):
                 raise DataError(problem)
             self._guesses.warn(problem.removeprefix("data.root: "))
 
@@ -440,7 +440,7 @@ class LabelLists(Lists):
                     known,
                 )
             except DataError as error:
-                if use in self._named_columns or self._data.label_file and use == "labels":
+                if use in self._named_columns or (self._data.label_file and use == "labels"):
                     raise
                 self._skip_column(use, error, place)
         if "labels" in columns and self.labels:

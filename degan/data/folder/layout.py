@@ -218,7 +218,7 @@ def _fall_back_from_ambiguous_list(lists: Lists, tree: Folder, parts: list[Folde
     for error, list_folder, title in lists.unclear:
         problem = str(error).removeprefix("data.root: ")
         are_labelled = [file.path in labelled for file in list_folder.all_images()]
-        if any(are_labelled) or labelled and not are_labelled:
+        if any(are_labelled) or (labelled and not are_labelled):
             guesses.warn(f"a list is not used: {problem}")
             continue
         try:

@@ -74,7 +74,7 @@ def find_archives(tree: Folder, data: Data) -> list[str]:
 def reads_archives(tree: Folder, formats: Sequence[ImageFormat], data: Data, rules: Rules) -> bool:
     """Whether a run reads the archives of a tree, and not the images beside them."""
     archives = find_archives(tree, data)
-    if archives and data.archives or is_packed(tree, archives):
+    if (archives and data.archives) or is_packed(tree, archives):
         return True
 
     images = tree.all_images()

@@ -119,7 +119,7 @@ def label(layout: FolderLayout, data: Data, left_out: LeftOut) -> LabelledFiles:
     valid = _validation_records(layout, classes.classes, data, left_out)
     has_test = layout.tested is not None
     if column := layout.lists.parts:
-        test = "test" if "test" in column.values() or has_test and "valid" not in column.values() else "valid"
+        test = "test" if "test" in column.values() or (has_test and "valid" not in column.values()) else "valid"
         for path in list(is_test):
             if path in column and column[path] in ("train", test):
                 is_test[path] = column[path] == test

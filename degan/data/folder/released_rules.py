@@ -292,7 +292,7 @@ def repeats_folders(classes: Sequence[Folder], folder: Folder) -> bool:
     folders = {frozenset(inner.all_images()): inner.name for inner in folder.filled if len(classes) > 1}
     names = [folders.get(frozenset(each.files)) for each in classes]
     return len(folders) == len(classes) and all(
-        name is not None and (each.name == name or each.name.isdecimal() and not re.search(r"\d", name))
+        name is not None and (each.name == name or (each.name.isdecimal() and not re.search(r"\d", name)))
         for each, name in zip(classes, names, strict=True)
     )
 

@@ -127,7 +127,7 @@ def _parts_and_names(rows: Sequence[Row], data: Data, rules: Rules) -> tuple[lis
             paired = roles([Folder(Path(), name, name) for name in unnamed])
 
     def is_part(name: str) -> bool:
-        return name in configured or name in paired or data.part_folders is None and role(name) is not None
+        return name in configured or name in paired or (data.part_folders is None and role(name) is not None)
 
     part_of = {}
     for shard in shards:
@@ -145,7 +145,7 @@ def _parts_and_names(rows: Sequence[Row], data: Data, rules: Rules) -> tuple[lis
         return [name.partition("/")[0] for name in names], [name.partition("/")[2] for name in names]
 
     distinct = set(part_of.values())
-    has_parts = bool(configured) or len(distinct) > 1 and any(map(is_part, distinct))
+    has_parts = bool(configured) or (len(distinct) > 1 and any(map(is_part, distinct)))
     return [part_of[row.shard] if has_parts else "" for row in rows], names
 
 

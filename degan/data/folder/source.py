@@ -121,7 +121,7 @@ def _build(
         guesses.warn(f"data.exclude: nothing matches {few(unmatched)}; correct it, or remove it")
     others = [path for each in tree.walk() for path in each.others]
     model = Preprocessing.of_evaluated_model(data)
-    reading = Reading(before.reading if before else model and model.reading or version, data.plane)
+    reading = Reading(before.reading if before else (model and model.reading) or version, data.plane)
     scanner = ImageScanner(root, tree.all_images(), reading)
     for each in tree.walk() if existed else ():
         each.files = list(filter(existed, each.files))

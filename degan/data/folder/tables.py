@@ -125,10 +125,10 @@ def _split_comments(rows: list[list[str]], is_image: Callable[[str], bool]) -> t
     has_names_first = not others or any(map(is_image, others))
     data, doubtful = [], []
     for row in rows:
-        if not text_files.COMMENT.match(row[0]) or len(row) > 1 and is_image(row[0]):
+        if not text_files.COMMENT.match(row[0]) or (len(row) > 1 and is_image(row[0])):
             data.append(row)
         elif any(map(is_image, row[1:])) and not (has_names_first and is_image(row[0].lstrip("# "))):
-            if not others and row[0][1:2] != " " or row[0][1:2].isdigit() and not has_numbers:
+            if (not others and row[0][1:2] != " ") or (row[0][1:2].isdigit() and not has_numbers):
                 data.append(row)
             else:
                 doubtful.append(row)
@@ -141,7 +141,7 @@ def _csv_rows(text: str, where: str, known: set[str]) -> list[list[str]]:
     text = re.sub(r"(?m)^#(?=[\t;,][^\t;,\n])", '"no."', text, count=1)
     first, second, *_ = [re.split("[\t;,]", line) for line in (*text.split("\n", 2)[:2], "")]
     is_list = normalise_header(first[0]) in known and any(map(has_file_suffix, second))
-    if text.startswith("#") and (is_list or len(first) > 1 and all(map(is_number, second))):
+    if text.startswith("#") and (is_list or (len(first) > 1 and all(map(is_number, second)))):
         text = text.lstrip("# ")
 
     return [row for _, row in text_files.rows(text, where, likely_separators(text), keep_comments=True)]

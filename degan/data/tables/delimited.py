@@ -64,7 +64,7 @@ class Delimited:
             return best
 
         whole = self._header_with(NO_SEPARATOR, names)
-        if not whole or not whole.matches or re.search("[\t;|,]", whole.titles[0]) and whole.titles[0] not in names:
+        if not whole or not whole.matches or (re.search("[\t;|,]", whole.titles[0]) and whole.titles[0] not in names):
             return best
         has_empty_column = any(row[1:] and not row[-1] for row in islice(self.rows(), whole.row + SEARCH_ROWS))
         return best if has_empty_column else (NO_SEPARATOR, whole)

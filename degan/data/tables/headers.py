@@ -135,7 +135,7 @@ def find_header(rows: Iterable[Sequence[Any]], names: Collection[str]) -> Header
         is_repeated = [comment.titles[0].removeprefix("# "), *comment.titles[1:]] == best.titles and any(
             comment.row < one.row < best.row and len(one.titles) == len(best.titles) for one in plain
         )
-        if is_data or is_repeated or is_title and not comment.titles[0].startswith("# "):
+        if is_data or is_repeated or (is_title and not comment.titles[0].startswith("# ")):
             return comment
 
     # A row of group names may have the same names as the header below it, but it has gaps.

@@ -58,13 +58,13 @@ def numeric_columns(rows: Iterable[Sequence[Any]]) -> set[int]:
 def is_comment(cells: Sequence[str], width: int, numeric: Collection[int]) -> bool:
     """Whether a row that begins with # is a note, unlike `#17,59` or `#1 Oak Lane,20`."""
     first, *others = cells
-    if first in MISSING or " " not in first and re.search(r"\d", "".join(others)):
+    if first in MISSING or (" " not in first and re.search(r"\d", "".join(others))):
         return False
     if re.match(r"#+ (?!\d+\w? )", first):
         return True
     if width == 1:
         return 0 in numeric
-    if len(cells) > width or len(cells) < width and not any(map(is_number, others)):
+    if len(cells) > width or (len(cells) < width and not any(map(is_number, others))):
         return True
     # A spreadsheet pads a note with empty cells.
     if not any(others):
@@ -186,7 +186,7 @@ class RowFilter:
                 continue
             elif kind == "missing" and self._is_written_case(row):
                 cases += self._accept(kind, row)
-            elif kind == "empty" and row and self._rules.can_fill or kind == "missing" and self._can_read(row):
+            elif (kind == "empty" and row and self._rules.can_fill) or (kind == "missing" and self._can_read(row)):
                 self._pending.append((kind, row))
             else:
                 self._note(kind, "skipped")
@@ -222,7 +222,7 @@ class RowFilter:
         for column, has_default in self._wanted.items():
             cell = to_text(row[column]) if column < len(row) else ""
             if cell in _NO_VALUE:
-                is_valid = has_default or self._na_is_text and cell in _NA_WORDS
+                is_valid = has_default or (self._na_is_text and cell in _NA_WORDS)
             else:
                 is_valid = self._rules.as_text or not is_word(cell)
             if not is_valid:

@@ -66,7 +66,7 @@ def open_table(path: Path, request: Request) -> Table | None:
         return _open_workbook(path, request)
     if request.sheet is not None:
         raise UsageError(f"{where}: only an .xlsx file has sheets; remove sheet=")
-    if suffix in files.PARQUET and request.rules.skip or suffix == ".jsonl" and {*request.rules.skip} - {"missing"}:
+    if (suffix in files.PARQUET and request.rules.skip) or (suffix == ".jsonl" and {*request.rules.skip} - {"missing"}):
         raise UsageError(f"{where}: in this format every row is data; remove skip=")
 
     if suffix in files.PARQUET:

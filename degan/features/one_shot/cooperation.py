@@ -165,7 +165,7 @@ class Cooperation:
         if len(packed.pixels) != math.prod(self._shape) or len(packed.labels) != 2 * self._shape[0]:
             raise ValueError("its images or labels have the wrong size")
         if any(
-            name not in METRIC_NAMES or value is not None and not abs(value) < 1e9
+            name not in METRIC_NAMES or (value is not None and not abs(value) < 1e9)
             for name, value in packed.figures.items()
         ):
             raise ValueError("its metadata is invalid")

@@ -129,7 +129,7 @@ def _are_tensors(values: Sequence[Any]) -> bool:
 
 
 def _is_count(value: Any) -> bool:
-    return type(value) is int or isinstance(value, torch.Tensor) and value.numel() == 1
+    return type(value) is int or (isinstance(value, torch.Tensor) and value.numel() == 1)
 
 
 def _submodules(networks: Mapping[str, nn.Module]) -> Iterator[nn.Module]:

@@ -88,7 +88,7 @@ class CarriedState:
             for index, obj in optimisers.items()
         }
         shapes = [[tuple(one.shape) for one in self._parameters(obj).values()] for obj in optimisers.values()]
-        if not all(shapes) or self._has_local and any(isinstance(one, LBFGS) for one in optimisers.values()):
+        if not all(shapes) or (self._has_local and any(isinstance(one, LBFGS) for one in optimisers.values())):
             raise UsageError("carry: an optimiser has no state apart from that of keep_local; name it only in keep")
         kinds = [type(obj).__name__ for obj in self._objects.values()]
         digest = hashlib.sha256(repr((shapes, self._variables)).encode()).hexdigest()[:12]

@@ -32,7 +32,7 @@ def execute(command: Sequence[str]) -> BaseException | None:
 
 def error_of(ending: BaseException | None, script: str) -> UsageError | None:
     """Turn the exception that ended a script into a one-line error. Prints the traceback from user code down."""
-    if ending is None or isinstance(ending, StopScript) or isinstance(ending, SystemExit) and not ending.code:
+    if ending is None or isinstance(ending, StopScript) or (isinstance(ending, SystemExit) and not ending.code):
         return None
     frames = traceback.extract_tb(ending.__traceback__)
     if isinstance(ending, UsageError):

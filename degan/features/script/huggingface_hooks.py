@@ -139,7 +139,7 @@ class HuggingFaceHooks:
             within = position.epoch, position.steps
             if is_last:
                 position.epoch, position.steps = position.epoch + 1, 0
-            position.is_evaluation_due = control.should_evaluate or is_last and args.eval_strategy == "epoch"
+            position.is_evaluation_due = control.should_evaluate or (is_last and args.eval_strategy == "epoch")
             self._passes.end(state.global_step)
             position.epoch, position.steps = within
         self._stop_if_over(control)

@@ -53,7 +53,7 @@ def label_facts(labels: Any) -> dict[str, str]:
 def describe_difference(ours: Mapping[str, Any], theirs: Mapping[str, Any], other: str) -> str | None:
     """Say where the labels in two sets of metadata differ; None if they do not. `other` is where `theirs` are from."""
     for key in sorted(ours.keys() | theirs.keys()):
-        if ours.get(key) == theirs.get(key) or key != SINGLE_KEY and not key.startswith(KEY_PREFIX):
+        if ours.get(key) == theirs.get(key) or (key != SINGLE_KEY and not key.startswith(KEY_PREFIX)):
             continue
         name = "labels" if key == SINGLE_KEY else f"labels[{key.removeprefix(KEY_PREFIX)[:-1]!r}]"
         here, there = LabelDigest.parse(ours.get(key)), LabelDigest.parse(theirs.get(key))

@@ -51,7 +51,7 @@ class LightningHooks:
     def _must_precede(self, callback: Any) -> bool:
         """An average or a state must include a round's last step before the round ends."""
         has_state = is_overridden(callback.state_dict) and not is_a(callback, *MONITORS)
-        return is_a(callback, EMA, SWA, FINETUNING) or has_state and self._passes.steps is not None
+        return is_a(callback, EMA, SWA, FINETUNING) or (has_state and self._passes.steps is not None)
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         if (loop := rounds.current()) is not None:

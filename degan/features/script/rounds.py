@@ -329,7 +329,7 @@ class WorkerRounds(Rounds):
 
     def _has_trained(self) -> bool:
         """Whether this process has taken a step. At a rate of 0 only the loop shows that."""
-        return self._idle_passes != 0 or self.fraction > 0 or bool(self._checksums) and self.has_changed()
+        return self._idle_passes != 0 or self.fraction > 0 or (bool(self._checksums) and self.has_changed())
 
     def has_changed(self) -> bool:
         if not self._checksums:
@@ -340,7 +340,7 @@ class WorkerRounds(Rounds):
 
     def _compute_checksums(self) -> list[int]:
         """Checksums that show whether a pass has changed the model. Short passes stop once one has."""
-        if self.site is None or self._has_short_passes and self._idle_passes is None:
+        if self.site is None or (self._has_short_passes and self._idle_passes is None):
             return []
         tensors = self._tensors.now()
         return [bit_checksum(tensors[name]) for name in self._mutable_names]

@@ -52,7 +52,7 @@ class _Schedule:
 
     def count(self, steps: int, iterations: int) -> None:
         if (pace := self.pace) is not None and self.declared is None:
-            self.is_uneven |= abs(steps - pace * iterations) >= 1 or not pace and steps > 0
+            self.is_uneven |= abs(steps - pace * iterations) >= 1 or (not pace and steps > 0)
         self.steps += steps
         self.iterations += iterations
 
@@ -159,7 +159,7 @@ class Schedules:
                 continue
             elif iterations.seconds is not None and hasattr(obj, "optimizer") and not _follows_metric(obj):
                 self.unplaced.append(obj)
-            elif _follows_metric(obj) or isinstance(obj, LRScheduler) and position_of(obj) is None:
+            elif _follows_metric(obj) or (isinstance(obj, LRScheduler) and position_of(obj) is None):
                 self._unknown.append(obj)
             elif isinstance(obj, LRScheduler):
                 self._counted.append(_Scheduler(obj))

@@ -212,7 +212,7 @@ def _sort_by_patient(patients: Any, count: int, targets: Any) -> tuple[np.ndarra
         names = []
     if isinstance(patients, str) or len(names) != count or not all(isinstance(one, str | int | float) for one in names):
         raise _score_error(f"patients= needs one name or number for each of the {count:,} cases")
-    if any(one == "" or isinstance(one, float) and math.isnan(one) for one in names):
+    if any(one == "" or (isinstance(one, float) and math.isnan(one)) for one in names):
         raise _score_error("patients= has an empty name or NaN; give each case its patient")
     texts = np.array([str(one) for one in names])
     order = np.argsort(texts, kind="stable")
@@ -281,7 +281,7 @@ def _built_ins_of(metrics: Any) -> set[str]:
 
 def _by_class(outputs: Any, targets: Any, built_ins: set[str]) -> tuple[ClassScore, ...]:
     # AUROC takes any score of class 1, whose threshold is unknown.
-    if not built_ins or built_ins == {"auroc"} and math.prod(outputs.shape[1:]) == 1:
+    if not built_ins or (built_ins == {"auroc"} and math.prod(outputs.shape[1:]) == 1):
         return ()
     predictions = _answers(min(built_ins), outputs, targets, may_warn=False)
     classes = predictions.scores.shape[1]
@@ -328,7 +328,7 @@ def _warn_of_suspect_logits(name: str, logits: torch.Tensor) -> None:
         user_code.warn("degan.score: some outputs are NaN; these cases count as wrong, with an infinite loss")
     is_binary = logits.shape[1] == 1
     is_bounded = bool(((logits >= 0) & (logits <= 1)).all())
-    is_affected = name == "loss" or is_binary and name == "accuracy"
+    is_affected = name == "loss" or (is_binary and name == "accuracy")
     if is_affected and is_bounded and (is_binary or bool(((logits.sum(dim=1) - 1).abs() < 1e-3).all())):
         user_code.warn(f"degan.score: {name} takes logits, and the outputs may be probabilities; if so, it is wrong")
 

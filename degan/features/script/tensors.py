@@ -398,7 +398,7 @@ class ScriptTensors:
         statistics = {
             name: one
             for name, one in buffers.items()
-            if _is_statistic(one) or one.is_complex() and name in networks.sources
+            if _is_statistic(one) or (one.is_complex() and name in networks.sources)
         }
 
         self.frozen = [name for name in shared if name in networks.frozen]

@@ -121,7 +121,7 @@ class _BestWeights:
 
     def result(self, last: Tensors) -> _Candidate:
         """Return the best weights, or the unvalidated `last` ones if the latest validation was the best."""
-        if self._best is None or self._is_newest and digest_of(last) != self._best.digest:
+        if self._best is None or (self._is_newest and digest_of(last) != self._best.digest):
             return _Candidate.of(last)
         return self._best
 

@@ -51,7 +51,7 @@ class MeansOnly(Received):
         return self._mean_as(name, np.float32)
 
     def sum(self, name: str, workers: Iterable[int] | None = None) -> np.ndarray:
-        if not self._is_uniform or workers is not None and sorted(workers) != list(self.weights):
+        if not self._is_uniform or (workers is not None and sorted(workers) != list(self.weights)):
             self._refuse(name)
         total: np.ndarray = self._mean_as(name, np.float64) * len(self.weights)
         return np.asarray(total, np.float32) if self._dtypes[name].kind == "f" else np.asarray(np.rint(total), np.int64)

@@ -246,10 +246,8 @@ def _changes(new: Contribution, other: Contribution) -> dict[str, int]:
         return {ANY_CLASS: abs(new.count - other.count)}
     if new.kind == other.kind or have_counts:
         ours, theirs = new.samples, other.samples
-    elif (
-        {new.kind, other.kind} == {"sums", "statistics"}
-        or "statistics" in (new.kind, other.kind)
-        and (new.count or other.count)
+    elif {new.kind, other.kind} == {"sums", "statistics"} or (
+        "statistics" in (new.kind, other.kind) and (new.count or other.count)
     ):
         # Both have counts. Statistics cover all parts, so only a change of the data itself counts.
         ours, theirs = new.data, other.data

@@ -52,7 +52,7 @@ class SecureLeader(Leader):
     def _has_peers(self, step: int) -> bool:
         # The leader may see a site that this worker does not.
         newest = self._rounds.newest()
-        return self._sites.are_enough() or newest is not None and newest[0] != self._me and newest[1].round > step
+        return self._sites.are_enough() or (newest is not None and newest[0] != self._me and newest[1].round > step)
 
     def _lacks_sites(self) -> bool:
         return self._sites.are_too_few() and not self._rounds.roster.company(self._link.settings.run.steps).has_finished

@@ -33,7 +33,7 @@ class VerdictHook(WorkerHook):
         exchange = model_testing.cross_testing(setup, site.home, outcome.step, site.console, site.is_stopped)
         with exchange if has_lone_models else contextlib.nullcontext():
             run = setup.settings.run
-            if run.budget and not outcome.has_left or outcome.step >= choice.last_step(site.run, run.steps):
+            if (run.budget and not outcome.has_left) or outcome.step >= choice.last_step(site.run, run.steps):
                 subject = functools.partial(self._subject, setup, site.home, outcome.step)
                 driver.conclude(site, outcome.step, subject, f"`degan evaluate {site.run} --baseline` computes it")
 

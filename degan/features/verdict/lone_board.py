@@ -119,7 +119,7 @@ class LoneBoard:
                 elif state == WITHHELD:
                     del pending[worker]
                     log(f"worker {worker} shares no lone model")
-                elif worker not in {*live, *finished} and not state or self._now() - pending[worker] > timeout_s:
+                elif (worker not in {*live, *finished} and not state) or self._now() - pending[worker] > timeout_s:
                     del pending[worker]
                     log(f"the lone model of worker {worker} is not available; repeat this command once it has finished")
             if not pending:

@@ -104,7 +104,7 @@ def build_matrix(tests: Mapping[str, Sequence[ModelTest]]) -> CrossTestMatrix | 
 
     def is_current(one: ModelTest) -> bool:
         own = cells.get((one.owner, one.owner))
-        return one.owner not in conflicts or own is not None and one.weights == own.weights
+        return one.owner not in conflicts or (own is not None and one.weights == own.weights)
 
     return CrossTestMatrix(
         metric=metric,

@@ -94,7 +94,7 @@ def of_run(run: Run) -> RunData:
         digest = "" if name == "own" else str(record.get("digest") or "")
         identity = name if is_built_in else digest
         by_site[seat] = SiteData(run.contents.get(worker), dataset | _recorded(record), identity, fold)
-    if settings is None or settings.splits_one_dataset and not settings.is_script:
+    if settings is None or (settings.splits_one_dataset and not settings.is_script):
         # One worker's record describes the dataset of all.
         best = max(by_site.values(), key=lambda one: (bool(one.contents), bool(one.identity)), default=None)
         return RunData(dict.fromkeys(by_site, best) if best else {}, ())
@@ -165,7 +165,7 @@ def compare(first: SiteData, second: SiteData) -> tuple[str, ...] | None:
 
     if first.contents and second.contents and first.contents.method == second.contents.method:
         aspects = tuple(_content_differences(first.contents, second.contents, is_same_fold)) or split
-        if aspects or not first.contents.is_partial and "train" in first.contents.parts:
+        if aspects or (not first.contents.is_partial and "train" in first.contents.parts):
             return aspects
         # A script may select among its files, and partial digests miss samples.
         return tuple(differing) or (None if first.contents.is_partial else ())

@@ -548,7 +548,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
         )
         has_all = isinstance(mode, Federated) and (mode.cohort or mode.fraction * self.workers) == self.workers
         fixes = {
-            "mode: {name: federated, fraction: 1}": not (is_basic_federated and has_all or type(mode) is Local),
+            "mode: {name: federated, fraction: 1}": not ((is_basic_federated and has_all) or type(mode) is Local),
             "run.steps: 1": self.run.steps != 1,
             "init_from: null": self.init_from is not None,
             "optimiser.mixed_precision: false": self.optimiser.mixed_precision,

@@ -42,7 +42,7 @@ def to_uint8(samples: torch.Tensor | np.ndarray) -> np.ndarray:
 
 
 def is_drawable(shape: Sequence[int]) -> bool:
-    return len(shape) == 3 and shape[0] in (1, 3) or tuple(shape) == (2,)
+    return (len(shape) == 3 and shape[0] in (1, 3)) or tuple(shape) == (2,)
 
 
 def grid(samples: torch.Tensor | np.ndarray, columns: int) -> np.ndarray:

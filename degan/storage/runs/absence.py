@@ -19,7 +19,7 @@ def sites_in_a_round(settings: Experiment) -> int:
 
 def others_without(settings: Experiment, worker: int | None = None) -> str:
     """What the others do while a site is absent, as a clause; `worker` is its number, or None for any training site."""
-    if settings.run.evaluate_only or worker is not None and settings.is_test_site(worker):
+    if settings.run.evaluate_only or (worker is not None and settings.is_test_site(worker)):
         return "the others continue"
     least = sites_in_a_round(settings)
     if least >= settings.workers:

@@ -72,7 +72,7 @@ def is_custom(settings: Experiment) -> bool:
 
 
 def _may_send_requests(settings: Experiment) -> bool:
-    return settings.mode.traits.keeps_discriminators or _has_leader(settings) and is_custom(settings)
+    return settings.mode.traits.keeps_discriminators or (_has_leader(settings) and is_custom(settings))
 
 
 def _may_swap(settings: Experiment) -> bool:
@@ -86,12 +86,12 @@ def _sends_samples(settings: Experiment) -> bool:
     mode = settings.mode
     if isinstance(mode, Federated) and _all_reduces(settings):
         return mode.weighting == "size"
-    return isinstance(mode, RoundSettings) or isinstance(mode, AtTheEnd) and mode.share_histograms
+    return isinstance(mode, RoundSettings) or (isinstance(mode, AtTheEnd) and mode.share_histograms)
 
 
 def _sends_work(settings: Experiment) -> bool:
     mode = settings.mode
-    return mode.traits.streams or isinstance(mode, Federated) and mode.weighting == "work"
+    return mode.traits.streams or (isinstance(mode, Federated) and mode.weighting == "work")
 
 
 def _sends_histogram(settings: Experiment) -> bool:
@@ -113,7 +113,7 @@ def _infers_range(settings: Experiment) -> bool:
 
 def _covers(pattern: str, network: str) -> bool:
     """Whether a pattern of `keep_local` matches all tensors of a network, whatever their names."""
-    return fnmatchcase(network, pattern) or pattern.endswith("*") and fnmatchcase(f"{network}.", pattern)
+    return fnmatchcase(network, pattern) or (pattern.endswith("*") and fnmatchcase(f"{network}.", pattern))
 
 
 def _is_local(settings: Experiment, network: str) -> bool:

@@ -301,7 +301,7 @@ class Vote(NamedTuple):
     def accepts(self, settings: Experiment, weights: str) -> bool:
         if self.agreed is not None:
             return weights == self.agreed[0].weights
-        return not self.seats or not has_one_model(settings) and any(weights == one.weights for one, _ in self.seats)
+        return not self.seats or (not has_one_model(settings) and any(weights == one.weights for one, _ in self.seats))
 
 
 def agreed_model(finished: Collection[Provenance], board: str = RESULT) -> Vote:

@@ -134,7 +134,7 @@ def shows_copies(records: Records, name: str, worker: int) -> bool:
     samples = metrics.parse(name).samples or 0
     images = int(held_out) if held_out and 1 <= held_out < MAX_HELD_OUT else MAX_HELD_OUT
     is_excess = false_alarms.exceeds_chance(round(share * samples), samples, round(floor * images), images)
-    return bool(exact) or share > MAX_COPY_RATIO * floor and is_excess
+    return bool(exact) or (share > MAX_COPY_RATIO * floor and is_excess)
 
 
 def _memorisation(records: Records) -> dict[int, str]:

@@ -249,7 +249,7 @@ class BoardReader:
                 if not self._is_reply_pending:
                     self._send_xread(link, limits, left_s)
                 rounds, has_entries = self._read(link, limits)
-                if rounds or not left_s and not (has_entries and reads_on) and not is_prefetched:
+                if rounds or (not left_s and not (has_entries and reads_on) and not is_prefetched):
                     return rounds
                 # The prefetch request may have timed out before the round was posted.
                 is_prefetched = False

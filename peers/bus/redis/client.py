@@ -524,7 +524,7 @@ class OutboxReader:
             redis.RedisError: the server could not be queried.
         """
         first = self.client.xrange(key, min=b"%d-0" % (previous + 1), count=1)
-        if sequence < previous or first and sequence > parse_sequence(first[0][0]):
+        if sequence < previous or (first and sequence > parse_sequence(first[0][0])):
             raise ValueError("the sequence number of an entry was corrupted in transit")
 
     def _open(

@@ -373,7 +373,7 @@ def _diagnose_port(url: RedisUrl) -> Cause | None:
     for greeting, name in _GREETINGS:
         if reply.startswith(greeting):
             return Cause(f"{name} answers there ({printable(reply, 60)})", fill_template("correct the port in {urls}"))
-    if reply.startswith(_TLS_RECORDS) or not reply and _speaks_tls(address):
+    if reply.startswith(_TLS_RECORDS) or (not reply and _speaks_tls(address)):
         if url.is_tls:
             return None
         return Cause("it expects TLS", fill_template("write rediss:// in {urls}, and name the files in {access}"))

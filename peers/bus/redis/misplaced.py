@@ -98,7 +98,7 @@ class MisplacedWorkers:
         values = client.mget([self._keys.lease(number) for number in numbers])
         for number, value in zip(numbers, values, strict=True):
             lease = None if value is None else self._authenticator.open_lease(number, value)
-            if lease is None or number != self._me and self._addresses.get(number) == node:
+            if lease is None or (number != self._me and self._addresses.get(number) == node):
                 continue
             if number == self._me:
                 if lease.incarnation != self._incarnation:

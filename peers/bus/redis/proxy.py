@@ -207,7 +207,7 @@ def _is_exempt(host: str, port: int, no_proxy: str) -> bool:
     host = host.lower().rstrip(".")
     for entry in re.split(r"[\s,;]+", no_proxy.lower()):
         name = entry.removesuffix(f":{port}").lstrip("*.").strip("[]").rstrip(".")
-        if entry == "*" or name and f".{host}".endswith(f".{name}"):
+        if entry == "*" or (name and f".{host}".endswith(f".{name}")):
             return True
         with contextlib.suppress(ValueError):
             if ipaddress.ip_address(host) in ipaddress.ip_network(name, strict=False):

@@ -259,7 +259,7 @@ class Connection:
 
     def has_reply(self, timeout_s: float) -> bool:
         """Wait until a reply begins to arrive or the connection ends, and return whether it has."""
-        is_buffered = self._replies.has_unparsed_bytes or isinstance(self._socket, TlsLink) and self._socket.pending()
+        is_buffered = self._replies.has_unparsed_bytes or (isinstance(self._socket, TlsLink) and self._socket.pending())
         if is_buffered or (descriptor := self._socket.fileno()) < 0:
             return True
         poll = select.poll()

@@ -202,7 +202,7 @@ def test_every_tensor_starts_as_its_source_defines(case, monkeypatch):
             is_conv = layers[layer].weight.dim() == 4
             if is_norm and kind == "weight":
                 assert_normal(value, 1.0, name)
-            elif is_norm or kind == "bias" and case in ("dcgan", "degan"):
+            elif is_norm or (kind == "bias" and case in ("dcgan", "degan")):
                 assert (value == 0).all(), name
             elif kind == "weight" and (is_conv or case in ("dcgan", "degan")):
                 assert_normal(value, 0.0, name)

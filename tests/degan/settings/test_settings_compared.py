@@ -105,7 +105,7 @@ def promised(path: str, before: Experiment, after: Experiment) -> tuple[bool, bo
     key = leaves()[path].key
     learner = "GAN" if before.model else "model with a discriminator" if before.is_paired else "classifier"
     has_generators = getattr(before.mode, "has_generators", False)
-    if key in PRIVATE or key in UNUSED[learner] and not has_generators:
+    if key in PRIVATE or (key in UNUSED[learner] and not has_generators):
         return False, False, False
     return (
         key != "data.batch_size" or before.splits_one_dataset,

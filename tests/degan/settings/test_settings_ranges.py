@@ -44,7 +44,7 @@ class Row(NamedTuple):
 
 
 def same(one: Any, other: Any) -> bool:
-    return type(one) is type(other) and (one == other or one != one and other != other)
+    return type(one) is type(other) and (one == other or (one != one and other != other))
 
 
 def whole(default: Any, least: int, most: int = LARGEST) -> Row:

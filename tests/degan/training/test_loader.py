@@ -126,7 +126,7 @@ class Failing(Noisy):
 
     def take(self, indices):
         is_fork = os.getpid() != self.pid
-        if self.how == "always" or self.how == "in a fork" and is_fork:
+        if self.how == "always" or (self.how == "in a fork" and is_fork):
             raise DataError("the file is gone")
         if self.how == "killed" and is_fork:
             os.kill(os.getpid(), signal.SIGKILL)

@@ -345,7 +345,7 @@ def test_a_run_is_watched_in_a_browser_while_it_trains(tmp_path):
             while len(steps) < 20 and time.monotonic() < deadline and local.poll() is None:
                 steps.add(page.inner_text(".status span"))
                 page.wait_for_timeout(300)
-            assert len(steps) >= 20 or local.poll() is not None and len(steps) > 5
+            assert len(steps) >= 20 or (local.poll() is not None and len(steps) > 5)
             frames = page.locator(".film input")
             frames.nth(3).wait_for(state="attached", timeout=60_000)
             frames.last.focus()

@@ -430,7 +430,7 @@ def test_any_order_of_posts_retries_trims_and_restarts_gives_the_newest_whole_ro
             writer.post(round, said, kept)
         found = seen(reader, RoundQuery(f"{incarnation}0", low, low + span))
         fitting = [number for number in model if low <= number <= low + span]
-        is_none = found is None or found[0] > low + span and found[1] is None
+        is_none = found is None or (found[0] > low + span and found[1] is None)
         if fitting and (doubtful is None or max(fitting) > doubtful):
             assert found == (max(fitting), model[max(fitting)])
         elif not is_none:

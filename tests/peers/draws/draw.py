@@ -175,7 +175,7 @@ def draw_of(seed):
         else pick("size", 23, 1301)
     )
     tensors = (Tensor(size),)
-    if has_module or is_reduced and exchange == "parameters" and pick("has tensors", True, False):
+    if has_module or (is_reduced and exchange == "parameters" and pick("has tensors", True, False)):
         dtype = pick("dtype", "float32", "bfloat16", "float16")
         tensors = Tensor(size, dtype), Tensor(70, pick("norm", dtype, "float32")), Tensor(9, "float32", True)
 
@@ -200,7 +200,7 @@ def draw_of(seed):
         tensors=tensors,
         has_module=has_module,
         carries=is_averaging and pick("carries", True, False),
-        is_repaired=pick("repaired", True, False) or is_averaging and not is_reduced,
+        is_repaired=pick("repaired", True, False) or (is_averaging and not is_reduced),
         ends_in_sync=not is_averaging and pick("ends in sync", True, False),
         completes=pick("completes", True, False, False),
         averages_buffers=not is_averaging and pick("averages", True, False, False, False),

@@ -444,7 +444,7 @@ class DirectWeights(Reference):
             if set(one.sent) != self.members:
                 self.members = set(one.sent)
                 self.skipped |= {other.round for other in (one, *self.in_flight) if other.moved}
-            if not one.finite() or one.round in self.skipped and (one.bases or one.round < overwritten_from):
+            if not one.finite() or (one.round in self.skipped and (one.bases or one.round < overwritten_from)):
                 self.are_equal = False
                 continue
             if not one.bases:
@@ -459,7 +459,7 @@ class DirectWeights(Reference):
             own, moved = 0 if one.bases else agreed.copy(), agreed_moved
         if not one.bases:
             agreed[:] = average
-        if not is_finite(own) or is_unchanged and not one.bases:
+        if not is_finite(own) or (is_unchanged and not one.bases):
             values[:], own = agreed, 0
             if not one.bases:
                 return

@@ -66,7 +66,7 @@ def check_reports(reference, record, round, doubtful):
 def helpers_of(draw, record):
     """The workers whose values the joiner may have adopted."""
     worker, round, adopted = record.join
-    if draw.exchange == "parameters" or draw.exchange == "values" and draw.route == "all_reduce" and draw.slack:
+    if draw.exchange == "parameters" or (draw.exchange == "values" and draw.route == "all_reduce" and draw.slack):
         # `replay` compares them with the shared weights.
         return [one for one in record.outputs[round] if one != worker]
     held = {one: rounded(draw, seen.values) for one, seen in sorted(record.outputs[round].items())}
@@ -83,7 +83,7 @@ def replay(reference, record, is_last, victim, last_alive, helper):
         is_away = round > last_alive and (not join or round <= join.round)
         inputs = {w: x.copy() for w, x in sorted(record.inputs[round].items()) if not (is_away and w == victim)}
         is_admitting = join is not None and round == join.round
-        is_synchronous = not draw.slack or is_admitting and draw.route == "all_reduce"
+        is_synchronous = not draw.slack or (is_admitting and draw.route == "all_reduce")
         is_synchronous |= is_last and round == record.last and draw.ends_in_sync
         try:
             expected = reference.step(round, inputs, is_synchronous, record.outputs[round])

@@ -158,7 +158,7 @@ def agree(buses, size, steps, delays, parts=1, slack=0, codec="raw"):
 @tiny_blocks("peers", 5)
 def test_parameters_end_alike_and_at_the_mean(workers, size, parts, slack, codec, steps, delays):
     # Without a bound the workers have no common round for a change of parts, so the settings refuse it.
-    assume(slack is not None or codec in ("raw", "float16", "bfloat16") and parts != "auto")
+    assume(slack is not None or (codec in ("raw", "float16", "bfloat16") and parts != "auto"))
     mine, mean = agree(memory_buses(workers), size, steps, delays, parts, slack, codec)
     for other in mine[1:]:
         np.testing.assert_array_equal(other, mine[0])

@@ -57,7 +57,7 @@ def test_if_a_last_gradient_reaches_only_some_workers_the_minority_joins_again(r
         assert round > 2 or not any(one.extras for one in messages), "a complete run sends no checksum"
         for worker, rule in list(rules.items()):
             received = [one for one in messages if one.sender != worker]
-            if round == 1 or round == 2 and worker in reached:
+            if round == 1 or (round == 2 and worker in reached):
                 received.append(published(rule_of(7), 7, round, full(1)))
             try:
                 rule.collect(round, full(0), received, len(received))

@@ -132,4 +132,4 @@ def test_a_transfer_is_progress_except_during_the_margin_of_a_training_worker(ma
     is_hung = worker.is_hung.is_set()
     worker.watch.close()
     worker.lease.close()
-    assert is_hung == (not step_bytes or margin_s is not None and phase == "training")
+    assert is_hung == (not step_bytes or (margin_s is not None and phase == "training"))

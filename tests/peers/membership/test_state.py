@@ -22,7 +22,10 @@ def test_outdated_events_change_nothing(seed):
         table.apply(1, incarnation, event)
 
         is_observation = event in (Event.VANISHES, Event.REAPPEARS, Event.IS_GIVEN_UP, Event.CONTRIBUTES)
-        is_outdated = is_observation and incarnation != current[0] or (before, event) == (State.LEFT, Event.IS_ADMITTED)
+        is_outdated = (is_observation and incarnation != current[0]) or (before, event) == (
+            State.LEFT,
+            Event.IS_ADMITTED,
+        )
         if before is State.LOST or is_outdated:
             assert (peer.incarnation, peer.state) == current
         assert not (peer.is_missed and peer.state is State.MEMBER)

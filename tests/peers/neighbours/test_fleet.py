@@ -199,7 +199,7 @@ def test_a_worker_that_comes_back_takes_a_neighbours_state_and_is_awaited_again(
                 # A joiner's lease names its helper a moment after its phase, and so maybe one poll later.
                 is_asked = any(members[helper].states.states._requests for helper in (0, 2))
                 peer = roster.peers[3]
-                return is_asked and not is_served or peer.takes_part and peer.incarnation == "b3"
+                return (is_asked and not is_served) or (peer.takes_part and peer.incarnation == "b3")
 
             roster.until(may_go_on, lambda: "worker 3", 30)
 

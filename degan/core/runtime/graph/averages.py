@@ -131,7 +131,7 @@ class Averages:
         # It is sent no weights either, unless the algorithm exchanges weights.
         has_noise = kind_of(mode.noise) != "none"
         is_hidden = has_noise and MODEL not in found.given
-        self.given = [name for name in learner.sizes if not (is_hidden or has_noise and is_moment(name))]
+        self.given = [name for name in learner.sizes if not (is_hidden or (has_noise and is_moment(name)))]
         self._is_direct = is_direct(settings, found)
         self.rounds = mode.averaging_rounds
         self.round = 0

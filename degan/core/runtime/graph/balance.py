@@ -96,7 +96,7 @@ class Balance:
         expected = {peer for peer in self._graph.neighbours(self._me, round) if peer not in absent}
         missing = expected - arrived
         # Two neighbours that keep missing each other exchange nothing. A directed edge loses what is sent over it.
-        self._has_fault |= bool(missing) and self._graph.is_directed or missing != self._missing & expected
+        self._has_fault |= (bool(missing) and self._graph.is_directed) or missing != self._missing & expected
         self._has_fault |= len(accepted.states) < len(arrived) or any(
             one.round != round for one in accepted.states.values()
         )

@@ -49,7 +49,7 @@ class Means(Received):
 
     def sum(self, name: str, workers: Iterable[int] | None = None) -> np.ndarray:
         is_weighted = self._mode.weighting != "uniform" and self._mode.reduce == "mean"
-        if is_weighted or workers is not None and sorted(workers) != list(self.weights):
+        if is_weighted or (workers is not None and sorted(workers) != list(self.weights)):
             self._refuse(name)
         return self._means[name] * np.float32(len(self.weights))
 

@@ -61,7 +61,7 @@ class RoundEncoding:
 
     @property
     def sends_differences(self) -> bool:
-        return self._questions is not None or self._answers is not None and self._answers.has_feedback
+        return self._questions is not None or (self._answers is not None and self._answers.has_feedback)
 
     # --- questions, on the leader -------------------------------------------------------------
 

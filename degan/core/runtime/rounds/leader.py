@@ -157,7 +157,7 @@ class Leader:
         return gathered.losses or mean_losses(answered, self._driver.training.learner.losses)
 
     def _are_too_few(self, live: list[int]) -> bool:
-        return not self._has_quorum(live, self._shared) or self._needs_a_peer and set(live) <= {self._me}
+        return not self._has_quorum(live, self._shared) or (self._needs_a_peer and set(live) <= {self._me})
 
     def _open_round(self, step: int) -> dict[str, Any]:
         """Expect the answers of a round; returns what the protocol adds to its announcement."""

@@ -122,7 +122,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         parts = RoundParts(*components, self._joiners, self.attack, self._holds_rounds_open, protocol.has_quorum)
         self._member, self._leader = side.roles(parts)
         # Whether this worker needs the vectors of each round, so that it can prefetch them before their announcement.
-        self._reads_all = self._cohort.has_all or mode.standby == 1 and link.may_lead
+        self._reads_all = self._cohort.has_all or (mode.standby == 1 and link.may_lead)
         # A round that a new leader repeats at a sync point needs data, too.
         self._next_batch: Callable[[], Batch] | None = None
         # The round and the term of the newest announcement of `serve`.

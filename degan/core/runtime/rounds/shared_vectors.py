@@ -465,7 +465,7 @@ class SharedVectors(HeldVectors):
             return is_standby and not is_held
         if self.is_separate:
             return worker in self._cohort
-        return not is_held and (worker in self._cohort or is_standby and step % int(self._standby) == 0)
+        return not is_held and (worker in self._cohort or (is_standby and step % int(self._standby) == 0))
 
     # --- with the EMA and the counters --------------------------------------------------------
 

@@ -93,7 +93,7 @@ class Guard:
 
     def _is_script(self, files: Sequence[Any], options: Mapping[str, Any]) -> bool:
         """Whether the script makes this call, with paths that are not relative to a descriptor."""
-        if self._thread.is_ours or options and any(options.get(name) is not None for name in BY_DESCRIPTOR):
+        if self._thread.is_ours or (options and any(options.get(name) is not None for name in BY_DESCRIPTOR)):
             return False
         for file in files:
             if not (isinstance(name := os.fspath(file) if hasattr(file, "__fspath__") else file, str) and name):

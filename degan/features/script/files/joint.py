@@ -64,7 +64,7 @@ def save_joint(save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
         _Pending.watch(_named(args, kwargs))
     else:
         # Before the first round the weights are the script's own.
-        _save(loop, save, args, kwargs, is_shared=loop.is_finished or loop.index > 0 and not loop.evidence.is_closed)
+        _save(loop, save, args, kwargs, is_shared=loop.is_finished or (loop.index > 0 and not loop.evidence.is_closed))
 
 
 def _is_swapped_in(average: Shadow) -> bool:

@@ -175,7 +175,7 @@ class FileView:
 
     def _note_read(self, place: str) -> None:
         claim = self.writers.of(place)
-        if claim is None or not claim.is_mixed and claim.writer == self.writers.own:
+        if claim is None or (not claim.is_mixed and claim.writer == self.writers.own):
             return
         self._stamps[place] = stamp = stamp_of(place)
         # An empty file is a lock or a signal.

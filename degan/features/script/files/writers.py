@@ -118,10 +118,8 @@ class Writers:
     def holder(self, place: str) -> Claim | None:
         """The claim of another worker that may still need the file: one of this run, or one that is running."""
         claim = self.of(place)
-        if (
-            claim is None
-            or not claim.is_mixed
-            and (claim.writer.run, claim.writer.worker) == (self.own.run, self.worker)
+        if claim is None or (
+            not claim.is_mixed and (claim.writer.run, claim.writer.worker) == (self.own.run, self.worker)
         ):
             return None
         is_of_run = claim.writer.run == self.own.run and os.path.lexists(place)

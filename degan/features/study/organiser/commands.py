@@ -345,7 +345,7 @@ def progress(
         return ExperimentProgress(one, "finished", "", sites)
     if is_stopped:
         return ExperimentProgress(one, "stopped", "", sites)
-    if now >= one.expires or "expired" in site_states and len(dropped_out) == len(trainers):
+    if now >= one.expires or ("expired" in site_states and len(dropped_out) == len(trainers)):
         return ExperimentProgress(one, "expired", "submit it again", sites)
 
     if obstacle := schedule.obstacle(one, states):

@@ -55,7 +55,7 @@ def write(file: str, out: str | None, log: Log, numbers: Sequence[int] = ()) -> 
         )
     if len(numbers) == 1:
         return _write_one(file, numbers[0], out, log)
-    if numbers or organiser.has_queue(file) and any(one.kind == TRAIN for one in organiser.submissions(file)):
+    if numbers or (organiser.has_queue(file) and any(one.kind == TRAIN for one in organiser.submissions(file))):
         return _write_many(file, settings, numbers, out, log)
     return _write_joined(file, settings, run_folder(out, f"{settings.name}-study"), log)
 
@@ -268,8 +268,8 @@ def _archive_outdated_models(folder: Path, settings: Experiment, outcome: _Outco
         weights = _weights_digest(stored)
         votes = outcome.votes if stored == outcome.model else outcome.best_votes
         is_of_other_step = stored not in (outcome.model, outcome.best)
-        is_rejected = is_of_other_step or bool(weights) and not votes.accepts(settings, weights)
-        if outcome.has_restarted or outcome.votes.seats and is_rejected:
+        is_rejected = is_of_other_step or (bool(weights) and not votes.accepts(settings, weights))
+        if outcome.has_restarted or (outcome.votes.seats and is_rejected):
             archived = earlier.archive_model(folder, stored)
             log.log(f"the stored model is no longer the sites' result; it is in {archived}")
 

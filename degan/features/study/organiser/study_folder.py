@@ -237,7 +237,7 @@ def _update_address(node: NodeAddress, folder: Path, log: Log) -> None:
     before = conf = (relay_folder / nodes.CONF).read_text()
     for line in nodes.conf(node, is_local(node.host)).splitlines():
         name = line.partition(" ")[0]
-        if name == "tls-port" or name == "bind" and has_moved:
+        if name == "tls-port" or (name == "bind" and has_moved):
             conf = re.sub(rf"(?m)^{name} .*$", line, conf)
     if has_moved or conf != before:
         write_atomically(relay_folder / nodes.CONF, conf, mode=0o644)

@@ -53,7 +53,7 @@ def with_service_states(found: Sequence[SiteRecord], look: Mapping[str, Any]) ->
     return [
         msgspec.structs.replace(site, state=SERVICE_STATE_LABELS[answer])
         if (answer := service_states.get(site.name, "")) in SERVICE_STATE_LABELS
-        and (site.state == "missing" or site.state == "gone" and answer != "running")
+        and (site.state == "missing" or (site.state == "gone" and answer != "running"))
         else site
         for site in found
     ]
@@ -104,7 +104,7 @@ def _is_lost(stored: SiteRecord, current: SiteRecord) -> bool:
     new, old = current.report, stored.report
     # A site that has lost its folder replaces a lost report by one without metrics.
     is_substitute = new is not None and old is not None and bool(old.metrics) and not (new.metrics or new.has_failed)
-    if current.state not in remote.DISCONNECTED or new and not is_substitute or current.step > stored.step:
+    if current.state not in remote.DISCONNECTED or (new and not is_substitute) or current.step > stored.step:
         return False
     return (
         current.provenance is not None

@@ -190,7 +190,7 @@ def _serve(folder: Path, memory: str | None, port: int | None, log: Log, on_read
             child.terminate()
             child.wait()
 
-    if signals or is_ready and code == 0:
+    if signals or (is_ready and code == 0):
         log.log("The relay has stopped. The sites wait until it is started again.")
         return 0
     if not is_ready:

@@ -133,7 +133,7 @@ class Review(NamedTuple):
     def _known_difference(self, is_exposed: bool) -> Difference:
         """The difference of a masked sum that shows without reading the data."""
         experiment = self.experiment
-        if not differences.is_guarded(experiment) or experiment.has_epsilon and self._is_training:
+        if not differences.is_guarded(experiment) or (experiment.has_epsilon and self._is_training):
             return Difference()
         has_sums = isinstance(experiment.classifier, Pretrained) and outgoing_of(experiment).sends("masked_sums")
         kind: differences.Kind = "statistics" if not self._is_training else "sums" if has_sums else "updates"

@@ -320,7 +320,7 @@ class Service:
             if self.inbox.state.lost or self._offered.get(number) == requested_at:
                 continue
             is_saved = record.state == "stopped" and any(self._site.folder.run(number).glob("w*/checkpoints/[0-9]*"))
-            if is_saved or record.state == "finished" and not record.is_lost:
+            if is_saved or (record.state == "finished" and not record.is_lost):
                 self._offered[number] = requested_at
                 return number
         return None
@@ -392,7 +392,7 @@ class Service:
             run.fetching_s = min(run.fetching_s, self._now())
         is_fetching = run.fetching_s <= self._now() < run.fetching_s + FETCH_TIMEOUT_S
         is_stuck = phase != "leaving" and not schedule.can_continue(submission, self._states, run.job.min_sites)
-        is_working = is_training and not is_stuck or is_concluding
+        is_working = (is_training and not is_stuck) or is_concluding
         run.is_busy = not run.is_offer and (not submission.needed or is_working or is_fetching)
         leases = run_keys.leases(self._relay, submission)
         run.awaited = schedule.awaited_by(self._seat, submission, self._states, self._online, leases, run.job.min_sites)

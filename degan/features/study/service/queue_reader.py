@@ -47,7 +47,7 @@ class QueueReader:
             self._copy = msgspec.msgpack.decode(folder.copy.read_bytes(), type=QueueCopy)
 
     def is_due(self, relay: RelayQueue, is_retry: bool) -> bool:
-        return (relay.index() or b"", relay.copy_keys()) != self._last_read or is_retry and not self._is_cached
+        return (relay.index() or b"", relay.copy_keys()) != self._last_read or (is_retry and not self._is_cached)
 
     def repeat(self) -> None:
         self._last_read = None

@@ -162,7 +162,7 @@ def waits(
             cause = "schedule" if one.state == "accepted" and planned.get(seat, number) != number else one.state
         # Statistics and tests of a given model have no leases.
         is_open = not (running and submission.needed) and one.state != "finished"
-        if seat in awaited or is_open and cause not in AVAILABLE_STATES:
+        if seat in awaited or (is_open and cause not in AVAILABLE_STATES):
             causes[seat] = cause
 
     ready = [seat for seat, one in answers.items() if seat in online and one.state in AVAILABLE_STATES]

@@ -83,7 +83,7 @@ class RelayBoard:
             absent = {seat for worker, seat in enumerate(self._seats) if worker in self._absent()}
             answers = self.read()
             # No answers at all: the relay is unreachable, since this site has posted one.
-            if answers and set(awaited(answers)) <= absent or time.monotonic() > deadline_s:
+            if (answers and set(awaited(answers)) <= absent) or time.monotonic() > deadline_s:
                 return answers
             time.sleep(POLL_S)
 

@@ -263,7 +263,7 @@ class Gossip(ModeSettings, frozen=True, tag="gossip"):
                 f"{experiment.run.steps} steps; lower it"
             )
         is_directed = isinstance(self.graph, OnePeerExponential | Epidemic)
-        is_dynamic = is_directed or isinstance(self.graph, Regular | SmallWorld | ErdosRenyi) and self.graph.dynamic
+        is_dynamic = is_directed or (isinstance(self.graph, Regular | SmallWorld | ErdosRenyi) and self.graph.dynamic)
         if self.gossip == "chebyshev":
             if is_dynamic:
                 raise SettingsError("mode.gossip: chebyshev needs the same graph in every round; choose another graph")

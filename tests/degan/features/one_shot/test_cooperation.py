@@ -35,7 +35,7 @@ class Student:
             return batch(one)
 
         found = self.part.take(number, last, make, lambda text: None, is_leaving)
-        assert found is None or torch.equal(found.images, batch(number).images) and found.labels[0] == number
+        assert found is None or (torch.equal(found.images, batch(number).images) and found.labels[0] == number)
         return found
 
 

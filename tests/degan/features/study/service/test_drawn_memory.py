@@ -99,7 +99,7 @@ def test_a_restart_keeps_all_answers_and_the_operators_last_policy(seed, tmp_pat
                 site.folder.policy.unlink()
             if event in ("restore", "delete"):
                 is_lost, policy = True, last_read
-            if event == "edit" or event == "restore" and draws.random() < 0.4:
+            if event == "edit" or (event == "restore" and draws.random() < 0.4):
                 policy = site.edit_policy()
             site.start()
             assert bool(site.state.lost) == is_lost

@@ -193,7 +193,7 @@ class Site:
     def answer(self):
         """The operator approves whatever waits, and tries again what has failed or was forgotten."""
         for number, record in self.service.inbox.records.items() if self.service else ():
-            if record.request or record.state == "failed" and record.crashes >= loop.MAX_CRASHES:
+            if record.request or (record.state == "failed" and record.crashes >= loop.MAX_CRASHES):
                 if self.service.inbox.state.lost:
                     self.write_policy()
                 assert main(["approve", str(self.folder.path), str(number)]) == 0
