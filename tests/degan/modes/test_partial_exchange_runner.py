@@ -305,7 +305,7 @@ def test_without_anything_left_the_end_applies_no_gradient(run_of):
 def test_a_combined_gradient_that_is_no_number_is_not_applied(run_of, ends):
     (alone,) = run_of(1, exchange="gradients").begun()
     before, exchange = weights(alone), alone.meeting.pattern
-    exchange.exchange = exchange.finish = lambda values, *rest: np.full_like(values, np.nan)
+    exchange.exchange = exchange.finish = lambda values, *rest: np.add(values, np.nan, out=values)
     alone.finish() if ends else step(alone, 1)
     np.testing.assert_array_equal(weights(alone), before)
     assert counters_of(alone.context.learner)["applied"] == 0 and alone.stats()["dropped"] == {"not_finite": 1}
