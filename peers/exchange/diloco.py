@@ -90,8 +90,8 @@ class DilocoRule(ParameterRule):
         else:
             weights = values.read(part)()
         measure = Measure()
-        if self.roster is not None and self.roster.growth.limit:
-            growth, shared = self.roster.growth, self.weights.shared_in(part)
+        if self.divergence is not None and self.divergence.growth.limit:
+            growth, shared = self.divergence.growth, self.weights.shared_in(part)
             update = growth.distance(part, weights, shared)
             update = update and max(update, ROUNDING * growth.distance(part, shared, None))
             measure = growth.measure(part, update, label.weight)
@@ -139,7 +139,7 @@ class DilocoRule(ParameterRule):
 
         is_fresh = round == self._newest and sent is not Sent.DIFFERENCES
         term: np.ndarray | None
-        if mine is None or own is None or own.sent is not sent or not own.weight and not is_final:
+        if mine is None or own is None or own.sent is not sent or (not own.weight and not is_final):
             term = self.weights.idle_term(part, sent)
         elif is_final or is_fresh or not (math.isfinite(mine.norm) or is_finite(mine.values)):
             term = None

@@ -57,7 +57,7 @@ def test_if_a_last_gradient_reaches_only_some_workers_the_minority_joins_again(r
         assert round > 2 or not any(one.extras for one in messages), "a complete run sends no checksum"
         for worker, rule in list(rules.items()):
             received = [one for one in messages if one.sender != worker]
-            if round == 1 or round == 2 and worker in reached:
+            if round == 1 or (round == 2 and worker in reached):
                 received.append(published(rule_of(7), 7, round, full(1)))
             try:
                 rule.collect(round, full(0), received, len(received))
@@ -110,7 +110,7 @@ def test_a_joiner_corrects_the_rounds_in_flight_as_its_helper_does():
 @pytest.mark.parametrize(("codec", "step"), [("raw", 2 + MIN_CHANGE * 100), ("float16", 2)])
 def test_a_part_reports_the_norm_of_its_update_and_not_of_the_weights(codec, step):
     rule = ParameterRule(2, make_layout(SIZE, 1, codec), full(100), 0)
-    rule.roster = SimpleNamespace(growth=Growth(30.0, scale=100.0))
+    rule.divergence = SimpleNamespace(growth=Growth(30.0, scale=100.0))
     assert published(rule, 2, 1, full(102)).extras["norm"] == pytest.approx(reduce.norm(full(step)))
 
 
