@@ -11,7 +11,7 @@ import io
 import re
 
 from degan.errors import UsageError
-from degan.settings.loading import EXPERIMENTS
+from degan.settings.loading import current_experiments
 from degan.utils import console
 from launch import commands
 
@@ -42,7 +42,6 @@ def main(argv: list[str]) -> int:
     shell = _parser().parse_args(argv).shell
     if shell not in SHELLS:
         raise UsageError(f"{shell}: expected one of {', '.join(SHELLS)}")
-    experiments = [path.relative_to(EXPERIMENTS).with_suffix("").as_posix() for path in EXPERIMENTS.rglob("*.yaml")]
     cases = []
     for name in commands.COMMANDS:
         text = _help(name)
@@ -53,7 +52,7 @@ def main(argv: list[str]) -> int:
         cases.append(f'            {name}) words="{" ".join(words)}" ;;')
     if shell == "zsh":
         print("autoload -U +X bashcompinit && bashcompinit")
-    print(SCRIPT % (" ".join(sorted(experiments)), " ".join(commands.COMMANDS), "\n".join(cases)))
+    print(SCRIPT % (" ".join(current_experiments()), " ".join(commands.COMMANDS), "\n".join(cases)))
     return 0
 
 

@@ -1,7 +1,8 @@
-"""The two cases in which `mnist-degan` stands for `mnist-degan-parameters`, the experiment that once had its name.
+"""Bundled experiments of earlier releases.
 
-A stored run of that experiment is resumed, or a released command asks for what today's `own: lookahead` cannot do, and
-would be refused. Every other command gets today's file.
+In two cases `mnist-degan` stands for `mnist-degan-parameters`, the experiment that once had its name: a stored run of
+that experiment is resumed, or a released command asks for what today's `own: lookahead` cannot do, and would be
+refused. Every other command gets today's file.
 """
 
 import logging
@@ -10,6 +11,9 @@ from pathlib import Path
 from typing import Any
 
 log = logging.getLogger(__name__)
+
+# These still load, but no list offers them.
+SUPERSEDED = frozenset({"images", "photos", "mnist-degan-parameters", "smoke-fegan", "smoke-flgan", "smoke-mdgan"})
 
 CHANGED = Path(__file__).resolve().parents[2] / "config" / "experiments" / "mnist-degan.yaml"
 EARLIER = CHANGED.with_stem("mnist-degan-parameters")

@@ -68,6 +68,12 @@ GAN_RATES = ("optimiser.generator_lr", "optimiser.discriminator_lr", "optimiser.
 GAN_SETTINGS = ("model", "loss", "discriminator_steps", "regularisation", "conditional", *GAN_RATES)
 
 
+def current_experiments() -> list[str]:
+    """The sorted names of the built-in experiments, without the superseded ones."""
+    names = {path.relative_to(EXPERIMENTS).with_suffix("").as_posix() for path in EXPERIMENTS.rglob("*.yaml")}
+    return sorted(names - earlier_experiments.SUPERSEDED)
+
+
 def find_experiment(name: str | Path) -> Path:
     """The file `name`, or the built-in experiment of that name.
 
@@ -83,15 +89,13 @@ def find_experiment(name: str | Path) -> Path:
     except (OSError, ValueError) as error:
         raise UsageError(f"cannot read {path}: {getattr(error, 'strerror', None) or error}") from None
     wanted = path.as_posix().removeprefix("config/experiments/").removesuffix(".yaml")
-    built_in = {one.relative_to(EXPERIMENTS).with_suffix("").as_posix(): one for one in EXPERIMENTS.rglob("*.yaml")}
-    if wanted in built_in:
-        return built_in[wanted]
+    current = current_experiments()
+    if wanted in current or wanted in earlier_experiments.SUPERSEDED:
+        return EXPERIMENTS / f"{wanted}.yaml"
     # The experiments of a subfolder are listed only if the name is in that subfolder.
     folder = wanted.rpartition("/")[0]
-    candidates = [one for one in built_in if one.rpartition("/")[0] == folder] or [
-        one for one in built_in if "/" not in one
-    ]
-    known = ", ".join(sorted(candidates))
+    in_folder = [one for one in current if one.rpartition("/")[0] == folder]
+    known = ", ".join(in_folder or [one for one in current if "/" not in one])
     what = f" (a folder without {FILE})" if path.is_dir() else ""
     raise UsageError(f"no experiment file {path}{what}; built-in experiments: {known}")
 
