@@ -186,7 +186,7 @@ quality: $(VENV)/ready
 	$(BIN)/python -m benchmarks.partial_exchange.quality --budget-s 3600
 
 chaos: $(VENV)/ready
-	@echo "== each fault of docs/reliability.md, done to real workers over real Redis servers; the table also as runs/chaos/chaos.json"
+	@echo "== each fault of tests/chaos/README.md, done to real workers over real Redis servers; the table also as runs/chaos/chaos.json"
 	$(BIN)/python -m tests.chaos $(OPTIONS)
 
 soak: $(VENV)/ready

@@ -55,76 +55,53 @@ markdown_extensions:
   - pymdownx.highlight
 nav:
   - Overview: index.md
+  - Installation: versions.md
   - Tutorial: tutorial.md
   - Train on your images:
       - Preparing data: data.md
       - GANs: gans.md
       - Recipes and plans: recipes.md
-      - Sites with unequal data: together.md
       - Classifiers: classifiers.md
-      - Ending a run: run-length.md
   - Train your own code:
       - Your own training loop: own-loop.md
-      - A script's files: script-files.md
-      - Lightning and Hugging Face: trainers.md
       - Custom models: own-code.md
-      - Custom GANs: own-gan.md
       - Averaging as a library: averaging.md
       - Examples: examples.md
-  - Use several machines:
-      - Two cloud machines: cloud.md
+  - Run it:
       - Several hosts: hosts.md
-      - Distant, unequal machines: streaming.md
-      - Checkpoints and forks: saving.md
-      - Resuming: resuming.md
-      - Adding a machine: newcomers.md
-      - One script, any launcher: launchers.md
       - Clusters: clusters.md
       - GPUs: gpu.md
+      - Stopping and resuming: resuming.md
       - Fault tolerance: reliability.md
       - Large models and many workers: all_reduce.md
   - Use the results:
-      - Watching and comparing runs: dashboard.md
+      - Monitoring and comparing runs: monitoring.md
       - Evaluation: evaluation.md
-      - Measuring the gain: verdict.md
-      - Prediction and export: predict.md
+      - Using a model: predict.md
   - Train with other sites:
       - Joining a study: site.md
       - Organising a study: study.md
-      - Running many experiments: service.md
-      - Reporting a study: study-report.md
-  - Protect the data:
-      - Choosing a protection: privacy.md
-      - Secure sum: secure-sum.md
-      - Differential privacy for patients: epsilon.md
-      - Noise and attacks in gossip: gossip-privacy.md
+      - Backups in a study: restore.md
+      - Privacy: privacy.md
   - Choose an algorithm:
       - Choosing a mode: modes/index.md
       - Partial exchange: modes/partial_exchange.md
       - Streaming DiLoCo: modes/streaming_diloco.md
-      - Federated: modes/federated.md
+      - Federated and MD-GAN: modes/federated.md
       - Gossip: modes/gossip.md
-      - Multi-discriminator: modes/multi_discriminator.md
+      - Noise and attacks in gossip: gossip-privacy.md
       - Cellular: modes/cellular.md
       - One-shot: modes/one_shot.md
       - Custom algorithms: own-algorithm.md
-      - Arena: arena.md
-  - Reference:
-      - Commands: commands.md
-      - Settings: settings.md
-      - Versions and installation: versions.md
-      - Data reference: data-reference.md
-      - Script reference: script-reference.md
-      - Run folder: run-folder.md
-      - Outgoing messages: outgoing.md
-      - Wire protocol: wire.md
-      - Results: results.md
-      - Glossary: glossary.md
-  - Python API:
-      - degan: api.md
-      - degan.algorithms: api-algorithms.md
-      - peers.averaging: api-averaging.md
   - Project:
+      - Results: results.md
       - Upgrading: upgrading.md
       - Architecture: architecture.md
       - Developing: developing.md
+  - Appendix:
+      - Commands: commands.md
+      - Settings: settings.md
+      - Python API: api.md
+      - Outgoing messages: outgoing.md
+      - Wire protocol: wire.md
+      - Glossary: glossary.md

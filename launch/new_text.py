@@ -35,7 +35,7 @@ OFFERED = {
 OFFERED_WITH_RECIPE = {"data.flip", "keep_local", "optimiser.generator_lr", "optimiser.discriminator_lr"}
 OFFERED_WITH_EPSILON = {"device", "classifier.image_size", "model.symmetry", "privacy.delta", "privacy.budget"}
 PRIVATE_TITLE = (
-    "A degan experiment with differential privacy; see docs/epsilon.md. This whole file counts as public.\n"
+    "A degan experiment with differential privacy; see docs/privacy.md. This whole file counts as public.\n"
     "# The recipe is fixed: each try with other settings spends the budget again."
 )
 COMMENTS = {

@@ -31,7 +31,7 @@ class Scenario:
     """One fault.
 
     Attributes:
-        number: of the fault in the table of docs/reliability.md.
+        number: of the fault in the table of tests/chaos/README.md.
         name: the fault, for people.
         mode: the mode and its settings.
         expected: the expected result.

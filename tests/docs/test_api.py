@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGE_OF_MODULE = {"degan": "api", "degan.algorithms": "api-algorithms", "peers.averaging": "api-averaging"}
+MODULES = ("degan", "degan.algorithms", "peers.averaging")
 # It stays importable, but no public call takes or returns one.
 UNLISTED = {"peers.averaging.Route"}
 
@@ -18,7 +18,7 @@ def public_names(module: str) -> set[str]:
     return {f"{module}.{name}" for name in importlib.import_module(module).__all__} - UNLISTED
 
 
-@pytest.mark.parametrize(("module", "page"), PAGE_OF_MODULE.items())
-def test_the_reference_lists_every_public_name(module, page):
-    listed = re.findall(r"^::: (\S+)$", (DOCS / f"{page}.md").read_text(encoding="utf-8"), re.MULTILINE)
+@pytest.mark.parametrize("module", MODULES)
+def test_the_reference_lists_every_public_name(module):
+    listed = re.findall(r"^::: (\S+)$", (DOCS / "api.md").read_text(encoding="utf-8"), re.MULTILINE)
     assert public_names(module) - set(listed) == set()

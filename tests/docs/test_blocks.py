@@ -44,8 +44,6 @@ PAGES = [*OUTSIDE, *sorted(str(path.relative_to(ROOT)) for path in (ROOT / "docs
 # These pages train with commands that CI runs elsewhere. It still checks that their commands and settings exist.
 AT_RELEASE = (
     *BENCHMARK_PAGES,
-    "docs/arena.md",
-    "docs/dashboard.md",
     "docs/data.md",
     "docs/evaluation.md",
     "docs/examples.md",
@@ -53,9 +51,9 @@ AT_RELEASE = (
     "docs/gossip-privacy.md",
     "docs/modes/cellular.md",
     "docs/modes/gossip.md",
+    "docs/monitoring.md",
     "docs/own-algorithm.md",
     "docs/own-code.md",
-    "docs/own-gan.md",
     "docs/own-loop.md",
     "docs/predict.md",
     "docs/results.md",
@@ -196,8 +194,10 @@ def check_ports_are_free(markdown: str) -> None:
 def test_the_blocks_of_a_page_work_as_pasted(page, installed, tmp_path):
     reader, skipped = Reader(installed, tmp_path), []
     check_ports_are_free(read(page))
-    if page in ("README.md", "docs/launchers.md"):
-        (reader.folder / "train.py").write_text("import degan  # The reader's own script.")
+    if page in ("README.md", "docs/clusters.md", "docs/hosts.md"):
+        # These pages link to the script instead of repeating it.
+        (script,) = (block for block in blocks_of(read("docs/own-loop.md")) if block.file == "train.py")
+        (reader.folder / "train.py").write_text(script.text, encoding="utf-8")
     if page == "README.md":
         # Random weights stand in for those that its blocks download.
         pretrained.random_resnet(tmp_path / "cache", below="layer5")

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from degan.compat.earlier_experiments import SUPERSEDED
 from docs import generate
 from docs.renamed import RENAMED
 from launch.commands import COMMANDS
@@ -50,7 +51,7 @@ def test_the_page_of_modes_names_every_mode():
     modes = [block for block in generate.settings_blocks() if re.fullmatch(r"mode\.\w+", block.path)]
     assert len(modes) >= 4
     for block in modes:
-        assert re.search(rf"\(({block.struct.tag}\.md|#{block.struct.tag})\)", text(ROOT / "docs/modes/index.md"))
+        assert re.search(rf"(\({block.struct.tag}\.md|#{block.struct.tag})\)", text(ROOT / "docs/modes/index.md"))
 
 
 def test_the_navigation_has_every_page():
@@ -69,6 +70,12 @@ def test_links_point_at_existing_files():
         file, _, anchor = target.partition("#")
         linked = (path.parent / file).resolve() if file else path
         assert linked.is_file() and (not anchor or anchor in anchors(linked)), f"{path}: {target}"
+
+
+def test_pages_that_the_source_names_exist():
+    folders = ("degan", "launch", "peers", "config", "examples", "benchmarks")
+    sources = [path for name in folders for path in (ROOT / name).rglob("*") if path.suffix in (".py", ".yaml")]
+    assert [(path, page) for path, page in found(r"docs/[\w/-]+\.md", sources) if ROOT / page not in PAGES] == []
 
 
 def test_the_image_of_the_readme_exists():
@@ -115,16 +122,19 @@ def test_files_that_are_named_exist(pattern):
         assert (ROOT / name).exists() or (ROOT / f"{name}.py").exists(), f"{path}: {name}"
 
 
-def test_the_page_of_commands_names_every_experiment_that_comes_along():
+def test_the_page_of_commands_names_every_current_experiment():
     section = text(ROOT / "docs" / "commands.md").partition("\n## Experiments\n")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| (`.*`) \| .*\|$", section, re.MULTILINE)
     named = {name for row in rows for name in re.findall(r"`(\w[\w-]*)`", row)}
-    assert named == {path.stem for path in (ROOT / "config" / "experiments").glob("*.yaml")}
+    assert named == {path.stem for path in (ROOT / "config" / "experiments").glob("*.yaml")} - SUPERSEDED
 
 
-def test_the_page_of_commands_has_every_command_and_options_that_exist():
+def test_the_manual_shows_every_command():
+    assert set(COMMANDS) - {name for _, name in found(r"(?:^|`)degan (\w+)", PAGES)} == set()
+
+
+def test_the_options_on_the_page_of_commands_exist():
     page = text(ROOT / "docs" / "commands.md")
-    assert re.findall(r"^\| `degan (\w+)` \|", page, re.MULTILINE) == list(COMMANDS)
     sources = [path.read_text(encoding="utf-8") for name in ("launch", "degan") for path in (ROOT / name).rglob("*.py")]
     options = set(re.findall(r"--[a-z][a-z-]+", page)) - {"--help"}
     assert {"--out", "--takeover", "--quiet"} <= options
@@ -149,21 +159,17 @@ KINDS = "|".join(
 )
 
 
-def test_every_test_that_a_promise_names_is_there():
-    reliability = text(ROOT / "docs" / "reliability.md").partition("\n## Faults")[0]
-    promises = re.split(r"^\*\*(P\d)\.\*\*", reliability, flags=re.MULTILINE)[1:]
-    assert promises[::2] == [f"P{number}" for number in range(1, 8)]
-    for promise in promises[1::2]:
-        named = re.findall(r"`(tests/[\w/]+\.py)::(\w+)`", promise)
-        assert named, f"no test shows this: {promise}"
-        for path, name in named:
-            assert f"\ndef {name}(" in text(ROOT / path), f"{path}::{name}"
+def test_every_promise_has_a_test():
+    """tests/test_readme.py checks that the listed tests exist."""
+    promised = [name for _, name in found(r"^\*\*(P\d)\.\*\*", [ROOT / "docs" / "reliability.md"])]
+    tested = [name for _, name in found(r"^# (P\d): .*\ntests/", [ROOT / "tests" / "promises.txt"])]
+    assert promised == tested == [f"P{number}" for number in range(1, 8)]
 
 
 def test_every_fault_of_the_table_has_its_scenario():
     from tests.chaos.table import scenarios
 
-    rows = re.findall(r"^\| (\d+) \|", text(ROOT / "docs" / "reliability.md"), re.MULTILINE)
+    rows = re.findall(r"^\| (\d+) \|", text(ROOT / "tests" / "chaos" / "README.md"), re.MULTILINE)
     assert {int(row) for row in rows} == {scenario.number for scenario in scenarios()}
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.test_api import PAGE_OF_MODULE, public_names
+from tests.docs.test_api import MODULES, public_names
 from tests.support.browser import CHROMIUM, open_browser
 
 pytestmark = pytest.mark.slow
@@ -51,8 +51,8 @@ def test_pages_include_the_examples(pages):
         assert (ROOT / "examples" / f"{name}.py").read_text(encoding="utf-8").strip() in pages[page], name
 
 
-@pytest.mark.parametrize(("module", "page"), PAGE_OF_MODULE.items())
-def test_the_reference_shows_every_public_name_with_its_methods(module, page, site, pages):
+@pytest.mark.parametrize("module", MODULES)
+def test_the_reference_shows_every_public_name_with_its_methods(module, site, pages):
     expected = public_names(module)
     for path in public_names(module):
         if isinstance(public := pkgutil.resolve_name(path), type):
@@ -62,9 +62,9 @@ def test_the_reference_shows_every_public_name_with_its_methods(module, page, si
                 if not name.startswith("_") and (inspect.isroutine(member) or isinstance(member, property))
             }
 
-    shown = re.findall(r'<h\d id="([\w.]+)"', (site / f"{page}.html").read_text(encoding="utf-8"))
+    shown = re.findall(r'<h\d id="([\w.]+)"', (site / "api.html").read_text(encoding="utf-8"))
     assert expected - set(shown) == set()
-    assert not re.findall(r".*(?:Args:|`).*", pages[page]), "a docstring's markup is shown as text"
+    assert not re.findall(r".*(?:Args:|`).*", pages["api"]), "a docstring's markup is shown as text"
 
 
 def test_no_page_loads_a_script_from_elsewhere(site):

@@ -1,6 +1,6 @@
 """Each decision of `degan.assemble` that protects a site, from the settings to what is sent, written or refused.
 
-`may_send` restates docs/outgoing.md, secure-sum.md and epsilon.md, and asks degan nothing.
+`may_send` restates docs/outgoing.md and privacy.md, and asks degan nothing.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ class Bus(Settings, frozen=True):
     share for each worker. See [thin links and closed ports](all_reduce.md#thin-links-and-closed-ports)."""
     max_workers: Added[Annotated[int, msgspec.Meta(ge=2, le=MAX_SEATS)] | None] = None
     """How many worker numbers the run can give out, those of `peers` included. With it,
-    [workers that were not planned](newcomers.md) can join, and `begin_with` defaults to 2."""
+    [workers that were not planned](hosts.md#adding-a-machine) can join, and `begin_with` defaults to 2."""
     divergence_limit: Private[Weight] = 30.0
     """A worker whose update grows this many times, far beyond the others', is left out and reset. 0 disables the check.
     With the default, the update must also be far larger than the weights. See

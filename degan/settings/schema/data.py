@@ -128,7 +128,7 @@ class Data(Settings, frozen=True):
     `movielens` has ratings of films, `own` is a dataset from [custom code](own-code.md)."""
     root: Private[str | tuple[Text, ...] | None] = None
     """Folder, archive, or folder in an archive that holds the data on this host; see [Data](data.md) for the layouts.
-    With the split `own`, a list gives [each worker its own folder](evaluation.md#natural-sites-on-one-machine)."""
+    With the split `own`, a list gives [each worker its own folder](evaluation.md#simulating-sites-on-one-machine)."""
     download: Private[bool] = False
     """Download the dataset once, before the workers start, if it is missing."""
     split: Iid | Classes | Dirichlet | Shards | Fegan | Mixed | People | All | Sample | Own = Iid()
@@ -153,11 +153,11 @@ class Data(Settings, frozen=True):
     window: Added[tuple[Value, Value] | None] = None
     """The values that become black and white in images of more than 8 bits, such as `[-1000, 400]`."""
     plane: Added[Literal["axial", "coronal", "sagittal"] | None] = None
-    """NIfTI volumes are cut in this [plane](data-reference.md#orientation); slices of others are left out."""
+    """NIfTI volumes are cut in this [plane](data.md#orientation); slices of others are left out."""
     extra_images: Private[tuple[Literal["localisers", "screens", "secondary_captures", "masks"], ...]] = ()
-    """Other [types of medical images](data-reference.md#which-images-are-samples) to train on as well."""
+    """Other [types of medical images](data.md#which-images-are-samples) to train on as well."""
     exclude: Private[tuple[Text, ...]] = ()
-    """The [patterns](data-reference.md#patterns) of files and folders not to read: `[scouts, '*_old.png']`."""
+    """The [patterns](data.md#skipping-files) of files and folders not to read: `[scouts, '*_old.png']`."""
     skip_unreadable: Private[bool] = False
     """Leave out unreadable images, such as failed downloads, with a warning. Otherwise they stop the run."""
     archives: Private[Literal["shards", "classes"] | None] = None
@@ -188,7 +188,7 @@ class Data(Settings, frozen=True):
     """This site's labels and their classes: `{Pneumonie: pneumonia}`. `null` leaves a label out."""
     validation: Added[Annotated[float, msgspec.Meta(ge=0, le=0.5)]] = 0.0
     """Share of the training data that is held out by patient for [choosing the best
-    round](evaluation.md#the-validation-part). Not used where the data has its own validation part."""
+    round](evaluation.md#the-best-round). Not used where the data has its own validation part."""
     folds: Added[Annotated[int, msgspec.Meta(ge=2, le=1000)] | None] = None
     """The number of [folds by patient](evaluation.md#folds) for cross-validation."""
     fold: Added[Natural | None] = None

@@ -98,18 +98,18 @@ class Experiment(Settings, frozen=True, kw_only=True):
     """Condition the generator and the discriminator on the class label. See [GANs](gans.md)."""
     class_statistics: Added[bool] = False
     """A conditional generator draws each class with the BatchNorm statistics of the sites that hold it. See [the
-    recipe](together.md#the-recipe)."""
+    recipe](gans.md#the-projected-gan)."""
     keep_local: Added[tuple[str, ...]] = ()
     """Networks, or patterns of tensor names, that stay at their worker: `discriminator`, `classifier.head`, `*.bn*`,
-    `last_layer`. See [local parameters](together.md#local-parameters)."""
+    `last_layer`. See [local parameters](modes/index.md#local-parameters)."""
     init_from: Private[Text | None] = None
     """A run folder, a checkpoint or its `model.safetensors`, whose weights initialise a new run. See [more
     data](data.md#more-data)."""
     loss: Literal["non_saturating", "least_squares", "hinge", "wasserstein_gp", "own"] = "non_saturating"
-    """The adversarial loss. `own` stands for [your two losses](own-gan.md#losses); `--code` sets it."""
+    """The adversarial loss. `own` stands for [your two losses](own-code.md#losses); `--code` sets it."""
     discriminator_steps: Added[Annotated[int, msgspec.Meta(ge=1, le=1000)]] = 1
     """Steps of the discriminator for each step of the generator, each on a new batch. See [custom
-    GANs](own-gan.md#several-discriminator-steps)."""
+    GANs](own-code.md#several-discriminator-steps)."""
     regularisation: Regularisation = Regularisation()
     optimiser: Optimiser = Optimiser()
     mode: Mode = PartialExchange()

@@ -106,7 +106,7 @@ class Projected(Settings, frozen=True, tag_field="name", tag="projected"):
 
 
 class PrivateGenerator(Settings, frozen=True, tag_field="name", tag="private"):
-    """A generator from noisy sums, for `privacy.epsilon`; see [an epsilon for each patient](epsilon.md)."""
+    """A generator from noisy sums, for `privacy.epsilon`; see [Privacy](privacy.md#the-private-recipes)."""
 
     image_size: Literal[32] = 32
     """Height and width in pixels. Other images are cropped and resized."""
@@ -170,7 +170,7 @@ class Pretrained(Settings, frozen=True, tag_field="name", tag="pretrained"):
 
 
 class PrivateClassifier(Settings, frozen=True, tag_field="name", tag="private"):
-    """A dense layer on pretrained features from noisy sums; see [an epsilon for each patient](epsilon.md)."""
+    """A dense layer on pretrained features from noisy sums; see [Privacy](privacy.md#the-private-recipes)."""
 
     image_size: Annotated[int, msgspec.Meta(ge=16, le=512)] = 64
     """Height and width in pixels. Other images are cropped and resized."""
@@ -215,7 +215,7 @@ class OwnTask(Settings, frozen=True, tag_field="name", tag="task"):
     image_size: CustomImageSize = 32
     adversarial: Added[bool] = False
     """The model also trains against your `discriminator`, with a GAN's settings; see [paired
-    images](own-gan.md#paired-images). `--code` sets it."""
+    images](own-code.md#paired-images). `--code` sets it."""
 
 
 class OwnScript(Settings, frozen=True, tag_field="name", tag="script"):
@@ -315,6 +315,6 @@ class Regularisation(Settings, frozen=True):
     generator's gradient flows through it. It helps with small datasets."""
     reconstruction: Added[Weight] = 0.0
     """Weight of the generator's loss for reconstructing each real image from a closed-form latent. 0: off. See [the
-    recipe](together.md#the-recipe)."""
+    recipe](gans.md#the-projected-gan)."""
     warm_start: Added[Natural] = 0
     """This many initial batches per worker train the generator by reconstruction alone, at a third of the cost."""

@@ -27,16 +27,17 @@ class Privacy(Settings, frozen=True):
     """What a site hides from the other sites."""
 
     secure_sum: Added[Annotated[int, msgspec.Meta(ge=MIN_SITES, le=MAX_SITES)] | Literal["all"] | None] = None
-    """Hide each site's update in a [secure sum](secure-sum.md) of at least this many sites, or of `all`."""
+    """Hide each site's update in a [secure sum](privacy.md#the-secure-sum) of at least this many sites, or of `all`."""
     change_range: Added[Annotated[float, msgspec.Meta(ge=1e-6, le=1e6)]] = 8.0
     """The largest change of a parameter in a round that the secure sum takes."""
     value_range: Added[Annotated[float, msgspec.Meta(ge=1, le=1e18)]] = 2.0**30
     """The same for buffers, and for the other vectors of an algorithm."""
     identities: Private[tuple[Fingerprint, ...]] = ()
-    """Fingerprints of the other sites' [identities](secure-sum.md#identities) that this site accepts. With none, it
+    """Fingerprints of the other sites' [identities](privacy.md#identities) that this site accepts. With none, it
     pins each on first use."""
     epsilon: Added[Epsilon | None] = None
-    """What a [private recipe](epsilon.md) spends on each patient; smaller is more private."""
+    """What a [private recipe](privacy.md#differential-privacy-for-patients) spends on each patient; smaller is more
+    private."""
     delta: Added[Annotated[float, msgspec.Meta(ge=1e-15, le=0.01)]] = 1e-5
     """The probability with which epsilon may fail; keep it well below 1 / the number of patients."""
     budget: Private[Epsilon | None] = None

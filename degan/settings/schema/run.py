@@ -19,12 +19,13 @@ class Run(Settings, frozen=True):
     """Steps of the run. In the modes with a leader a step is a round, and in cellular a generation. With `minutes` or
     `epochs` the first limit ends the run, and the steps are unlimited if they are missing or `null`."""
     minutes: Added[Rate | None] = None
-    """End the run after [this time](run-length.md). The start, pauses before a resume and the last evaluation do not
-    count. The learning rate schedule follows the time."""
+    """End the run after [this time](resuming.md#the-length-of-a-run). The start, pauses before a resume and the last
+    evaluation do not count. The learning rate schedule follows the time."""
     epochs: Added[Rate | None] = None
-    """End the run after [this many passes](run-length.md) over the training data of all workers together."""
+    """End the run after [this many passes](resuming.md#the-length-of-a-run) over the training data of all workers
+    together."""
     target: Added[Annotated[float, msgspec.Meta(ge=-1e18, le=1e18)] | None] = None
-    """End the run at the first evaluation whose validation metric is [at least this good](run-length.md#a-target)."""
+    """End the run at the first evaluation whose validation metric is [at least this good](resuming.md#a-target)."""
     log_every: Private[Positive] = 10
     """Steps between two lines of `stats.jsonl`."""
     log: Private[tuple[Literal["tensorboard", "wandb", "mlflow"], ...]] = ()
@@ -40,10 +41,9 @@ class Run(Settings, frozen=True):
     and each site decides for itself."""
     metrics: tuple[Literal["kid", "precision_recall", "density_cover", "dinov2", "fd_dinov2", "utility"], ...] = ()
     """More metrics beside the classifier distance: a list of `kid`, `precision_recall` and `density_cover`. They take
-    some seconds for 5,000 samples. `dinov2` is [the distance to trust](gans.md#a-distance-to-trust), with proximity,
-    precision and recall; `fd_dinov2` is a slower distance without them.
-    [`utility`](verdict.md) is the accuracy of a small classifier that is trained on a conditional GAN's samples; it
-    selects the best checkpoint."""
+    some seconds for 5,000 samples. `dinov2` is [the distance to trust](evaluation.md#image-metrics), with proximity,
+    precision and recall; `fd_dinov2` is a slower distance without them. [`utility`](evaluation.md#the-verdict) is the
+    accuracy of a small classifier that is trained on a conditional GAN's samples; it selects the best checkpoint."""
     snapshot_every: Natural = 500
     """Steps between sample grids."""
     measure_snapshots: Private[bool] = False
@@ -63,17 +63,17 @@ class Run(Settings, frozen=True):
     """Whether each worker records what leaves it (`wN/sent.jsonl`), and sends nothing that it cannot record. `degan
     record RUN` shows the record."""
     baseline: Private[bool] = False
-    """After the last step each worker computes [its verdict](verdict.md): its metric alone and together, on its own
-    held-out data. Each site decides for itself. On by default where `data.root` is a list."""
+    """After the last step each worker computes [its verdict](evaluation.md#the-verdict): its metric alone and together,
+    on its own held-out data. Each site decides for itself. On by default where `data.root` is a list."""
     personal: Private[bool] = False
-    """After the last step each worker chooses [a personal model](verdict.md#the-personal-model) without its test data,
-    and computes its verdict. Not for GANs. Each site decides for itself, and the model never leaves it."""
+    """After the last step each worker chooses [a personal model](evaluation.md#the-personal-model) without its test
+    data, and computes its verdict. Not for GANs. Each site decides for itself, and the model never leaves it."""
     share_verdict: Private[bool] = False
-    """In a [study](study.md#the-organiser), each site computes its verdict and sends it for the study's table. A
+    """In a [study](study.md#the-report), each site computes its verdict and sends it for the study's table. A
     site can turn this off, but not on."""
     share_curves: Private[bool] = False
     """In a study, each site sends its metrics of each evaluation, its attendance and its software versions for [the
-    report](study-report.md). A site can turn this off."""
+    report](study.md#the-report). A site can turn this off."""
     share_classes: Private[bool] = False
     """In a study, each site sends its accuracy and its number of test samples by class. A site can turn this off."""
     test_sites: Private[tuple[Natural | str, ...]] = ()
@@ -83,7 +83,7 @@ class Run(Settings, frozen=True):
     """Train nothing: each site [tests the model](evaluation.md#a-given-model) of `init_from` on the samples that it has
     not seen."""
     cross_test: Added[bool] = False
-    """Each site's lone model is [tested at every other](evaluation.md#the-matrix). Implies `run.baseline`."""
+    """Each site's lone model is [tested at every other](evaluation.md#lone-models-at-other-sites). Implies `run.baseline`."""
     share_lone_model: Private[bool] = True
     """With `run.cross_test`, whether this site sends its lone model. It tests those of the others either way."""
 

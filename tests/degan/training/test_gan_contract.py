@@ -26,7 +26,8 @@ from degan.training import build, losses
 from degan.utils.seeds import spawn_seed
 
 SHAPE, LATENT, SIZE = (1, 4, 4), 3, 6
-BLOCKS = re.findall(r"```python\n(.*?)```", (Path(degan.HOME) / "docs" / "own-gan.md").read_text(), re.DOTALL)
+GUIDE = (Path(degan.HOME) / "docs" / "own-code.md").read_text().partition("\n## Custom GANs\n")[2]
+BLOCKS = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
 PAIRED = {"model": None, "classifier": {"name": "task", "adversarial": True}}
 
 

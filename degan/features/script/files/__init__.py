@@ -1,4 +1,4 @@
-"""The files of a script. Workers on one machine share the current folder; docs/script-files.md has the rules.
+"""The files of a script. Workers on one machine share the current folder; docs/own-loop.md has the rules.
 
 `guard` wraps the script's file functions with `patches`, and asks `view` which path a call uses; `rerun` has the view
 of a run without peers. `writers` records who has written a file, `layout` says where a worker keeps its own versions,

@@ -236,7 +236,7 @@ class Gossip(ModeSettings, frozen=True, tag="gossip"):
     updates: Updates = "simultaneous"
     local_time_s: Added[Seconds | None] = None
     """How long each worker trains before its weights are averaged, instead of `local_steps`. See [passes by the
-    clock](modes/gossip.md#passes-by-the-clock)."""
+    clock](modes/streaming_diloco.md#passes-by-the-clock)."""
 
     @property
     def traits(self) -> Traits:
