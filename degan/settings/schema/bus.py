@@ -35,8 +35,8 @@ class Bus(Settings, frozen=True):
     keep_result_h: Private[Weight] = 72.0
     """For how many hours a worker that was away at the end can still get the final model, or a study's bundles."""
     stall_timeout_s: Seconds = 600.0
-    """A worker that makes no progress for this long, beyond two `local_time_s`, is left out while others wait for it.
-    At its default (for a script, seven days) the limit follows the [pace of the run](reliability.md#hangs) instead."""
+    """A worker is excluded if others wait for it, and it makes no progress for this time plus twice `local_time_s`. At
+    its default (for a script, seven days) the limit follows the [pace of the run](reliability.md#hangs) instead."""
     begin_with: Positive | None = None
     """How many workers are enough to start or resume a run after `connect_timeout_s`; the others join later. With
     fewer, a worker waits indefinitely. Without a value all are needed."""

@@ -140,8 +140,8 @@ class Data(Settings, frozen=True):
     which is wrong for text and for many scans."""
     num_workers: Private[Annotated[int, msgspec.Meta(ge=0, le=256)] | None] = None
     """Processes of each worker that read training batches ahead, as in a `DataLoader`; 0 for none. Every value gives
-    the same batches and random augmentations, also after a resume. Without a value the worker reads, and a dataset
-    draws from the worker's own random generators."""
+    the same batches and random augmentations, also after a resume. Without a value the worker reads the batches itself,
+    and a dataset draws from the worker's own random generators."""
     prefetch_factor: Private[Annotated[int, msgspec.Meta(ge=1, le=256)] | None] = None
     """Batches that each of these processes reads ahead. Without a value: 2."""
     classes: Added[tuple[Text | int, ...]] = ()
@@ -167,7 +167,7 @@ class Data(Settings, frozen=True):
     """The encoding of names in zip files that declare none: `gbk` (Chinese), `cp932` (Japanese), `cp866` (Russian), or
     another codec of Python. Without a value: UTF-8 or else `cp437`, with a warning."""
     masks: Private[tuple[Text, ...] | None] = None
-    """Patterns of segmentation masks, which are no samples; `[]` for none. Without a value: guessed."""
+    """Patterns of segmentation masks, which are not samples; `[]` for none. Without a value: guessed."""
     part_folders: Private[dict[Text, Text] | None] = None
     """The folders of the parts, relative to `root`: `{train: A, valid: B, test: C}`; `{}` if no folder is a part.
     Without a value: by their names."""
@@ -175,7 +175,7 @@ class Data(Settings, frozen=True):
     """The label list, relative to `root`, if it is not called `labels.csv` or the like."""
     file_column: Private[Text | None] = None
     """The column that names the images or their folders, or that holds the images of a Parquet file or a WebDataset.
-    Without a value: the one that does."""
+    Without a value: guessed."""
     label_column: Private[Text | None] = None
     """The column or key with the labels; `folder` for class folders, `none` for no labels."""
     part_column: Private[Text | None] = None

@@ -88,7 +88,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
     recipe_steps: Private[Positive | None] = None
     """A worker's local steps. They replace `recipe_minutes` where the clock cannot end the run."""
     fitted: Private[tuple[str, ...] | None] = None
-    """Written by degan into a run's settings: those that were left to `recipe`."""
+    """The settings whose values came from `recipe`. degan writes this list into a run's settings."""
     data: Data
     model: AnyModel | None = None
     """The networks of a GAN. Give either this or `classifier`."""
@@ -103,8 +103,8 @@ class Experiment(Settings, frozen=True, kw_only=True):
     """Networks, or patterns of tensor names, that stay at their worker: `discriminator`, `classifier.head`, `*.bn*`,
     `last_layer`. See [local parameters](modes/index.md#local-parameters)."""
     init_from: Private[Text | None] = None
-    """A run folder, a checkpoint or its `model.safetensors`, whose weights initialise a new run. See [more
-    data](data.md#more-data)."""
+    """A run folder, a checkpoint or its `model.safetensors`, whose weights initialise a new run. See [warm
+    starts](data.md#warm-starts)."""
     loss: Literal["non_saturating", "least_squares", "hinge", "wasserstein_gp", "own"] = "non_saturating"
     """The adversarial loss. `own` stands for [your two losses](own-code.md#losses); `--code` sets it."""
     discriminator_steps: Added[Annotated[int, msgspec.Meta(ge=1, le=1000)]] = 1

@@ -99,7 +99,7 @@ class Projected(Settings, frozen=True, tag_field="name", tag="projected"):
     scales: Added[Literal[3, 4, 5]] = 3
     """The discriminator's heads: on the stem of the ResNet and on its first stages. Later stages see larger shapes."""
     lean: Added[bool] = False
-    """A faster step on CPUs, by forms of some operators whose results differ slightly."""
+    """Use faster forms of some operators on CPUs. Their results differ slightly."""
     two_stages: Added[bool] = False
     """For 128 or 256 pixels: the first 60% of the run trains a generator of 64 pixels, and the rest an upsampler,
     on crops. See [large images](gans.md#large-images)."""
@@ -166,7 +166,7 @@ class Pretrained(Settings, frozen=True, tag_field="name", tag="pretrained"):
     shrinkage: Annotated[float, msgspec.Meta(ge=1e-6, le=1)] = 0.1
     """How far the covariance is moved towards a multiple of the identity."""
     fine_tune: bool = False
-    """Train the whole network on from the discriminant, for `run.steps` steps. `optimiser.lr` defaults to 1e-5."""
+    """Then fine-tune the whole network for `run.steps` steps. `optimiser.lr` defaults to 1e-5."""
 
 
 class PrivateClassifier(Settings, frozen=True, tag_field="name", tag="private"):

@@ -29,7 +29,7 @@ class Privacy(Settings, frozen=True):
     secure_sum: Added[Annotated[int, msgspec.Meta(ge=MIN_SITES, le=MAX_SITES)] | Literal["all"] | None] = None
     """Hide each site's update in a [secure sum](privacy.md#the-secure-sum) of at least this many sites, or of `all`."""
     change_range: Added[Annotated[float, msgspec.Meta(ge=1e-6, le=1e6)]] = 8.0
-    """The largest change of a parameter in a round that the secure sum takes."""
+    """The largest change of a parameter in a round that the secure sum can encode."""
     value_range: Added[Annotated[float, msgspec.Meta(ge=1, le=1e18)]] = 2.0**30
     """The same for buffers, and for the other vectors of an algorithm."""
     identities: Private[tuple[Fingerprint, ...]] = ()
@@ -41,9 +41,9 @@ class Privacy(Settings, frozen=True):
     delta: Added[Annotated[float, msgspec.Meta(ge=1e-15, le=0.01)]] = 1e-5
     """The probability with which epsilon may fail; keep it well below 1 / the number of patients."""
     budget: Private[Epsilon | None] = None
-    """The most that all runs may spend on this site's data; without a value `epsilon`."""
+    """The total epsilon that all runs may spend on this site's data; without a value `epsilon`."""
     colluders: Added[Positive | None] = None
-    """With a secure sum, the sites share the noise, which then protects against so many of them."""
+    """With a secure sum, the sites share the noise. The guarantee holds if at most this many collude."""
     tick_s: Private[Annotated[float, msgspec.Meta(ge=0, le=3600)]] = 0.2
     """An answer waits for the next multiple of this time, which hides how long the site has computed."""
 

@@ -30,7 +30,7 @@ class Run(Settings, frozen=True):
     """Steps between two lines of `stats.jsonl`."""
     log: Private[tuple[Literal["tensorboard", "wandb", "mlflow"], ...]] = ()
     """Trackers that also receive metrics and images: a list of `tensorboard`, `wandb` (offline) and `mlflow`. Each is
-    an extra: `pip install 'degan[tensorboard]'`."""
+    an extra: see [Installation](versions.md#extras)."""
     evaluate_every: Natural = 500
     """Steps between two evaluations."""
     evaluate_samples: Annotated[int, msgspec.Meta(ge=64, le=2**63 - 1)] | None = None
@@ -41,8 +41,8 @@ class Run(Settings, frozen=True):
     and each site decides for itself."""
     metrics: tuple[Literal["kid", "precision_recall", "density_cover", "dinov2", "fd_dinov2", "utility"], ...] = ()
     """More metrics beside the classifier distance: a list of `kid`, `precision_recall` and `density_cover`. They take
-    some seconds for 5,000 samples. `dinov2` is [the distance to trust](evaluation.md#image-metrics), with proximity,
-    precision and recall; `fd_dinov2` is a slower distance without them. [`utility`](evaluation.md#the-verdict) is the
+    some seconds for 5,000 samples. `dinov2` is [the recommended distance](evaluation.md#image-metrics), with proximity,
+    precision and recall; `fd_dinov2` is a slower distance without them. [`utility`](evaluation.md#utility) is the
     accuracy of a small classifier that is trained on a conditional GAN's samples; it selects the best checkpoint."""
     snapshot_every: Natural = 500
     """Steps between sample grids."""
@@ -83,7 +83,8 @@ class Run(Settings, frozen=True):
     """Train nothing: each site [tests the model](evaluation.md#a-given-model) of `init_from` on the samples that it has
     not seen."""
     cross_test: Added[bool] = False
-    """Each site's lone model is [tested at every other](evaluation.md#lone-models-at-other-sites). Implies `run.baseline`."""
+    """Each site's lone model is [tested at every other site](evaluation.md#lone-models-at-other-sites). Implies
+    `run.baseline`."""
     share_lone_model: Private[bool] = True
     """With `run.cross_test`, whether this site sends its lone model. It tests those of the others either way."""
 

@@ -34,8 +34,9 @@ class Federated(ModeSettings, frozen=True, tag="federated"):
     leader_trains: bool = True
     """Whether the leader also trains on its own shard."""
     standby: Positive | Literal["on_demand"] = "on_demand"
-    """When the workers that may lead read the model of a round in which they do not train: in every k-th round, or
-    `on_demand`, when the leader is gone. See [when the leader dies](modes/federated.md#when-the-leader-dies)."""
+    """How often the leader's possible successors read its model while they are not in the cohort: every k rounds, or
+    with `on_demand` only when the leader is gone. See [when the leader
+    dies](modes/federated.md#when-the-leader-dies)."""
     fraction: Share = 0.5
     """Share of the live workers that a round asks."""
     cohort: Positive | None = None
@@ -47,7 +48,8 @@ class Federated(ModeSettings, frozen=True, tag="federated"):
     local_steps: Positive = 50
     """Local steps per round."""
     local_time_s: Seconds | None = None
-    """How long each worker trains in a round, instead of `local_steps`; see [unequal sites](study.md#unequal-sites)."""
+    """How long each worker trains in a round, instead of `local_steps`; see [passes by the
+    clock](modes/streaming_diloco.md#passes-by-the-clock)."""
     order: Literal["generator_first", "discriminator_first"] = "generator_first"
     """`discriminator_first` takes the generator's gradient against the updated discriminator."""
     weighting: Literal["uniform", "size", "kl", "work"] = "size"

@@ -21,8 +21,8 @@ class Deadline(Settings, frozen=True):
     floor_s: Seconds = 10.0
     """The deadline is never shorter."""
     ceiling_s: Seconds = 300.0
-    """The deadline is never longer, apart from the time that the workers train, and from transfers that most of
-    them are still busy with."""
+    """The longest deadline. The training time is added to it, and it is extended while most workers are still
+    transferring."""
 
 
 def check_leaders(leaders: Leaders, leader_trains: bool, deadline: Deadline, workers: int) -> None:

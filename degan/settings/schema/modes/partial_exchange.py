@@ -42,8 +42,8 @@ class PartialExchange(ModeSettings, frozen=True, tag="partial_exchange"):
     parts: Annotated[int, msgspec.Meta(ge=1, le=1024)] | Literal["auto"] = 4
     """Number of slices of the vector; each step sends one. `auto` tunes the number during training."""
     slack: Natural | None = 2
-    """Staleness bound in steps: step t waits until every live peer's clock is at least t - slack. 0 is synchronous.
-    `null` is no bound."""
+    """The staleness bound of SSP, in steps: step t waits until every live peer's clock is at least t - slack. 0 is
+    synchronous. `null` is no bound."""
     codec: PartCodec = "float16"
     """Encoding of the values. See [codecs](modes/partial_exchange.md#codecs)."""
     topk_fraction: Share = 0.01
@@ -56,7 +56,7 @@ class PartialExchange(ModeSettings, frozen=True, tag="partial_exchange"):
     own: Literal["immediate", "delayed", "lookahead"] = "immediate"
     """When a worker applies its own gradient. `immediate`: at once, at full precision. `delayed`: when and as its peers
     do, so the replicas stay bitwise equal. `lookahead`: as `delayed`, but each gradient is taken where the worker's
-    unapplied gradients would move the weights; use it with several parts. Both need a slack."""
+    unapplied gradients would move the weights; use it with several parts. The last two need a numeric `slack`."""
     reduce: Literal["mean", "sum", "clipped_mean", "median", "trimmed_mean", "centered_clip"] = "mean"
     """Aggregation of the workers' updates. `sum` is for gradients only. All others except `mean` are robust; see
     [Byzantine workers](reliability.md#byzantine-workers)."""
@@ -69,7 +69,7 @@ class PartialExchange(ModeSettings, frozen=True, tag="partial_exchange"):
     """`direct`: each worker reads every peer's slice. `all_reduce`: each averages a share of the slice, so it
     receives less than twice the slice from any number of workers. See [all-reduce](all_reduce.md)."""
     local_time_s: PassTime = None
-    """Each worker trains for this time between two parts, and counts by the work that it has done. A step of `run` is
+    """Each worker trains for this time between two parts, and is weighted by its number of steps. A step of `run` is
     then such a pass. See [passes by the clock](modes/streaming_diloco.md#passes-by-the-clock)."""
     lookahead_scale: Added[Share] = 1.0
     """With `own: lookahead`, the factor on the unapplied gradients in the trial step. They stand in for the mean of all
