@@ -364,5 +364,5 @@ def test_a_shell_completes_commands_options_and_experiments(tmp_path):
         return set(subprocess.run(command, capture_output=True, text=True, check=True, cwd=tmp_path).stdout.split())
 
     assert completed("gen") == {"generate"} and completed("local", "mnist-fe") == {"mnist-fedavg", "mnist-fegan"}
-    assert completed("sweep", "smoke-fe") == {"smoke-fegan"} and completed("slurm", "--p") == set()
+    assert completed("sweep", "digits-fe") == {"digits-fegan"} and completed("slurm", "--p") == set()
     assert completed("generate", "--cou") == {"--count"} and "degan.bash" in completed("report", "")
