@@ -20,10 +20,10 @@ from peers.errors import BusError, MessageError, PeersError
 from peers.membership.lease import heartbeat_s
 from peers.membership.roster import failed
 from peers.membership.state import DEPARTURES, Poll
-from peers.session.decode import Decoder
 from peers.session.mailbox import Mailbox
 from peers.types import MIN_TRANSFER_BYTES, Lease, StreamEntry
 from peers.vectors.pool import POOL
+from peers.wire.assembler import Decoder
 from peers.wire.header import is_chunk
 
 MAX_DRAIN_READS = 64
@@ -209,7 +209,7 @@ class ServerReader:
         self._roster.judge(leases)
         for peer, lease in leases.items():
             poll = self._roster.peers[peer].interpret(lease, lease is not None and self._roster.is_apart(lease))
-            if poll is Poll.NOTHING or poll is Poll.EXPIRED and time.monotonic() < self._grace_until:
+            if poll is Poll.NOTHING or (poll is Poll.EXPIRED and time.monotonic() < self._grace_until):
                 continue
             if lease is None or poll in DEPARTURES:
                 self._drain()

@@ -17,7 +17,8 @@ Invariant: the verdict is a function of one round's measures, so all workers tha
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import median_low
 from typing import NamedTuple
 
@@ -92,7 +93,7 @@ def diverged(measures: Mapping[int, Measure]) -> list[int]:
             norm, growth = median_low(one.norm for one in others), median_low(one.growth for one in others)
             has_grown = own.growth > max(1, APART * growth) and own.norm > APART * norm
             has_exploded = own.excess and own.norm > max(FIRST_APART, own.excess) * norm
-            if has_grown or has_exploded or own.is_early and own.norm > EARLY_APART * norm:
+            if has_grown or has_exploded or (own.is_early and own.norm > EARLY_APART * norm):
                 found.append(worker)
     return found
 
@@ -195,7 +196,7 @@ class Health:
         self._ruined_rounds = self._ruined_rounds + 1 if self.is_ruined else 0
         self._accepted_rounds = self._accepted_rounds + 1 if self.has_jumped and is_accepted else 0
         # The first steps may take the values to a scale of their own.
-        is_settled = self._is_initial and not self.has_jumped or self._has_no_scale
+        is_settled = (self._is_initial and not self.has_jumped) or self._has_no_scale
         if (is_settled or self._accepted_rounds > self.delay) and 0 < magnitude < math.inf:
             self.adopt(magnitude)
         elif not self.is_ruined:
@@ -325,3 +326,35 @@ class Growth:
         if self._resets < MAX_RESETS:
             return DivergedError(what, round)
         return PeersError(f"{what}, for the {MAX_RESETS}th time; lower its learning rate, or check its data")
+
+
+class DivergenceWatch:
+    """Judges the rounds of one incarnation. It measures nothing until it gets the worker's `Growth`.
+
+    Attributes:
+        growth: measures this worker's contributions, if its peers can judge them.
+        health: that of this worker's weights, also if `growth` measures nothing.
+        counts: how many contributions were left out, by a reason that names their worker.
+    """
+
+    def __init__(self, log: Callable[[str], None]):
+        self.growth = Growth()
+        self.health = Health()
+        self.counts = Counter[str]()
+        self._log = log
+
+    def stop_measuring(self) -> None:
+        """For a run with a peer that cannot judge the measures, and would average what the others leave out."""
+        self.growth = Growth()
+
+    def leave_out(self, worker: int, round: int, measures: Mapping[int, Measure]) -> list[int]:
+        """Return the peers that have diverged in a round. Raises PeersError if `worker`, which is this one, has."""
+        found = diverged(measures)
+        if worker in found:
+            raise self.growth.error(round, measures)
+        for number in found:
+            self.counts[f"worker {number} diverged"] += 1
+            self._log(f"round {round}: the training of worker {number} has diverged; left out")
+        for number in filter(self.growth.is_first_warning, unusual(measures)):
+            self._log(unusual_warning(number, round))
+        return found
