@@ -57,6 +57,7 @@ nav:
   - Overview: index.md
   - Installation: versions.md
   - Tutorial: tutorial.md
+  - The path of a gradient: gradient.md
   - Train on your images:
       - Preparing data: data.md
       - GANs: gans.md

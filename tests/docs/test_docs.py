@@ -198,7 +198,7 @@ def test_the_tree_has_every_package_and_no_other():
     assert [name for name in named if not (ROOT / name).is_dir()] == []
 
 
-HOPS = re.findall(r"`([a-z_.]+:[A-Za-z_.]+)`", ARCHITECTURE.read_text(encoding="utf-8"))
+HOPS = re.findall(r"`([a-z_.]+:[A-Za-z_.]+)`", text(ARCHITECTURE) + text(ROOT / "docs" / "gradient.md"))
 
 
 def test_both_walks_are_long_enough_to_be_walked():
