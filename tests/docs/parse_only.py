@@ -52,7 +52,7 @@ def check_degan(words: list[str], follows_new: bool = False) -> None:
         if given.get("resume") and str(file).startswith("runs/") and not Path(file).exists():
             # That run is on another machine, so its overrides are tried on a small experiment.
             degan.settings.load(default and "smoke", given["overrides"], code=given.get("code"))
-        elif not (is_unwritten or words[0] == "relay" and Path(file).suffix == ""):
+        elif not (is_unwritten or (words[0] == "relay" and Path(file).suffix == "")):
             overrides = given.get("overrides") or given.get("set") or []
             settings = degan.settings.load(file, overrides, code=given.get("code"))
             if words[0] == "hosts":
