@@ -128,7 +128,7 @@ class Data(Settings, frozen=True):
     `movielens` has ratings of films, `own` is a dataset from [custom code](own-code.md)."""
     root: Private[str | tuple[Text, ...] | None] = None
     """Folder, archive, or folder in an archive that holds the data on this host; see [Data](data.md) for the layouts.
-    With the split `own`, a list gives [each worker its own folder](evaluation.md#natural-sites-on-one-machine)."""
+    With the split `own`, a list gives [each worker its own folder](evaluation.md#simulating-sites-on-one-machine)."""
     download: Private[bool] = False
     """Download the dataset once, before the workers start, if it is missing."""
     split: Iid | Classes | Dirichlet | Shards | Fegan | Mixed | People | All | Sample | Own = Iid()
@@ -140,8 +140,8 @@ class Data(Settings, frozen=True):
     which is wrong for text and for many scans."""
     num_workers: Private[Annotated[int, msgspec.Meta(ge=0, le=256)] | None] = None
     """Processes of each worker that read training batches ahead, as in a `DataLoader`; 0 for none. Every value gives
-    the same batches and random augmentations, also after a resume. Without a value the worker reads, and a dataset
-    draws from the worker's own random generators."""
+    the same batches and random augmentations, also after a resume. Without a value the worker reads the batches itself,
+    and a dataset draws from the worker's own random generators."""
     prefetch_factor: Private[Annotated[int, msgspec.Meta(ge=1, le=256)] | None] = None
     """Batches that each of these processes reads ahead. Without a value: 2."""
     classes: Added[tuple[Text | int, ...]] = ()
@@ -153,11 +153,11 @@ class Data(Settings, frozen=True):
     window: Added[tuple[Value, Value] | None] = None
     """The values that become black and white in images of more than 8 bits, such as `[-1000, 400]`."""
     plane: Added[Literal["axial", "coronal", "sagittal"] | None] = None
-    """NIfTI volumes are cut in this [plane](data-reference.md#orientation); slices of others are left out."""
+    """NIfTI volumes are cut in this [plane](data.md#orientation); slices of others are left out."""
     extra_images: Private[tuple[Literal["localisers", "screens", "secondary_captures", "masks"], ...]] = ()
-    """Other [types of medical images](data-reference.md#which-images-are-samples) to train on as well."""
+    """Other [types of medical images](data.md#which-images-are-samples) to train on as well."""
     exclude: Private[tuple[Text, ...]] = ()
-    """The [patterns](data-reference.md#patterns) of files and folders not to read: `[scouts, '*_old.png']`."""
+    """The [patterns](data.md#skipping-files) of files and folders not to read: `[scouts, '*_old.png']`."""
     skip_unreadable: Private[bool] = False
     """Leave out unreadable images, such as failed downloads, with a warning. Otherwise they stop the run."""
     archives: Private[Literal["shards", "classes"] | None] = None
@@ -167,7 +167,7 @@ class Data(Settings, frozen=True):
     """The encoding of names in zip files that declare none: `gbk` (Chinese), `cp932` (Japanese), `cp866` (Russian), or
     another codec of Python. Without a value: UTF-8 or else `cp437`, with a warning."""
     masks: Private[tuple[Text, ...] | None] = None
-    """Patterns of segmentation masks, which are no samples; `[]` for none. Without a value: guessed."""
+    """Patterns of segmentation masks, which are not samples; `[]` for none. Without a value: guessed."""
     part_folders: Private[dict[Text, Text] | None] = None
     """The folders of the parts, relative to `root`: `{train: A, valid: B, test: C}`; `{}` if no folder is a part.
     Without a value: by their names."""
@@ -175,7 +175,7 @@ class Data(Settings, frozen=True):
     """The label list, relative to `root`, if it is not called `labels.csv` or the like."""
     file_column: Private[Text | None] = None
     """The column that names the images or their folders, or that holds the images of a Parquet file or a WebDataset.
-    Without a value: the one that does."""
+    Without a value: guessed."""
     label_column: Private[Text | None] = None
     """The column or key with the labels; `folder` for class folders, `none` for no labels."""
     part_column: Private[Text | None] = None
@@ -188,7 +188,7 @@ class Data(Settings, frozen=True):
     """This site's labels and their classes: `{Pneumonie: pneumonia}`. `null` leaves a label out."""
     validation: Added[Annotated[float, msgspec.Meta(ge=0, le=0.5)]] = 0.0
     """Share of the training data that is held out by patient for [choosing the best
-    round](evaluation.md#the-validation-part). Not used where the data has its own validation part."""
+    round](evaluation.md#the-best-round). Not used where the data has its own validation part."""
     folds: Added[Annotated[int, msgspec.Meta(ge=2, le=1000)] | None] = None
     """The number of [folds by patient](evaluation.md#folds) for cross-validation."""
     fold: Added[Natural | None] = None

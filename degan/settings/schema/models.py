@@ -99,14 +99,14 @@ class Projected(Settings, frozen=True, tag_field="name", tag="projected"):
     scales: Added[Literal[3, 4, 5]] = 3
     """The discriminator's heads: on the stem of the ResNet and on its first stages. Later stages see larger shapes."""
     lean: Added[bool] = False
-    """A faster step on CPUs, by forms of some operators whose results differ slightly."""
+    """Use faster forms of some operators on CPUs. Their results differ slightly."""
     two_stages: Added[bool] = False
     """For 128 or 256 pixels: the first 60% of the run trains a generator of 64 pixels, and the rest an upsampler,
     on crops. See [large images](gans.md#large-images)."""
 
 
 class PrivateGenerator(Settings, frozen=True, tag_field="name", tag="private"):
-    """A generator from noisy sums, for `privacy.epsilon`; see [an epsilon for each patient](epsilon.md)."""
+    """A generator from noisy sums, for `privacy.epsilon`; see [Privacy](privacy.md#the-private-recipes)."""
 
     image_size: Literal[32] = 32
     """Height and width in pixels. Other images are cropped and resized."""
@@ -166,11 +166,11 @@ class Pretrained(Settings, frozen=True, tag_field="name", tag="pretrained"):
     shrinkage: Annotated[float, msgspec.Meta(ge=1e-6, le=1)] = 0.1
     """How far the covariance is moved towards a multiple of the identity."""
     fine_tune: bool = False
-    """Train the whole network on from the discriminant, for `run.steps` steps. `optimiser.lr` defaults to 1e-5."""
+    """Then fine-tune the whole network for `run.steps` steps. `optimiser.lr` defaults to 1e-5."""
 
 
 class PrivateClassifier(Settings, frozen=True, tag_field="name", tag="private"):
-    """A dense layer on pretrained features from noisy sums; see [an epsilon for each patient](epsilon.md)."""
+    """A dense layer on pretrained features from noisy sums; see [Privacy](privacy.md#the-private-recipes)."""
 
     image_size: Annotated[int, msgspec.Meta(ge=16, le=512)] = 64
     """Height and width in pixels. Other images are cropped and resized."""
@@ -215,7 +215,7 @@ class OwnTask(Settings, frozen=True, tag_field="name", tag="task"):
     image_size: CustomImageSize = 32
     adversarial: Added[bool] = False
     """The model also trains against your `discriminator`, with a GAN's settings; see [paired
-    images](own-gan.md#paired-images). `--code` sets it."""
+    images](own-code.md#paired-images). `--code` sets it."""
 
 
 class OwnScript(Settings, frozen=True, tag_field="name", tag="script"):
@@ -315,6 +315,6 @@ class Regularisation(Settings, frozen=True):
     generator's gradient flows through it. It helps with small datasets."""
     reconstruction: Added[Weight] = 0.0
     """Weight of the generator's loss for reconstructing each real image from a closed-form latent. 0: off. See [the
-    recipe](together.md#the-recipe)."""
+    recipe](gans.md#the-projected-gan)."""
     warm_start: Added[Natural] = 0
     """This many initial batches per worker train the generator by reconstruction alone, at a third of the cost."""
