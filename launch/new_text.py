@@ -32,7 +32,7 @@ OFFERED = {
     *(f"mode.{key}" for key in ("parts", "slack", "codec", "exchange", "fraction", "local_steps", "graph", "batches")),
     "run.evaluate_every",
 }
-OFFERED_WITH_RECIPE = {"data.flip", "keep_local", "optimiser.generator_lr", "optimiser.discriminator_lr"}
+OFFERED_WITH_RECIPE = {"data.flip", "keep_local", "optimiser.algorithm", "optimiser.generator_lr", "optimiser.discriminator_lr"}
 OFFERED_WITH_EPSILON = {"device", "classifier.image_size", "model.symmetry", "privacy.delta", "privacy.budget"}
 PRIVATE_TITLE = (
     "A degan experiment with differential privacy; see docs/privacy.md. This whole file counts as public.\n"
@@ -89,6 +89,7 @@ COMMENTS = {
     "budget": "the most that all runs may spend on this site's data; null is epsilon",
     "parts": "number of slices of the model; each step sends one; auto tunes it",
     "slack": "the staleness bound in steps; 0 is synchronous, null is no bound",
+    "algorithm": "soap, adam, adamw or sgd",
     "codec": "the encoding of values on the wire",
     "own": "when a worker applies its own gradient",
     "exchange": "what the workers exchange",

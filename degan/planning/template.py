@@ -8,12 +8,13 @@ from degan.settings import algorithms, recipes
 from degan.settings.dotted import Blocks, Values, with_values
 from degan.settings.pretrained_defaults import CONNECT_TIMEOUT_S, FINE_TUNING_LR, VALIDATION_FRACTION
 from degan.settings.schema.data import POINT_DATASETS
-from degan.settings.schema.experiment import RECIPE_VERSION, Kind
+from degan.settings.schema.experiment import RECIPE_VERSION, Exchange, Kind
 
 FIRST_STEPS = 2000
 GAN_VALIDATION = 0.1
 # The time to start a worker on each host by hand.
 BY_HAND_TIMEOUT_S = 600
+EXCHANGES: dict[Kind, Exchange] = {"drawings": "gradient_parts", "photos": "update_parts"}
 SIZES: dict[Kind, tuple[int, ...]] = {"drawings": (32, 64), "photos": (32, 64, 128, 256)}
 
 
@@ -57,7 +58,7 @@ def _gan(options: Options, mode: str, kind: Kind | None) -> Values:
     values |= {"recipe": kind, "recipe_version": RECIPE_VERSION, "model.name": recipes.MODELS[kind]}
     if algorithms.mode_values(mode, {})["name"] == "partial_exchange":
         # A paper has its own exchange.
-        values["recipe_exchange"] = "gradient_parts" if mode == "partial_exchange" else "none"
+        values["recipe_exchange"] = EXCHANGES[kind] if mode == "partial_exchange" else "none"
     return values
 
 

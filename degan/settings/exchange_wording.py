@@ -18,6 +18,8 @@ def describe(settings: Experiment) -> str:
     share = {1: "all", "auto": "a part"}.get(mode.parts, f"1/{mode.parts}")
     whose = "its generator's" if settings.has_local_discriminator else "its"
     what = "gradient" if mode.exchange == "gradients" else "weights"
+    if mode.exchange == "parameters" and mode.codec == "sign":
+        what = f"update (the gradients after {settings.optimiser.algorithm}, accumulated)"
     bound = {0: "and waits for all others", None: "without a staleness bound"}.get(
         mode.slack, f"under a staleness bound (SSP) of {mode.slack}"
     )

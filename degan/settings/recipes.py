@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 
 # --- the networks -----------------------------------------------------------------------------------
 
-# For any networks, also the user's. The rates are the best lone worker's.
+# For any networks, also the user's. The rates are the best lone worker's with Adam.
 TRAINING: dict[Kind, Values] = {
     "drawings": {
         "loss": "hinge",
@@ -64,6 +64,8 @@ WITH_CLASSES: dict[Kind, Values] = {
     "drawings": {"regularisation.reconstruction": 14, "regularisation.warm_start": 100, "class_statistics": True},
     "photos": {"model.class_gain": 10},
 }
+# The reconstruction loss amplifies colours, so grey images need a larger weight.
+GREY: dict[Kind, Values] = {"drawings": {}, "photos": {"regularisation.reconstruction": 21}}
 # For sites whose classes may differ. On random shards it only costs time.
 UNEQUAL_SITES: Values = {"class_statistics": True}
 # Large photos. In one stage, only the heads on later layers of the ResNet see most of an image.
@@ -119,11 +121,27 @@ EXCHANGES: dict[Exchange, Values] = {
     },
     "whole_gradients": {"mode.exchange": "gradients", "mode.own": "lookahead", "mode.parts": 1, "mode.slack": 0},
     "none": {},
+    "update_parts": {
+        "keep_local": ["discriminator"],
+        "mode.exchange": "parameters",
+        "mode.parts": 4,
+        "mode.slack": 2,
+        "mode.codec": "sign",
+    },
 }
 
 # --- the number of workers --------------------------------------------------------------------------
 
-# The discriminator learns faster than the generator, whose updates are late.
+# Photos train with SOAP wherever the optimiser acts before the exchange. After it, SOAP gains less, and would let the
+# replicas on different processors drift apart.
+SOAP: Values = {"optimiser.algorithm": "soap"}
+# From so many workers on. Their mean update is shorter than each one's own, because its noise cancels.
+SOAP_RATES: dict[int, Values] = {
+    1: {"optimiser.generator_lr": 0.001, "optimiser.discriminator_lr": 0.0011},
+    2: {"optimiser.generator_lr": 0.0016, "optimiser.discriminator_lr": 0.0014},
+    4: {"optimiser.generator_lr": 0.0025, "optimiser.discriminator_lr": 0.0018},
+}
+# With Adam. The discriminator learns faster than the generator, whose updates are late.
 SEVERAL_WORKERS: dict[Kind, Values] = {
     "drawings": {},
     "photos": {"optimiser.generator_lr": 0.0011, "optimiser.discriminator_lr": 0.0018},
@@ -132,7 +150,7 @@ SEVERAL_WORKERS: dict[Kind, Values] = {
 LENGTH_KEYS = ("run.minutes", "run.steps")
 _FAMILIES = TRAINING, NETWORKS, WITH_CLASSES, ONE_STAGE, UNTUNED, UNTUNED_WITH_CLASSES, EXCHANGES, SEVERAL_WORKERS
 _TABLES = [table for family in _FAMILIES for table in family.values()]
-_TABLES += [UNEQUAL_SITES, TWO_STAGES, ALTERNATING, ROUNDS_WITH_CLASSES, MD_GAN_WITH_CLASSES]
+_TABLES += [SOAP, UNEQUAL_SITES, TWO_STAGES, ALTERNATING, ROUNDS_WITH_CLASSES, MD_GAN_WITH_CLASSES]
 # Every setting that a recipe gives to some run.
 KEYS = sorted({"mode.lookahead_scale", "mode.batches", *LENGTH_KEYS}.union(*_TABLES))
 
@@ -158,7 +176,9 @@ def values_for(settings: Experiment, given: Blocks) -> Values:
     def final(key: str) -> object:
         return value_of(given, key, values.get(key))
 
-    # These two only adjust another setting, and go with it.
+    # These only adjust another setting, and go with it.
+    if has_exchange(settings) and final("mode.exchange") == "gradients":
+        values["mode.own"] = "lookahead"
     if not final("regularisation.reconstruction"):
         values.pop("regularisation.warm_start", None)
     if (final("mode.exchange"), final("mode.own")) != ("gradients", "lookahead"):
@@ -179,7 +199,7 @@ def has_exchange(settings: Experiment) -> bool:
 def _of_networks(kind: Kind, settings: Experiment, given: Blocks) -> Values:
     if settings.model is None or kind_of(settings.model) != MODELS[kind]:
         return {}
-    values = dict(NETWORKS[kind])
+    values = NETWORKS[kind] | (GREY[kind] if settings.data.channels == 1 else {})
     if settings.conditional:
         values |= WITH_CLASSES[kind]
         values |= {} if isinstance(settings.data.split, Iid) else UNEQUAL_SITES
@@ -208,7 +228,12 @@ def _of_mode(kind: Kind, settings: Experiment) -> Values:
 def _of_workers(kind: Kind, settings: Experiment) -> Values:
     """All values that follow the number of workers."""
     if has_exchange(settings):
-        return SEVERAL_WORKERS[kind] | {"mode.lookahead_scale": round(settings.workers**-0.5, 2)}
+        is_preconditioned = kind == "photos" and EXCHANGES[settings.recipe_exchange]["mode.exchange"] == "parameters"
+        rates = SOAP_RATES[max(count for count in SOAP_RATES if count <= settings.workers)]
+        optimiser = SOAP | rates if is_preconditioned else SEVERAL_WORKERS[kind]
+        return optimiser | {"mode.lookahead_scale": round(settings.workers**-0.5, 2)}
+    if kind == "photos" and is_tuned(settings):
+        return SOAP | SOAP_RATES[1]
     if isinstance(mode := settings.mode, MultiDiscriminator) and settings.conditional:
         return {"mode.batches": max(1, settings.workers - (not mode.leader_trains))}
     return {}
@@ -250,7 +275,8 @@ def _check_exchange(settings: Experiment, given: Blocks, merged: Blocks) -> None
             "recipe_exchange: applies only to a GAN in degan's own loop; this run has mode.exchange: %s", exchange
         )
     elif exchange == "parameters" and (own := value_of(given, "mode.own", "immediate")) != "immediate":
+        remedy = "mode.exchange: gradients" if value_of(given, "mode.exchange", None) else "recipe_exchange: gradient_parts"
         raise SettingsError(
             f"mode.own: {own} is a rule for gradients, but mode.exchange is parameters; remove it, or set "
-            "mode.exchange: gradients"
+            f"{remedy}"
         )

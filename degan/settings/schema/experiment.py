@@ -46,7 +46,7 @@ from degan.settings.schema.script import Script
 
 OfMode = TypeVar("OfMode", bound=ModeSettings)
 Kind = Literal["drawings", "photos"]
-Exchange = Literal["gradient_parts", "shared_gradient_parts", "weight_parts", "whole_gradients", "none"]
+Exchange = Literal["update_parts", "gradient_parts", "shared_gradient_parts", "weight_parts", "whole_gradients", "none"]
 RECIPE_VERSION = 3
 
 Device = Annotated[
