@@ -32,7 +32,7 @@ REGROUPINGS ?= 200
 	release audit constraints properties check lint docs mutants simulate bench quality chaos soak clean
 
 help:
-	@echo "make demo        three workers exchange parts of a GAN's gradient under SSP, and write a report (about two minutes after the set-up)"
+	@echo "make demo        three workers with three or four digits each train one GAN that draws all ten (about two minutes after the set-up)"
 	@echo "make test        the quick tier of the tests (under four minutes on two cores); TIER=ci, release or all selects another"
 	@echo "make test-ci     make test TIER=ci: all tests that CI runs"
 	@echo "make test-changed those of them for the folders that differ from main (or from BASE=COMMIT)"
@@ -85,7 +85,7 @@ $(OLDEST)/ready: setup.cfg tests/support/oldest.py
 	@touch $@
 
 demo: $(VENV)/demo-ready
-	@echo "== three workers, each with some of the digits only, train on this machine; look at $(RUN)/report.html"
+	@echo "== each of three workers sees only three or four digits, and their generator learns all ten; look at $(RUN)/report.html"
 	rm -rf $(RUN)
 	$(BIN)/degan local digits-gradients --out $(RUN)
 

@@ -22,6 +22,7 @@ from degan.models import pretrained
 from degan.models.backbone import Backbone
 from degan.storage.runs.folder import read_run
 from tests.degan.test_pretrained_classifier import features_of
+from tests.golden.runs import live
 from tests.support import promises
 from tests.support.pretrained import need
 from tests.support.run_folders import Page
@@ -44,35 +45,69 @@ def test_each_example_is_among_the_promises():
     assert [file.name for file in (ROOT / "examples").glob("*.py") if file.name not in words] == []
 
 
+def short_demo(steps, *overrides):
+    """The demo with smaller batches and fewer steps, of which the warm start keeps its share."""
+    demo = degan.settings.load("digits-gradients")
+    warm_start = demo.regularisation.warm_start * steps // demo.run.steps
+    shorter = [f"run.steps={steps}", f"regularisation.warm_start={warm_start}", "data.batch_size=16"]
+    return degan.settings.load("digits-gradients", [*shorter, *overrides])
+
+
+def generator_against(discriminator_lr, out):
+    quiet = "run.evaluate_every=0", "run.snapshot_every=0"
+    live(short_demo(5, f"optimiser.discriminator_lr={discriminator_lr}", *quiet), out)
+    tensors = load_file(out / "w0/checkpoints/000005/model.safetensors")
+    return torch.cat([one.flatten() for name, one in tensors.items() if name.startswith("generator.")])
+
+
 @pytest.mark.slow
-def test_the_demo_learns_all_digits_from_parts_of_gradients_and_shows_the_exchange(tmp_path):
+def test_the_demo_learns_all_digits_from_parts_of_gradients_and_shows_the_exchange(tmp_path, capsys):
     assert "degan local digits-gradients --out" in (ROOT / "Makefile").read_text(encoding="utf-8")
-    overrides = ["run.steps=60", "regularisation.warm_start=50"]
-    settings = degan.settings.load("digits-gradients", overrides)
-    degan.train(degan.settings.parse(degan.settings.dump(settings)), out=tmp_path, processes=False)
+    # The reconstruction loss alone would pass all later checks.
+    one, other = (generator_against(rate, tmp_path / rate) for rate in ("1e-3", "2e-3"))
+    assert not torch.equal(one, other), "the generator learns nothing from the discriminators"
+
+    run, file = tmp_path / "run", tmp_path / "demo.yaml"
+    file.write_text(degan.settings.dump(short_demo(60)), encoding="utf-8")
+    assert main(["local", str(file), "--out", str(run)]) == 0
+
+    measures = read_run(run).measures
+    distances = measures["fid1000_classifier"][0]
+    assert distances[60] < distances[0] / 5 and measures["coverage1000_classes"][0][60] == 10
+    top, _, _ = Page((run / "report.html").read_text(encoding="utf-8")).text.partition(" Workers ")
+    # A quarter of the values, in a quarter of the bytes.
+    assert "gradient in 4 parts" in top and "largest 1 SSP bound 1" in top and re.search(r"93\.\d% saved", top)
+    point = "Each worker saw only 3 or 4 of the 10 digits, and the generator draws all 10."
+    assert top.index(point) < top.index("without a server") and point in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_the_demos_discriminators_alone_teach_all_digits(tmp_path):
+    adversarial = "regularisation.reconstruction=0", "regularisation.warm_start=0"
+    faster = "model.width=8", "class_statistics=false", "optimiser.generator_lr=5e-3", "run.snapshot_every=0"
+    live(short_demo(150, *adversarial, *faster), tmp_path)
 
     measures = read_run(tmp_path).measures
     distances = measures["fid1000_classifier"][0]
-    assert distances[60] < distances[0] / 5 and measures["coverage1000_classes"][0][60] == 10
-    top, _, _ = Page((tmp_path / "report.html").read_text(encoding="utf-8")).text.partition(" Workers ")
-    # A quarter of the values, in a quarter of the bytes.
-    assert "gradient in 4 parts" in top and "largest 1 SSP bound 1" in top and re.search(r"93\.\d% saved", top)
+    assert distances[150] < distances[0] / 5 and measures["coverage1000_classes"][0][150] == 10
 
 
 @pytest.mark.slow
 def test_each_worker_of_the_digits_gains_over_training_alone(tmp_path, monkeypatch):
-    """The experiment `digits`, with fewer steps and a shorter training of the classifiers that measure it."""
+    """The experiment `digits`, with a shorter training of the generator and of the classifiers that measure it."""
     monkeypatch.setattr("degan.metrics.utility.STEPS", 100)
     monkeypatch.setattr("degan.features.verdict.baseline.NUM_SEEDS", 1)
     settings = degan.settings.parse((ROOT / "config/experiments/digits.yaml").read_text(encoding="utf-8"))
-    settings["run"]["steps"] = 150
+    settings["run"] |= {"steps": 90, "snapshot_every": 60}
+    settings["regularisation"]["warm_start"] = 60
+    settings["data"]["batch_size"] = 16
     degan.train(settings, out=tmp_path / "demo", processes=False)
 
     page = Page((tmp_path / "demo/report.html").read_text(encoding="utf-8")).text
     measures = read_run(tmp_path / "demo").measures
     distances = measures["fid1000_classifier"][0]
-    assert list(distances) == [0, 100, 150] and distances[150] < distances[0] / 5
-    assert list(measures["utility"][0]) == [150]
+    assert list(distances) == [0, 60, 90] and distances[90] < distances[0] / 5
+    assert list(measures["utility"][0]) == [90]
     for worker, own_classes in enumerate(settings["data"]["split"]["groups"]):
         found = verdict.read(tmp_path / f"demo/w{worker}").overall
         assert found.alone < len(own_classes) / 10 + 0.1

@@ -23,6 +23,8 @@ from degan.utils.durations import duration
 DISTANCE_TOLERANCE, TOLERANCE = 0.05, 0.01
 # A run is still improving if its best value falls into this last fraction of its steps.
 RECENT_FRACTION = 0.25
+# Fewer evaluations show no trend; the first is usually that of the untrained model.
+MIN_TREND_POINTS = 5
 
 
 class Assessment(NamedTuple):
@@ -81,28 +83,32 @@ def assess_run(run: Run) -> Assessment:
 def assess_curve(
     name: str, points: Sequence[EvaluationPoint], chosen: EvaluationPoint | None = None, unit: str = "step"
 ) -> Assessment:
-    """The trend of the metric `name`, or its only value. `points` are sorted; `chosen` is the best in validation."""
+    """The trend of the metric `name`, or its last value. `points` are sorted; `chosen` is the best in validation."""
     if not points:
         return Assessment("quality not measured", "plain")
     last = points[-1]
     if not math.isfinite(last.value):
         return Assessment(f"diverged: no finite value at {unit} {count(last.step)}", "bad")
     finite = [point for point in points if math.isfinite(point.value)]
+    last_value = Assessment(f"{word(name)} {short(last.value)}", "plain")
+    has_trend = len(finite) >= MIN_TREND_POINTS
     if len(finite) < 2 or (chosen is not None and len({point.value for point in finite}) == 1):
-        return Assessment(f"{word(name)} {short(last.value)}", "plain")
+        return last_value
 
     if chosen is not None and chosen.step != last.step:
         return Assessment(f"best on validation data at {unit} {count(chosen.step)}", "plain")
     if chosen is not None:
-        return IMPROVING
+        return IMPROVING if has_trend else last_value
 
     best = best_point(name, finite)
     margin = abs(best.value) * (DISTANCE_TOLERANCE if metrics.is_distance(name) else TOLERANCE)
     near_best = [point for point in finite if abs(point.value - best.value) <= margin]
-    if near_best[-1] is not last:
+    if has_trend and near_best[-1] is not last:
         return Assessment(f"best at {unit} {count(best.step)}, worse since", "doubt")
     if near_best[0] is finite[0]:
         return Assessment("no better than at the start", "doubt")
+    if not has_trend:
+        return last_value
     if near_best[0].step > (1 - RECENT_FRACTION) * last.step:
         return IMPROVING
     return Assessment(f"no better since {unit} {count(near_best[0].step)}", "plain")

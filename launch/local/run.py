@@ -14,11 +14,12 @@ from typing import IO, Any
 import degan.settings
 from degan.errors import UsageError, os_errors
 from degan.features.script.files import summary
+from degan.reports.headline import headline
 from degan.settings import Experiment, exchange_wording, fitting, relative_paths
 from degan.settings.script import with_steps
 from degan.storage.runs import environment, events, final_weights, lock, next_command
 from degan.storage.runs.absence import sites_in_a_round
-from degan.storage.runs.folder import DATA, ENVIRONMENT
+from degan.storage.runs.folder import DATA, ENVIRONMENT, read_shards
 from degan.utils.console import ISOLATED, USAGE_ERROR
 from degan.utils.ignored_options import warn_ignored, warn_overridden
 from degan.utils.logs import EVENTS, LOG, WARNING_PREFIX, Log, strip_timestamp
@@ -223,8 +224,10 @@ def conclude(
         file_lines: the warnings on a script's files.
     """
     board.update()
-    log.log(table.format_table(board.rows))
     settings = board.rows[0].settings
+    if sentence := headline(board.records, settings, read_shards(folder, {})):
+        log.log(sentence)
+    log.log(table.format_table(board.rows))
     if settings is not None and (ended := max(row.ended or 0 for row in board.rows)):
         rules = settings.run.stopping_rules
         log.log(

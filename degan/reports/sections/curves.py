@@ -25,10 +25,11 @@ TITLES = {
     "accuracy": "Training accuracy",
     "rmse": "Training RMSE",
 }
+# These say what a loss measures. Only a symptom, which reads the curve, judges it.
 NOTES = {
-    "d_loss": "Low if the discriminator tells samples from real data. Near zero, the generator stops learning.",
+    "d_loss": "Low if the discriminator tells samples from real data. It does not measure the samples' quality.",
     "g_loss": "Low if the samples fool the discriminator. The discriminator learns too, so this need not fall.",
-    "r_loss": "The error with which the generator redraws real images (regularisation.reconstruction). It should fall.",
+    "r_loss": "The error with which the generator redraws real images (regularisation.reconstruction).",
 }
 # The other keys that degan logs: progress, network traffic and cellular-mode statistics. They get no chart here.
 UNCHARTED_KEYS = re.compile(
@@ -58,12 +59,19 @@ def quality(run: Run) -> list[Block]:
     last = points[-1]
     best = facts.best(run, name)
     labels = Labels.of(run.experiment)
-    subject = f"The worst {labels.worker} has" if len(run.measures[name]) > 1 else "The model has"
+    subject = "The model has"
+    if len(run.measures[name]) > 1:
+        values = {steps.get(last.step) for steps in run.measures[name].values()}
+        subject = f"Each {labels.worker} has" if len(values) == 1 else f"The worst {labels.worker} has"
     caption = f"{metrics.kind_of(name).better.capitalize()} is better. {subject} {finite(last.value)}"
     if best is not None and finite(best.value) != finite(last.value):
         chosen = "chosen on validation data" if run.best_steps else "optimistic: chosen on the test data"
         caption += f"; the best was {short(best.value)} at {labels.step} {count(best.step)} ({chosen})"
-    return [replace(chart, aside=f"{caption}{_baseline_clause(run, name)}. {chart.aside}".strip())]
+    caption += f"{_baseline_clause(run, name)}."
+    floor = facts.floor(run, name)
+    if metrics.is_distance(name) and floor is not None and any(point.value < floor for point in points):
+        caption += " The floor is what one set of real samples scores, so a curve can fall below it."
+    return [replace(chart, aside=f"{caption} {chart.aside}".strip())]
 
 
 def _top_metric(run: Run) -> str | None:

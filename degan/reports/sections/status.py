@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from degan.reports.assessment import status_of
 from degan.reports.blocks import Alert, Block, Code, Fold, Table
+from degan.reports.headline import headline
 from degan.reports.sections import attendance, exchange, faults
 from degan.reports.text import many
 from degan.storage.runs import events, likeness, metrics, state, symptoms
@@ -23,6 +24,7 @@ def line(run: Run) -> list[Block]:
         status = replace(status, faults=many(number, "fault"))
     return [
         status,
+        headline(run, run.experiment, run.shards) or None,
         exchange.sentence(run),
         *_likeness(run),
         Alert(sentences) if sentences else None,

@@ -359,7 +359,7 @@ def _read_small_files(run: Run, worker_dirs: Mapping[int, Path]) -> None:
     run.hosts = _read_per_worker(worker_dirs, ENVIRONMENT)
     run.data = _read_per_worker(worker_dirs, DATA)
     run.contents = {index: found for index, home in worker_dirs.items() if (found := content_digests.read(home))}
-    run.shards = _parse_shards(read_object(run.folder / SHARDS), run.data)
+    run.shards = read_shards(run.folder, run.data)
     run.attacks, damaged = read_findings(run.folder)
     if damaged:
         run.unreadable[ATTACKS] = damaged
@@ -421,8 +421,9 @@ def _flatten(block: dict[str, Any], path: str = "") -> list[tuple[str, Any]]:
     return items
 
 
-def _parse_shards(data: dict[str, Any], records: Mapping[int, dict[str, Any]]) -> Shards | None:
+def read_shards(folder: Path, records: Mapping[int, dict[str, Any]]) -> Shards | None:
     """The class counts of the shards. With the split `own`, each worker's row comes from its own record."""
+    data = read_object(folder / SHARDS)
     classes, counts = data.get("classes"), data.get("counts")
     if not isinstance(classes, list) or not isinstance(counts, list) or not classes or not counts:
         return None

@@ -193,7 +193,16 @@ COVERAGE = MetricKind(
     reads=("classifier",),
     source="classes",
     needs_classes=True,
-    note="Coverage is the number of classes that the generator produces (higher is better).",
+    note="Coverage is the number of classes that a classifier finds in the samples (higher is better); "
+    "it finds some even in noise.",
+)
+TV = MetricKind(
+    "tv",
+    "TV",
+    reads=("classifier",),
+    source="labels",
+    needs_classes=True,
+    note="TV is the total variation distance between the class frequencies of samples and data (0 is perfect).",
 )
 # In the order in which they are shown. The first principal metric that a run has ranks its models.
 KINDS = (
@@ -208,14 +217,7 @@ KINDS = (
     COPIES,
     VARIETY,
     COVERAGE,
-    MetricKind(
-        "tv",
-        "TV",
-        reads=("classifier",),
-        source="labels",
-        needs_classes=True,
-        note="TV is the total variation distance between the class frequencies of samples and data (0 is perfect).",
-    ),
+    TV,
     MetricKind(
         "accuracy",
         "accuracy",

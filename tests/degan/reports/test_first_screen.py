@@ -15,7 +15,7 @@ from tests.degan.reports.reading import html_of, text_of
 from tests.degan.test_released import RELEASED
 from tests.golden.__main__ import FOLDERS
 from tests.support.browser import CHROMIUM, open_browser
-from tests.support.run_folders import make_run, stats_line, write_lines
+from tests.support.run_folders import make_run, metric_lines, stats_line, write_lines
 
 DISTANCE = "fid5000_classifier"
 FOLDED, OPEN = (f"<details{word}><summary>Traffic and timing" for word in ("", " open"))
@@ -26,15 +26,19 @@ FOLDED, OPEN = (f"<details{word}><summary>Traffic and timing" for word in ("", "
     [
         (DISTANCE, [], "quality not measured"),
         (DISTANCE, [90], "classifier distance 90"),
-        (DISTANCE, [90, 50], "still improving"),
+        (DISTANCE, [90, 50], "classifier distance 50"),
+        (DISTANCE, [49.7, 1.22, 1.1], "classifier distance 1.1"),
+        (DISTANCE, [90, 20, 20.5, 20], "classifier distance 20"),
+        (DISTANCE, [90, 120], "no better than at the start"),
         (DISTANCE, [90, 50, 40, 30, 25, 20, 20.5], "still improving"),
         (DISTANCE, [90, 20.5, 20, 21, 20.2], "no better since step 250"),
         (DISTANCE, [90, 80, 70, 60, 50, 20, 30], "best at step 1,250, worse since"),
         (DISTANCE, [90, 89, 91], "no better than at the start"),
         (DISTANCE, [90, 20, math.inf], "diverged: no finite value at step 500"),
-        (DISTANCE, [90, math.inf, 20], "still improving"),
-        ("accuracy", [0.1, 0.5, 0.9], "still improving"),
-        ("accuracy", [0.1, 0.9, 0.88], "best at step 250, worse since"),
+        (DISTANCE, [90, math.inf, 40, 30, 20], "classifier distance 20"),
+        ("accuracy", [0.1, 0.3, 0.5, 0.7, 0.9], "still improving"),
+        ("accuracy", [0.1, 0.9, 0.88], "accuracy 0.88"),
+        ("accuracy", [0.1, 0.9, 0.8, 0.8, 0.88], "best at step 250, worse since"),
         ("accuracy", [0.0, 0.0], "no better than at the start"),
     ],
 )
@@ -44,9 +48,46 @@ def test_the_assessment_of_a_curve(name, values, assessment):
 
 
 def test_the_best_step_is_that_of_the_validation_data():
-    points = [EvaluationPoint(step, None, None, None, value) for step, value in enumerate([0.5, 0.9, 0.7, 0.6], 1)]
+    points = [EvaluationPoint(step, None, None, None, value) for step, value in enumerate([0.5, 0.9, 0.7, 0.6, 0.6], 1)]
     assert assess_curve("accuracy", points, points[2]).text == "best on validation data at step 3"
-    assert assess_curve("accuracy", points, points[3]).text == "still improving"
+    assert assess_curve("accuracy", points, points[4]).text == "still improving"
+    assert assess_curve("accuracy", points[:3], points[2]).text == "accuracy 0.7"
+
+
+SEEN = "Each worker saw only 1 or 2 of the 3 digits"
+APART = [[5, 0, 0], [0, 4, 3]]
+
+
+@pytest.mark.parametrize(
+    ("counts", "step", "coverage", "tv", "expected"),
+    [
+        (APART, 1000, 3, 0.1, [f"{SEEN}, and the generator draws all 3."]),
+        (APART, 1000, 2, 0.1, [f"{SEEN}."]),
+        (APART, 1000, 3, 0.5, [f"{SEEN}."]),
+        (APART, 1000, None, None, [f"{SEEN}."]),
+        (APART, 0, 3, 0.1, [f"{SEEN}."]),
+        ([[5, 0, 0], [1, 4, 3]], 1000, 3, 0.1, []),
+        ([[5, 0, 0], []], 1000, 3, 0.1, []),
+        ([[5, 0, 0]], 1000, 3, 0.1, []),
+    ],
+)
+def test_the_headline_claims_only_what_holds_for_every_worker(tmp_path, counts, step, coverage, tv, expected):
+    folder = make_run(tmp_path / "run")
+    write_lines(folder / "shards.json", [{"classes": list("012"), "counts": counts}])
+    values = {"coverage5000_classes": (3, coverage), "tv5000_labels": (0.1, tv)}
+    lines = [{"step": step, "worker": w, "metric": name, "value": values[name][w]} for name in values for w in (0, 1)]
+    write_lines(folder / "metrics.jsonl", lines)
+    assert re.findall(r"Each worker saw.*?\.", text_of(folder)) == expected
+
+
+@pytest.mark.parametrize(
+    ("last", "caption"),
+    [((3, 3), "Each worker has 3. The floor is what"), ((4, 5), "The worst worker has 5. Workers")],
+)
+def test_the_caption_agrees_with_the_curves_and_their_floor(tmp_path, last, caption):
+    folder = make_run(tmp_path / "run")
+    write_lines(folder / "metrics.jsonl", [one for w in (0, 1) for one in metric_lines(w, (0, 1000), s1000=last[w])])
+    assert caption in text_of(folder)
 
 
 @pytest.fixture
