@@ -1,8 +1,8 @@
 """What may leave a site, and what the site is told, for a grid of settings.
 
 `outgoing_kinds.txt` has a line for each mode and protection, with a digest of all that its cases send and say.
-`outgoing_phrases.txt` has the shortest description of each kind. To see which case has changed, compare the output of
-`python -m tests.pins.test_outgoing` in two checkouts.
+`outgoing_phrases.txt` has the shortest description of each kind, and `outgoing_table.txt` the table for auditors.
+To see which case has changed, compare the output of `python -m tests.pins.test_outgoing` in two checkouts.
 """
 
 from __future__ import annotations
@@ -204,7 +204,7 @@ def test_the_descriptions_of_each_kind(groups):
 
 
 def test_the_table_for_auditors():
-    assert hashlib.sha256(as_table(message_kinds().values()).encode()).hexdigest()[:12] == "48fe4153f5e5"
+    assert_pinned("outgoing_table", as_table(message_kinds().values()).splitlines())
 
 
 def test_the_kinds_outside_of_training():

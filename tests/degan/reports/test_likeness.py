@@ -1,6 +1,7 @@
 """A run with DINOv2's metrics, copies and early pictures, on each page and in each table."""
 
 import json
+import re
 from types import SimpleNamespace
 
 import numpy as np
@@ -189,7 +190,8 @@ def test_the_proximity_comes_first_and_alone_makes_samples_far(tmp_path):
     run, lines = resumed_with_proximity(tmp_path / "run")
     page = Page(run_page(run)).text
     assert "proximity distance precision recall samples 0.04 40.0 0.95 0.80 real images 0.99" in page
-    assert "far from real" in page and "realism" not in page and "look like real" not in page
+    (reasons,) = re.findall(r"The samples are far from real images: (.+?)\. ", page)
+    assert reasons.endswith("(proximity)") and ";" not in reasons
 
     rows = [WorkerRow(worker, 1100, run, "finished", settings=run.experiment) for worker in run.workers.values()]
     for text in (" ".join(table.format_table(rows).split()), " ".join(likeness.summary(lines))):
