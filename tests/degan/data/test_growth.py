@@ -19,6 +19,7 @@ from degan.errors import UsageError
 from degan.storage.artifacts.rebuilding import load_settings
 from degan.worker import prepare
 from degan.worker.__main__ import main
+from launch.__main__ import main as launch
 from tests.degan.data.test_identity import in_peace
 from tests.support.learner_views import tensors_of
 from tests.support.pictures import everything, folder_of, labels_of, save
@@ -80,6 +81,18 @@ def test_earlier_images_keep_their_part(site):
     assert (position["batch"], position["samples"]) == (4, 90)
     code, log = site.train(6)
     assert code == 0 and "has changed" not in log
+
+
+def test_a_fork_keeps_the_parts_and_follows_grown_data(site):
+    site.train()
+    train, test = site.parts()
+    original, site.run = site.run, site.run.with_name("fork")
+    assert launch(["fork", str(original), "--out", str(site.run), "--set", "run.steps=4"]) == 0
+    site.add(range(20, 100))
+
+    code, log = site.train(4, name=load_settings(site.run).name)
+    assert code == 0 and "80 images added (72 training, 8 test)" in log
+    assert train < site.parts()[0] and test < site.parts()[1]
 
 
 def test_renamed_relabelled_and_removed_images(site):
