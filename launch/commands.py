@@ -21,6 +21,7 @@ from degan.settings.peers_wording import degan_wording
 from degan.utils import console
 from degan.utils.command_names import program
 from degan.utils.import_names import import_name
+from degan.utils.installing import install_command
 from degan.utils.spelling import closest_match
 from launch import options, package
 from launch.output import Output
@@ -123,8 +124,8 @@ EXAMPLES = """examples:
   degan sweep smoke --grid mode.parts=1,4 --grid seed=1..3
 
 degan COMMAND --help says more."""
-# For each optional package, the extra of degan that installs it.
-EXTRAS = {"starlette": "dashboard", "uvicorn": "dashboard", "anyio": "dashboard", "sklearn": "demo"}
+# For each optional module, the extra or the package that has it.
+EXTRAS = {"starlette": "dashboard", "uvicorn": "dashboard", "anyio": "dashboard", "sklearn": "scikit-learn"}
 # The values of these options begin with a dash, which argparse takes for another option.
 PASS_THROUGH_OPTIONS = ("--sbatch", "--with")
 
@@ -219,8 +220,8 @@ def import_command(name: str) -> Callable[..., int]:
             raise
         if missing in sys.stdlib_module_names:
             raise UsageError(f"{name} needs {missing}, which this Python was built without; install another") from None
-        requirement = f"'degan[{EXTRAS[missing]}]'" if missing in EXTRAS else missing
-        raise UsageError(f"{name} needs the package {missing}; pip install {requirement}") from None
+        command = install_command(EXTRAS.get(missing, missing))
+        raise UsageError(f"{name} needs the package {missing}; {command}") from None
     return imported
 
 

@@ -2,7 +2,7 @@
 
 | FILE ends with | what | needs |
 | --- | --- | --- |
-| `.onnx` | ONNX, with a dynamic batch size | `pip install 'degan[export]'` |
+| `.onnx` | ONNX, with a dynamic batch size | `pip install onnx onnxscript onnxruntime` |
 | `.pt` | TorchScript | Python before 3.14, and a PyTorch that still writes it (2.16 does not); else use ONNX |
 | `.safetensors` | the tensors alone, by their names in the network | - |
 

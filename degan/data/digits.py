@@ -13,6 +13,7 @@ from degan.data.base import ImageSource
 from degan.data.data_set import DataSet, Part
 from degan.errors import DataError
 from degan.settings.schema.data import Data
+from degan.utils.installing import install_command
 
 _TEST_FRACTION = 0.2
 _SEED = 20231
@@ -47,4 +48,4 @@ def _find_data_file() -> Path:
         file = Path(package.origin).parent / "datasets" / "data" / "digits.csv.gz"
         if file.is_file():
             return file
-    raise DataError("data.name=digits needs scikit-learn; pip install 'degan[demo]'")
+    raise DataError(f"data.name=digits needs scikit-learn; {install_command('scikit-learn')}")

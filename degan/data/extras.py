@@ -9,8 +9,8 @@ from typing import Any
 from PIL import Image
 
 from degan.errors import DataError
+from degan.utils.installing import install_command
 
-INSTALL_COMMAND = "pip install 'degan[medical]'"
 HEIC_SUFFIXES = (".heic", ".heif", ".hif")
 # The end of a message about data that degan cannot read.
 BY_CODE = "read your data with a function dataset(root) in a --code file"
@@ -21,7 +21,7 @@ def import_extra(name: str, files: str) -> Any:
     try:
         return importlib.import_module(name)
     except ImportError:
-        raise DataError(f"data.root has {files}, which need {name}; install it with {INSTALL_COMMAND}") from None
+        raise DataError(f"data.root has {files}, which need {name}; run {install_command('medical')}") from None
 
 
 @functools.cache

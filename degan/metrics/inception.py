@@ -18,6 +18,7 @@ from degan.models.state_dict_file import read_state_dict
 from degan.training.random_generators import seeded
 from degan.training.transfers import to_device
 from degan.utils.content_digests import sha256_of_file
+from degan.utils.installing import install_command
 from degan.utils.paths import expand
 
 FEATURES = "2048"
@@ -44,7 +45,7 @@ class InceptionFeatures:
         try:
             from torch_fidelity.feature_extractor_inceptionv3 import FeatureExtractorInceptionV3
         except ImportError:
-            raise UsageError("--inception needs torch-fidelity: pip install 'degan[inception]'") from None
+            raise UsageError(f"--inception needs torch-fidelity: {install_command('inception')}") from None
         buffer = io.BytesIO()
         torch.save(state, buffer)
         buffer.seek(0)

@@ -26,6 +26,7 @@ from degan.errors import UsageError
 from degan.storage.artifacts import model_file
 from degan.trained.as_called import TracedCall
 from degan.utils.atomic import write_atomically
+from degan.utils.installing import install_command
 
 # The tolerance for rounding errors when outputs are compared.
 TOLERANCE = 1e-5
@@ -108,7 +109,7 @@ def _write_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metada
         import onnxruntime
         import onnxscript  # noqa: F401
     except ModuleNotFoundError as error:
-        raise UsageError(f"ONNX needs the package {error.name}; pip install 'degan[export]'") from None
+        raise UsageError(f"ONNX needs the package {error.name}; {install_command('export')}") from None
 
     pointers = [parameter.data_ptr() for parameter in network.parameters()]
     network(*inputs.values())

@@ -25,6 +25,7 @@ from degan.storage.runs import lock
 from degan.storage.runs.folder import STATS
 from degan.storage.runs.lines import Tail
 from degan.utils.console import open_streams
+from degan.utils.installing import install_command
 from degan.utils.logs import LOG, strip_timestamp
 from degan.worker import __main__ as program
 
@@ -205,7 +206,7 @@ def _serving_redis(settings: Experiment) -> Iterator[Path]:
     try:
         import fakeredis  # noqa: F401
     except ModuleNotFoundError:
-        raise UsageError("workers that are threads need fakeredis: pip install 'degan[local]'") from None
+        raise UsageError(f"workers that are threads need fakeredis: {install_command('local')}") from None
     values = dict(degan.settings.parse(degan.settings.dump(settings)))
     with serving() as port:
         peers = [f"redis://{HOST}:{port}"] * settings.places

@@ -12,6 +12,7 @@ import pytest
 
 from degan.__main__ import main as degan
 from degan.utils.command_modules import TARGETS
+from degan.utils.installing import install_command
 from launch import commands
 from launch.__main__ import main as launch
 from launch.commands import COMMANDS
@@ -92,7 +93,7 @@ def test_a_missing_package_is_one_line_with_its_extra():
     code = "import sys; sys.modules['uvicorn'] = None; import launch.commands as c; sys.exit(c.main(['dashboard']))"
     ended = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True)
     assert ended.returncode == 2
-    assert ended.stderr == "error: dashboard needs the package uvicorn; pip install 'degan[dashboard]'\n"
+    assert ended.stderr == f"error: dashboard needs the package uvicorn; {install_command('dashboard')}\n"
 
 
 @pytest.mark.slow

@@ -28,6 +28,7 @@ from degan.data.folder.image_format import ImageFormat
 from degan.data.history import Rules
 from degan.data.names import normal, shown
 from degan.errors import DataError
+from degan.utils.installing import install_command
 
 # Excludes documents, videos and tables, some of which Pillow can open too.
 _FORMATS = {
@@ -379,7 +380,7 @@ def heic_fix(reasons: Collection[str], rules: Rules = Rules.CURRENT) -> str:
     """Return a clause that says how to read the skipped HEIC files; "" if there are none."""
     if not any(f"suffix {suffix}" in reasons for suffix in HEIC_SUFFIXES):
         return ""
-    install = "" if enable_heic() else "; to read HEIC files, run pip install 'degan[heic]'"
+    install = "" if enable_heic() else f"; to read HEIC files, run {install_command('heic')}"
     if rules <= Rules.CHECKED:
         return f"; this run began before degan read HEIC files, so only a new run can use them{install}"
     return install

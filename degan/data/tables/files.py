@@ -16,6 +16,7 @@ from degan.data.names import error_line, few
 from degan.data.tables.cells import UNCALCULATED
 from degan.errors import DataError, UsageError
 from degan.utils import text_files
+from degan.utils.installing import install_command
 
 PARQUET = (".parquet", ".pq")
 # By suffix, the module that opens it. Python may be built without some of them.
@@ -147,4 +148,4 @@ def import_library(module: str, extra: str, where: str) -> Any:
     try:
         return importlib.import_module(module)
     except ImportError:
-        raise DataError(f"{where} needs {module}; install it with pip install 'degan[{extra}]'") from None
+        raise DataError(f"{where} needs {module}; install it with {install_command(extra)}") from None

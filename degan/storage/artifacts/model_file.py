@@ -21,6 +21,7 @@ from degan.data.names import error_line
 from degan.errors import UsageError
 from degan.storage.artifacts import description
 from degan.storage.artifacts.description import Description
+from degan.utils.installing import install_command
 
 ONNX, TORCHSCRIPT, SAFETENSORS = KINDS = (".onnx", ".pt", ".safetensors")
 # The TorchScript extra file that maps each tensor's name to the digest of its bytes, its dtype and its shape.
@@ -129,7 +130,7 @@ def import_runtime() -> Any:
     try:
         import onnxruntime
     except ModuleNotFoundError as error:
-        raise UsageError(f"ONNX needs the package {error.name}; pip install 'degan[export]'") from None
+        raise UsageError(f"ONNX needs the package {error.name}; {install_command('export')}") from None
     return onnxruntime
 
 

@@ -191,8 +191,8 @@ def test_heic(root, monkeypatch):
     assert sizes(heic(root)) == {"a": 2, "b": 3}
     assert load(folder_of(root), 4, "test").take([1])[0, ::2, 0, 0].tolist() == pytest.approx([1, -1], abs=0.1)
     monkeypatch.setattr(tree, "enable_heic", lambda: False)
-    assert sizes(root, "3 suffix .heic", "degan[heic]") == {"a": 2}
-    refused(root / "b", "degan[heic]")
+    assert sizes(root, "3 suffix .heic", "pip install 'pillow-heif") == {"a": 2}
+    refused(root / "b", "pip install 'pillow-heif")
 
 
 def test_skipped_files_are_counted_in_a_warning(root):

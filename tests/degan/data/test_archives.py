@@ -174,6 +174,22 @@ def test_ambiguous_columns_need_a_setting(tmp_path):
     assert found_in(file, file_column="png").train == (3, 3)
 
 
+def test_a_cached_listing_follows_a_change_of_the_columns(tmp_path, monkeypatch):
+    masks = [{"bytes": png(100 + n), "path": f"{n}.png"} for n in range(40)]
+    file = write_parquet(
+        tmp_path / "a.parquet", pets(), {"seg": masks, "fine": [0, 1, 2, 3] * 10, "coarse": [0, 1] * 20}
+    )
+    choices = [{"file_column": a, "label_column": b} for a in ("img", "seg") for b in ("fine", "coarse")]
+    # A file that has just changed is not cached.
+    os.utime(file, (1e9, 1e9))
+    found = [samples(file, **choice) for choice in choices]
+    assert len(set(map(repr, found))) == 4 and any((tmp_path / "cache/archives").iterdir())
+
+    for number, choice in enumerate(choices):
+        monkeypatch.setenv("DEGAN_CACHE", str(tmp_path / f"empty{number}"))
+        assert samples(file, **choice) == found[number]
+
+
 def test_a_hub_snapshot(tmp_path):
     root = write_folder(tmp_path / "hub", {"README.md": b"card", "preview.png": png(99)})
     write_parquet(root / "a/train-00000-of-00002.parquet", pets() | {"50.png": png(50)})
@@ -244,7 +260,7 @@ def test_other_bad_members(tmp_path, monkeypatch):
         write_zip(tmp_path / "two" / f"{name}.zip", pets())
     refused(tmp_path / "two", "a.zip", "b.zip")
     monkeypatch.setitem(sys.modules, "pyarrow.parquet", None)
-    refused(tmp_path / "a.parquet", "degan[parquet]")
+    refused(tmp_path / "a.parquet", "pip install 'pyarrow")
 
 
 @pytest.mark.parametrize("suffix", WRITERS)

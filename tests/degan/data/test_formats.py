@@ -200,7 +200,7 @@ def test_colours_in_jpeg(without_gpl, name):
 def test_without_a_jpeg_decoder_the_error_names_the_extra(root, without_gpl, monkeypatch):
     files = compressed(root, "SV1")
     monkeypatch.setitem(sys.modules, "imagecodecs", None)
-    with pytest.raises(DataError, match=r"imagecodecs.*degan\[medical\]"):
+    with pytest.raises(DataError, match=r"imagecodecs.*pip install .*imagecodecs"):
         found_in(files)
 
 
@@ -263,7 +263,7 @@ def test_without_the_extra_the_error_names_it(root, monkeypatch):
     shipped(root, DICOM / "CT_small.dcm")
     monkeypatch.setitem(sys.modules, "pydicom", None)
     dicom._pydicom.cache_clear()
-    with pytest.raises(DataError, match=r"degan\[medical\]"):
+    with pytest.raises(DataError, match=r"pip install .*pydicom.*nibabel"):
         found_in(root)
 
 

@@ -291,7 +291,7 @@ def test_only_parquet_needs_its_extra(read, tmp_path, monkeypatch):
     for module in ("pandas", "pyarrow", "pyarrow.parquet"):
         monkeypatch.setitem(sys.modules, module, None)
     assert np.array_equal(read(SAVED["german"]), VALUES)
-    with pytest.raises(UsageError, match=r"degan\[parquet\]"):
+    with pytest.raises(UsageError, match=r"pip install 'pyarrow"):
         degan.read_table(tmp_path / "t.parquet", ["x"])
 
 

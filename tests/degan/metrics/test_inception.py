@@ -76,7 +76,7 @@ def test_grey_images_and_the_callers_random_numbers(inception, file):
 @pytest.mark.slow
 def test_without_torch_fidelity_its_extra_is_named(inception, file, monkeypatch):
     monkeypatch.setitem(sys.modules, "torch_fidelity.feature_extractor_inceptionv3", None)
-    with pytest.raises(UsageError, match="pip install 'degan.inception.'"):
+    with pytest.raises(UsageError, match="pip install 'torch-fidelity"):
         inception.InceptionFeatures(file)
 
 
