@@ -9,7 +9,7 @@ MUTANTS = (
     Mutant(
         "a run that has become worse is not told so",
         "degan/reports/assessment.py",
-        "if near_best[-1] is not last:",
+        "if has_trend and near_best[-1] is not last:",
         "if False:",
         FIRST + "test_the_assessment_of_a_curve",
     ),

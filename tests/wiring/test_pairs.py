@@ -23,7 +23,7 @@ from tests.support.archives import write_folder, write_parquet, write_zip
 from tests.support.pairs import draw_pairs
 from tests.support.tiers import at_release
 
-WORKERS, BATCH, STEPS, SAVED_STEP, IMAGES = 2, 2, 5, 3, 20
+WORKERS, BATCH, STEPS, SAVED_STEP, IMAGES = 2, 2, 4, 3, 16
 PARTS = {"name": "partial_exchange", "parts": 2, "slack": 1}
 TRAINING = {
     "networks": {
@@ -44,7 +44,7 @@ TRAINING = {
 NEUTRAL = {
     "length": {"steps": {"run.steps": STEPS}, "epochs": {"run.epochs": STEPS * WORKERS * BATCH / IMAGES}},
     "source": {name: {"data.root": name} for name in ("folder", "zip", "parquet")},
-    "snapshots": {"none": {}, "snapshots": {"run.snapshot_every": 4}},
+    "snapshots": {"none": {}, "snapshots": {"run.snapshot_every": 2}},
     "history": {"unbroken": {}, "resumed": {}, "forked": {}},
 }
 FEATURES = TRAINING | NEUTRAL
@@ -98,6 +98,7 @@ def final_weights(case, run):
 )
 def test_neutral_features_change_no_weight(case, sources, tmp_path, monkeypatch):
     monkeypatch.setattr("degan.training.optimisers.REFRESH_EVERY", 2)
+    monkeypatch.setattr("degan.core.job.sample_grids.GRID_COLUMNS", 1)
     plain = case | {feature: next(iter(values)) for feature, values in NEUTRAL.items()}
     expected = final_weights(plain, tmp_path / "plain")
     torch.testing.assert_close(final_weights(case, tmp_path / "run"), expected, rtol=0, atol=0)

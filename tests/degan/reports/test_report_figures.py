@@ -89,7 +89,7 @@ def paths(chart: str) -> list[str]:
 
 def test_the_head_of_the_page(run):
     text = text_of(run)
-    assert "Finished 40 steps 16 s training time still improving at the end" in text
+    assert "Finished 40 steps 16 s training time classifier distance 50" in text
     assert "floor 3.25" in text and "Lower is better. The worst worker has 50. Workers" in text
     assert "Bytes 160 kB sent by all workers. Faults" in text
     assert "partial_exchange · mlp · digits · non_saturating · 2 workers · seed 1" in text
@@ -106,7 +106,7 @@ def test_the_best_value_stands_beside_the_last(tmp_path):
     metrics = [*METRICS, metric(20, 1, FID, 12.0), metric(30, 0, FID, 25.0)]
     text = text_of(write_run(tmp_path / "run", metrics=metrics))
     assert (
-        "best at step 20, worse since" in text
+        "training time classifier distance 50" in text
         and "The worst worker has 50; the best was 12 at step 20 (optimistic" in text
     )
     assert "worker 0 40 90 → 30 25 (30)" in text and "worker 1 40 80 → 50 12 (20)" in text

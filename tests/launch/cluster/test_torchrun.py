@@ -74,6 +74,16 @@ def test_after_a_killed_agent_a_script_resumes_on_other_nodes(agents, tmp_path, 
     assert all((tmp_path / one / "report.html").exists() for one in second)
 
 
+@pytest.mark.slow
+def test_nodes_that_get_other_ranks_keep_their_workers(agents, tmp_path):
+    for folders, steps in (("ab", 2), ("ba", 4)):
+        started = agents(folders, ["--script", "train.py", f"--set=run.steps={steps}"])
+        assert [one.wait(200) for one in started] == [0, 0]
+    homes = sorted(tmp_path.glob("[ab]/w[0-9]"))
+    assert homes == [tmp_path / "a/w0", tmp_path / "b/w1"]
+    assert [weights(home, 4)["classifier.bias"].item() for home in homes] == [8, 8]
+
+
 @pytest.mark.release
 def test_torchrun_restarts_a_gan_whose_worker_was_killed(agents, tmp_path):
     elastic = "--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{free_port()}", "--local-addr=127.0.0.1"
