@@ -36,7 +36,7 @@ help:
 	@echo "make test        the quick tier of the tests (under four minutes on two cores); TIER=ci, release or all selects another"
 	@echo "make test-ci     make test TIER=ci: all tests that CI runs"
 	@echo "make test-changed those of them for the folders that differ from main (or from BASE=COMMIT)"
-	@echo "make release     CI and a share of each longer check, or only STAGES='mutants audit' (up to two hours; run it again to continue)"
+	@echo "make release     CI, all learning tests and a share of each longer check, or only STAGES='mutants audit' (hours; run it again to continue)"
 	@echo "make test-release the tests that are marked release, without the benchmarks"
 	@echo "make test-benchmarks a short run of every benchmark"
 	@echo "make test-newest lint and CI's tests with the newest libraries"

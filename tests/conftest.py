@@ -82,7 +82,7 @@ def pytest_collection(session):
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items):
-    chosen = items[config.option.share]
+    chosen = share.of_tests(items, config.option.share)
     config.hook.pytest_deselected(items=list(set(items) - set(chosen)))
     items[:] = sorted(chosen, key=lambda item: not item.nodeid.startswith(LONGEST))
 

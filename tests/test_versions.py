@@ -97,6 +97,7 @@ def test_smoke_trains_resumes_and_exports(installed, tmp_path):
 
 
 @pytest.mark.release
+@pytest.mark.learning
 def test_a_script_learns(installed, tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     run(installed / "degan", "local", "--script", "train.py", "--out", "run", *PATIENT, cwd=tmp_path)

@@ -11,7 +11,7 @@ import pytest
 
 from degan.storage.runs.lines import read_lines
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(3000)]
+pytestmark = [pytest.mark.slow, pytest.mark.learning, pytest.mark.timeout(3000)]
 ROOT = Path(__file__).parent.parent.parent
 
 

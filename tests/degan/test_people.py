@@ -37,6 +37,7 @@ def _cache(tmp_path, monkeypatch):
 
 
 @pytest.mark.release
+@pytest.mark.learning
 def test_a_recommender_learns_by_gossip_what_users_of_other_workers_like(tmp_path):
     root, out = movielens(tmp_path / "data", users=24, films=40, ratings=20), tmp_path / "run"
     run = train(out, "movielens-gossip-small", root, "mode.graph={kind: ring}", "run.steps=40", "run.evaluate_every=40")
@@ -54,6 +55,7 @@ def test_a_recommender_learns_by_gossip_what_users_of_other_workers_like(tmp_pat
 
 
 @pytest.mark.release
+@pytest.mark.learning
 def test_leafs_cnn_learns_the_characters_of_all_writers_by_partial_exchange(tmp_path):
     root, out = femnist(tmp_path / "data", writers=6, samples=30), tmp_path / "run"
     exchange = "mode={name: partial_exchange, parts: 2, slack: 0}"

@@ -75,6 +75,7 @@ def test_a_run_gives_the_pooled_classifier_and_computes_each_feature_once(images
 
 
 @pytest.mark.release
+@pytest.mark.learning
 def test_fine_tuning_starts_from_the_pooled_classifier_and_trains_the_backbone(images, cache, tmp_path):
     random_resnet(cache, below="m")
     first = degan.train(experiment(images), out=tmp_path / "frozen", processes=False).network()

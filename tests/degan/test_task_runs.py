@@ -79,6 +79,7 @@ def test_one_worker_has_the_weights_of_the_plain_loop():
     ],
     ids=lambda mode: mode["name"],
 )
+@pytest.mark.learning
 def test_a_resumed_run_learns_and_ends_as_an_undisturbed_one(mode, tmp_path, monkeypatch):
     keep_in_step(monkeypatch, 2)
     whole = trained(tmp_path / "run", mode=mode)

@@ -10,4 +10,11 @@ def share(text: str) -> slice:
     return slice(turn % count, None, count)
 
 
+def of_tests(items: list, turn: slice) -> list:
+    """pytest's items of one share, in their order. Each share has all that are marked `learning`."""
+    others = [item for item in items if not item.get_closest_marker("learning")]
+    left_out = set(others) - set(others[turn])
+    return [item for item in items if item not in left_out]
+
+
 OPTION = {"type": share, "default": slice(None), "metavar": "K/N", "help": "only every Nth case, from the Kth on"}

@@ -4,13 +4,14 @@ import configparser
 import json
 import re
 import subprocess
+from unittest import mock
 
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from tests import audit, release
-from tests.support.share import share
+from tests.support.share import of_tests, share
 
 STAGES = {name: f"sh -c 'echo {name} >> build/ran; test ! -e build/break-{name}'" for name in "abc"}
 
@@ -97,6 +98,12 @@ def test_another_seed_repeats_the_stages_that_depend_on_it(run, tmp_path):
 def test_successive_shares_have_each_case_once():
     cases = list(range(23))
     assert sorted(case for day in range(20_003, 20_008) for case in cases[share(f"{day}/5")]) == cases
+
+
+def test_every_share_has_all_learning_tests():
+    items = [mock.Mock(get_closest_marker={"learning": number % 4 == 0}.get) for number in range(12)]
+    shares = [of_tests(items, share(f"{day}/5")) for day in range(5)]
+    assert [sum(item in one for one in shares) for item in items] == [5, 1, 1, 1] * 3
 
 
 CLEAN, UNKNOWN = {"name": "a", "version": "1", "vulns": []}, {"name": "b", "skip_reason": "b was not found"}

@@ -159,6 +159,7 @@ def name_of(way, options):
     ),
     ids=[name_of(*one) for one in WAYS],
 )
+@pytest.mark.learning
 def test_each_way_reaches_the_joint_optimum_with_all_steps(tmp_path, redis_url, way, options):
     # The same optimiser on the joint loss. Lookahead and an average take longer to arrive.
     weight = torch.full((2,), 0.5)

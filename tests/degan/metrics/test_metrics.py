@@ -379,6 +379,7 @@ def test_missing_data_is_the_data_floors_error(cache, tmp_path):
 
 @pytest.mark.release
 @pytest.mark.skipif("DEGAN_TEST_DATA" not in os.environ, reason="DEGAN_TEST_DATA names no folder with MNIST")
+@pytest.mark.learning
 def test_the_classifier_is_good_at_mnist(cache):
     data = Data(name="mnist", root=os.environ["DEGAN_TEST_DATA"])
     assert accuracy_on(classifiers.load_or_train(load(data, 32, "train")), load(data, 32, "test")) >= 0.98

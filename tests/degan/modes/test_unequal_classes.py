@@ -160,6 +160,7 @@ def test_the_latents_of_a_class_are_standard_normal(images, shape):
     ],
     ids=lambda mode: mode["name"],
 )
+@pytest.mark.learning
 def test_every_site_ends_with_a_generator_of_all_classes(mode, tmp_path):
     settings = experiment(mode, **RECIPE)
     live(settings, tmp_path)

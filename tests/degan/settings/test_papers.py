@@ -52,6 +52,7 @@ def test_exactly_the_workers_that_were_never_asked_are_named(tmp_path, sampling,
 
 @pytest.mark.release
 @pytest.mark.parametrize("name", PAPERS)
+@pytest.mark.learning
 def test_the_experiment_learns_on_all_its_workers(name, tmp_path):
     assert main(["local", f"digits-{name}", "--out", str(tmp_path / "run"), "--quiet"]) == 0
     run = read_run(tmp_path / "run")

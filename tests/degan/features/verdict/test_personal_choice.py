@@ -191,6 +191,7 @@ def test_a_metric_that_fails_on_training_samples_leaves_the_verdict(tmp_path):
 
 
 @pytest.mark.release
+@pytest.mark.learning
 def test_small_survival_sites_get_most_of_the_joint_models_gain(tmp_path, monkeypatch):
     task = benchmark.Simulated("survival", (30, 35, 40, 45), (0,) * 4)
     monkeypatch.setitem(benchmark.SIMULATED, "survival-small", task)
