@@ -96,6 +96,7 @@ def test_the_demos_discriminators_alone_teach_all_digits(tmp_path):
 def test_each_worker_of_the_digits_gains_over_training_alone(tmp_path, monkeypatch):
     """The experiment `digits`, with a shorter training of the generator and of the classifiers that measure it."""
     monkeypatch.setattr("degan.metrics.utility.STEPS", 100)
+    monkeypatch.setattr("degan.metrics.utility_evaluator.MAX_SAMPLES", 500)
     monkeypatch.setattr("degan.features.verdict.baseline.NUM_SEEDS", 1)
     settings = degan.settings.parse((ROOT / "config/experiments/digits.yaml").read_text(encoding="utf-8"))
     settings["run"] |= {"steps": 90, "snapshot_every": 60}

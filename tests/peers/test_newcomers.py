@@ -230,4 +230,5 @@ def test_a_newcomer_whose_join_the_end_of_the_run_interrupts_is_told_so(urls, ru
             Averaging(run, None, urls[2:3], join=urls[0], timeout_s=10, **arguments)
 
     monkeypatch.setattr("peers.membership.join._download", too_late)
+    monkeypatch.setattr("peers.membership.rendezvous.PEER_START_TIMEOUT_S", 3.0)
     in_threads([lambda: member(0), lambda: member(1), newcomer])

@@ -14,6 +14,8 @@ from pathlib import Path
 
 import pytest
 import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
 
 from degan.settings.security import read_secrets
 from launch.__main__ import main
@@ -101,4 +103,6 @@ def admin(made: Path, port: int, user: str = ADMIN, password: str | None = None)
         ssl_keyfile=str(context / "worker.key"),
         ssl_min_version=ssl.TLSVersion.TLSv1_2,
         socket_timeout=10,
+        # By default it repeats a refused login for seconds.
+        retry=Retry(NoBackoff(), 0),
     )

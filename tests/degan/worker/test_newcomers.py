@@ -37,6 +37,8 @@ class Site:
         self.folder, self.urls, self.workers = folder, urls, []
         self.file = experiment(folder, f"open-{folder.name[-20:]}", urls[:2], mode)
         self.words = [*ENDLESS, *(word for one in overrides for word in ("--set", one))]
+        # In an endless run, a constant pace leaves a newcomer enough time.
+        self.script = dict.fromkeys(range(2, 5000), f"slow:0.1:{folder / 'never'}")
         self.key("keys", "ab")
 
     def key(self, name, digits):
@@ -48,7 +50,7 @@ class Site:
         secret = ["--set", f"security.folder={self.folder / keys}"] if keys else []
         words = [*words, "--config", self.file, "--out", self.folder / host, *self.words, *secret]
         log = self.folder / f"{host}-{len(self.workers)}.log"
-        self.workers.append(Worker(words, log, paced(2, 300, self.folder / "never")))
+        self.workers.append(Worker(words, log, self.script))
         return self.workers[-1]
 
     def member(self, number, *words):
@@ -115,6 +117,7 @@ def test_a_newcomer_trains_with_the_others_and_resumes_with_those_who_are_there(
 @pytest.mark.slow
 def test_a_newcomer_finishes_with_the_joint_model(open_site, tmp_path):
     site = open_site("federated", [*MODES["leader"][1], "run.steps=100"])
+    site.script = paced(2, 100, tmp_path / "never")
     workers = [site.member(0), site.member(1), site.start("new", "--join", site.urls[0])]
     workers[2].until("joins at")
     (tmp_path / "never").touch()

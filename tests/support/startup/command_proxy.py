@@ -18,6 +18,9 @@ MODULES = (
     "degan.features.study.service.service_server",
     "tests.docs.parse_only",
     "tests.support.forks",
+    "tests.peers.sharded_worker",
+    "torch.distributed.run",
+    "benchmarks.verdict.personal",
 )
 # The interpreter and the libraries read these variables when they are loaded.
 READ_AT_START = ("LD_PRELOAD", "MALLOC_", "ATEN_", "PYTHONHASHSEED", "PYTHONWARNINGS", "PYTHONFAULTHANDLER")

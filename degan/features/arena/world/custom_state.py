@@ -13,6 +13,7 @@ import copy
 import functools
 import gc
 import itertools
+import os
 import sys
 import zlib
 from collections import deque
@@ -89,12 +90,23 @@ def modules_of(files: Collection[Path]) -> dict[str, ModuleType]:
     """The imported modules of these files, by name."""
     # Thousands of modules are imported, and resolving a path is slow.
     names = tuple({file.name for file in files})
+    # Hundreds of them are named __init__.py.
+    inodes = set(map(_inode, files))
     modules = {}
     for name, module in list(sys.modules.items()) if files else ():
         file = vars(module).get("__file__") if isinstance(module, ModuleType) else None
-        if isinstance(file, str) and file.endswith(names) and Path(file).resolve() in files and name != "__main__":
+        if not isinstance(file, str) or not file.endswith(names) or _inode(file) not in inodes:
+            continue
+        if Path(file).resolve() in files and name != "__main__":
             modules[name] = module
     return modules
+
+
+def _inode(file: str | Path) -> int | None:
+    try:
+        return os.stat(file).st_ino
+    except OSError:
+        return None
 
 
 def reload_modules(modules: Iterable[ModuleType]) -> None:

@@ -79,7 +79,7 @@ def test_the_others_choose_again_if_the_chosen_worker_does_not_deliver(fault, tm
 
     monkeypatch.setattr(Board, "post", failing)
     monkeypatch.setattr(final_average, "most_central", min)
-    states = train(tmp_path / "run", MODES["parameters"])
+    states = train(tmp_path / "run", MODES["parameters"], bus={"lease_s": 5})
     assert equal_pairs(states) == equal_pairs(states[1:]) == 1
     assert all(one.abs().mean() < 0.5 for one in states[1].values() if one.ndim == 4)
 
