@@ -227,8 +227,7 @@ def test_a_newcomer_whose_join_the_end_of_the_run_interrupts_is_told_so(urls, ru
     def newcomer():
         assert has_begun.wait(60)
         with pytest.raises(AbsentError, match="finished"):
-            Averaging(run, None, urls[2:3], join=urls[0], timeout_s=10, **arguments)
+            Averaging(run, None, urls[2:3], join=urls[0], timeout_s=5, lease_s=5, **arguments)
 
     monkeypatch.setattr("peers.membership.join._download", too_late)
-    monkeypatch.setattr("peers.membership.rendezvous.PEER_START_TIMEOUT_S", 3.0)
     in_threads([lambda: member(0), lambda: member(1), newcomer])

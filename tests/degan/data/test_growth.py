@@ -85,6 +85,9 @@ def test_earlier_images_keep_their_part(site):
 
 def test_a_fork_keeps_the_parts_and_follows_grown_data(site):
     site.train()
+    # After this growth, only the run's record says which images are test images.
+    site.add(range(100, 140))
+    site.train(3)
     train, test = site.parts()
     original, site.run = site.run, site.run.with_name("fork")
     assert launch(["fork", str(original), "--out", str(site.run), "--set", "run.steps=4"]) == 0
