@@ -360,7 +360,7 @@ def conclude(tmp_path, monkeypatch, ending: RunOutcome, has_checkpoint: bool, st
     if has_checkpoint:
         (tmp_path / "w1" / "checkpoints" / "000004").mkdir(parents=True)
     row = SimpleNamespace(record=SimpleNamespace(step=step), total=60, worker=1, settings=None, ended=None)
-    board = SimpleNamespace(update=lambda: order.append("read"), rows=[row, row])
+    board = SimpleNamespace(records=None, update=lambda: order.append("read"), rows=[row, row])
     log = SimpleNamespace(log=order.append, error=lambda text: order.append(f"error: {text}"))
     monkeypatch.setattr(local.table, "format_table", lambda rows: "table of all rows")
     monkeypatch.setattr(local.table, "traffic_summary", lambda board: "")
