@@ -32,6 +32,7 @@ from degan.utils.logs import Log
 from degan.utils.paths import expand, outer_path
 from launch import processes
 from launch.hosts.links import measure
+from launch.hosts.speeds import describe_speeds, measure_speeds
 from launch.hosts.ssh import Host
 from launch.new_text import experiment_text
 from launch.options import DefaultValue, split_hosts
@@ -86,14 +87,18 @@ def run(log: Log, **parsed: Any) -> int:
     options = _options_of(arguments, log)
     unplanned = _check(options, int(arguments.workers))
     has_data = _has_data(options, log)
-    links = []
+    links: list[Link] = []
+    speeds: list[float] = []
     if (
         options.hosts
         and not arguments.no_measure
         and has_data
         and not (unplanned.has_epsilon or unplanned.is_discriminant)
     ):
-        links = _measure_links(options.hosts, arguments.python, arguments.ssh, log)
+        workers = _hosts_of(options.hosts, arguments.python, arguments.ssh)
+        links = _measure_links(workers, log)
+        if links and not options.classify and (options.is_folder or options.kind):
+            speeds = _measure_speeds(workers, options.device or "auto", log)
     else:
         _warn_of(
             arguments.for_links | {"--no-measure": arguments.no_measure and not options.hosts},
@@ -103,7 +108,7 @@ def run(log: Log, **parsed: Any) -> int:
 
     if has_data and options.is_folder:
         log.show(f"inspecting the images in {arguments.root}, and timing this machine; this can take a minute")
-    plan = _survey(options, has_data, links)
+    plan = _survey(options, has_data, links, speeds)
     _write(Path(SETTINGS), experiment_text(plan.blocks))
     _show(plan, split_hosts(arguments.hosts), log)
     return 0
@@ -186,18 +191,23 @@ def _has_data(options: Options, log: Log) -> bool:
     return options.epsilon is None and (is_built_in or (exists and not options.data.get("download")))
 
 
-def _measure_links(urls: Sequence[str], python: str, ssh: str, log: Log) -> list[Link]:
-    """Measure the links between the hosts of these Redis URLs, and show them. Empty if that is impossible."""
+def _hosts_of(urls: Sequence[str], python: str, ssh: str) -> list[Host]:
+    """The host of each of these Redis URLs."""
     command = tuple(processes.split_args("--ssh", ssh))
     hosts: dict[str, Host] = {}
     nodes = [redis_urls.parse(url, "--hosts") for url in urls]
     for node in nodes:
         hosts.setdefault(node.host, Host(node.host, node.host, python, command, has_address=True, port=node.port))
-    if len(hosts) < 2:
+    return [hosts[node.host] for node in nodes]
+
+
+def _measure_links(workers: Sequence[Host], log: Log) -> list[Link]:
+    """Measure the links between the workers' hosts, and show them. Empty if that is impossible."""
+    if len(set(workers)) < 2:
         return []
 
     log.show("measuring the links between the hosts, over ssh; --no-measure skips this")
-    links, problems = measure([hosts[node.host] for node in nodes])
+    links, problems = measure(workers)
     for name, link in links.items():
         log.show(f"  {name}: {link}")
     if problems:
@@ -205,9 +215,21 @@ def _measure_links(urls: Sequence[str], python: str, ssh: str, log: Log) -> list
     return list(links.values())
 
 
-def _survey(options: Options, has_data: bool, links: list[Link]) -> Plan:
+def _measure_speeds(workers: Sequence[Host], device: str, log: Log) -> list[float]:
+    """The same for each worker's speed."""
+    try:
+        speeds = measure_speeds(workers, device)
+    except UsageError as error:
+        log.warn(f"warning: the hosts were not timed, so the plan assumes that each is like this machine: {error}")
+        return []
+    log.show(f"  {describe_speeds(workers, speeds)}")
+    return speeds
+
+
+def _survey(options: Options, has_data: bool, links: list[Link], speeds: list[float]) -> Plan:
     """`degan.planning.survey.survey`, in a process that may load torch. Raises UsageError."""
-    request = yaml_text.dump(msgspec.to_builtins({"options": options, "has_data": has_data, "links": links}))
+    arguments = {"options": options, "has_data": has_data, "links": links, "speeds": speeds}
+    request = yaml_text.dump(msgspec.to_builtins(arguments))
     command = [sys.executable, "-m", "degan.planning.survey", request]
     result = processes.run(command, environment=processes.environment_for_degan())
     if result.code:

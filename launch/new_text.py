@@ -32,7 +32,13 @@ OFFERED = {
     *(f"mode.{key}" for key in ("parts", "slack", "codec", "exchange", "fraction", "local_steps", "graph", "batches")),
     "run.evaluate_every",
 }
-OFFERED_WITH_RECIPE = {"data.flip", "keep_local", "optimiser.algorithm", "optimiser.generator_lr", "optimiser.discriminator_lr"}
+OFFERED_WITH_RECIPE = {
+    "data.flip",
+    "keep_local",
+    "optimiser.algorithm",
+    "optimiser.generator_lr",
+    "optimiser.discriminator_lr",
+}
 OFFERED_WITH_EPSILON = {"device", "classifier.image_size", "model.symmetry", "privacy.delta", "privacy.budget"}
 PRIVATE_TITLE = (
     "A degan experiment with differential privacy; see docs/privacy.md. This whole file counts as public.\n"

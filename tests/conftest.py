@@ -160,6 +160,7 @@ def no_hosts_contacted():
     """Keep `degan new --hosts` from resolving or contacting the host names that tests make up."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("launch.new.measure", lambda hosts: ({}, ["no host is contacted in this test"]))
+        patch.setattr("launch.new.measure_speeds", lambda hosts, device: [1.0] * len(hosts))
         yield
 
 

@@ -38,7 +38,9 @@ METRICS = "fd_dinov2_fast", "recall_dinov2_fast", "copies_dinov2_fast"
 def judge_of(settings: Experiment, samples: int) -> Callable[[Team], dict[str, float]]:
     if settings.recipe == "photos":
         photos = of_photos.Judge(settings, samples)
-        return lambda team: {name: value for name, value in photos.measure(team, None).items() if name in METRICS}
+        return lambda team: {
+            name: value for name, value in photos.measure(team.sample, None).items() if name in METRICS
+        }
     digits = of_digits.Judge(settings)
     return lambda team: {"distance": round(digits.distance(team.sample(digits.latents, None)), 2)}
 

@@ -16,20 +16,19 @@ from pathlib import Path
 import torch
 
 from benchmarks.more_workers.gan_speed.results import DISTANCE
-from benchmarks.more_workers.gan_speed.runs import Judge
+from benchmarks.more_workers.gan_speed.runs import Judge, settings_of
 from benchmarks.more_workers.gan_speed.team import Team
-from benchmarks.recipes.preconditioning import settings_of
 from degan.training.names import AVERAGE, BATCHES, BUFFERS, DISCRIMINATOR, GENERATOR
 from degan.utils.allocator import reuse_large_blocks
 
 
 def distances(team: Team, judge: Judge) -> dict[str, int]:
     learner = team.workers[0].learner
-    of_ema = judge.measure(team, None)[DISTANCE]
+    of_ema = judge.measure(team.sample, None)[DISTANCE]
     saved = [worker.learner.state([AVERAGE, f"{AVERAGE}.{BUFFERS}"]) for worker in team.workers]
     for worker in team.workers:
         worker.learner.load({name: learner.view(name.replace(AVERAGE, GENERATOR)) for name in saved[0][0]}, {})
-    of_weights = judge.measure(team, None)[DISTANCE]
+    of_weights = judge.measure(team.sample, None)[DISTANCE]
     for worker, state in zip(team.workers, saved, strict=True):
         worker.learner.load(*state)
     return {"ema": round(of_ema), "weights": round(of_weights)}

@@ -63,9 +63,15 @@ class Draft:
 
     @property
     def step(self) -> StepCosts:
-        """The costs while all workers train."""
+        """The costs of the fastest worker, while all train."""
         costs = self.speed.step(self.settings, self.team.threads)
-        return costs._replace(batch_s=costs.batch_s * self.team.slowdown)
+        return costs._replace(batch_s=costs.batch_s * self.team.slowdown / max(self.machine.speeds, default=1))
+
+    @property
+    def steps_s(self) -> list[float]:
+        """The time of each worker's batch."""
+        speeds = self.machine.speeds or (1.0,) * self.team.workers
+        return [self.step.batch_s * max(speeds) / speed for speed in speeds]
 
     @property
     def most_batches(self) -> float:

@@ -20,25 +20,36 @@ LOG_EVERY_S = 5
 
 
 def fit(draft: Draft) -> Draft:
-    measured, step = draft.machine.links, draft.step
-    if measured and draft.settings.recipe and recipes.has_exchange(draft.settings):
-        advice = links.gradient_parts(measured, draft.team.workers, step.values, step.batch_s)
-        if advice.mode:
+    measured = draft.machine.links
+    if advice := for_recipe(draft):
+        if not advice.mode["local_time_s"]:
             return _with_mode(draft, advice.mode)
-        shared: Values = {} if draft.settings.has_local_discriminator else {"keep_local": []}
-        return _by_the_clock(draft.set({"recipe_exchange": "weight_parts"} | shared).note(advice.reason))
+        if draft.settings.mode.traits.exchanges_gradients:
+            shared: Values = {} if draft.settings.has_local_discriminator else {"keep_local": []}
+            draft = draft.set({"recipe_exchange": "weight_parts"} | shared)
+        return _with_passes(draft, advice)
     if not draft.options.hosts:
         return draft
     draft = _by_the_clock(draft) if measured else draft
     return draft if "route" in draft.blocks["mode"] else _with_route(draft)
 
 
+def for_recipe(draft: Draft) -> links.Advice | None:
+    """None without measured links, or without a recipe's exchange."""
+    mode = draft.settings.mode
+    if not draft.machine.links or not draft.settings.recipe or not recipes.has_exchange(draft.settings):
+        return None
+    assert isinstance(mode, PartialExchange), "only this mode has a recipe's exchange"
+    return links.for_recipe(mode, draft.machine.links, draft.step.values, draft.steps_s)
+
+
 def training_share(draft: Draft) -> float | None:
-    """The share of their time in which the workers do not wait for each other; None without an estimate."""
+    """The share of its time in which the fastest worker does not wait; None without an estimate."""
     if not draft.machine.links or draft.team.workers == 1:
         return None
-    step = draft.step
-    return links.training_share(draft.settings.mode, draft.machine.links, draft.team.workers, step.values, step.batch_s)
+    mode, steps_s = draft.settings.mode, draft.steps_s
+    share = links.training_share(mode, draft.machine.links, len(steps_s), draft.step.values, max(steps_s))
+    return share if share is None or mode.traits.streams else share * min(steps_s) / max(steps_s)
 
 
 def _by_the_clock(draft: Draft) -> Draft:
@@ -49,8 +60,13 @@ def _by_the_clock(draft: Draft) -> Draft:
     )
     if not advice.mode or draft.options.mode not in (None, advice.mode["name"]):
         return draft
-    log_every = min(settings.run.log_every, math.ceil(LOG_EVERY_S / advice.mode["local_time_s"]))
-    return _with_mode(draft, advice.mode).set({"run.log_every": log_every}).note(advice.reason)
+    return _with_passes(draft, advice)
+
+
+def _with_passes(draft: Draft, advice: links.Advice) -> Draft:
+    log_every = min(draft.settings.run.log_every, math.ceil(LOG_EVERY_S / advice.mode["local_time_s"]))
+    draft = _with_mode(draft, advice.mode).set({"run.log_every": log_every})
+    return draft.warn(advice.reason) if advice.may_not_pay and draft.settings.recipe else draft.note(advice.reason)
 
 
 def _with_route(draft: Draft) -> Draft:

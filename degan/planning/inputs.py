@@ -109,7 +109,7 @@ class Speed(Protocol):
 
 
 class Machine(NamedTuple):
-    """This machine. With hosts, each is assumed to be like it.
+    """This machine. With hosts, each is assumed to be like it, but for its speed.
 
     Attributes:
         speed: None without data to time.
@@ -118,6 +118,7 @@ class Machine(NamedTuple):
         unused_device: the type of an accelerator that trains only on request.
         threads: the user's limit on a worker's threads, from the environment.
         missing_weights: why pretrained weights cannot be fetched, by their names.
+        speeds: of each worker's host, where this machine has 1; empty if they were not measured.
     """
 
     cores: int
@@ -128,6 +129,7 @@ class Machine(NamedTuple):
     unused_device: str = ""
     threads: int | None = None
     missing_weights: Mapping[str, str] = {}
+    speeds: tuple[float, ...] = ()
 
 
 class Plan(NamedTuple):

@@ -7,19 +7,22 @@ only the route is chosen. Elsewhere workers train by the clock, and a part is se
 
 The delay costs quality (`benchmarks.streaming.quality`), so the slack is never raised to hide a dead worker.
 
-A GAN's recipe first tries `gradient_parts`, which exchanges in every step with the least delay that fits.
+A GAN's recipe has its own rule, `for_recipe`, which also takes the hosts' speeds.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
+
+from msgspec.structs import replace
 
 from degan.settings.schema.bus import STREAM_LEASE_S
 from degan.settings.schema.modes import Mode
 from degan.settings.schema.modes.all_reduce import ALL_REDUCE
 from degan.settings.schema.modes.federated import Federated
+from degan.settings.schema.modes.optional import optional_settings
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.settings.schema.modes.streaming_diloco import StreamingDiLoCo
 from peers.doctor.link import Link
@@ -29,7 +32,7 @@ from peers.options import MAX_OVERTIME_PASSES
 MIN_SAVED_BYTES = 1_000_000
 ALL_REDUCE_ROUND_TRIPS = 3
 # Bytes per value. The codecs that are not listed take one or less.
-VALUE_BYTES = {"raw": 4, "float16": 2, "bfloat16": 2}
+VALUE_BYTES = {"raw": 4, "float16": 2, "bfloat16": 2, "sign": 0.13}
 MARGIN = 2
 SLACK = 2
 MAX_DELAY_STEPS = 100
@@ -39,11 +42,16 @@ RECIPES: dict[bool, dict[str, Any]] = {
     True: {"name": "partial_exchange", "exchange": "parameters", "codec": "int8", "parts": 2},
     False: {"name": "streaming_diloco", "codec": "float16", "parts": 4},
 }
-# (parts, slack) for a generator's gradient, by rising delay. The first with `GOOD_SHARE` of training is taken. Below
-# `MIN_SHARE` the waits undo the gain over one machine. Longer delays cost much quality
-# (`benchmarks.recipes.exchanges`).
-GRADIENT_PARTS = (2, 1), (2, 2), (4, 1), (4, 2)
-GOOD_SHARE, MIN_SHARE = 0.8, 0.5
+# (parts, slack) of a recipe that exchanges in every step, by what it sends, and by rising delay. The first with
+# `GOOD_SHARE` of the possible steps is taken. For longer delays passes by the clock are as good, and send less.
+IN_EVERY_STEP = {"gradients": [(2, 1), (2, 2), (4, 1), (4, 2)], "parameters": [(4, 2)]}
+GOOD_SHARE = 0.8
+# Raw gradients are kept down to this share, because passes would change their rule.
+MIN_SHARE = {"gradients": 0.5, "parameters": GOOD_SHARE}
+# A recipe's pass outlasts the slowest host's step, and a part's transfer, by this factor.
+PASS_MARGIN, PASS_PARTS, PASS_SLACK = 1.2, 2, 1
+# The longest pass, in steps, with which four workers were better than one (docs/results.md).
+MAX_PASS_STEPS = 12
 
 
 class Advice(NamedTuple):
@@ -106,19 +114,52 @@ def recommend(links: Collection[Link], workers: int, values: int, step_s: float,
     return Advice(mode, reason, delay_steps > MAX_DELAY_STEPS)
 
 
-def gradient_parts(links: Collection[Link], workers: int, values: int, step_s: float) -> Advice:
-    """The parts and the slack for a generator of `values` weights; none if parts of the weights are better."""
+def for_recipe(mode: PartialExchange, links: Collection[Link], values: int, steps_s: Sequence[float]) -> Advice:
+    """The parts, the slack and the passes for a recipe's exchange of `values` weights.
+
+    Args:
+        steps_s: the time of each worker's training step.
+    """
 
     def share_with(choice: tuple[int, int]) -> float:
-        mode = PartialExchange(parts=choice[0], slack=choice[1], codec="int8")
-        return training_share(mode, links, workers, values, step_s) or 0.0
+        counted = replace(mode, parts=choice[0], slack=choice[1], local_time_s=None)
+        return useful_share(counted, links, values, steps_s) or 0.0
 
-    parts, slack = choice = max(GRADIENT_PARTS, key=lambda one: min(GOOD_SHARE, share_with(one)))
-    share = f"{share_with(choice):.0%} of the time"
-    if share_with(choice) < MIN_SHARE:
-        return Advice({}, f"with gradients in every step, workers would train {share}; parts of the weights are better")
-    reason = f"the gradient fits these links in {parts} parts, with a slack of {slack}"
-    return Advice({"parts": parts, "slack": slack}, reason)
+    parts, slack = choice = max(IN_EVERY_STEP[mode.exchange], key=lambda one: min(GOOD_SHARE, share_with(one)))
+    are_alike = _share_at_one_pace(steps_s) >= GOOD_SHARE
+    if are_alike and share_with(choice) >= MIN_SHARE[mode.exchange]:
+        reason = f"an exchange in every step fits these hosts, in {parts} parts with a slack of {slack}"
+        return Advice({"parts": parts, "slack": slack, "local_time_s": None}, reason)
+
+    part_bytes = round_bytes(replace(mode, parts=PASS_PARTS), values)
+    part_s = transfer_s(worst(links), len(steps_s), part_bytes, mode.traits.all_reduces)
+    pass_s = float(f"{PASS_MARGIN * max(part_s, *steps_s):.2g}")
+    pass_steps = round(pass_s / min(steps_s))
+    reason = (
+        f"with an exchange in every step, {'the links' if are_alike else 'the slowest host'} would leave "
+        f"{share_with(choice):.0%} of the possible steps, so workers exchange every {pass_s:g} s, "
+        f"after up to {pass_steps:,} steps"
+    )
+    if pass_steps > MAX_PASS_STEPS:
+        remedy = "use faster links" if part_s > max(steps_s) else "leave out the slowest host"
+        reason += f"; above {MAX_PASS_STEPS}, the fastest host may do as well alone, so {remedy}"
+    return Advice(
+        {"parts": PASS_PARTS, "slack": PASS_SLACK, "local_time_s": pass_s}, reason, pass_steps > MAX_PASS_STEPS
+    )
+
+
+def _share_at_one_pace(steps_s: Sequence[float], pass_s: float = 0.0) -> float:
+    """The share of their possible steps that workers take at the slowest one's pace. A pass has at least one step."""
+    steps = sum(max(1.0, pass_s / step_s) for step_s in steps_s)
+    return steps / max(pass_s, *steps_s) / sum(1 / step_s for step_s in steps_s)
+
+
+def useful_share(mode: Mode, links: Collection[Link], values: int, steps_s: Sequence[float]) -> float | None:
+    """The expected share of their possible steps that workers take; None for a mode without an estimate."""
+    share = training_share(mode, links, len(steps_s), values, max(steps_s))
+    if share is None or (isinstance(mode, PartialExchange) and mode.slack is None):
+        return share
+    return share * _share_at_one_pace(steps_s, optional_settings(mode).local_time_s or 0.0)
 
 
 def round_bytes(mode: PartialExchange | Federated, values: int) -> float:

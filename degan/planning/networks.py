@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 
-from degan.planning import links
+from degan.planning import exchange
 from degan.planning.draft import Draft
 from degan.planning.length import MIN_TRAINING_SHARE
 from degan.planning.template import SIZES
@@ -169,11 +169,10 @@ def _for_length(draft: Draft, kind: Kind) -> Draft:
 
 
 def _fits_links(draft: Draft) -> bool:
-    if not draft.machine.links or not recipes.has_exchange(draft.settings):
+    advice = exchange.for_recipe(draft)
+    if advice is None or not advice.mode["local_time_s"]:
         return True
-    return bool(
-        links.gradient_parts(draft.machine.links, draft.team.workers, draft.step.values, draft.step.batch_s).mode
-    )
+    return not advice.may_not_pay and not draft.settings.mode.traits.exchanges_gradients
 
 
 def _steps(draft: Draft) -> float:

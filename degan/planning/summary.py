@@ -60,6 +60,10 @@ def _hardware(draft: Draft) -> str:
     has = f"{_count(machine.gpus, 'GPU')} ({machine.device})" if machine.gpus else _count(machine.cores, "CPU core")
     threads = "" if machine.gpus else f" of {_count(team.threads, 'thread')}"
     where = "on hosts that are assumed to have this machine's" if draft.options.hosts else "on"
+    if machine.speeds:
+        where = (
+            f"on hosts with {min(machine.speeds):.2g} to {max(machine.speeds):.2g} times the speed of this machine's"
+        )
     return f"hardware: {workers}{threads}, {where} {has}"
 
 

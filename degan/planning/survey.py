@@ -51,13 +51,15 @@ SAMPLED_IMAGES = 64
 TRAINS_IN_GREY = "these RGB images are all grey, so the file has data.channels: 1; set 3 if other sites have colour"
 
 
-def survey(options: Options, has_data: bool, links: Sequence[Link] = ()) -> Plan:
-    """Plan for the data, if it is here, and for this machine. `links` are those between the hosts.
+def survey(options: Options, has_data: bool, links: Sequence[Link] = (), speeds: Sequence[float] = ()) -> Plan:
+    """Plan for the data, if it is here, and for this machine. `links` and `speeds` are those of the hosts.
 
     Raises:
         UsageError: a run would stop, because the images cannot be read, or do not fit the workers or the networks.
     """
-    machine = inspect_machine(options)._replace(links=tuple(links) if options.hosts else (local_link(),))
+    machine = inspect_machine(options)._replace(
+        links=tuple(links) if options.hosts else (local_link(),), speeds=tuple(speeds)
+    )
     warnings = [warning] if (warning := fallback_warning(options.device or "auto")) else []
     found = train = None
     try:
@@ -186,7 +188,7 @@ def _print_plan() -> int:
     reuse_large_blocks()
     request = degan.settings.parse(sys.argv[1])
     links = msgspec.convert(request["links"], list[Link])
-    result = survey(msgspec.convert(request["options"], Options), request["has_data"], links)
+    result = survey(msgspec.convert(request["options"], Options), request["has_data"], links, request["speeds"])
     # The blocks are YAML, because JSON would turn the numbers of `data.label_map` into text.
     print(json.dumps([yaml_text.dump(result.blocks), result.lines, result.warnings]))
     return 0

@@ -275,8 +275,9 @@ def _check_exchange(settings: Experiment, given: Blocks, merged: Blocks) -> None
             "recipe_exchange: applies only to a GAN in degan's own loop; this run has mode.exchange: %s", exchange
         )
     elif exchange == "parameters" and (own := value_of(given, "mode.own", "immediate")) != "immediate":
-        remedy = "mode.exchange: gradients" if value_of(given, "mode.exchange", None) else "recipe_exchange: gradient_parts"
+        remedy = (
+            "mode.exchange: gradients" if value_of(given, "mode.exchange", None) else "recipe_exchange: gradient_parts"
+        )
         raise SettingsError(
-            f"mode.own: {own} is a rule for gradients, but mode.exchange is parameters; remove it, or set "
-            f"{remedy}"
+            f"mode.own: {own} is a rule for gradients, but mode.exchange is parameters; remove it, or set {remedy}"
         )

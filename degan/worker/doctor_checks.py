@@ -19,10 +19,11 @@ from degan.core.runtime.connect import node_requirements
 from degan.core.runtime.requirements import Requirements, float_bytes
 from degan.data.base import Source
 from degan.errors import UsageError
-from degan.planning.links import gradient_parts
+from degan.planning.links import for_recipe
 from degan.settings.credentials import access_of, first_with_secrets
 from degan.settings.peers_wording import degan_wording
 from degan.settings.schema.data import POINT_DATASETS
+from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.storage.artifacts.learner_state import frozen_tensors, model_tensors
 from degan.training import build
 from degan.training.names import is_moment
@@ -73,17 +74,33 @@ def check(settings: degan.settings.Experiment, file: str, out: Path, hosts: Sequ
 
     findings.append(capacity.finding(settings, local_workers, learner.size, needs.redis_bytes))
     findings.append(_check_disk(settings, out, max(1, local_workers), _checkpoint_bytes(learner)))
-    step_s = device_check.time_step(settings, source) if links and source is not None and device.state != FAIL else 0
-    in_parts = None
-    if step_s and source is not None and (other := doctor_links.partitioned(settings)):
-        values = _build_learner(other, source).size
-        in_parts = gradient_parts(links.values(), other.workers, values, device_check.time_step(other, source))
-    advice = doctor_links.findings(settings, links, problems, learner.size, step_s, in_parts)
+    advice = _advice(settings, None if device.state == FAIL else source, learner.size, hosts, links, problems)
     return [
         Section("this host", (), True, findings),
         *nodes,
         *([Section("links", (), False, advice)] if advice else []),
     ]
+
+
+def _advice(
+    settings: degan.settings.Experiment,
+    source: Source | None,
+    values: int,
+    hosts: Sequence[Host],
+    links: dict[str, Link],
+    problems: Sequence[str],
+) -> list[Finding]:
+    """The findings on the links. Without `source` no step is timed."""
+    step_s = device_check.time_step(settings, source) if links and source is not None else 0
+    if not step_s or source is None or not (other := doctor_links.partitioned(settings)):
+        return doctor_links.findings(settings, links, problems, values, step_s)
+
+    speeds, rows = doctor_links.speeds_of(hosts, settings.device) if hosts and not problems else ([], [])
+    other_s = device_check.time_step(other, source)
+    steps_s = [other_s / speed for speed in speeds or [1] * other.workers]
+    assert isinstance(other.mode, PartialExchange), "only this mode is partitioned"
+    in_parts = for_recipe(other.mode, links.values(), _build_learner(other, source).size, steps_s)
+    return rows + doctor_links.findings(settings, links, problems, values, step_s, in_parts, speeds)
 
 
 # --- nodes ------------------------------------------------------------------------------------------

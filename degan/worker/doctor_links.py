@@ -8,14 +8,17 @@ from collections.abc import Mapping, Sequence
 
 import degan.settings
 from degan.compat import recipe_search
-from degan.errors import SettingsError
-from degan.planning.links import Advice, recommend, training_share
+from degan.core.job.waiting import by_the_clock
+from degan.errors import SettingsError, UsageError
+from degan.planning import template
+from degan.planning.links import Advice, recommend, useful_share
 from degan.settings import Experiment, recipes
 from degan.settings.dotted import Values, assignments, with_values
 from degan.settings.schema.experiment import RECIPE_VERSION
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.worker.doctor_report import SETTINGS_CHECK, Section
 from launch.hosts.links import measure
+from launch.hosts.speeds import describe_speeds, measure_speeds
 from launch.hosts.ssh import Host
 from peers.bus.redis.diagnosis import printable
 from peers.doctor.findings import FAIL, OK, WARN, Finding
@@ -41,17 +44,30 @@ def for_script(hosts: Sequence[Host], values: int, step_s: float, is_gan: bool) 
     return Section("links", (), False, rows or [Finding("link", WARN, "none to measure; name two or more hosts")])
 
 
-def _partitions_gradients(settings: Experiment) -> bool:
-    is_shared = settings.recipe_exchange == "shared_gradient_parts"
-    return settings.mode.traits.exchanges_gradients and (settings.has_local_discriminator or is_shared)
+def speeds_of(hosts: Sequence[Host], device: str) -> tuple[list[float], list[Finding]]:
+    """Each worker's speed, where this host has 1; none if a host cannot be timed."""
+    try:
+        speeds = measure_speeds(hosts, device)
+    except UsageError as error:
+        return [], [Finding("speed", WARN, printable(f"each host is assumed to be like this one: {error}"))]
+    return speeds, [Finding("speed", OK, printable(describe_speeds(hosts, speeds)))]
+
+
+def _is_partitioned(settings: Experiment) -> bool:
+    if not settings.mode.traits.exchanges_gradients:
+        return settings.recipe_exchange == "update_parts"
+    return settings.has_local_discriminator or settings.recipe_exchange == "shared_gradient_parts"
 
 
 def partitioned_values(settings: Experiment) -> Values:
-    """The changes by which a recipe's GAN partitions its gradients; none if it does already."""
-    if _partitions_gradients(settings):
+    """The changes by which a recipe's GAN takes its usual exchange in parts; none if it has one."""
+    if _is_partitioned(settings):
         return {}
-    if settings.recipe_version == RECIPE_VERSION:
-        return recipes.EXCHANGES["gradient_parts"] | {"mode.local_time_s": None}
+    if settings.recipe and settings.recipe_version == RECIPE_VERSION:
+        is_shared = settings.recipe_exchange == "weight_parts" and not settings.has_local_discriminator
+        name = "shared_gradient_parts" if is_shared else template.EXCHANGES[settings.recipe]
+        plain = {"recipe_exchange": name, "mode.local_time_s": None, "mode.own": "immediate"}
+        return plain | recipes.EXCHANGES[name]
     batch = recipe_search.divided_batch(settings.data.batch_size, settings.workers)
     return recipe_search.partitioned_gradients(settings.workers) | {"data.batch_size": batch}
 
@@ -63,9 +79,24 @@ def partitioned(settings: Experiment) -> Experiment | None:
     )
     if type(settings.mode) is PartialExchange and (is_current or recipe_search.has_fine_head(settings)):
         blocks = degan.settings.parse(degan.settings.dump(settings))
+        # It changes neither the time of a step nor its bytes, but does not fit every exchange.
+        blocks = with_values(blocks, {"mode.lookahead_scale": 1})
         with contextlib.suppress(SettingsError):
             return degan.settings.build(with_values(blocks, partitioned_values(settings)))
     return None
+
+
+def _options_for(settings: Experiment, advice: Advice) -> str:
+    """The options by which a recipe's experiment follows the advice of `for_recipe`."""
+    assert isinstance(settings.mode, PartialExchange), "only this mode is partitioned"
+    pass_s = advice.mode["local_time_s"]
+    changes = partitioned_values(settings)
+    if pass_s and changes.get("mode.exchange", settings.mode.exchange) == "gradients":
+        changes = by_the_clock(settings.mode, pass_s) | {"mode.codec": "int8"}
+    changes |= {f"mode.{key}": value for key, value in advice.mode.items()}
+    present = degan.settings.agreed(settings) | {"recipe_exchange": settings.recipe_exchange}
+    new = {key: value for key, value in changes.items() if present.get(key) != value}
+    return " ".join(f"--set {shlex.quote(assignments({key: value}))}" for key, value in new.items())
 
 
 def findings(
@@ -75,12 +106,14 @@ def findings(
     values: int,
     step_s: float,
     in_parts: Advice | None = None,
+    speeds: Sequence[float] = (),
 ) -> list[Finding]:
     """What was measured, what the present settings cost, and the recommendation.
 
     Args:
         step_s: 0 if it is unknown.
-        in_parts: `gradient_parts` for the `partitioned` experiment, if there is one.
+        in_parts: `for_recipe` for the `partitioned` experiment, if there is one.
+        speeds: those of `speeds_of`.
     """
     rows = _measured(links, problems)
     if not links:
@@ -88,20 +121,18 @@ def findings(
     if not step_s:
         return [*rows, Finding(SETTINGS_CHECK, WARN, "nothing, because no step was timed; run this where the data is")]
 
-    workers = settings.workers
-    advice = recommend(links.values(), workers, values, step_s, settings.has_discriminator)
-    if share := training_share(settings.mode, links.values(), workers, values, step_s):
-        seen = f"with the present settings, workers like this host train about {share:.0%} of the time"
-        rows.append(Finding("waiting", OK if share >= MIN_TRAINING_SHARE else WARN, seen))
-    if in_parts and in_parts.mode:
-        changes = partitioned_values(settings) | {f"mode.{key}": value for key, value in in_parts.mode.items()}
-        present = degan.settings.agreed(settings)
-        options = [
-            f"--set {shlex.quote(assignments({key: one}))}" for key, one in changes.items() if present.get(key) != one
-        ]
-        return [*rows, Finding(SETTINGS_CHECK, OK, in_parts.reason, " ".join(options))]
+    steps_s = [step_s / speed for speed in speeds or [1] * settings.workers]
+    if share := useful_share(settings.mode, links.values(), values, steps_s):
+        seen = f"workers like this host train about {share:.0%} of the time"
+        seen = f"the workers take about {share:.0%} of their possible steps" if speeds else seen
+        rows.append(
+            Finding("waiting", OK if share >= MIN_TRAINING_SHARE else WARN, f"with the present settings, {seen}")
+        )
     if in_parts:
-        advice = advice._replace(reason=f"{in_parts.reason}: {advice.reason}")
+        state = WARN if in_parts.may_not_pay else OK
+        return [*rows, Finding(SETTINGS_CHECK, state, in_parts.reason, _options_for(settings, in_parts))]
+
+    advice = recommend(links.values(), settings.workers, values, step_s, settings.has_discriminator)
     if not advice.mode:
         return [*rows, Finding(SETTINGS_CHECK, OK, advice.reason)]
     try:

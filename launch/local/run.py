@@ -47,7 +47,7 @@ def command(
     plan = make(one_server=servers == "one", resume=resume is not None, **options)
     warn_overridden(options["overrides"], "peers", "--workers", options["workers"], log)
     for key, _, value in (override.partition("=") for override in options["overrides"]):
-        if key.strip().startswith("security") or key.strip() == "peers" and "://" in value:
+        if key.strip().startswith("security") or (key.strip() == "peers" and "://" in value):
             what = "a URL in --set peers" if key.strip() == "peers" else f"--set {key}"
             warn_ignored(what, "degan local starts its own Redis servers", "use degan worker for yours", log)
     if is_dry:
@@ -254,8 +254,8 @@ def conclude(
     ends = {end.name for row in board.rows if (end := events.worker_end_event(folder / f"w{row.worker}"))}
     is_stopped = outcome.failed is None and "stopped" in ends
     rows = [row for row in board.rows if any(worker.number == row.worker for worker in outcome.alone)]
-    has_result = (
-        outcome.exit_code == 0 or outcome.failed is None and any(row.record.step == row.total for row in board.rows)
+    has_result = outcome.exit_code == 0 or (
+        outcome.failed is None and any(row.record.step == row.total for row in board.rows)
     )
     have_all_died = outcome.failed is None and not has_result and "finished" not in ends
     if (

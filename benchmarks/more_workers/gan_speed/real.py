@@ -1,78 +1,144 @@
-"""Checks the simulated time: two real workers, each with a core and a redis-server, on an emulated link.
-
-A worker of four reads three peers over its link, and one of two reads only one. So the link has a third of the rate.
-Two simulations run side by side, before and after, so that both cores are as busy as with the real workers.
-"""
+"""Real processes, which check the simulation. Each has a network namespace with the home link, so they need root."""
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
-import multiprocessing
+import math
 import os
+import sys
+import time
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import numpy as np
-import torch
 
+import config
 import degan.settings
-from benchmarks.more_workers.gan_speed import timeline
-from benchmarks.more_workers.gan_speed.runs import CONTESTANTS, settings_of
-from benchmarks.more_workers.gan_speed.team import Team
+from benchmarks.more_workers.gan_speed import sleeping_gan, timeline
+from benchmarks.more_workers.gan_speed.runs import TUNED_ALONE, Judge, settings_of
 from benchmarks.support import processes
-from benchmarks.support.namespaces import namespaces
-from degan.datasets import load
-from degan.settings import Experiment
-from degan.utils.allocator import reuse_large_blocks
+from benchmarks.support.namespaces import Namespaces, namespaces
+from degan.models.conditional import run_in_batches
+from degan.planning import links
+from degan.settings import Experiment, recipes, yaml_text
+from degan.settings.dotted import Values, with_values
+from peers import timesheet
 
-LINK = timeline.DISTANT._replace(bytes_s=timeline.DISTANT.bytes_s / 3)
-ONLY_TRAINING = ["regularisation.warm_start=0", "run.evaluate_every=0", "run.snapshot_every=0", "run.log_every=1"]
-# The first steps prepare the kernels, and open TCP's window.
-SKIPPED_STEPS = 10
-TIMEOUT_S = 1200
+Row = dict[str, Any]
 
-
-def _step_s(ends_s: np.ndarray) -> float:
-    return float(np.diff(ends_s[SKIPPED_STEPS:]).mean())
-
-
-def simulated_step_s(settings: Experiment) -> float:
-    torch.set_num_threads(1)
-    reuse_large_blocks()
-    team = Team(settings, load(settings.data, settings.image_size, "train"))
-    cpu_s = np.array([team.step(1.0) for _ in range(SKIPPED_STEPS + 2 + settings.run.steps // 4)])
-    return _step_s(timeline.under_ssp(cpu_s, team.part_bytes, settings.mode.slack, LINK))
+ONLY_TRAINING: Values = {"run.evaluate_every": 0, "run.snapshot_every": 0, "connect_timeout_s": 300}
+# The seconds of each worker's step. A CPU's is the recipe's on one core, and a GPU's is assumed.
+MACHINES = {"equal": (0.11,) * 4, "unequal": (0.11, 0.11, 0.22, 0.33), "fast": (0.02,) * 4}
+GENERATOR_VALUES = 386_000
+SAMPLED_AT_ONCE = 64
+GLOO_PORT = 29500
+TIMEOUT_S = 3600
 
 
-def real_step_s(settings: Experiment) -> float:
-    with processes.new_folder() as folder, namespaces(2, is_distant=True) as wire, contextlib.ExitStack() as stack:
-        wire.shape(8 * LINK.bytes_s / 1e6)
-        wire.spread(1000 * LINK.round_trip_s)
-        cores = sorted(os.sched_getaffinity(0))
-        prefixes = [[*wire.prefix(n), "taskset", "--cpu-list", str(cores[n])] for n in range(2)]
-        servers = [processes.redis_server(folder / f"redis{n}", wire.address(n), prefixes[n]) for n in range(2)]
+@contextlib.contextmanager
+def _hosts(count: int) -> Iterator[tuple[Path, Namespaces]]:
+    with processes.new_folder() as folder, namespaces(count, is_distant=True) as wire:
+        wire.shape(8 * timeline.HOME.bytes_s / 1e6)
+        wire.spread(1000 * timeline.HOME.round_trip_s)
+        yield folder, wire
+
+
+def _run(commands: Sequence[Sequence[str]], folder: Path) -> str:
+    """Run the commands side by side; returns the first one's output."""
+    logs = [folder / f"log{number}.txt" for number in range(len(commands))]
+    with contextlib.ExitStack() as stack:
+        children = [stack.enter_context(processes.running(*one)) for one in zip(commands, logs, strict=True)]
+        for child, log in zip(children, logs, strict=True):
+            if child.wait(TIMEOUT_S):
+                raise SystemExit(f"a process has failed:\n{log.read_text()[-3000:]}")
+    return logs[0].read_text()
+
+
+@contextlib.contextmanager
+def _trained(settings: Experiment, wrappers: Sequence[Sequence[str]], *options: str) -> Iterator[tuple[Path, float]]:
+    """Yield the run folder and the wall time. Each worker and its Redis run under one of `wrappers`."""
+    with _hosts(len(wrappers)) as (folder, wire), contextlib.ExitStack() as stack:
+        prefixes = [[*wire.prefix(n), *wrapper] for n, wrapper in enumerate(wrappers)]
+        servers = [processes.redis_server(folder / f"redis{n}", wire.address(n), one) for n, one in enumerate(prefixes)]
         urls = [stack.enter_context(server).url for server in servers]
+        file = folder / "experiment.yaml"
+        file.write_text(degan.settings.dump(degan.settings.changed(settings, peers=urls)))
 
-        file, log = folder / "experiment.yaml", folder / "log.txt"
-        file.write_text(degan.settings.dump(degan.settings.changed(settings, peers=urls, connect_timeout_s=300)))
-        commands = processes.worker_commands(file, folder / "run", 2, prefixes)
-        workers = [stack.enter_context(processes.running(command, log)) for command in commands]
-        if any(worker.wait(TIMEOUT_S) for worker in workers):
-            raise SystemExit(f"a worker has failed:\n{log.read_text()[-3000:]}")
-        lines = (folder / "run" / "w0" / "stats.jsonl").read_text().splitlines()
-        return _step_s(np.array([json.loads(line)["time_s"] for line in lines]))
+        began_s = time.monotonic()
+        commands = processes.worker_commands(file, folder / "run", len(urls), prefixes)
+        _run([[*command, *options] for command in commands], folder)
+        yield folder / "run", time.monotonic() - began_s
 
 
-def check(data: Path, steps: int) -> dict[str, float]:
-    """The seconds of a step, simulated and real."""
-    values = CONTESTANTS["parts"].values | {"peers": 2, "run.steps": SKIPPED_STEPS + 1 + steps}
-    settings = settings_of(data, 1, values, ONLY_TRAINING)
-    with multiprocessing.get_context("spawn").Pool(2) as pool:
-        before_s = np.mean(pool.map(simulated_step_s, [settings] * 2))
-        real_s = real_step_s(settings)
-        after_s = np.mean(pool.map(simulated_step_s, [settings] * 2))
-    return {
-        "simulated_before_s": round(before_s, 4),
-        "real_s": round(real_s, 4),
-        "simulated_after_s": round(after_s, 4),
-    }
+def _stats(run: Path, worker: int) -> list[Row]:
+    return [json.loads(line) for line in (run / f"w{worker}" / "stats.jsonl").read_text().splitlines()]
+
+
+def _on_cores(*cores: int) -> list[str]:
+    threads = [f"{name}_NUM_THREADS={len(cores)}" for name in ("OMP", "MKL")]
+    return ["taskset", "--cpu-list", ",".join(map(str, cores)), "env", *threads]
+
+
+def wall_time(data: Path, seed: int, seconds: float, judge: Judge, out: Path) -> Iterator[Row]:
+    """Two workers with a core each, against one worker on one core and on both, for the same time."""
+    first, second = sorted(os.sched_getaffinity(0))[:2]
+    teams = {"2x1": [_on_cores(first), _on_cores(second)], "1x2": [_on_cores(first, second)], "1x1": [_on_cores(first)]}
+    for name, wrappers in teams.items():
+        values = ONLY_TRAINING | {"peers": len(wrappers), "seed": seed, "run.minutes": seconds / 60}
+        values |= TUNED_ALONE.get(data.name, {}) if len(wrappers) == 1 else {}
+        with _trained(settings_of(data, values), wrappers) as (run, wall_s):
+            row = {"workers x cores": name, "seed": seed, "steps": _stats(run, 0)[-1]["step"], "wall_s": round(wall_s)}
+            sample = functools.partial(run_in_batches, degan.load(run).requires_grad_(False), size=SAMPLED_AT_ONCE)
+            yield row | judge.measure(sample, out / f"{data.name}-{name}-{seed}.png")
+
+
+def useful_steps(seconds: float) -> Iterator[Row]:
+    """The share of their possible steps that four workers take, with an exchange in every step and with the plan's."""
+    recipe = ONLY_TRAINING | recipes.EXCHANGES["update_parts"]
+    for name, steps_s in MACHINES.items():
+        plan = links.for_recipe(_sleeping(recipe).mode, [timeline.HOME], GENERATOR_VALUES, steps_s).mode
+        for changes in [{}, plan] if plan["local_time_s"] else [{}]:
+            values = recipe | {f"mode.{key}": value for key, value in changes.items()}
+            values["run.steps"] = math.ceil(
+                seconds / changes.get("local_time_s", max(*steps_s, timeline.HOME.round_trip_s))
+            )
+            wrappers = [["env", f"STEP_S={step_s}"] for step_s in steps_s]
+            with _trained(_sleeping(values), wrappers, "--code", sleeping_gan.__file__) as (run, _):
+                taken, possible = np.sum([_steps_per_s(_stats(run, worker)) for worker in range(len(steps_s))], axis=0)
+            yield {"machines": name, "settings": changes, "share": round(taken / possible, 3)}
+
+
+def _sleeping(values: Values) -> Experiment:
+    blocks = {"name": "sleeping", "peers": 4, "mode": {"name": "partial_exchange"}, "data": {"batch_size": 4}}
+    with processes.new_folder() as folder:
+        (folder / "experiment.yaml").write_text(yaml_text.dump(with_values(blocks, values)))
+        return config.load(folder / "experiment.yaml", code=sleeping_gan.__file__)
+
+
+def _steps_per_s(records: list[Row]) -> tuple[float, float]:
+    """A worker's useful steps in a second of the whole run, and its steps in a second of training."""
+    steps = sum(record.get("local_steps", 0) for record in records) or records[-1]["step"]
+    useful_s, void_s = (
+        sum(one["spent_s"].get(key, 0) for one in records) for key in (timesheet.TRAINING, timesheet.VOID)
+    )
+    possible = steps / (useful_s + void_s)
+    return possible * useful_s / sum(sum(record["spent_s"].values()) for record in records), possible
+
+
+def ddp(data: Path, steps: int) -> Iterator[Row]:
+    """The seconds that PyTorch's all-reduce adds to a step, and those of `timeline`."""
+    for ranks in (2, 4):
+        for hook in ("fp16", "PowerSGD"):
+            with _hosts(ranks) as (folder, wire):
+                file = folder / "experiment.yaml"
+                file.write_text(degan.settings.dump(settings_of(data, {"peers": ranks})))
+                program = [sys.executable, "-m", f"{__package__}.ddp", str(file)]
+                url = f"tcp://{wire.address(0)}:{GLOO_PORT}"
+                commands = [[*wire.prefix(n), *program, str(n), url, hook, str(steps)] for n in range(ranks)]
+                found = json.loads(_run(commands, folder).splitlines()[-1])
+            model_s = timeline.under_ddp(np.zeros((1, ranks)), 2 * found["values"], timeline.HOME)[0]
+            real_s = found["with_s"] - found["without_s"]
+            yield {"ranks": ranks, "hook": hook, "real_s": round(real_s, 2), "simulated_s": round(model_s, 2)}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,16 +18,26 @@ Row = dict[str, Any]
 
 class Series(NamedTuple):
     contestant: str
-    link: str
-    style: str
+    link: str = "home"
+    style: str = ""
 
 
 SERIES = {
-    "one worker": Series("alone", "near", "ks-"),
-    "one worker, half the steps": Series("alone_half", "near", "C7D"),
-    "four near workers": Series("parts", "near", "C2^--"),
-    "four distant workers": Series("parts", "distant", "C0o-"),
-    "DDP, four distant": Series("ddp", "distant", "C3v"),
+    "one worker": Series("alone", style="ks-"),
+    "four workers, home link": Series("four", style="C0o-"),
+    "DDP, home link": Series("ddp_home", style="C3v"),
+    "DDP, near link": Series("ddp_near", "near", "C2^"),
+}
+VARIANTS = {
+    "one worker": Series("alone_short"),
+    "two workers": Series("two"),
+    "eight workers": Series("eight"),
+    "four, raw gradients and Adam, near link": Series("adam", "near"),
+    "four, two classes each": Series("two_classes"),
+    "four unequal, in every step": Series("unequal_waiting"),
+    "four unequal, by the clock": Series("unequal"),
+    "four, passes of 10 steps": Series("passes_of_10"),
+    "four, passes of 25 steps": Series("passes_of_25"),
 }
 
 
@@ -41,20 +50,17 @@ def _curves(rows: list[Row], data: str, series: Series) -> list[list[Row]]:
     return [row["points"] for row in rows if (row["data"], row["name"]) == (data, series.contestant)]
 
 
-def _spread(values: Sequence[float], digits: int) -> str:
-    return f"{np.mean(values):.{digits}f} ({min(values):.{digits}f} to {max(values):.{digits}f})"
-
-
-def table(rows: list[Row]) -> str:
+def table(rows: list[Row], all_series: dict[str, Series]) -> str:
+    """The distance of each seed, and the means of the other columns."""
     lines = [["images", "training", "seconds", "distance", "recall", "utility", "most copies"]]
     for data in sorted({row["data"] for row in rows}):
-        for title, series in SERIES.items():
+        for title, series in all_series.items():
             if ends := [points[-1] for points in _curves(rows, data, series)]:
                 seconds = np.mean([end["seconds"][series.link] for end in ends])
-                columns = (DISTANCE, 0), (RECALL, 2), ("utility", 2)
-                cells = [_spread([end[name] for end in ends], digits) for name, digits in columns]
+                distances = ", ".join(f"{end[DISTANCE]:.0f}" for end in ends)
+                means = [f"{np.mean([end[name] for end in ends]):.2f}" for name in (RECALL, "utility")]
                 copies = max(end[COPIES] for end in ends)
-                lines.append([data.replace("-", " "), title, f"{seconds:.0f}", *cells, f"{copies:.1%}"])
+                lines.append([data.replace("-", " "), title, f"{seconds:.0f}", distances, *means, f"{copies:.1%}"])
     return markdown(lines)
 
 

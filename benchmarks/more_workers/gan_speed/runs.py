@@ -7,7 +7,7 @@ steps, over which its learning rates decay; so its weights are reproducible, and
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -21,6 +21,7 @@ from benchmarks.recipes.variety import UTILITY_SAMPLES, utility_of
 from degan.datasets import load
 from degan.metrics.dinov2 import FAST_INPUT_SIDE, Dinov2
 from degan.metrics.dinov2_metrics import Likeness
+from degan.planning import links
 from degan.planning.inputs import Options
 from degan.planning.survey import survey
 from degan.settings import Experiment
@@ -28,7 +29,7 @@ from degan.settings.dotted import Blocks, Values, with_values
 from degan.storage.artifacts.image_grids import grid, save_png
 from degan.training import schedule
 
-PIXELS, MINUTES, WORKERS, TURNS = 64, 2, 4, 60
+PIXELS, MINUTES, WORKERS, STEPS, TURNS = 64, 2, 4, 350, 60
 
 
 class Contestant(NamedTuple):
@@ -38,30 +39,50 @@ class Contestant(NamedTuple):
         values: changes to the file of `degan new`.
         points: the number of evenly spaced measurements.
         batches: with passes by the clock, the mean number of each worker's batches in a pass.
+        speeds: of the workers' machines.
     """
 
     values: Values
     steps: int
     points: int = 1
     batches: tuple[float, ...] = ()
+    speeds: tuple[float, ...] = (1,)
 
 
 def rates(generator: float, discriminator: float) -> Values:
     return {"optimiser.generator_lr": generator, "optimiser.discriminator_lr": discriminator}
 
 
-def by_the_clock(*batches: float) -> Contestant:
-    return Contestant(IN_PASSES, round(STEPS / max(batches)), batches=batches)
+def in_passes(steps: float, speeds: tuple[float, ...] = (1,) * WORKERS) -> Contestant:
+    """The plan's passes by the clock, in which the fastest worker takes so many steps."""
+    values = {"mode.parts": links.PASS_PARTS, "mode.slack": links.PASS_SLACK, "mode.local_time_s": 1}
+    return Contestant(values, round(STEPS / steps), 1, tuple(steps * speed for speed in speeds), speeds)
 
 
-STEPS = 350
-IN_PASSES: Values = {"recipe_exchange": "update_passes"}
 # What PyTorch's DDP computes with its fp16 hook on the generator alone.
 DDP: Values = {"mode.exchange": "gradients", "mode.own": "delayed", "mode.parts": 1, "mode.slack": 0}
 DDP |= {"mode.codec": "float16"}
-CONTESTANTS = {
+UNEQUAL = 1, 1, 1 / 2, 1 / 3
+TWO_CLASSES: Values = {"data.split": {"kind": "classes", "groups": [[0, 1], [2, 3], [4, 5], [6, 7]]}}
+# Where other settings than the recipe's were better for one worker, by the name of the images' folder.
+TUNED_ALONE: dict[str, Values] = {"brain-scans": rates(0.0006, 0.0011)}
+RACE = {
     "alone": Contestant({"peers": 1}, 3 * STEPS, 3),
+    "four": Contestant({}, STEPS, 2),
+    "ddp_near": Contestant(DDP | rates(0.0018, 0.0018), STEPS),
+    "ddp_home": Contestant(DDP | rates(0.0025, 0.0022) | {"data.batch_size": 8, "regularisation.warm_start": 15}, 100),
 }
+VARIANTS = {
+    "adam": Contestant({"recipe_exchange": "gradient_parts"}, 390),
+    "alone_short": Contestant({"peers": 1}, STEPS),
+    "two": Contestant({"peers": 2}, STEPS),
+    "eight": Contestant({"peers": 8}, STEPS),
+    "two_classes": Contestant(TWO_CLASSES, STEPS),
+    "unequal_waiting": Contestant({}, STEPS // 3, speeds=UNEQUAL),
+    "unequal": in_passes(links.PASS_MARGIN / min(UNEQUAL), UNEQUAL),
+    **{f"passes_of_{steps}": in_passes(steps) for steps in (10, 25)},
+}
+CONTESTANTS = RACE | VARIANTS
 
 
 @functools.cache
@@ -77,7 +98,7 @@ def settings_of(data: Path, values: Values) -> Experiment:
 
 
 class Judge:
-    """Measures a team's generator on one set of images."""
+    """Measures a generator on one set of images."""
 
     def __init__(self, settings: Experiment, samples: int):
         self.train, self._test = (load(settings.data, settings.image_size, part) for part in ("train", "test"))
@@ -87,10 +108,12 @@ class Judge:
         self._labels = torch.as_tensor(np.random.default_rng(0).choice(self.train.labels, UTILITY_SAMPLES))
         self._latents = torch.randn(UTILITY_SAMPLES, settings.gan.latent, generator=torch.Generator().manual_seed(0))
 
-    def measure(self, team: Team, final_image: Path | None) -> dict[str, float]:
+    def measure(
+        self, sample: Callable[[torch.Tensor, torch.Tensor], torch.Tensor], final_image: Path | None
+    ) -> dict[str, float]:
         """The metrics by name. The final measurement also has the utility, and saves samples."""
         count = UTILITY_SAMPLES if final_image else self._count
-        samples, labels = team.sample(self._latents[:count], self._labels[:count]), self._labels[:count]
+        samples, labels = sample(self._latents[:count], self._labels[:count]), self._labels[:count]
         values = self._likeness.measure([samples[: self._count]])
         metrics = {name.replace(str(self._count), ""): round(value, 3) for name, value in values.items()}
         if final_image:
@@ -109,15 +132,15 @@ def race(
     points: dict[str, list[dict[str, Any]]] = {name: [] for name in contestants}
 
     for turn in range(1, TURNS + 1):
-        for name, (_, steps, count, means) in contestants.items():
+        for name, (_, steps, count, means, speeds) in contestants.items():
             team = teams[name]
             while (done := team.steps) < steps * turn / TURNS:
                 batches = [int((done + 1) * mean) - int(done * mean) for mean in means]
                 cpu_s[name].append(team.step(schedule.share(settings[name].optimiser, done + 1, steps), batches))
             if turn % (TURNS // count) == 0:
                 image = out / f"{data.name}-{name}-{seed}.png" if turn == TURNS else None
-                seconds = _seconds(settings[name], np.array(cpu_s[name]), team.part_bytes)
-                points[name].append({"step": team.steps, "seconds": seconds} | judge.measure(team, image))
+                seconds = _seconds(settings[name], np.array(cpu_s[name]) / speeds, team.part_bytes)
+                points[name].append({"step": team.steps, "seconds": seconds} | judge.measure(team.sample, image))
 
     for name, contestant in contestants.items():
         np.save(out / f"{data.name}-{name}-{seed}-cpu_s.npy", cpu_s[name])

@@ -10,7 +10,7 @@ import numpy as np
 from peers.doctor.link import Link
 
 NEAR = Link(0.0005, 1e9 / 8)
-DISTANT = Link(0.1, 100e6 / 8)
+HOME = Link(0.1, 10e6 / 8)
 # The assumed CPU time of Redis and its client for each part that is published or read; `real.py` checks the total.
 TRANSPORT_S = 0.002
 

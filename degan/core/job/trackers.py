@@ -27,6 +27,7 @@ from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import metrics
 from degan.storage.runs.records import finite_values
+from degan.utils.installing import install_command
 
 # The module that each tracker needs; its extra has the tracker's name.
 PACKAGES = {"tensorboard": "tensorboard", "wandb": "wandb", "mlflow": "mlflow"}
@@ -49,7 +50,7 @@ def check(settings: Experiment) -> None:
     """Raises UsageError: a tracker's package is not installed."""
     for name in settings.run.log:
         if importlib.util.find_spec(PACKAGES[name]) is None:
-            raise UsageError(f"run.log: {name} needs the package {PACKAGES[name]}; pip install 'degan[{name}]'")
+            raise UsageError(f"run.log: {name} needs the package {PACKAGES[name]}; {install_command(name)}")
 
 
 class Trackers:

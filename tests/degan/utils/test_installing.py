@@ -17,3 +17,8 @@ def test_a_hint_installs_the_packages_of_its_extra_into_this_environment(extra, 
     setup.read(ROOT / "setup.cfg")
     packages = setup["options.extras_require"][extra].strip().splitlines()
     assert shlex.split(install_command(extra)) == ["/my env/python", "-m", "pip", "install", *packages]
+
+
+def test_no_source_names_an_extra_of_degan():
+    files = (file for package in ("degan", "launch", "peers") for file in (ROOT / package).rglob("*.py"))
+    assert [file for file in files if "degan[" in file.read_text(encoding="utf-8")] == []

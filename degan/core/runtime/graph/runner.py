@@ -41,6 +41,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.gossip import Gossip
 from degan.storage.runs.recordings import Recorder, create_recorder
 from degan.training.protocol import Counters, Learner
+from degan.utils.installing import install_command
 from peers.bus.interface import Bus
 from peers.codecs.base import AGREED
 from peers.graphs.graph import Graph
@@ -187,7 +188,7 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
                     f"bus.min_peers: {least}, but worker {worker} has only {peers} neighbours on this graph; lower it"
                 )
         if kind_of(settings.mode_as(Gossip).share) == "wavelet" and importlib.util.find_spec("pywt") is None:
-            raise UsageError("mode.share.kind: wavelet needs PyWavelets; pip install 'degan[gossip]'")
+            raise UsageError(f"mode.share.kind: wavelet needs PyWavelets; {install_command('gossip')}")
 
     def new_transport(self, recorder: Recorder | None) -> GraphTransport:
         settings, learner, graph, rehearsal = self._settings, self._learner, self.graph, self.rehearsal
