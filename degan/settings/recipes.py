@@ -97,6 +97,13 @@ CELLULAR: Values = {"optimiser.schedule": None, "class_statistics": False, "keep
 
 # A late discriminator teaches badly, so each worker keeps its own and updates it at once, unless its shard is small.
 EXCHANGES: dict[Exchange, Values] = {
+    "update_parts": {
+        "keep_local": ["discriminator"],
+        "mode.exchange": "parameters",
+        "mode.parts": 4,
+        "mode.slack": 2,
+        "mode.codec": "sign",
+    },
     "gradient_parts": {
         "keep_local": ["discriminator"],
         "mode.exchange": "gradients",
@@ -121,13 +128,6 @@ EXCHANGES: dict[Exchange, Values] = {
     },
     "whole_gradients": {"mode.exchange": "gradients", "mode.own": "lookahead", "mode.parts": 1, "mode.slack": 0},
     "none": {},
-    "update_parts": {
-        "keep_local": ["discriminator"],
-        "mode.exchange": "parameters",
-        "mode.parts": 4,
-        "mode.slack": 2,
-        "mode.codec": "sign",
-    },
 }
 
 # --- the number of workers --------------------------------------------------------------------------
@@ -170,15 +170,13 @@ def values_for(settings: Experiment, given: Blocks) -> Values:
     if kind is None or not settings.has_discriminator or settings.has_epsilon:
         return {}
     values = TRAINING[kind] | _of_networks(kind, settings, given) | _of_mode(kind, settings)
-    values |= EXCHANGES[settings.recipe_exchange] if has_exchange(settings) else {}
-    values |= _of_workers(kind, settings)
+    exchange = _of_exchange(settings, given)
+    values |= exchange | _of_workers(kind, settings, exchange)
 
     def final(key: str) -> object:
         return value_of(given, key, values.get(key))
 
-    # These only adjust another setting, and go with it.
-    if has_exchange(settings) and final("mode.exchange") == "gradients":
-        values["mode.own"] = "lookahead"
+    # These two only adjust another setting, and go with it.
     if not final("regularisation.reconstruction"):
         values.pop("regularisation.warm_start", None)
     if (final("mode.exchange"), final("mode.own")) != ("gradients", "lookahead"):
@@ -225,10 +223,19 @@ def _of_mode(kind: Kind, settings: Experiment) -> Values:
     return values
 
 
-def _of_workers(kind: Kind, settings: Experiment) -> Values:
+def _of_exchange(settings: Experiment, given: Blocks) -> Values:
+    """The named table. If the user asks for raw gradients, one for updates gives way to that for gradients."""
+    if not has_exchange(settings):
+        return {}
+    table = EXCHANGES[settings.recipe_exchange]
+    is_raw = table["mode.exchange"] != value_of(given, "mode.exchange") == "gradients"
+    return EXCHANGES["gradient_parts"] if is_raw else table
+
+
+def _of_workers(kind: Kind, settings: Experiment, exchange: Values) -> Values:
     """All values that follow the number of workers."""
-    if has_exchange(settings):
-        is_preconditioned = kind == "photos" and EXCHANGES[settings.recipe_exchange]["mode.exchange"] == "parameters"
+    if exchange:
+        is_preconditioned = kind == "photos" and exchange["mode.exchange"] == "parameters"
         rates = SOAP_RATES[max(count for count in SOAP_RATES if count <= settings.workers)]
         optimiser = SOAP | rates if is_preconditioned else SEVERAL_WORKERS[kind]
         return optimiser | {"mode.lookahead_scale": round(settings.workers**-0.5, 2)}
@@ -275,9 +282,7 @@ def _check_exchange(settings: Experiment, given: Blocks, merged: Blocks) -> None
             "recipe_exchange: applies only to a GAN in degan's own loop; this run has mode.exchange: %s", exchange
         )
     elif exchange == "parameters" and (own := value_of(given, "mode.own", "immediate")) != "immediate":
-        remedy = (
-            "mode.exchange: gradients" if value_of(given, "mode.exchange", None) else "recipe_exchange: gradient_parts"
-        )
         raise SettingsError(
-            f"mode.own: {own} is a rule for gradients, but mode.exchange is parameters; remove it, or set {remedy}"
+            f"mode.own: {own} is a rule for gradients, but mode.exchange is parameters; remove it, or set "
+            "mode.exchange: gradients"
         )

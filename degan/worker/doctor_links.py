@@ -69,7 +69,7 @@ def partitioned_values(settings: Experiment) -> Values:
         plain = {"recipe_exchange": name, "mode.local_time_s": None, "mode.own": "immediate"}
         return plain | recipes.EXCHANGES[name]
     batch = recipe_search.divided_batch(settings.data.batch_size, settings.workers)
-    return recipe_search.partitioned_gradients(settings.workers) | {"data.batch_size": batch}
+    return recipe_search.partitioned_gradients(settings.workers) | {"data.batch_size": batch, "mode.local_time_s": None}
 
 
 def partitioned(settings: Experiment) -> Experiment | None:
@@ -96,6 +96,8 @@ def _options_for(settings: Experiment, advice: Advice) -> str:
     changes |= {f"mode.{key}": value for key, value in advice.mode.items()}
     present = degan.settings.agreed(settings) | {"recipe_exchange": settings.recipe_exchange}
     new = {key: value for key, value in changes.items() if present.get(key) != value}
+    # With another table, the present values say nothing about those that the run would have.
+    new = changes if "recipe_exchange" in new else new
     return " ".join(f"--set {shlex.quote(assignments({key: value}))}" for key, value in new.items())
 
 

@@ -11,15 +11,26 @@ from benchmarks.more_workers.gan_speed import results, timeline
 from benchmarks.more_workers.gan_speed.team import Team
 from degan.compat import recipe_search
 from degan.datasets import load
-from degan.settings import dotted
+from degan.settings import dotted, recipes
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.training import schedule
 from peers.doctor.link import Link
 
+UPDATES = recipes.EXCHANGES["update_parts"] | recipes.SOAP | recipes.ALTERNATING
+
 
 @pytest.mark.slow
-def test_the_team_has_the_weights_of_real_workers(tmp_path):
-    values = recipe_search.partitioned_gradients(3) | {"optimiser.schedule": "linear"}
+@pytest.mark.parametrize(
+    "exchange",
+    [
+        recipe_search.partitioned_gradients(3),
+        UPDATES,
+        # Each of these passes has one step.
+        UPDATES | {"mode.parts": 2, "mode.slack": 1, "mode.local_time_s": 1e-6},
+    ],
+)
+def test_the_team_has_the_weights_of_real_workers(tmp_path, exchange):
+    values = exchange | {"optimiser.schedule": "linear"}
     values |= {"discriminator_steps": 2, "data.flip": True}
     values["run"] = {"steps": 8, "checkpoint_every": 7, "evaluate_every": 0, "snapshot_every": 0}
     blocks = dotted.with_values(config.parse(degan.settings.dump(config.load("smoke"))), values)
@@ -41,4 +52,5 @@ def test_a_slack_hides_the_delay_but_not_the_bytes(monkeypatch, part_bytes, slac
 
 
 def test_the_manual_has_the_table_of_the_stored_races():
-    assert results.table(results.read()) in (ROOT / "docs" / "results.md").read_text(encoding="utf-8")
+    for series in (results.SERIES, results.VARIANTS):
+        assert results.table(results.read(), series) in (ROOT / "docs" / "results.md").read_text(encoding="utf-8")

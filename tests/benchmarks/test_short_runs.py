@@ -120,7 +120,13 @@ RUNS = (
         "--plot plot.png",
         weights=(RESNET, DINOV2),
     ),
-    Run("more_workers.gan_speed --data {given.two_cells} --real --steps 2", weights=(RESNET,), needs_root=True),
+    Run("more_workers.gan_speed --data {given.two_cells} --real ddp --steps 1", weights=(RESNET,), needs_root=True),
+    Run("more_workers.gan_speed --real useful-steps --seconds 1", needs_root=True),
+    Run(
+        "more_workers.gan_speed --data {given.two_cells} --real wall-time --seconds 1 --samples 8 --seeds 1",
+        weights=(RESNET, DINOV2),
+        needs_root=True,
+    ),
     Run("more_workers.speed_up --data {given.mnist} --trial 2"),
     Run("more_workers.speed_up --plot speed-up.png"),
     Run(
@@ -156,7 +162,6 @@ RUNS = (
         weights=(RESNET, DINOV2),
     ),
     Run("recipes.few_samples --data {given.mnist} --rows 'federated, both' --set run.steps=1 --set model.width=4"),
-    Run("recipes.preconditioning --data {given.two_cells} --set run.steps=1 --samples 8", weights=(RESNET, DINOV2)),
     Run("recipes.replacement --data {given.two_cells} --steps 1 --after 1 --samples 8", weights=(RESNET, DINOV2)),
     Run("recipes.exchanges photos --data {given.two_cells} --steps 1 --samples 8 --seeds 1", weights=(RESNET, DINOV2)),
     Run("recipes.lean_step --data {given.two_cells} --steps 1", weights=(RESNET,)),

@@ -41,8 +41,10 @@ def timed():
 def untimed(request, monkeypatch):
     """The timing starts a process; only the tests that request `timed` let it."""
 
-    def survey(options, has_data, links):
-        return plan(options, images(kind=None) if has_data else None, Machine(2, Speed(), tuple(links)))
+    def survey(options, has_data, links, speeds):
+        return plan(
+            options, images(kind=None) if has_data else None, Machine(2, Speed(), tuple(links), speeds=tuple(speeds))
+        )
 
     if "timed" not in request.fixturenames:
         monkeypatch.setattr("launch.new._survey", survey)
@@ -151,7 +153,7 @@ def test_a_file_that_is_there_stays(here, capsys):
 
 
 def test_a_file_that_appears_during_the_planning_stays(here, monkeypatch):
-    def survey(options, has_data, links):
+    def survey(options, has_data, links, speeds):
         Path(FILE).write_text("mine")
         return plan(options, None, Machine(2))
 
@@ -274,7 +276,8 @@ def test_the_plan_names_the_kind_and_how_to_change_it(here, capsys, words, kind,
     assert main(["new", "--data", "mnist", *words]) == 0
     settings = config.load(FILE)
     assert (settings.recipe, settings.conditional) == (kind, True) and "dinov2" in settings.run.metrics
-    assert f"--kind {other}" in capsys.readouterr().out and "recipe_exchange: gradient_parts" in Path(FILE).read_text()
+    assert f"--kind {other}" in capsys.readouterr().out
+    assert f"recipe_exchange: {'update' if kind == 'photos' else 'gradient'}_parts" in Path(FILE).read_text()
 
 
 @pytest.mark.parametrize(
@@ -289,6 +292,20 @@ def test_the_measured_links_reach_the_plan(here, monkeypatch, capsys, links, wor
     monkeypatch.setattr("launch.new.measure", lambda hosts: (links, [] if links else ["b: Permission denied"]))
     assert main(["new", "--data", "digits", "--hosts", "a,b,c,d", *words]) == 0
     assert config.load(FILE).mode.slack == slack and said in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize("is_timed", [True, False])
+def test_the_measured_speeds_reach_the_plan(here, monkeypatch, capsys, is_timed):
+    def speeds(hosts, device):
+        if not is_timed:
+            raise UsageError("c has an older degan")
+        return [1, 1, 0.3]
+
+    monkeypatch.setattr("launch.new.measure", lambda hosts: ({"b to a": FAR}, []))
+    monkeypatch.setattr("launch.new.measure_speeds", speeds)
+    assert main(["new", "--data", "digits", "--hosts", "a,b,c"]) == 0
+    assert bool(config.load(FILE).mode.local_time_s) == is_timed
+    assert ("c 0.30" if is_timed else "c has an older") in "".join(capsys.readouterr())
 
 
 @pytest.mark.slow

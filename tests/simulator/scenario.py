@@ -148,10 +148,10 @@ def shipped_exchanges():
     return {"demo": {key: DEMO[key] for key in ("mode", "keep_local")}} | tables
 
 
-def draw_shipped(seed):
-    """Whole workers that are run by hand. Consecutive seeds take the shipped exchanges in turn."""
-    draws, exchanges = random.Random(f"shipped {seed}"), list(shipped_exchanges().values())
-    settings = dict(exchanges[seed % len(exchanges)])
+def draw_shipped(seed, name=None):
+    """Whole workers that are run by hand. Without a name, consecutive seeds take the shipped exchanges in turn."""
+    draws, exchanges = random.Random(f"shipped {seed}"), shipped_exchanges()
+    settings = dict(exchanges[name or list(exchanges)[seed % len(exchanges)]])
     defaults = {name: getattr(PartialExchange(), name) for name in ("exchange", "route", "parts", "slack", "codec")}
     step_s = tuple(draws.choice([0.6, 0.6, 0.7]) for _ in range(draws.choice([2, 2, 3, 3, 4])))
     scenario = Scenario(defaults | settings.pop("mode"), step_s, [], seed, draws.choice([0.001, 0.05]))

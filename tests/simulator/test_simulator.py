@@ -18,7 +18,7 @@ STREAM = {"parts": 2, "slack": 2, "seconds": PASS_S}
 # Seeds of `draw`, `draw_basic` and `draw_shipped` that have found a bug.
 FOUND = [106, 131, 205, 909, 30177, 40316, 50169, 50300, 60153]
 BASIC = [112, 153, 183, 254, 334, 380, 478, 499, 1264, 1314, 1447, 1481, 2900, 2986, 3314, 3532, 3905, 4310, 5633, 9349]
-SHIPPED = [47, 77]
+SHIPPED = [(47, "none"), (77, "none")]
 on_both_routes = pytest.mark.parametrize("route", ["direct", "all_reduce"])
 
 
@@ -39,9 +39,9 @@ def test_the_invariants_hold(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(30), *SHIPPED])
-def test_the_shipped_exchanges_keep_the_invariants(seed):
-    Simulation(draw_shipped(seed)).run()
+@pytest.mark.parametrize(("seed", "name"), [*((seed, None) for seed in range(30)), *SHIPPED])
+def test_the_shipped_exchanges_keep_the_invariants(seed, name):
+    Simulation(draw_shipped(seed, name)).run()
 
 
 @pytest.mark.slow

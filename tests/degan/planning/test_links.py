@@ -5,14 +5,17 @@ import shlex
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 import degan.settings
-from degan.planning.links import gradient_parts, recommend, training_share
+from degan.planning.links import MAX_PASS_STEPS, for_recipe, recommend, training_share, useful_share
+from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.worker import doctor_links
 from peers.doctor.link import Link
 from tests.degan.settings.test_recipes import write
 
 FAR = Link(0.1, 12.5e6)
+UNEQUAL = 0.1, 0.1, 0.2, 0.3
 
 
 def powers(low, high):
@@ -97,36 +100,67 @@ def test_the_share_of_time_in_training(mode, share):
 
 
 @pytest.mark.parametrize(
-    ("link", "step_s", "expected"),
+    ("mode", "share"),
+    [({}, 8 / 17), ({"local_time_s": 0.2}, 12 / 17), ({"local_time_s": 0.3}, 1), ({"slack": None}, 1)],
+)
+def test_the_share_of_their_possible_steps_that_unequal_workers_take(mode, share):
+    assert useful_share(mode_of({"name": "partial_exchange"} | mode), [FAR], 1000, UNEQUAL) == pytest.approx(share)
+
+
+@pytest.mark.parametrize(
+    ("link", "steps_s", "expected"),
     [
-        (FAR, 0.18, {"parts": 2, "slack": 1}),
-        (FAR, 0.08, {"parts": 2, "slack": 2}),
-        (Link(0.01, 2e6), 0.18, {"parts": 4, "slack": 1}),
-        (FAR, 0.02, {}),
+        (FAR, [0.18] * 4, (2, 1, None)),
+        (FAR, [0.08] * 4, (2, 2, None)),
+        (Link(0.01, 2e6), [0.18] * 4, (4, 1, None)),
+        (FAR, [0.02] * 4, (2, 1, 0.18)),
+        (FAR, [0.1, 0.1, 0.1, 0.2], (2, 1, 0.24)),
     ],
 )
-def test_gradients_get_the_shortest_delay_that_keeps_workers_busy(link, step_s, expected):
-    assert gradient_parts([link], 4, 400_000, step_s).mode == expected
+def test_gradients_get_the_shortest_delay_that_keeps_workers_busy(link, steps_s, expected):
+    mode = mode_of({"name": "partial_exchange", "exchange": "gradients", "codec": "int8"})
+    assert tuple(for_recipe(mode, [link], 400_000, steps_s).mode.values()) == expected
+
+
+@given(
+    link=st.builds(Link, powers(-3, -0.5), powers(5, 9)),
+    steps_s=st.lists(powers(-2.5, 0), min_size=2, max_size=8),
+    values=powers(4, 7).map(int),
+)
+def test_updates_keep_any_hosts_busy_and_a_long_pass_is_a_warning(link, steps_s, values):
+    mode = PartialExchange(codec="sign")
+    advice = for_recipe(mode, [link], values, steps_s)
+    assert useful_share(replace(mode, **advice.mode), [link], values, steps_s) >= 0.8
+    assert advice.may_not_pay == (round((advice.mode["local_time_s"] or 0) / min(steps_s)) > MAX_PASS_STEPS)
+
+
+def doctored(source, overrides, steps_s):
+    """The settings with the doctor's options, to which it then adds none."""
+
+    def options(settings):
+        in_parts = for_recipe(doctor_links.partitioned(settings).mode, [FAR], 400_000, steps_s)
+        return shlex.split(doctor_links.findings(settings, {"b to a": FAR}, [], 800_000, 0.3, in_parts)[-1].fix)[1::2]
+
+    changed = degan.settings.load(source, [*overrides, *options(degan.settings.load(source, overrides))])
+    assert options(changed) == []
+    return changed
 
 
 def test_the_doctors_options_make_an_older_file_partition_its_gradients():
-    def options(settings):
-        in_parts = gradient_parts([FAR], 4, 400_000, 0.08)
-        fix = doctor_links.findings(settings, {"b to a": FAR}, [], 800_000, 0.3, in_parts)[-1].fix
-        return shlex.split(fix)[1::2]
-
-    changed = degan.settings.load("detail", ["peers=4", *options(degan.settings.load("detail", ["peers=4"]))])
+    changed = doctored("detail", ["peers=4"], [0.08] * 4)
     assert changed.mode.looks_ahead and changed.has_local_discriminator
     assert (changed.data.batch_size, changed.mode.slack) == (4, 2)
-    assert options(changed) == []
+    assert doctored("detail", ["peers=4"], UNEQUAL).mode.local_time_s == 0.36
     assert doctor_links.partitioned(degan.settings.load("detail", ["peers=4", "mode.name=federated"])) is None
 
 
-def test_the_doctors_options_bring_the_current_recipe_back_to_gradients(tmp_path):
-    slow = ["recipe_exchange=weight_parts", "mode.local_time_s=1"]
-    file = write(tmp_path, "drawings")
-    settings = degan.settings.load(file, slow)
-    in_parts = gradient_parts([FAR], 4, 400_000, 0.18)
-    fix = doctor_links.findings(settings, {"b to a": FAR}, [], 400_000, 0.18, in_parts)[-1].fix
-    assert doctor_links.partitioned(settings).mode.looks_ahead
-    assert degan.settings.load(file, [*slow, *shlex.split(fix)[1::2]]).mode == degan.settings.load(file).mode
+@pytest.mark.parametrize("kind", ["photos", "drawings"])
+@pytest.mark.parametrize(
+    "overrides", [[], ["recipe_exchange=weight_parts", "mode.local_time_s=1"], ["recipe_exchange=whole_gradients"]]
+)
+def test_the_doctors_options_bring_the_recipe_back_or_give_unequal_hosts_passes(tmp_path, kind, overrides):
+    file = write(tmp_path, kind)
+    usual, equal = degan.settings.load(file), doctored(file, overrides, [0.18] * 4)
+    assert (equal.mode, equal.optimiser, equal.keep_local) == (usual.mode, usual.optimiser, usual.keep_local)
+    mode = doctored(file, overrides, UNEQUAL).mode
+    assert (mode.parts, mode.slack, mode.local_time_s, mode.codec) == (2, 1, 0.36, usual.mode.codec)

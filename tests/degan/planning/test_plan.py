@@ -29,7 +29,7 @@ def test_every_plan_uses_the_machine_and_partitions_and_a_longer_one_is_larger(n
                 assert settings.workers == (len(team) or machine.gpus)
             else:
                 assert machine.cores % needs_of(settings).shares_cores <= 1 < settings.workers
-            assert settings.workers == 1 or (mode.exchange == "gradients" and mode.parts > 1 and mode.slack > 0)
+            assert settings.workers == 1 or (not mode.local_time_s and mode.parts > 1 and mode.slack > 0)
             assert settings.regularisation.augment or count > 200
         assert long.image_size >= max(64, short.image_size) and long.model.width >= short.model.width
         assert long.data.batch_size > short.data.batch_size or short.workers * short.data.batch_size > 64
@@ -62,7 +62,7 @@ def test_a_lone_worker_has_the_best_settings_of_the_benchmark():
     settings, _ = planned(workers=1)
     assert (settings.data.batch_size, settings.optimiser.generator_lr, settings.optimiser.discriminator_lr) == (
         4,
-        0.0008,
+        0.001,
         0.0011,
     )
 
@@ -77,7 +77,7 @@ def test_the_size_follows_the_images_and_the_time(side, minutes, size):
     assert ("more detail" in said) == (minutes == 1)
 
 
-@pytest.mark.parametrize(("workers", "batch", "rate"), [(1, 16, 0.0016), (2, 8, 0.0011), (8, 4, 0.0011)])
+@pytest.mark.parametrize(("workers", "batch", "rate"), [(1, 16, 0.0016), (2, 8, 0.0016), (8, 4, 0.0025)])
 def test_the_smallest_photos_have_the_batch_and_the_rate_of_their_benchmark(workers, batch, rate):
     settings, _ = planned(dataset=images(side=32), workers=workers)
     assert (settings.data.batch_size, settings.optimiser.generator_lr) == (batch, rate)
@@ -89,7 +89,7 @@ def test_the_smallest_photos_have_the_batch_and_the_rate_of_their_benchmark(work
 def test_small_random_shards_share_the_discriminator_and_the_plan_says_why(count, split, is_shared):
     settings, said = planned(dataset=images(count), data={"split": {"kind": split}})
     assert settings.has_local_discriminator != is_shared == ("share their discriminator" in said)
-    assert (settings.mode.exchange, settings.mode.parts, settings.mode.slack) == ("gradients", 2, 1)
+    assert (settings.mode.codec, settings.optimiser.algorithm) == (("int8", "adam") if is_shared else ("sign", "soap"))
 
 
 def test_a_generator_is_widened_only_if_it_still_trains_long_enough():
@@ -174,18 +174,38 @@ def test_a_classifier_gets_the_largest_size_that_fits(side, minutes, size):
 # --- links ---
 
 
-@pytest.mark.parametrize("kind", ["photos", "drawings"])
 @pytest.mark.parametrize(("link", "expected"), [(NEAR, (2, 1)), (FAR, (2, 2)), (Link(0.001, 3e6), (4, 1))])
-def test_parts_and_slack_follow_the_step_and_the_link(kind, link, expected):
-    mode = planned(Machine(1, Speed(0.1, 0), (link,)), hosts=hosts(4), kind=kind)[0].mode
+def test_parts_and_slack_follow_the_step_and_the_link(link, expected):
+    mode = planned(Machine(1, Speed(0.1, 0), (link,)), hosts=hosts(4), kind="drawings")[0].mode
     assert (mode.exchange, mode.parts, mode.slack) == ("gradients", *expected)
 
 
-def test_gpus_that_would_mostly_wait_send_parts_of_their_weights_and_the_plan_says_why():
+@pytest.mark.parametrize(
+    ("speeds", "expected"),
+    [
+        ((), (4, 2, None)),
+        ((1, 0.9, 1.1, 1), (4, 2, None)),
+        ((1, 1, 1 / 2, 1 / 3), (2, 1, 0.36)),
+        ((0.2, 0.2, 0.2, 0.2), (4, 2, None)),
+        # A part of 26 kB from each of three peers takes 0.16 s.
+        ((5, 5, 5, 5), (2, 1, 0.19)),
+    ],
+)
+def test_photos_on_a_home_link_train_by_the_clock_if_the_hosts_are_unequal_or_fast(speeds, expected):
+    machine = Machine(1, Speed(0.1, 0), (Link(0.1, 1.25e6),), speeds=speeds)
+    settings, said = planned(machine, hosts=hosts(4), minutes=2)
+    mode = settings.mode
+    assert (mode.parts, mode.slack, mode.local_time_s) == expected
+    assert (mode.codec, settings.optimiser.algorithm) == ("sign", "soap")
+    assert ("the slowest host" in said) == (1 / 3 in speeds)
+    assert 85 < settings.recipe_steps * (mode.local_time_s or 0.1 / min(speeds, default=1)) < 120
+
+
+def test_gpus_that_would_mostly_wait_train_by_the_clock_and_the_plan_says_why():
     settings, said = planned(MACHINES["1 GPU"]._replace(links=(Link(0.3, 1e6),)), hosts=hosts(4))
     mode = settings.mode
-    assert (settings.recipe_exchange, mode.exchange, mode.parts, mode.slack) == ("weight_parts", "parameters", 2, 2)
-    assert 450 < settings.recipe_steps * mode.local_time_s < 600 and "would train" in said
+    assert (settings.recipe_exchange, mode.exchange, mode.parts, mode.slack) == ("update_parts", "parameters", 2, 1)
+    assert 450 < settings.recipe_steps * mode.local_time_s < 600 and "faster links" in said
     few, _ = planned(MACHINES["1 GPU"]._replace(links=(Link(0.3, 1e6),)), images(200), workers=4)
     assert few.recipe_exchange == "weight_parts" and settings.keep_local and not few.keep_local
 

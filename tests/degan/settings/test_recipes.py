@@ -18,6 +18,7 @@ from launch.local.plan import check_same_settings, load_experiment
 from tests.degan.compat.test_recipe_search import store
 from tests.support.plans import text_of
 
+RAW = "recipe_exchange=gradient_parts"
 TIMED, COUNTED = (UNLIMITED_STEPS, 8, None), (5000, None, None)
 # These defaults follow a setting in any experiment; its reference says so.
 WITHOUT_RECIPE = {
@@ -98,11 +99,11 @@ def test_each_setting_changes_only_itself_and_its_documented_followers(tmp_path,
 @pytest.mark.parametrize(
     ("overrides", "other", "remedy"),
     [
-        (["mode.codec=rank32"], "mode.parts", "1"),
-        (["mode.slack=null"], "mode.own", "immediate"),
-        (["mode.local_time_s=2"], "mode.exchange", "parameters"),
+        (["mode.codec=rank32", RAW], "mode.parts", "1"),
+        (["mode.slack=null", RAW], "mode.own", "immediate"),
+        (["mode.local_time_s=2", RAW], "mode.exchange", "parameters"),
         (["discriminator_steps=2", "recipe_exchange=whole_gradients"], "keep_local", "[discriminator]"),
-        (["mode.own=delayed", "recipe_exchange=weight_parts"], "mode.exchange", "gradients"),
+        (["mode.own=delayed"], "mode.exchange", "gradients"),
         (["recipe_exchange=none", "recipe_version=2"], "recipe_version", "3"),
     ],
 )
@@ -116,7 +117,7 @@ def test_a_conflict_names_both_keys_and_a_remedy_that_works(tmp_path, overrides,
 @pytest.mark.parametrize("kind", ["photos", "drawings"])
 @pytest.mark.parametrize("override", ["mode.own=delayed", "discriminator_steps=5", "model.name=own", "device=cuda"])
 def test_several_workers_partition_their_gradients(tmp_path, kind, override):
-    plain, settings = (config.load(write(tmp_path, kind), more) for more in ([], [override]))
+    plain, settings = (config.load(write(tmp_path, kind), more) for more in ([RAW], [RAW, override]))
     mode = settings.mode
     assert (mode.exchange, mode.parts, mode.slack, mode.codec, mode.updates) == (
         "gradients",
@@ -146,9 +147,45 @@ def test_photos_with_classes_get_the_settings_for_unequal_sites(tmp_path, mode):
     assert getattr(settings.mode, "own_classes", False) == (mode == "multi_discriminator")
 
 
-@pytest.mark.parametrize("peers", [1, 4])
-def test_photos_have_the_settings_of_the_measured_experiment(tmp_path, peers):
-    found, measured = (config.load(source, [f"peers={peers}"]) for source in (write(tmp_path, size=128), "large"))
+@pytest.mark.parametrize("override", ["seed=2", "discriminator_steps=5", "model.name=own", "device=cuda"])
+def test_photos_send_the_signs_of_preconditioned_updates(tmp_path, override):
+    settings = config.load(write(tmp_path), [override])
+    mode = settings.mode
+    assert (mode.exchange, mode.parts, mode.slack, mode.codec) == ("parameters", 4, 2, "sign")
+    assert settings.has_local_discriminator and settings.optimiser.algorithm == "soap"
+
+
+@pytest.mark.parametrize(
+    ("override", "expected"),
+    [
+        ("peers=1", ("soap", 0.001)),
+        ("mode.name=local", ("soap", 0.001)),
+        ("peers=3", ("soap", 0.0016)),
+        ("peers=16", ("soap", 0.0025)),
+        (RAW, ("adam", 0.0011)),
+        ("mode.name=federated", ("adam", 0.0016)),
+    ],
+)
+def test_the_optimiser_of_photos_follows_the_workers_and_the_exchange(tmp_path, override, expected):
+    optimiser = config.load(write(tmp_path), [override]).optimiser
+    assert (optimiser.algorithm, optimiser.generator_lr) == expected
+
+
+@pytest.mark.parametrize("override", ["mode.exchange=gradients", "mode.name=degan"])
+def test_raw_gradients_by_hand_or_by_the_papers_name_get_neither_signs_nor_soap(tmp_path, override):
+    settings = config.load(write(tmp_path), [override])
+    assert settings.mode.exchange == "gradients"
+    assert settings.mode.codec != "sign" and settings.optimiser.algorithm == "adam"
+
+
+@pytest.mark.parametrize(("channels", "weight"), [(1, 21), (3, 7)])
+def test_grey_photos_get_a_stronger_reconstruction(tmp_path, channels, weight):
+    overrides = ["data.name=folder", "data.root=images", f"data.channels={channels}"]
+    assert config.load(write(tmp_path), overrides).regularisation.reconstruction == weight
+
+
+def test_photos_with_raw_gradients_have_the_settings_of_the_measured_experiment(tmp_path):
+    found, measured = config.load(write(tmp_path, size=128), [RAW]), config.load("large", ["peers=4"])
     for name in ("model", "regularisation", "optimiser", "mode", "loss", "class_statistics", "keep_local"):
         assert getattr(found, name) == getattr(measured, name)
 
@@ -198,7 +235,7 @@ def test_a_stored_run_keeps_its_values_when_the_tables_change(tmp_path, monkeypa
     file = write(tmp_path)
     before = config.load(file)
     run = store(tmp_path / "run", before)
-    monkeypatch.setitem(recipes.EXCHANGES["gradient_parts"], "mode.own", "delayed")
+    monkeypatch.setitem(recipes.EXCHANGES["update_parts"], "mode.parts", 8)
     assert config.load(file).mode != before.mode
     assert degan.settings.load(file, ["peers=2"], resumed=lambda name: run).mode == before.mode
     assert config.load(run, ["seed=2"]).mode == before.mode

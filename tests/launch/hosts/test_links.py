@@ -12,7 +12,7 @@ import pytest
 
 import config
 from launch.__main__ import main
-from launch.hosts import links
+from launch.hosts import links, speeds
 from launch.hosts.listing import parse_hosts
 from peers.doctor.link import Link
 from tests.support.checkups import closed_port
@@ -92,6 +92,17 @@ def test_each_host_reads_from_the_next_and_a_copy_of_degan_is_removed(ssh, tmp_p
     found, problems = links.measure(hosts)
     assert (list(found), problems) == (["b to a", "c to b", "a to c"], [])
     assert all(min(link) > 0 for link in found.values())
+    assert list((tmp_path / "home" / ".degan").iterdir()) == []
+
+
+@pytest.mark.slow
+def test_a_host_times_a_step_for_its_workers_and_a_copy_of_degan_is_removed(ssh, tmp_path, monkeypatch):
+    monkeypatch.setattr(speeds, "time_step", lambda device, workers: {"step_s": 1000.0})
+    hosts = parse_hosts("a address=127.0.0.1", sys.executable, ssh, True) * 2
+    # As in the doctor, which has removed the copy once before.
+    links.measure(hosts)
+    first, second = speeds.measure_speeds(hosts, "cpu")
+    assert first == second > 1
     assert list((tmp_path / "home" / ".degan").iterdir()) == []
 
 
