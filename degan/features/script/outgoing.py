@@ -20,7 +20,7 @@ class ScriptPolicy(OutgoingPolicy):
         replace(BY_NAME["final"], details=_describe_final),
         MessageKind(
             ("initial",),
-            "the weights with which its script begins, or those that it has got in their place, for the other workers",
+            "its script's initial weights, or those received from a peer, for the other workers",
             "a script",
             has_peers,
         ),
