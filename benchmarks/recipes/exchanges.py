@@ -30,7 +30,7 @@ WORKERS = 4
 ROWS = {
     "alone": {"peers": 1},
     **{name: {"recipe_exchange": name} for name in EXCHANGES if name != "none"},
-    "late_gradients": {"mode.parts": 8, "mode.slack": 4},
+    "late_gradients": {"recipe_exchange": "gradient_parts", "mode.parts": 8, "mode.slack": 4},
 }
 METRICS = "fd_dinov2_fast", "recall_dinov2_fast", "copies_dinov2_fast"
 
@@ -60,9 +60,7 @@ def main() -> None:
 
     data = {"name": "folder" if options.kind == "photos" else "mnist", "root": str(options.data), "validation": 0}
     blocks = plan(Options(name="exchanges", data=data, kind=options.kind), None, Machine(WORKERS)).blocks
-    blocks = with_values(
-        blocks, {key: degan.settings.parse(value) for key, value in (one.split("=", 1) for one in options.set)}
-    )
+    blocks = with_values(blocks, of_photos.values_of(options.set))
     settings = degan.settings.build(blocks)
     train, judge = load(settings.data, settings.image_size, "train"), judge_of(settings, options.samples)
     for seed in options.seeds:

@@ -18,7 +18,7 @@ import torch.nn.functional as F
 
 import degan.settings
 from benchmarks.more_workers.gan_speed.results import DISTANCE
-from benchmarks.more_workers.gan_speed.runs import Judge
+from benchmarks.more_workers.gan_speed.runs import Judge, values_of
 from benchmarks.more_workers.gan_speed.team import Team
 from degan.data.base import Source
 from degan.data.sharding import split
@@ -97,7 +97,7 @@ def main() -> None:
     minutes = options.cpu_minutes / options.workers
     data = {"name": "folder", "root": str(options.data)}
     asked = Options(name="long", data=data, kind="photos", workers=options.workers, size=options.size, minutes=minutes)
-    given = {key: degan.settings.parse(value) for key, value in (one.split("=", 1) for one in options.set)}
+    given = values_of(options.set)
     settings = degan.settings.build(with_values(survey(asked, has_data=True).blocks, given))
     options.out.mkdir(parents=True, exist_ok=True)
     (options.out / "experiment.yaml").write_text(degan.settings.dump(settings))

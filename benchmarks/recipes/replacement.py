@@ -16,7 +16,7 @@ from pathlib import Path
 import torch
 
 from benchmarks.more_workers.gan_speed.results import DISTANCE
-from benchmarks.more_workers.gan_speed.runs import Judge, settings_of
+from benchmarks.more_workers.gan_speed.runs import Judge, settings_of, values_of
 from benchmarks.more_workers.gan_speed.team import Team
 from degan.training.names import AVERAGE, BATCHES, BUFFERS, DISCRIMINATOR, GENERATOR
 from degan.utils.allocator import reuse_large_blocks
@@ -49,11 +49,12 @@ def main() -> None:
     parser.add_argument("--after", type=int, nargs="+", default=[10, 30, 100], help="the steps to measure after it")
     parser.add_argument("--seed", type=int, default=4)
     parser.add_argument("--samples", type=int, default=512, help="that DINOv2 measures")
+    parser.add_argument("--set", action="append", default=[], metavar="a.b=c", help="a change to the plan")
     options = parser.parse_args()
     torch.set_num_threads(1)
     reuse_large_blocks()
 
-    settings = settings_of(options.data, {"peers": options.workers, "seed": options.seed})
+    settings = settings_of(options.data, {"peers": options.workers, "seed": options.seed} | values_of(options.set))
     judge = Judge(settings, options.samples)
     team = Team(settings, judge.train)
     last = team.workers[-1].learner

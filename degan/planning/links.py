@@ -50,7 +50,7 @@ GOOD_SHARE = 0.8
 MIN_SHARE = {"gradients": 0.5, "parameters": GOOD_SHARE}
 # A recipe's pass outlasts the slowest host's step, and a part's transfer, by this factor.
 PASS_MARGIN, PASS_PARTS, PASS_SLACK = 1.2, 2, 1
-# The longest pass, in steps, with which four workers were better than one (docs/results.md).
+# Four workers were better than one with passes of 10 steps, and worse with 25 (docs/results.md).
 MAX_PASS_STEPS = 12
 
 

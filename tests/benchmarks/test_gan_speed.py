@@ -7,7 +7,7 @@ import torch
 import config
 import degan
 from benchmarks import ROOT
-from benchmarks.more_workers.gan_speed import results, timeline
+from benchmarks.more_workers.gan_speed import results, runs, timeline
 from benchmarks.more_workers.gan_speed.team import Team
 from degan.compat import recipe_search
 from degan.datasets import load
@@ -15,6 +15,7 @@ from degan.settings import dotted, recipes
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.training import schedule
 from peers.doctor.link import Link
+from tests.support.plans import text_of
 
 UPDATES = recipes.EXCHANGES["update_parts"] | recipes.SOAP | recipes.ALTERNATING
 
@@ -49,6 +50,13 @@ def test_a_slack_hides_the_delay_but_not_the_bytes(monkeypatch, part_bytes, slac
     monkeypatch.setattr(timeline, "TRANSPORT_S", 0)
     cpu_s = np.full((20, 4), 0.2)
     assert np.diff(timeline.under_ssp(cpu_s, part_bytes, slack, Link(0.1, 1000)))[-1] == pytest.approx(step_s)
+
+
+@pytest.mark.parametrize("name", runs.RACE)
+def test_all_rivals_have_the_recipes_optimiser_and_send_no_discriminator(name):
+    blocks = config.parse(text_of("a", "mnist", None, None, 4, "photos"))
+    settings = config.build(dotted.with_values(blocks, runs.RACE[name].values))
+    assert settings.optimiser.algorithm == "soap" and settings.has_local_discriminator == (name != "alone")
 
 
 def test_the_manual_has_the_table_of_the_stored_races():

@@ -52,7 +52,7 @@ def test_the_speed_up_tables_match_the_stored_runs():
         assert tables.grid(store, name) in (SPEED_UP / "README.md").read_text(encoding="utf-8")
     for table in (tables.final_quality, tables.rule, tables.ablations):
         assert table(store) in (SPEED_UP / "README.md").read_text(encoding="utf-8")
-    assert tables.shares(store, list(TASKS)) in (ROOT / "docs" / "results.md").read_text(encoding="utf-8")
+    assert tables.shares(store, list(TASKS)) in (ROOT / "benchmarks/more_workers/README.md").read_text(encoding="utf-8")
 
 
 def test_the_stored_speed_up_runs_are_complete_and_the_stored_real_runs_match_them_and_the_docs():

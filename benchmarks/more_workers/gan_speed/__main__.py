@@ -14,9 +14,8 @@ from pathlib import Path
 
 import torch
 
-import degan.settings
 from benchmarks.more_workers.gan_speed import real, results
-from benchmarks.more_workers.gan_speed.runs import CONTESTANTS, RACE, TUNED_ALONE, Judge, race, settings_of
+from benchmarks.more_workers.gan_speed.runs import CONTESTANTS, RACE, TUNED_ALONE, Judge, race, settings_of, values_of
 from benchmarks.support.namespaces import refuse_unless_possible
 from degan.utils.allocator import reuse_large_blocks
 
@@ -55,7 +54,7 @@ def real_rows(options: argparse.Namespace) -> Iterator[results.Row]:
 
 
 def simulated_rows(options: argparse.Namespace) -> Iterator[results.Row]:
-    given = {key: degan.settings.parse(value) for key, value in (one.split("=", 1) for one in options.set)}
+    given = values_of(options.set)
     chosen = {}
     for name in options.only:
         one = CONTESTANTS[name]

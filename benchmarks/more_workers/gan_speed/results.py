@@ -69,7 +69,7 @@ def plot(rows: list[Row], file: Path) -> None:
     from matplotlib.figure import Figure
 
     names = sorted({row["data"] for row in rows})
-    figure = Figure(figsize=(4.6 * len(names), 3.8), layout="constrained")
+    figure = Figure(figsize=(3.8 * len(names), 3.8), layout="constrained")
     for axes, data in zip(figure.subplots(1, len(names), squeeze=False)[0], names, strict=True):
         for title, series in SERIES.items():
             if curves := _curves(rows, data, series):
@@ -79,5 +79,7 @@ def plot(rows: list[Row], file: Path) -> None:
                 axes.plot(seconds.ravel(), distances.ravel(), ".", color=line.get_color(), markersize=4, alpha=0.5)
         axes.set(title=data.replace("-", " "), xlabel="simulated seconds", ylabel="DINOv2 distance", xlim=0, ylim=0)
         axes.grid(alpha=0.3)
-    figure.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=len(SERIES), fontsize=8)
+    figure.legend(
+        *figure.axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=len(SERIES), fontsize=8
+    )
     figure.savefig(file, dpi=100)

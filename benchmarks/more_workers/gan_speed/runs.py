@@ -61,7 +61,7 @@ def in_passes(steps: float, speeds: tuple[float, ...] = (1,) * WORKERS) -> Conte
 
 # What PyTorch's DDP computes with its fp16 hook on the generator alone.
 DDP: Values = {"mode.exchange": "gradients", "mode.own": "delayed", "mode.parts": 1, "mode.slack": 0}
-DDP |= {"mode.codec": "float16"}
+DDP |= {"mode.codec": "float16", "optimiser.algorithm": "soap"}
 UNEQUAL = 1, 1, 1 / 2, 1 / 3
 TWO_CLASSES: Values = {"data.split": {"kind": "classes", "groups": [[0, 1], [2, 3], [4, 5], [6, 7]]}}
 # Where other settings than the recipe's were better for one worker, by the name of the images' folder.
@@ -70,7 +70,7 @@ RACE = {
     "alone": Contestant({"peers": 1}, 3 * STEPS, 3),
     "four": Contestant({}, STEPS, 2),
     "ddp_near": Contestant(DDP | rates(0.0018, 0.0018), STEPS),
-    "ddp_home": Contestant(DDP | rates(0.0025, 0.0022) | {"data.batch_size": 8, "regularisation.warm_start": 15}, 100),
+    "ddp_home": Contestant(DDP | rates(0.0025, 0.0022) | {"data.batch_size": 8, "regularisation.warm_start": 15}, 85),
 }
 VARIANTS = {
     "adam": Contestant({"recipe_exchange": "gradient_parts"}, 390),
@@ -95,6 +95,11 @@ def planned(data: Path) -> Blocks:
 
 def settings_of(data: Path, values: Values) -> Experiment:
     return degan.settings.build(with_values(planned(data), values))
+
+
+def values_of(assignments: list[str]) -> Values:
+    """The values of the options `--set`."""
+    return {key: degan.settings.parse(value) for key, value in (one.split("=", 1) for one in assignments)}
 
 
 class Judge:
