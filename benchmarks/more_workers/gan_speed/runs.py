@@ -70,7 +70,7 @@ RACE = {
     "alone": Contestant({"peers": 1}, 3 * STEPS, 3),
     "four": Contestant({}, STEPS, 2),
     "ddp_near": Contestant(DDP | rates(0.0018, 0.0018), STEPS),
-    "ddp_home": Contestant(DDP | rates(0.0025, 0.0022) | {"data.batch_size": 8, "regularisation.warm_start": 15}, 85),
+    "ddp_home": Contestant(DDP | rates(0.0025, 0.0022) | {"data.batch_size": 16, "regularisation.warm_start": 15}, 76),
 }
 VARIANTS = {
     "adam": Contestant({"recipe_exchange": "gradient_parts"}, 390),
