@@ -193,6 +193,7 @@ STARTED_BY = {
     "all_reduce.averagers": "all_reduce.links",
     "federated.round_flower": "federated.round_time",
     "federated.round_worker": "federated.round_time",
+    "more_workers.gan_speed.ddp": "more_workers.gan_speed",
     "privacy.secure_sum_flower": "privacy.secure_sum",
     "streaming.goodput_worker": "streaming.goodput",
 }

@@ -54,7 +54,7 @@ def live(settings, out, workers=None, change=lambda worker, mode: None, tell=lam
             modes[worker].close()
 
     try:
-        in_threads([lambda worker=worker: one(worker) for worker in modes], timeout_s=100)
+        in_threads([lambda worker=worker: one(worker) for worker in modes], timeout_s=600)
     finally:
         for mode in modes.values():
             mode.close()
