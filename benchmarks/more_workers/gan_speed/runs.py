@@ -2,6 +2,8 @@
 
 The machine's speed varies, so the contestants of a race take turns, a few steps at a time. Each has a fixed number of
 steps, over which its learning rates decay; so its weights are reproducible, and its time is measured.
+A lone worker takes a step in each turn, too. Its time scales all others to one kind of core, because the link weighs more
+on a faster one, and races from different machines share a plot.
 """
 
 from __future__ import annotations
@@ -30,6 +32,8 @@ from degan.storage.artifacts.image_grids import grid, save_png
 from degan.training import schedule
 
 PIXELS, MINUTES, WORKERS, STEPS, TURNS = 64, 2, 4, 350, 60
+# The lone worker's step after its warm start, on the core for which all times are given.
+REFERENCE_STEP_S = 0.115
 
 
 class Contestant(NamedTuple):
@@ -62,6 +66,7 @@ def in_passes(steps: float, speeds: tuple[float, ...] = (1,) * WORKERS) -> Conte
 # What PyTorch's DDP computes with its fp16 hook on the generator alone.
 DDP: Values = {"mode.exchange": "gradients", "mode.own": "delayed", "mode.parts": 1, "mode.slack": 0}
 DDP |= {"mode.codec": "float16", "optimiser.algorithm": "soap"}
+ALONE_WITH_ADAM: Values = {"peers": 1, "optimiser.algorithm": "adam"} | rates(0.0008, 0.0011)
 UNEQUAL = 1, 1, 1 / 2, 1 / 3
 TWO_CLASSES: Values = {"data.split": {"kind": "classes", "groups": [[0, 1], [2, 3], [4, 5], [6, 7]]}}
 # Where other settings than the recipe's were better for one worker, by the name of the images' folder.
@@ -69,12 +74,14 @@ TUNED_ALONE: dict[str, Values] = {"brain-scans": rates(0.0006, 0.0011)}
 RACE = {
     "alone": Contestant({"peers": 1}, 3 * STEPS, 3),
     "four": Contestant({}, STEPS, 2),
+    "four_longer": Contestant({}, 3 * STEPS // 2),
     "ddp_near": Contestant(DDP | rates(0.0018, 0.0018), STEPS),
     "ddp_home": Contestant(DDP | rates(0.0025, 0.0022) | {"data.batch_size": 16, "regularisation.warm_start": 15}, 76),
 }
 VARIANTS = {
     "adam": Contestant({"recipe_exchange": "gradient_parts"}, 390),
     "alone_short": Contestant({"peers": 1}, STEPS),
+    **{name: Contestant(ALONE_WITH_ADAM | {"model.lean": name == "lean"}, 500) for name in ("lean", "plain")},
     "two": Contestant({"peers": 2}, STEPS),
     "eight": Contestant({"peers": 8}, STEPS),
     "two_classes": Contestant(TWO_CLASSES, STEPS),
@@ -135,8 +142,11 @@ def race(
     teams = {name: Team(settings[name], judge.train) for name in contestants}
     cpu_s: dict[str, list[list[float]]] = {name: [] for name in contestants}
     points: dict[str, list[dict[str, Any]]] = {name: [] for name in contestants}
+    reference = Team(settings_of(data, {"peers": 1, "regularisation.warm_start": 0}), judge.train)
+    reference_s: list[float] = []
 
     for turn in range(1, TURNS + 1):
+        reference_s += reference.step(1.0)
         for name, (_, steps, count, means, speeds) in contestants.items():
             team = teams[name]
             while (done := team.steps) < steps * turn / TURNS:
@@ -144,7 +154,8 @@ def race(
                 cpu_s[name].append(team.step(schedule.share(settings[name].optimiser, done + 1, steps), batches))
             if turn % (TURNS // count) == 0:
                 image = out / f"{data.name}-{name}-{seed}.png" if turn == TURNS else None
-                seconds = _seconds(settings[name], np.array(cpu_s[name]) / speeds, team.part_bytes)
+                scale = REFERENCE_STEP_S / np.mean(reference_s)
+                seconds = _seconds(settings[name], scale * np.array(cpu_s[name]) / speeds, team.part_bytes)
                 points[name].append({"step": team.steps, "seconds": seconds} | judge.measure(team.sample, image))
 
     for name, contestant in contestants.items():
