@@ -1,7 +1,7 @@
 """Draws the results of `quality.py`: the Frechet distance over the bytes, a panel for each task.
 
     python -m benchmarks.partial_exchange.quality_plot benchmarks/partial_exchange/results/quality.jsonl
-    docs/quality.png
+    benchmarks/partial_exchange/results/quality.png
 
 A point is the median of a setting's seeds, with their range; its height is the distance as a multiple of that of the
 synchronous full exchange. Of the settings of a kind that send the same, the best is shown. A setting without bytes is
