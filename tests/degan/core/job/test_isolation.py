@@ -67,7 +67,10 @@ def test_the_first_steps_alone_are_logged_when_they_come(live):
 @pytest.mark.parametrize("peers", [LEFT, MembershipView((), (2,), True), MembershipView((1,), (2,), False)])
 def test_a_worker_whose_peers_ended_or_that_has_one_is_not_isolated(live, policy, peers):
     one = live({5: peers}, f"bus.on_isolation={policy}", "connect_timeout_s=1")
-    assert one.run() == 10 and one.logged == ["finished after 10 steps and 42.5 s"]
+    assert one.run() == 10
+    # The stand-in waits for half of each step.
+    waiting, end = one.logged
+    assert "mode.local_time_s" in waiting and end == "finished after 10 steps and 42.5 s"
 
 
 def test_peers_that_come_back_leave_a_line_and_no_error(live):

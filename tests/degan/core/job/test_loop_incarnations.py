@@ -191,7 +191,10 @@ def test_the_last_step_is_an_end_and_no_stop(live):
     one.at = {10: lambda: setattr(one.signals, "is_leaving", True)}
     one.mode.stop_at = 10
     assert one.run() == 10
-    assert one.mode.calls[-2:] == ["finish", "state"] and one.logged == ["finished after 10 steps and 39.5 s"]
+    assert one.mode.calls[-2:] == ["finish", "state"]
+    # The stand-in waits for half of each step.
+    waiting, end = one.logged
+    assert "mode.local_time_s" in waiting and end == "finished after 10 steps and 39.5 s"
 
 
 def test_a_joiner_of_a_run_that_stops_at_this_very_step_stops_with_it(live):
