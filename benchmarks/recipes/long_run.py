@@ -36,25 +36,40 @@ SCORED_IMAGES = 256
 
 
 class Emas:
-    """Further EMAs of the first worker's generator, by the number of steps that each spans."""
+    """Further EMAs of the first worker's generator, by the number of steps that each spans.
+
+    Like the run's own, each covers the weights and BatchNorm's running statistics.
+    """
 
     def __init__(self, team: Team, spans: list[int]):
         self._team = team
         self._learner = team.workers[0].learner
-        self._weights = {span: self._learner.view(GENERATOR).copy() for span in spans}
+        self._values = {span: self._of(GENERATOR) for span in spans}
+
+    def _of(self, network: str) -> list[torch.Tensor]:
+        return [tensor.clone() for tensor in self._tensors(network)]
+
+    def _tensors(self, network: str) -> list[torch.Tensor]:
+        return [one for one in self._learner.modules[network].state_dict().values() if one.is_floating_point()]
 
     def update(self) -> None:
-        for span, weights in self._weights.items():
-            weights += (self._learner.view(GENERATOR) - weights) / min(span, self._team.steps)
+        newest = self._tensors(GENERATOR)
+        for span, values in self._values.items():
+            for value, new in zip(values, newest, strict=True):
+                value.lerp_(new, 1 / min(span, self._team.steps))
 
     def distances(self, judge: Judge) -> dict[str, float]:
-        own = self._learner.view(AVERAGE).copy()
+        own = self._of(AVERAGE)
         found = {}
-        for span, weights in self._weights.items():
-            self._learner.load({AVERAGE: weights}, {})
-            found[f"ema_{span}"] = judge.measure(self._team.sample, None)[DISTANCE]
-        self._learner.load({AVERAGE: own}, {})
+        for span, values in self._values.items():
+            self._load(values)
+            found[f"ema_{span}"] = judge.measure(self._learner.sample, None)[DISTANCE]
+        self._load(own)
         return found
+
+    def _load(self, values: list[torch.Tensor]) -> None:
+        for tensor, value in zip(self._tensors(AVERAGE), values, strict=True):
+            tensor.copy_(value)
 
 
 @torch.no_grad()
