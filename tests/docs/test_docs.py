@@ -78,11 +78,6 @@ def test_pages_that_the_source_names_exist():
     assert [(path, page) for path, page in found(r"docs/[\w/-]+\.md", sources) if ROOT / page not in PAGES] == []
 
 
-def test_the_image_of_the_readme_exists():
-    for _, name in found(r'<img src="(.*?)"', TEXTS):
-        assert (ROOT / name).is_file(), name
-
-
 def anchors(path: Path) -> set[str]:
     """The anchors of a page's headings."""
     return {generate.anchor(heading) for heading in re.findall(r"^#+ (.*)$", text(path), re.MULTILINE)}

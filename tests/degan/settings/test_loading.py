@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 import config
 from config import SettingsError, UsageError
+from degan.compat.earlier_experiments import SUPERSEDED
 from degan.settings.loading import EXPERIMENTS
 from degan.settings.yaml_text import MAX_BYTES
 from launch.local import plan
@@ -210,7 +211,8 @@ def test_a_file_that_is_no_experiment(write, kind):
 @pytest.mark.parametrize("name", ["no-such-file.yaml", "nosuch", "a\0b", "", "x" * 5000])
 def test_a_missing_file_lists_what_is_bundled(name):
     message = refused(name)
-    assert "cannot read" in message or all(known in message for known in BUNDLED if "/" not in known)
+    current = {known for known in BUNDLED if "/" not in known} - SUPERSEDED
+    assert "cannot read" in message or set(message.rpartition(": ")[2].split(", ")) == current
     assert "demo" in refused("nosuch") and "one-shot/half-small" in refused("one-shot/nosuch")
 
 
