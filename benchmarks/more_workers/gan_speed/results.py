@@ -30,6 +30,9 @@ SERIES = {
 }
 VARIANTS = {
     "one worker": Series("alone_short"),
+    "one worker, Adam, with `model.lean`": Series("lean"),
+    "one worker, Adam, without `model.lean`": Series("plain"),
+    "four workers, half as long again": Series("four_longer"),
     "two workers": Series("two"),
     "eight workers": Series("eight"),
     "four, raw gradients and Adam, near link": Series("adam", "near"),

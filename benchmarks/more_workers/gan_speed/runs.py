@@ -74,7 +74,6 @@ TUNED_ALONE: dict[str, Values] = {"brain-scans": rates(0.0006, 0.0011)}
 RACE = {
     "alone": Contestant({"peers": 1}, 3 * STEPS, 3),
     "four": Contestant({}, STEPS, 2),
-    "four_longer": Contestant({}, 3 * STEPS // 2),
     "ddp_near": Contestant(DDP | rates(0.0018, 0.0018), STEPS),
     "ddp_home": Contestant(DDP | rates(0.0025, 0.0022) | {"data.batch_size": 16, "regularisation.warm_start": 15}, 76),
 }
@@ -82,6 +81,7 @@ VARIANTS = {
     "adam": Contestant({"recipe_exchange": "gradient_parts"}, 390),
     "alone_short": Contestant({"peers": 1}, STEPS),
     **{name: Contestant(ALONE_WITH_ADAM | {"model.lean": name == "lean"}, 500) for name in ("lean", "plain")},
+    "four_longer": Contestant({}, 3 * STEPS // 2),
     "two": Contestant({"peers": 2}, STEPS),
     "eight": Contestant({"peers": 8}, STEPS),
     "two_classes": Contestant(TWO_CLASSES, STEPS),
