@@ -53,6 +53,7 @@ class ExchangeRoute:
         self._has_weights = has_weights
         self.exchange, self._replica, self._worker = exchange, replica, worker
         self.roster, self.close = exchange.roster, exchange.close
+        self.divergence = exchange.divergence
 
     def values(self):
         return self._replica + (0 if self.exchange.pending is None else self.exchange.pending)
