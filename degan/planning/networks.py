@@ -105,8 +105,6 @@ def _at_size(draft: Draft, kind: Kind, size: int) -> Draft:
         values["model.two_stages"] = False
     elif are_photos_on_cpus and is_tuned and size == SIZES[kind][0]:
         batch = max(SMALL_BATCH, BATCH // _sharers(draft))
-        # Each of the two batch sizes needs its own rate, in any mode.
-        values |= {GENERATOR_LR: recipes.UNTUNED[kind][GENERATOR_LR]} if batch == BATCH else {}
     elif are_photos_on_cpus and (is_tuned or is_large):
         batch = SMALL_BATCH
         values |= {} if is_tuned else {GENERATOR_LR: recipes.TRAINING[kind][GENERATOR_LR]}

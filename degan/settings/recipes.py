@@ -141,6 +141,9 @@ SOAP_RATES: dict[int, Values] = {
     2: {"optimiser.generator_lr": 0.0016, "optimiser.discriminator_lr": 0.0014},
     4: {"optimiser.generator_lr": 0.0025, "optimiser.discriminator_lr": 0.0018},
 }
+# A factor on those rates, from so many `recipe_steps` on. They were tuned for up to 1,000 steps. The noise of the
+# updates adds up in the weights as a random walk, so the factor falls with about the square root of the steps.
+SOAP_RATE_FACTORS = {0: 1.0, 3000: 0.5, 10_000: 0.3, 30_000: 0.2}
 # With Adam. The discriminator learns faster than the generator, whose updates are late.
 SEVERAL_WORKERS: dict[Kind, Values] = {
     "drawings": {},
@@ -236,14 +239,19 @@ def _of_workers(kind: Kind, settings: Experiment, exchange: Values) -> Values:
     """All values that follow the number of workers."""
     if exchange:
         is_preconditioned = kind == "photos" and exchange["mode.exchange"] == "parameters"
-        rates = SOAP_RATES[max(count for count in SOAP_RATES if count <= settings.workers)]
-        optimiser = SOAP | rates if is_preconditioned else SEVERAL_WORKERS[kind]
+        optimiser = _soap(settings.workers, settings.recipe_steps) if is_preconditioned else SEVERAL_WORKERS[kind]
         return optimiser | {"mode.lookahead_scale": round(settings.workers**-0.5, 2)}
     if kind == "photos" and is_tuned(settings):
-        return SOAP | SOAP_RATES[1]
+        return _soap(1, settings.recipe_steps)
     if isinstance(mode := settings.mode, MultiDiscriminator) and settings.conditional:
         return {"mode.batches": max(1, settings.workers - (not mode.leader_trains))}
     return {}
+
+
+def _soap(workers: int, planned_steps: int | None) -> Values:
+    rates = SOAP_RATES[max(count for count in SOAP_RATES if count <= workers)]
+    factor = SOAP_RATE_FACTORS[max(count for count in SOAP_RATE_FACTORS if count <= (planned_steps or 0))]
+    return SOAP | {key: round(factor * rate, 6) for key, rate in rates.items()}
 
 
 def with_length(data: Blocks, build: Build) -> Blocks:

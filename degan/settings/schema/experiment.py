@@ -86,7 +86,8 @@ class Experiment(Settings, frozen=True, kw_only=True):
     """With `recipe_version: 3`, [the length](recipes.md#the-length) of a run that has no `run.steps`, `run.minutes` or
     `run.epochs`."""
     recipe_steps: Private[Positive | None] = None
-    """A worker's local steps. They replace `recipe_minutes` where the clock cannot end the run."""
+    """A worker's local steps. They replace `recipe_minutes` where the clock cannot end the run. With many, the recipe
+    for photos has [lower learning rates](recipes.md#soap)."""
     fitted: Private[tuple[str, ...] | None] = None
     """The settings whose values came from `recipe`. degan writes this list into a run's settings."""
     data: Data

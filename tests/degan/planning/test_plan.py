@@ -59,12 +59,19 @@ def test_a_mac_is_offered_its_gpu_and_gets_one_worker_on_it():
 
 
 def test_a_lone_worker_has_the_best_settings_of_the_benchmark():
-    settings, _ = planned(workers=1)
+    settings, _ = planned(workers=1, size=64, minutes=2)
     assert (settings.data.batch_size, settings.optimiser.generator_lr, settings.optimiser.discriminator_lr) == (
         4,
         0.001,
         0.0011,
     )
+
+
+@pytest.mark.parametrize(("workers", "side"), [(1, 32), (2, 64)])
+def test_a_longer_plan_lowers_both_rates_alike(workers, side):
+    short, long = (planned(dataset=images(side=side), workers=workers, minutes=one)[0].optimiser for one in (2, 60))
+    factor = long.generator_lr / short.generator_lr
+    assert factor < 0.4 and long.discriminator_lr == pytest.approx(factor * short.discriminator_lr)
 
 
 @pytest.mark.parametrize(
@@ -77,9 +84,9 @@ def test_the_size_follows_the_images_and_the_time(side, minutes, size):
     assert ("more detail" in said) == (minutes == 1)
 
 
-@pytest.mark.parametrize(("workers", "batch", "rate"), [(1, 16, 0.0016), (2, 8, 0.0016), (8, 4, 0.0025)])
+@pytest.mark.parametrize(("workers", "batch", "rate"), [(1, 16, 0.001), (2, 8, 0.0016), (8, 4, 0.0025)])
 def test_the_smallest_photos_have_the_batch_and_the_rate_of_their_benchmark(workers, batch, rate):
-    settings, _ = planned(dataset=images(side=32), workers=workers)
+    settings, _ = planned(dataset=images(side=32), workers=workers, minutes=2)
     assert (settings.data.batch_size, settings.optimiser.generator_lr) == (batch, rate)
 
 

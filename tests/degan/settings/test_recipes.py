@@ -167,8 +167,25 @@ def test_photos_send_the_signs_of_preconditioned_updates(tmp_path, override):
     ],
 )
 def test_the_optimiser_of_photos_follows_the_workers_and_the_exchange(tmp_path, override, expected):
-    optimiser = config.load(write(tmp_path), [override]).optimiser
+    optimiser = config.load(write(tmp_path), [override, "recipe_steps=1000"]).optimiser
     assert (optimiser.algorithm, optimiser.generator_lr) == expected
+
+
+@pytest.mark.parametrize(
+    ("overrides", "rates"),
+    [
+        (["recipe_steps=2999"], (0.0025, 0.0018)),
+        (["recipe_steps=null"], (0.0025, 0.0018)),
+        (["recipe_steps=3000"], (0.00125, 0.0009)),
+        (["recipe_steps=12000", "peers=2"], (0.00048, 0.00042)),
+        (["recipe_steps=1000000", "peers=1"], (0.0002, 0.00022)),
+        (["recipe_steps=12000", "optimiser.generator_lr=0.004"], (0.004, 0.00054)),
+        (["recipe_steps=12000", RAW], (0.0011, 0.0018)),
+    ],
+)
+def test_a_longer_plan_lowers_the_rates_of_soap_but_not_the_users(tmp_path, overrides, rates):
+    optimiser = config.load(write(tmp_path), overrides).optimiser
+    assert (optimiser.generator_lr, optimiser.discriminator_lr, optimiser.lr_scale) == (*rates, 1)
 
 
 @pytest.mark.parametrize("override", ["mode.exchange=gradients", "mode.name=degan"])
