@@ -2,8 +2,8 @@
 
 The machine's speed varies, so the contestants of a race take turns, a few steps at a time. Each has a fixed number of
 steps, over which its learning rates decay; so its weights are reproducible, and its time is measured.
-A lone worker takes a step in each turn, too. Its time scales all others to one kind of core, because the link weighs more
-on a faster one, and races from different machines share a plot.
+A lone worker takes a step in each turn, too. Its time scales all others to one kind of core, because the link weighs
+more on a faster one, and races from different machines share a plot.
 """
 
 from __future__ import annotations
