@@ -224,16 +224,19 @@ class Received(Mapping[int, dict[str, np.ndarray]]):
 class AllExchange(Protocol):
     """The communication backend of `OnAll`. For Redis, see `degan.core.runtime.partial_exchange.backend`.
 
-    Its methods get an array, which they may change.
-
-    Attributes:
-        takes_views: whether they also take the learner's own vector, on any device, and leave their result in it.
+    `combine` and `agree` may change the array that they get.
     """
 
-    takes_views: bool = False
+    def combine(self, gradient: np.ndarray) -> np.ndarray: ...
+    def agree(self, model: np.ndarray) -> np.ndarray: ...
 
-    def combine(self, gradient: Any) -> np.ndarray: ...
-    def agree(self, model: Any) -> np.ndarray: ...
+    def combine_in_place(self) -> bool:
+        """Run `OnAll.combine_in_place`, or return False if the caller must fall back to copying."""
+        return False
+
+    def agree_in_place(self) -> bool:
+        """Run `OnAll.agree_in_place`, or return False if the caller must fall back to copying."""
+        return False
 
 
 class GraphExchange(Protocol):
@@ -256,10 +259,6 @@ class _Training(Protocol):
     def lr(self) -> float: ...
     @property
     def networks(self) -> list[str]: ...
-    @property
-    def can_step_on_device(self) -> bool: ...
-    def step_on_device(self) -> AbstractContextManager[object]: ...
-    def weights_in_place(self) -> AbstractContextManager[object]: ...
     def isolated(self, values: np.ndarray) -> np.ndarray: ...
     def model(self, caller: FrameType) -> np.ndarray: ...
     def load_model(self, values: np.ndarray) -> None: ...
@@ -504,18 +503,12 @@ class OnAll(Algorithm):
 
     def combine_in_place(self) -> None:
         """Like `self.apply(self.combine(self.gradient()))`, but copy only the exchanged parts off the device."""
-        if self._exchange.takes_views and self._training.can_step_on_device:
-            with self._training.step_on_device() as gradient, self._driver.exchanging():
-                self._exchange.combine(gradient)
-        else:
+        if not self._exchange.combine_in_place():
             self.apply(self.combine(self.gradient()))
 
     def agree_in_place(self) -> None:
         """Like `self.model = self.agree(self.model)`, but copy and modify only the exchanged parts."""
-        if self._exchange.takes_views:
-            with self._driver.exchanging(), self._training.weights_in_place() as weights:
-                self._exchange.agree(weights)
-        else:
+        if not self._exchange.agree_in_place():
             self.model = self.agree(self.model)
 
     def agree(self, model: np.ndarray) -> np.ndarray:

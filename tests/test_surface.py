@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from degan.algorithms import AllExchange
 from tests.golden import surface
 
 pytestmark = pytest.mark.slow
@@ -34,3 +35,12 @@ def test_each_kind_of_loss_is_seen(now):
         "mode.gossip.slack: -1 is refused: Expected `int` >= 0",
         "mode.gossip.slik: gone",
     ]
+
+
+def test_a_backend_without_methods_in_place_falls_back_to_copying():
+    """`AllExchange` is no part of `surface.json`, but was released in `degan.algorithms`."""
+
+    class Backend(AllExchange):
+        pass
+
+    assert Backend().combine_in_place() is False and Backend().agree_in_place() is False

@@ -34,7 +34,8 @@ class ExchangeBackend(AllExchange):
     Args:
         meeting: has the exchange, once the workers have met.
         clock: times the passes; None if their steps are counted.
-        attack: corrupts a byzantine worker's update; None for an honest worker.
+        attack: corrupts a byzantine worker's update; None for an honest worker. It needs the whole vector on the host.
+        exchanging: `Driver.exchanging`.
     """
 
     def __init__(
@@ -46,6 +47,7 @@ class ExchangeBackend(AllExchange):
         replicas: Replicas | None,
         clock: PassClock | None,
         attack: Callable[[np.ndarray], np.ndarray] | None,
+        exchanging: Callable[[], contextlib.AbstractContextManager[None]],
     ):
         self._mode = mode
         self._options = options
@@ -54,8 +56,7 @@ class ExchangeBackend(AllExchange):
         self._replicas = replicas
         self._clock = clock
         self._attack = attack
-        # An attack needs the whole vector in host memory.
-        self.takes_views = attack is None
+        self._exchanging = exchanging
         self._weights_before = np.zeros(0, np.float32)
         self._is_last = self._is_flush = self._has_exchanged = False
 
@@ -71,6 +72,20 @@ class ExchangeBackend(AllExchange):
         if not self._has_exchanged:
             name = self._mode.algorithm
             raise UsageError(f"{name}: step {step} exchanges nothing; call combine or agree in every step")
+
+    def combine_in_place(self) -> bool:
+        if self._attack or not self._training.can_step_on_device:
+            return False
+        with self._training.step_on_device() as gradient, self._exchanging():
+            self.combine(gradient)
+        return True
+
+    def agree_in_place(self) -> bool:
+        if self._attack:
+            return False
+        with self._exchanging(), self._training.weights_in_place() as weights:
+            self.agree(weights)
+        return True
 
     def combine(self, gradient: Vector) -> Vector:
         """The flush returns zeros if nothing is left to apply."""

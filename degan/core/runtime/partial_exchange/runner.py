@@ -115,7 +115,14 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"]):
             context, bus, agreed, self._options, follows_all=True, may_replay=self.may_replay, slack=self._options.slack
         )
         self._backend = ExchangeBackend(
-            self._mode, self._options, self._training, self.meeting, self._replicas, self._clock, self.attack
+            self._mode,
+            self._options,
+            self._training,
+            self.meeting,
+            self._replicas,
+            self._clock,
+            self.attack,
+            exchanging=lambda: self.driver.exchanging(),
         )
         self.driver = program.driver(bus.worker, self._training, self._backend)
         parts = max(self._layout.parts, default=self._layout.schedule.parts)
