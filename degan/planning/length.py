@@ -67,10 +67,9 @@ def fit(draft: Draft) -> Draft:
 
 def _by_the_clock(draft: Draft, seconds: float, evaluations: int) -> Draft:
     run = draft.settings.run
-    length = {
-        "recipe_minutes": float(f"{seconds / 60:.3g}"),
-        "recipe_steps": run.steps * batches_per_step(draft.settings),
-    }
+    pass_s = optional_settings(draft.settings.mode).local_time_s
+    batches = pass_s / draft.step.batch_s if pass_s else batches_per_step(draft.settings)
+    length = {"recipe_minutes": float(f"{seconds / 60:.3g}"), "recipe_steps": max(1, int(run.steps * batches))}
     # A run may take more steps than planned, and must not evaluate again just before its end.
     every = 3 * run.evaluate_every if evaluations == 1 else run.evaluate_every + run.snapshot_every
     return draft.set(length | {"run.steps": MISSING, "run.evaluate_every": run.evaluate_every and every})

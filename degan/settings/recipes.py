@@ -9,6 +9,7 @@ docs/recipes.md lists the values that follow another setting, and benchmarks/rec
 from __future__ import annotations
 
 import logging
+import math
 
 from degan.errors import SettingsError
 from degan.settings import budget
@@ -250,8 +251,39 @@ def _of_workers(kind: Kind, settings: Experiment, exchange: Values) -> Values:
 
 def _soap(workers: int, planned_steps: int | None) -> Values:
     rates = SOAP_RATES[max(count for count in SOAP_RATES if count <= workers)]
-    factor = SOAP_RATE_FACTORS[max(count for count in SOAP_RATE_FACTORS if count <= (planned_steps or 0))]
-    return SOAP | {key: round(factor * rate, 6) for key, rate in rates.items()}
+    return SOAP | {key: round(_rate_factor(planned_steps) * rate, 6) for key, rate in rates.items()}
+
+
+def _rate_factor(steps: float | None) -> float:
+    return SOAP_RATE_FACTORS[max(count for count in SOAP_RATE_FACTORS if count <= (steps or 0))]
+
+
+def rates_warning(settings: Experiment) -> str | None:
+    """A warning if the run is too long for the rates of its plan.
+
+    The rates do not follow the user's limit: an extended run keeps them, and a newcomer must get the same.
+    """
+    is_fitted = {*SOAP, "optimiser.generator_lr"} <= set(settings.fitted or ())
+    if not is_fitted or settings.optimiser.algorithm != "soap":
+        return None
+    steps = _expected_steps(settings)
+    scale = round(_rate_factor(steps) / _rate_factor(settings.recipe_steps), 2)
+    if scale >= min(1, settings.optimiser.lr_scale):
+        return None
+    return (
+        f"the recipe's learning rates are too high for about {steps:,.0f} local steps, so the samples may get worse "
+        f"over time; start the run with --set optimiser.lr_scale={scale}, or give that option to degan fork"
+    )
+
+
+def _expected_steps(settings: Experiment) -> float:
+    """A worker's local steps until the run's first limit, or 0 if they are unknown."""
+    run, pass_s = settings.run, optional_settings(settings.mode).local_time_s
+    steps_per_s = (settings.recipe_steps or 0) / (60 * (settings.recipe_minutes or math.inf))
+    limits = [60 * run.minutes * steps_per_s] if run.minutes else []
+    if run.steps != UNLIMITED_STEPS:
+        limits.append(run.steps * (pass_s * steps_per_s if pass_s else batches_per_step(settings)))
+    return min(limits, default=0)
 
 
 def with_length(data: Blocks, build: Build) -> Blocks:
@@ -263,7 +295,10 @@ def with_length(data: Blocks, build: Build) -> Blocks:
     is_study = bool(settings.seats) or settings.security.study is not None
     counts_steps = value_of(data, "run.minutes") is None or is_study or any(budget.conflicts(settings))
     if settings.recipe_steps and (counts_steps or not settings.recipe_minutes):
-        return with_values(data, {"run.steps": max(1, settings.recipe_steps // batches_per_step(settings))})
+        steps = settings.recipe_steps // batches_per_step(settings)
+        if settings.recipe_minutes and (pass_s := optional_settings(settings.mode).local_time_s):
+            steps = int(60 * settings.recipe_minutes / pass_s)
+        return with_values(data, {"run.steps": max(1, steps)})
     if settings.recipe_minutes and value_of(data, "run.minutes") is MISSING:
         return with_values(data, {"run.minutes": settings.recipe_minutes, "run.steps": UNLIMITED_STEPS})
     return data

@@ -180,10 +180,12 @@ def _identify(arguments: argparse.Namespace, console: Console, origin: ProcessCo
     elif arguments.config is None and file is not None:
         console.log(f"the experiment is that of {file}")
     if settings.recipe:
-        from degan.settings import exchange_wording, fitting
+        from degan.settings import exchange_wording, fitting, recipes
 
         console.note(fitting.describe(settings, bool(arguments.resume)))
         console.log(exchange_wording.describe(settings))
+        if warning := recipes.rates_warning(settings):
+            console.log(warning)
     return settings, number, out
 
 

@@ -15,7 +15,7 @@ import degan.settings
 from degan.errors import UsageError, os_errors
 from degan.features.script.files import summary
 from degan.reports.headline import headline
-from degan.settings import Experiment, exchange_wording, fitting, relative_paths
+from degan.settings import Experiment, exchange_wording, fitting, recipes, relative_paths
 from degan.settings.script import with_steps
 from degan.storage.runs import environment, events, final_weights, lock, next_command
 from degan.storage.runs.absence import sites_in_a_round
@@ -160,6 +160,8 @@ def log_start(log: Log, settings: Experiment, resume: bool, folder: Path) -> Non
     if settings.recipe:
         log.note(fitting.describe(settings, resume))
         log.log(exchange_wording.describe(settings))
+        if warning := recipes.rates_warning(settings):
+            log.log(warning)
     verb = "resume" if resume else "start"
     log.log(f"1 worker {verb}s in {folder}" if workers == 1 else f"{workers} workers {verb} in {folder}")
     log.record("started")

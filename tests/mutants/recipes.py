@@ -22,6 +22,20 @@ MUTANTS = (
         TABLES + "test_each_setting_changes_only_itself_and_its_documented_followers",
     ),
     Mutant(
+        "a plan with passes by the clock counts them as local steps",
+        "degan/planning/length.py",
+        "pass_s / draft.step.batch_s if pass_s else batches_per_step(draft.settings)",
+        "batches_per_step(draft.settings)",
+        PLAN + "test_photos_on_a_home_link_train_by_the_clock_if_the_hosts_are_unequal_or_fast",
+    ),
+    Mutant(
+        "a long plan keeps the rates of a short one",
+        "degan/settings/recipes.py",
+        "_rate_factor(planned_steps) * rate",
+        "rate",
+        PLAN + "test_a_longer_plan_lowers_both_rates_alike",
+    ),
+    Mutant(
         "a resume takes the stored length",
         "degan/settings/fitting.py",
         " if key not in recipes.LENGTH_KEYS",

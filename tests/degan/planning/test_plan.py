@@ -205,14 +205,15 @@ def test_photos_on_a_home_link_train_by_the_clock_if_the_hosts_are_unequal_or_fa
     assert (mode.parts, mode.slack, mode.local_time_s) == expected
     assert (mode.codec, settings.optimiser.algorithm) == ("sign", "soap")
     assert ("the slowest host" in said) == (1 / 3 in speeds)
-    assert 85 < settings.recipe_steps * (mode.local_time_s or 0.1 / min(speeds, default=1)) < 120
+    pace = max(speeds) if mode.local_time_s else min(speeds, default=1)
+    assert 85 < settings.recipe_steps * 0.1 / pace < 120
 
 
 def test_gpus_that_would_mostly_wait_train_by_the_clock_and_the_plan_says_why():
     settings, said = planned(MACHINES["1 GPU"]._replace(links=(Link(0.3, 1e6),)), hosts=hosts(4))
     mode = settings.mode
     assert (settings.recipe_exchange, mode.exchange, mode.parts, mode.slack) == ("update_parts", "parameters", 2, 1)
-    assert 450 < settings.recipe_steps * mode.local_time_s < 600 and "faster links" in said
+    assert 450 < settings.recipe_steps * GPU.step(settings, 8).batch_s < 600 and "faster links" in said
     few, _ = planned(MACHINES["1 GPU"]._replace(links=(Link(0.3, 1e6),)), images(200), workers=4)
     assert few.recipe_exchange == "weight_parts" and settings.keep_local and not few.keep_local
 

@@ -3,6 +3,7 @@
 import fnmatch
 import json
 import re
+from unittest import mock
 
 import pytest
 
@@ -15,6 +16,7 @@ from degan.settings.loading import _flatten, dump_for_sites, for_sites
 from degan.settings.papers import PAPERS
 from degan.settings.schema.run import UNLIMITED_STEPS
 from launch.local.plan import check_same_settings, load_experiment
+from launch.local.run import log_start
 from tests.degan.compat.test_recipe_search import store
 from tests.support.plans import text_of
 
@@ -188,6 +190,44 @@ def test_a_longer_plan_lowers_the_rates_of_soap_but_not_the_users(tmp_path, over
     assert (optimiser.generator_lr, optimiser.discriminator_lr, optimiser.lr_scale) == (*rates, 1)
 
 
+@pytest.mark.parametrize(
+    ("overrides", "scale"),
+    [
+        ([], None),
+        (["run.minutes=15"], None),
+        (["run.minutes=17"], 0.6),
+        (["run.steps=30000"], 0.4),
+        (["run.steps=30000", "run.minutes=15"], None),
+        (["run.steps=3000", "recipe_steps=null", "recipe_minutes=null"], 0.5),
+        # A pass of 2 s has 21 steps.
+        (["run.steps=400", "mode.local_time_s=2"], None),
+        (["run.steps=500", "mode.local_time_s=2"], 0.6),
+        (["run.steps=30000", "optimiser.generator_lr=0.004"], None),
+        (["run.steps=30000", RAW], None),
+        (["run.steps=30000", RAW, "optimiser.algorithm=soap"], None),
+        (["run.steps=10", "optimiser.lr_scale=2"], None),
+    ],
+)
+def test_a_run_that_outlasts_its_plan_is_told_the_factor_for_its_rates(tmp_path, overrides, scale):
+    file = write(tmp_path)
+    warning = recipes.rates_warning(config.load(file, overrides))
+    assert (warning is None) == (scale is None)
+    if scale:
+        remedy = f"optimiser.lr_scale={scale}"
+        assert f"--set {remedy}," in warning
+        assert recipes.rates_warning(config.load(file, [*overrides, remedy])) is None
+
+
+def test_an_extended_run_keeps_its_rates_and_is_warned_at_its_start(tmp_path):
+    file = write(tmp_path)
+    run = store(tmp_path / "run", config.load(file))
+    resumed = load_experiment(str(file), None, ["run.minutes=60"], None, True, str(run))
+    assert resumed.optimiser == config.load(file).optimiser
+    log = mock.Mock()
+    log_start(log, resumed, True, run)
+    assert any("optimiser.lr_scale=0.4" in call.args[0] for call in log.log.call_args_list)
+
+
 @pytest.mark.parametrize("override", ["mode.exchange=gradients", "mode.name=degan"])
 def test_raw_gradients_by_hand_or_by_the_papers_name_get_neither_signs_nor_soap(tmp_path, override):
     settings = config.load(write(tmp_path), [override])
@@ -239,6 +279,7 @@ def test_a_run_that_the_clock_cannot_end_counts_its_steps(tmp_path):
         assert config.load(write(tmp_path), overrides).run.limits == COUNTED
     summed = config.load(write(tmp_path), ["mode.name=federated", "privacy.secure_sum=3"])
     assert (summed.run.steps, summed.mode.local_steps) == (250, 20)
+    assert config.load(write(tmp_path), ["run.minutes=null", "mode.local_time_s=2"]).run.steps == 240
 
 
 def test_a_lone_workers_run_that_gains_peers_says_that_it_keeps_its_exchange(tmp_path, caplog):
