@@ -326,7 +326,7 @@ def check_same_settings(
     before: Experiment,
     now: Experiment,
     folder: Path,
-    instead: str = "with a higher run.steps",
+    instead: str = "start a new run in another folder",
     free: Sequence[str] = (),
 ) -> None:
     """Refuse to resume with different settings, unless `free`. Its length may be raised, and a private run renamed.
@@ -344,6 +344,9 @@ def check_same_settings(
         is_limit = key in LIMITS and MISSING not in (was, value)
         if was == value or key in free or (is_limit and value > was) or (key == "name" and now.has_epsilon):
             continue
+        if key in (now.fitted or ()) and before.recipe_exchange != now.recipe_exchange:
+            # The user gave the exchange, and not the values that follow it.
+            key, was, value = "recipe_exchange", before.recipe_exchange, now.recipe_exchange
         fix = f"resume with the run's own settings, or {instead}"
         if is_limit:
             fix = "it may be raised, not lowered"

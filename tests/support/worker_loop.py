@@ -15,7 +15,12 @@ def new_loop(setup, mode, out, checkpoints, steps, log, *callbacks, signals=None
     site = Site(
         setup,
         out,
-        SimpleNamespace(log=log, warn_launcher=log, record_weights=lambda fields: None),
+        SimpleNamespace(
+            log=log,
+            warn_launcher=log,
+            announce=lambda text: log(f"to the launcher: {text}"),
+            record_weights=lambda fields: None,
+        ),
         signals or Signals(),
     )
     return Loop(site, assemble(setup.settings)._replace(hooks=hooks), mode, checkpoints, steps, *callbacks)

@@ -80,6 +80,7 @@ class Monitor:
         self._mode = mode
         self._run_folder = site.run
         self._log = site.console.log
+        self._announce = site.console.announce
         self._report = report
         self._evaluating = evaluating
         self._best = best
@@ -165,7 +166,7 @@ class Monitor:
             record["alone_steps"] = alone_steps
         record |= self._advice(trained_s)
         if warning := self._waits.warning(spent_s, step - self._since):
-            self._log(warning)
+            self._announce(warning)
 
         self._journal.stats(record)
         self._publish_newest(step)

@@ -6,6 +6,7 @@ wait. The worker then trains instead of waiting.
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections import Counter
 from collections.abc import Mapping
@@ -73,9 +74,15 @@ class WaitWatch:
         ((entry, _),) = self._waits_s.most_common(1)
         cause = f"worker {entry.removeprefix(SLOW_PEER)}" if entry.startswith(SLOW_PEER) else "the network"
         pass_s = float(f"{PASS_MARGIN * statistics.median(self._steps_s):.2g}")
-        options = " ".join(f"--set {assignments({key: one})}" for key, one in by_the_clock(mode, pass_s).items())
-        script = f", and give degan.rounds seconds={pass_s:g}" if self._settings.is_script else ""
+        share = self._waits_s.total() / self._total_s
+        changes, script = by_the_clock(mode, pass_s), ""
+        if self._settings.is_script and not mode.local_time_s:
+            # In so many passes, this worker trains as much as now.
+            passes = changes["run.steps"] = math.ceil(self._settings.run.steps * (1 - share) / PASS_MARGIN)
+            script = f", and give degan.rounds a loop over batches with rounds={passes}, seconds={pass_s:g}"
+            script += " instead of over and steps"
+        options = " ".join(f"--set {assignments({key: one})}" for key, one in changes.items())
         return (
-            f"warning: this worker waits for {self._waits_s.total() / self._total_s:.0%} of its time, mostly for "
-            f"{cause}; to train meanwhile, start the next run with {options}{script}"
+            f"warning: this worker waits for {share:.0%} of its time, mostly for {cause}; to train meanwhile, start "
+            f"the next run with {options}{script}"
         )

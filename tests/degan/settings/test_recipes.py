@@ -297,7 +297,7 @@ def test_a_stored_run_keeps_its_values_when_the_tables_change(tmp_path, monkeypa
     assert config.load(file).mode != before.mode
     assert degan.settings.load(file, ["peers=2"], resumed=lambda name: run).mode == before.mode
     assert config.load(run, ["seed=2"]).mode == before.mode
-    with pytest.raises(degan.UsageError, match="mode"):
+    with pytest.raises(degan.UsageError, match=r"^recipe_exchange: weight_parts, .* has update_parts"):
         other = load_experiment(str(file), None, ["recipe_exchange=weight_parts"], None, True, str(run))
         check_same_settings(before, other, run)
 

@@ -1,9 +1,13 @@
 """A worker that mostly waits says so once, with options that work."""
 
+import re
+from unittest import mock
+
 import pytest
 
 import config
 from degan.core.job.waiting import WaitWatch
+from degan.features.script.iterations import Iterations
 from peers import activity
 from tests.support.loops import Live
 
@@ -34,6 +38,20 @@ def test_the_options_give_passes_that_outlast_the_present_step(mode):
     assert changed.local_time_s == 0.36 and changed.slack > 0
 
 
+def test_a_script_gets_arguments_that_rounds_takes_and_that_keep_its_training_time():
+    def said(*overrides):
+        settings = config.load("smoke", ["mode.name=partial_exchange", "run.steps=1000", *overrides])
+        with mock.patch.object(type(settings), "is_script", True):
+            watch = WaitWatch(settings)
+            return [watch.warning(SLOW, 20) for _ in range(3)][-1]
+
+    rounds, seconds = re.search(r"rounds=(\d+), seconds=(\S+) instead of over and steps", said()).groups()
+    passes = Iterations.of(int(rounds), None, None, float(seconds))
+    assert passes.rounds * passes.seconds == pytest.approx(1000 * SLOW["training"] / 20, rel=0.01)
+    assert f"--set run.steps={rounds}," in said()
+    assert said("mode.local_time_s=0.1").endswith("--set mode.local_time_s=0.36")
+
+
 def test_a_slow_link_is_named():
     assert "the network" in warnings([SLOW | {"link": 4.0}] * 3)[0]
 
@@ -54,8 +72,8 @@ def test_other_waits_are_left_alone(records):
 
 
 @pytest.mark.parametrize(("evaluate_every", "count"), [(0, 1), (1, 0)])
-def test_the_log_has_it_unless_the_peer_may_be_evaluating(tmp_path, monkeypatch, evaluate_every, count):
+def test_the_launcher_is_told_unless_the_peer_may_be_evaluating(tmp_path, monkeypatch, evaluate_every, count):
     live = Live(tmp_path, monkeypatch, log_every=1, evaluate_every=evaluate_every)
     live.at = dict.fromkeys(range(1, 7), lambda: activity.current().timesheet.seconds.update({"slow.1": 99.0}))
     live.run()
-    assert sum("mode.local_time_s" in line for line in live.logged) == count
+    assert sum(line.startswith("to the launcher") and "mode.local_time_s" in line for line in live.logged) == count
