@@ -80,6 +80,7 @@ def plot(rows: list[Row], file: Path) -> None:
                 distances = np.array([[point[DISTANCE] for point in points] for points in curves])
                 (line,) = axes.plot(seconds.mean(axis=0), distances.mean(axis=0), series.style, label=title)
                 axes.plot(seconds.ravel(), distances.ravel(), ".", color=line.get_color(), markersize=4, alpha=0.5)
+        axes.margins(y=0.2)
         axes.set(title=data.replace("-", " "), xlabel="simulated seconds", ylabel="DINOv2 distance", xlim=0, ylim=0)
         axes.grid(alpha=0.3)
     figure.legend(
