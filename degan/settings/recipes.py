@@ -144,6 +144,7 @@ SOAP_RATES: dict[int, Values] = {
 }
 # A factor on those rates, from so many `recipe_steps` on. They were tuned for up to 1,000 steps. The noise of the
 # updates adds up in the weights as a random walk, so the factor falls with about the square root of the steps.
+# Lower rates delay the collapse of a long run, but do not prevent it; see `degan.planning.networks.LONG_RUN_STEPS`.
 SOAP_RATE_FACTORS = {0: 1.0, 3000: 0.5, 10_000: 0.3, 30_000: 0.2}
 # With Adam. The discriminator learns faster than the generator, whose updates are late.
 SEVERAL_WORKERS: dict[Kind, Values] = {

@@ -67,6 +67,15 @@ def test_a_lone_worker_has_the_best_settings_of_the_benchmark():
     )
 
 
+@pytest.mark.parametrize(
+    ("count", "minutes", "is_augmented"), [(3000, 60, True), (300_000, 60, False), (1200, 10, False)]
+)
+def test_a_long_run_is_augmented_before_its_discriminator_memorises_the_shard(count, minutes, is_augmented):
+    settings, _ = planned(Machine(2, Speed(0.1, 0)), images(count, 64), minutes=minutes)
+    assert (settings.recipe_steps * settings.data.batch_size * settings.workers / count > 15) == (count < 100_000)
+    assert settings.regularisation.augment == (("translation",) if is_augmented else ())
+
+
 @pytest.mark.parametrize(("workers", "side"), [(1, 32), (2, 64)])
 def test_a_longer_plan_lowers_both_rates_alike(workers, side):
     short, long = (planned(dataset=images(side=side), workers=workers, minutes=one)[0].optimiser for one in (2, 60))
