@@ -273,7 +273,8 @@ def rates_warning(settings: Experiment) -> str | None:
         return None
     return (
         f"the recipe's learning rates are too high for about {steps:,.0f} local steps, so the samples may get worse "
-        f"over time; start the run with --set optimiser.lr_scale={scale}, or give that option to degan fork"
+        "over time; plan again with degan new --minutes N, which also fits the augmentation; to lower only the rates, "
+        f"start the run with --set optimiser.lr_scale={scale}, or give that option to degan fork"
     )
 
 

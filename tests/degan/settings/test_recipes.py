@@ -214,7 +214,7 @@ def test_a_run_that_outlasts_its_plan_is_told_the_factor_for_its_rates(tmp_path,
     assert (warning is None) == (scale is None)
     if scale:
         remedy = f"optimiser.lr_scale={scale}"
-        assert f"--set {remedy}," in warning
+        assert f"--set {remedy}," in warning and "degan new --minutes" in warning
         assert recipes.rates_warning(config.load(file, [*overrides, remedy])) is None
 
 
