@@ -4,7 +4,7 @@ All workers take the shared tensors from one checkpoint, so they start identical
 worker of the same number. A tensor whose shape differs keeps its new random values.
 
 Classes are matched by name: each keeps its weights whatever its earlier label was, and a new class starts with random
-ones.
+ones. Weights that `model.class_gain` scales are converted to this run's gain, so that the samples stay the same.
 """
 
 from __future__ import annotations
@@ -21,8 +21,9 @@ from degan import user_code
 from degan.compat import unrecorded_runs
 from degan.data.names import few
 from degan.errors import UsageError
+from degan.models.projected import Norm
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs import named_classes
+from degan.storage.runs import class_gain, named_classes
 from degan.storage.runs.initial_weights import frozen_files, locate
 from degan.training import class_digest
 from degan.training.class_weights import class_axes, earlier_labels, remap_classes
@@ -83,7 +84,7 @@ def _read_matching_classes(
 ) -> tuple[State, str]:
     """Read a file's tensors, matched to these class names; also returns a log clause. Raises UsageError."""
     first = next(iter(learner.trained_modules))
-    saved = _read(file, first)
+    saved = _with_own_gain(_read(file, first), learner, file)
     old_names = named_classes.from_weights(file) or class_digest.recover(class_digest.from_weights(file), names)
     if not names or not (settings.classifier or settings.conditional) or tuple(names) == old_names:
         return saved, ""
@@ -105,6 +106,24 @@ def _read_matching_classes(
             saved[key] = tensor
     new = [name for name, label in zip(names, labels, strict=True) if label is None]
     return saved, "; classes are matched by name" + (f", and these start untrained: {few(new)}" if new else "")
+
+
+def _with_own_gain(saved: State, learner: GradientLearner, file: Path) -> State:
+    gains = {
+        f"{network}.{name}.of_classes": layer.class_gain
+        for network, module in learner.modules.items()
+        for name, layer in module.named_modules()
+        if isinstance(layer, Norm)
+    }
+    if not (names := gains.keys() & saved.keys()):
+        return saved
+    if (earlier := class_gain.from_weights(file)) is None:
+        user_code.warn(
+            f"init_from: {file} does not state its model.class_gain, so this run's is assumed; "
+            "if that run had another, name its run folder or an export"
+        )
+        return saved
+    return saved | {name: saved[name] * (earlier / gains[name]) for name in names}
 
 
 def _are_numbers(names: Sequence[str]) -> bool:

@@ -40,7 +40,7 @@ from degan.settings.forks import may_fork_change
 from degan.settings.loading import ONLY_WHEN_SET
 from degan.settings.security import LEGACY_STUDY_PREFIX
 from degan.storage.artifacts.tensor_file import write_tensors
-from degan.storage.runs import choice
+from degan.storage.runs import choice, class_gain
 from degan.storage.runs.folder import INTERIM_KEY, REGROUPED, YIELDED
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.named_classes import CLASS_NAMES, as_metadata
@@ -248,8 +248,8 @@ class Checkpoints:
 
     def _write(self, checkpoint: Checkpoint, folder: Path) -> dict[str, Any]:
         """Write the tensors; returns the manifest without its digests, as a copy that the training cannot change."""
-        # Store the class names in the weights file too, since it may be shared without the manifest.
-        class_metadata = as_metadata(checkpoint.values.get(CLASS_NAMES, ())) or None
+        # The weights file may be shared without the manifest, so it has what a warm start needs.
+        class_metadata = as_metadata(checkpoint.values.get(CLASS_NAMES, ())) | class_gain.as_metadata(checkpoint.agreed)
         for name, tensors, metadata in (
             (MODEL, checkpoint.model, class_metadata),
             (OPTIMISER, checkpoint.optimiser, None),

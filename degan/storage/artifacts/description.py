@@ -31,14 +31,14 @@ from degan.models.evaluating import on_original_device, preserve_state
 from degan.settings import Experiment
 from degan.settings.schema.data import Own
 from degan.settings.schema.models import AnyOwn
-from degan.storage.runs import named_classes
+from degan.storage.runs import class_gain, named_classes
 from degan.storage.runs.model_names import Name
 from degan.storage.runs.provenance import RunUnit
 from degan.training import class_digest
 from degan.training.random_generators import seeded
 
 # The key in a file's metadata.
-KEY = "degan"
+KEY = class_gain.DESCRIPTION
 FORMAT = 1
 # The number of trial samples from which a classifier's output type is inferred.
 _TRIAL_SAMPLES = 5

@@ -7,11 +7,13 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
+from safetensors.torch import load_file, save
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import config
 import degan
 from degan import user_code
+from degan.__main__ import main
 from degan.cli.fetch import main as fetch
 from degan.data.base import Batch
 from degan.errors import WeightsError
@@ -19,6 +21,7 @@ from degan.models import pretrained
 from degan.models.projection import MAPS, STAGES, Projection
 from degan.settings.schema.models import OwnModel
 from degan.training.adversarial import Samples
+from degan.training.build import build
 from degan.training.gan_losses import Side
 from degan.training.gan_pair import GanPair
 from tests.golden.runs import live
@@ -132,6 +135,34 @@ def test_the_class_gain_is_a_factor_on_the_rows_of_the_classes():
             torch.nn.init.constant_(norm.of_classes[1], value)
     latents = torch.randn(3, 4)
     assert torch.equal(plain(latents), gained(latents))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("before", "after"), [(10, 1), (1, 10)])
+def test_a_warm_start_with_another_class_gain_keeps_the_samples(tmp_path, caplog, before, after):
+    run, alone = tmp_path / "run", {"conditional": True, "peers": 1, "mode": {"name": "local"}}
+    optimiser = {"generator_lr": 0.05, "ema_decay": 0.1}
+    earlier = experiment({"class_gain": before, "depth": 2}, optimiser=optimiser, **alone)
+    live(earlier, run)
+    (run / "experiment.yaml").write_text(config.dump(earlier))
+    latents, labels = torch.randn(10, 4), torch.arange(10)
+    expected = degan.load(run)(latents, labels)
+
+    def samples_from(source):
+        settings = experiment({"class_gain": after, "depth": 2}, init_from=str(source), **alone)
+        return build(settings, (1, 32, 32), 10, 0, torch.device("cpu")).modules["ema"].eval()(latents, labels)
+
+    (file,) = run.glob("w0/checkpoints/*2/model.safetensors")
+    assert main(["export", str(run), "--out", str(tmp_path / "export.safetensors")]) == 0
+    for source in (run, tmp_path / "export.safetensors", shutil.copy(file, tmp_path)):
+        torch.testing.assert_close(samples_from(source), expected)
+
+    # As 0.6.0 wrote it: only the manifest has the gain.
+    file.write_bytes(save(load_file(file)))
+    torch.testing.assert_close(samples_from(run), expected)
+    assert "model.class_gain" not in caplog.text
+    assert not torch.allclose(samples_from(shutil.copy(file, tmp_path)), expected, atol=0.01)
+    assert "model.class_gain" in caplog.text
 
 
 @pytest.mark.slow
