@@ -53,7 +53,7 @@ COMMENTS = {
     "recipe_version": "docs/recipes.md has this version's settings",
     "recipe_exchange": "what several workers send; docs/recipes.md has the choices",
     "recipe_minutes": "the clock ends the run, unless you give run.steps, run.minutes or run.epochs",
-    "recipe_steps": "the length where the clock cannot end the run; many lower the rates for photos",
+    "recipe_steps": "the length where the clock cannot end the run; many lower the rates and the class gain",
     "flip": "also train on mirrored images; wrong for text and for many scans",
     "num_workers": "processes of each worker that read images ahead",
     "two_stages": "train 64 pixels first, and then an upsampler",

@@ -37,8 +37,8 @@ MIN_IMAGES: dict[Kind, dict[int, int]] = {"drawings": {32: 2_000_000}, "photos":
 EMA_SHARE, MIN_EMA_STEPS, MAX_EMA_STEPS = 0.025, 100, 2000
 # With fewer images, or more passes over them, the discriminator may memorise them.
 FEW_IMAGES, MANY_EPOCHS, TOO_MANY_EPOCHS = 1000, 100, 2000
-# In a long run the discriminator has memorised its shard much sooner, and the generator then collapses within classes.
-LONG_RUN_STEPS, LONG_RUN_EPOCHS = 6000, 15
+# With so many steps the discriminator memorises its shard in fewer epochs, and the samples then stop improving.
+MANY_STEPS, EPOCHS_WITH_MANY_STEPS = 6000, 15
 MIN_IMAGES_PER_CLASS = 5
 # Local discriminators were clearly worse than a shared one on shards of 50 images, and good on shards of 900.
 MIN_LOCAL_SHARD = 250
@@ -156,7 +156,7 @@ def _for_length(draft: Draft, kind: Kind) -> Draft:
     values: Values = {"optimiser.ema_decay": round(1 - float(f"{1 / ema_steps:.1g}"), 6)}
     batch = draft.settings.data.batch_size
     epochs = _steps(draft) * batch / _shard(draft)
-    if kind == "photos" and epochs > (LONG_RUN_EPOCHS if _steps(draft) > LONG_RUN_STEPS else MANY_EPOCHS):
+    if kind == "photos" and epochs > (EPOCHS_WITH_MANY_STEPS if _steps(draft) > MANY_STEPS else MANY_EPOCHS):
         values["regularisation.augment"] = ["translation"]
     if epochs > TOO_MANY_EPOCHS:
         draft = draft.note(

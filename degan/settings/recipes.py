@@ -11,12 +11,14 @@ from __future__ import annotations
 import logging
 import math
 
+from msgspec.structs import replace
+
 from degan.errors import SettingsError
 from degan.settings import budget
-from degan.settings.dotted import MISSING, Blocks, Build, Values, value_of, with_defaults, with_values
+from degan.settings.dotted import MISSING, Blocks, Build, Values, blocks_of, value_of, with_defaults, with_values
 from degan.settings.schema.base import kind_of
 from degan.settings.schema.data import Iid
-from degan.settings.schema.experiment import Exchange, Experiment, Kind
+from degan.settings.schema.experiment import RECIPE_VERSION, Exchange, Experiment, Kind
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.local import Local
@@ -65,6 +67,9 @@ WITH_CLASSES: dict[Kind, Values] = {
     "drawings": {"regularisation.reconstruction": 14, "regularisation.warm_start": 100, "class_statistics": True},
     "photos": {"model.class_gain": 10},
 }
+# From so many `recipe_steps` on. A high gain speeds up a short run, but in a long one each class collapses.
+LONG_RUN_STEPS = 3000
+LONG_RUN_WITH_CLASSES: dict[Kind, Values] = {"drawings": {}, "photos": {"model.class_gain": 1}}
 # The reconstruction loss amplifies colours, so grey images need a larger weight.
 GREY: dict[Kind, Values] = {"drawings": {}, "photos": {"regularisation.reconstruction": 21}}
 # For sites whose classes may differ. On random shards it only costs time.
@@ -144,8 +149,7 @@ SOAP_RATES: dict[int, Values] = {
 }
 # A factor on those rates, from so many `recipe_steps` on. They were tuned for up to 1,000 steps. The noise of the
 # updates adds up in the weights as a random walk, so the factor falls with about the square root of the steps.
-# Lower rates delay the collapse of a long run, but do not prevent it; see `degan.planning.networks.LONG_RUN_STEPS`.
-SOAP_RATE_FACTORS = {0: 1.0, 3000: 0.5, 10_000: 0.3, 30_000: 0.2}
+SOAP_RATE_FACTORS = {0: 1.0, LONG_RUN_STEPS: 0.5, 10_000: 0.3, 30_000: 0.2}
 # With Adam. The discriminator learns faster than the generator, whose updates are late.
 SEVERAL_WORKERS: dict[Kind, Values] = {
     "drawings": {},
@@ -205,6 +209,7 @@ def _of_networks(kind: Kind, settings: Experiment, given: Blocks) -> Values:
     values = NETWORKS[kind] | (GREY[kind] if settings.data.channels == 1 else {})
     if settings.conditional:
         values |= WITH_CLASSES[kind]
+        values |= LONG_RUN_WITH_CLASSES[kind] if (settings.recipe_steps or 0) >= LONG_RUN_STEPS else {}
         values |= {} if isinstance(settings.data.split, Iid) else UNEQUAL_SITES
     if kind == "photos" and (one_stage := ONE_STAGE.get(settings.model.image_size)):
         has_two_stages = value_of(given, "model.two_stages", not settings.mode.traits.uses_peer_discriminators)
@@ -252,29 +257,27 @@ def _of_workers(kind: Kind, settings: Experiment, exchange: Values) -> Values:
 
 def _soap(workers: int, planned_steps: int | None) -> Values:
     rates = SOAP_RATES[max(count for count in SOAP_RATES if count <= workers)]
-    return SOAP | {key: round(_rate_factor(planned_steps) * rate, 6) for key, rate in rates.items()}
+    factor = SOAP_RATE_FACTORS[max(count for count in SOAP_RATE_FACTORS if count <= (planned_steps or 0))]
+    return SOAP | {key: round(factor * rate, 6) for key, rate in rates.items()}
 
 
-def _rate_factor(steps: float | None) -> float:
-    return SOAP_RATE_FACTORS[max(count for count in SOAP_RATE_FACTORS if count <= (steps or 0))]
+def length_warning(settings: Experiment) -> str | None:
+    """A warning if the run is too long for the fitted values of its plan.
 
-
-def rates_warning(settings: Experiment) -> str | None:
-    """A warning if the run is too long for the rates of its plan.
-
-    The rates do not follow the user's limit: an extended run keeps them, and a newcomer must get the same.
+    They do not follow the user's limit: an extended run keeps them, and a newcomer must get the same.
     """
-    is_fitted = {*SOAP, "optimiser.generator_lr"} <= set(settings.fitted or ())
-    if not is_fitted or settings.optimiser.algorithm != "soap":
+    steps = int(_expected_steps(settings))
+    if settings.recipe_version != RECIPE_VERSION or steps <= (settings.recipe_steps or 0):
         return None
-    steps = _expected_steps(settings)
-    scale = round(_rate_factor(steps) / _rate_factor(settings.recipe_steps), 2)
-    if scale >= min(1, settings.optimiser.lr_scale):
+
+    blocks = blocks_of(settings)
+    planned, needed = (values_for(one, blocks) for one in (settings, replace(settings, recipe_steps=steps)))
+    unfit = [key for key in settings.fitted or () if planned.get(key) != needed.get(key)]
+    if not unfit:
         return None
     return (
-        f"the recipe's learning rates are too high for about {steps:,.0f} local steps, so the samples may get worse "
-        "over time; plan again with degan new --minutes N, which also fits the augmentation; to lower only the rates, "
-        f"start the run with --set optimiser.lr_scale={scale}, or give that option to degan fork"
+        f"{', '.join(unfit)}: too high for about {steps:,} local steps, so the samples may get worse over time; "
+        "plan again with degan new --minutes N, and add --set init_from=RUN to start from the weights of a run"
     )
 
 

@@ -184,7 +184,7 @@ def _identify(arguments: argparse.Namespace, console: Console, origin: ProcessCo
 
         console.note(fitting.describe(settings, bool(arguments.resume)))
         console.log(exchange_wording.describe(settings))
-        if warning := recipes.rates_warning(settings):
+        if warning := recipes.length_warning(settings):
             console.log(warning)
     return settings, number, out
 

@@ -160,7 +160,7 @@ def log_start(log: Log, settings: Experiment, resume: bool, folder: Path) -> Non
     if settings.recipe:
         log.note(fitting.describe(settings, resume))
         log.log(exchange_wording.describe(settings))
-        if warning := recipes.rates_warning(settings):
+        if warning := recipes.length_warning(settings):
             log.log(warning)
     verb = "resume" if resume else "start"
     log.log(f"1 worker {verb}s in {folder}" if workers == 1 else f"{workers} workers {verb} in {folder}")

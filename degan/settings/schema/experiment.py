@@ -87,7 +87,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
     `run.epochs`."""
     recipe_steps: Private[Positive | None] = None
     """A worker's local steps. They replace `recipe_minutes` where the clock cannot end the run. With many, the recipe
-    for photos has [lower learning rates](recipes.md#soap)."""
+    for photos has [lower learning rates and a lower class gain](recipes.md#long-runs)."""
     fitted: Private[tuple[str, ...] | None] = None
     """The settings whose values came from `recipe`. degan writes this list into a run's settings."""
     data: Data

@@ -87,7 +87,8 @@ class Projected(Settings, frozen=True, tag_field="name", tag="projected"):
     fine_head: Added[bool] = False
     """An extra head judges the finest detail, and the colour and layout of each class. It has weight 1."""
     class_gain: Added[Rate] = 1.0
-    """The generator's gains and biases of each class learn this many times faster."""
+    """The generator's gains and biases of each class learn this many times faster. In a long run, a high gain
+    makes each class collapse."""
     noise: Added[bool] = False
     """The generator adds noise to its feature maps, which varies the fine detail. The latent determines the noise."""
     self_modulation: Added[bool] = False

@@ -191,41 +191,57 @@ def test_a_longer_plan_lowers_the_rates_of_soap_but_not_the_users(tmp_path, over
 
 
 @pytest.mark.parametrize(
-    ("overrides", "scale"),
+    ("overrides", "gain"),
     [
-        ([], None),
-        (["run.minutes=15"], None),
-        (["run.minutes=17"], 0.6),
-        (["run.steps=30000"], 0.4),
-        (["run.steps=30000", "run.minutes=15"], None),
-        (["run.steps=3000", "recipe_steps=null", "recipe_minutes=null"], 0.5),
-        # A pass of 2 s has 21 steps.
-        (["run.steps=400", "mode.local_time_s=2"], None),
-        (["run.steps=500", "mode.local_time_s=2"], 0.6),
-        (["run.steps=30000", "optimiser.generator_lr=0.004"], None),
-        (["run.steps=30000", RAW], None),
-        (["run.steps=30000", RAW, "optimiser.algorithm=soap"], None),
-        (["run.steps=10", "optimiser.lr_scale=2"], None),
+        (["recipe_steps=2999"], 10),
+        (["recipe_steps=null"], 10),
+        (["recipe_steps=3000"], 1),
+        (["recipe_steps=3000", RAW], 1),
+        (["recipe_steps=3000", "mode.name=federated"], 1),
+        (["recipe_steps=3000", "model.class_gain=4"], 4),
+        (["recipe_steps=1000", "conditional=false", "run.metrics=[]"], 1),
     ],
 )
-def test_a_run_that_outlasts_its_plan_is_told_the_factor_for_its_rates(tmp_path, overrides, scale):
-    file = write(tmp_path)
-    warning = recipes.rates_warning(config.load(file, overrides))
-    assert (warning is None) == (scale is None)
-    if scale:
-        remedy = f"optimiser.lr_scale={scale}"
-        assert f"--set {remedy}," in warning and "degan new --minutes" in warning
-        assert recipes.rates_warning(config.load(file, [*overrides, remedy])) is None
+def test_only_a_short_plan_speeds_up_the_class_gains(tmp_path, overrides, gain):
+    assert config.load(write(tmp_path), overrides).model.class_gain == gain
 
 
-def test_an_extended_run_keeps_its_rates_and_is_warned_at_its_start(tmp_path):
+GAIN, RATES = ["model.class_gain"], ["optimiser.discriminator_lr", "optimiser.generator_lr"]
+
+
+@pytest.mark.parametrize(
+    ("overrides", "unfit"),
+    [
+        ([], []),
+        (["run.minutes=15"], []),
+        (["run.minutes=17"], RATES),
+        (["run.steps=30000"], RATES),
+        (["run.steps=30000", "run.minutes=15"], []),
+        (["run.steps=3000", "recipe_steps=null", "recipe_minutes=null"], GAIN + RATES),
+        # A pass of 2 s has 21 steps.
+        (["run.steps=400", "mode.local_time_s=2"], []),
+        (["run.steps=500", "mode.local_time_s=2"], RATES),
+        (["run.steps=30000", "optimiser.generator_lr=0.004"], RATES[:1]),
+        (["run.steps=30000", RAW], []),
+        (["run.steps=30000", RAW, "recipe_steps=1000"], GAIN),
+        (["run.steps=30000", RAW, "recipe_steps=1000", "model.class_gain=10"], []),
+        (["run.steps=10"], []),
+    ],
+)
+def test_a_run_that_outlasts_its_plan_is_told_which_values_do_not_fit(tmp_path, overrides, unfit):
+    warning = recipes.length_warning(config.load(write(tmp_path), overrides))
+    assert (warning.partition(":")[0].split(", ") if warning else []) == unfit
+
+
+def test_an_extended_run_keeps_its_values_and_is_warned_at_its_start(tmp_path):
     file = write(tmp_path)
-    run = store(tmp_path / "run", config.load(file))
+    short = config.load(file, ["recipe_steps=1000"])
+    run = store(tmp_path / "run", short)
     resumed = load_experiment(str(file), None, ["run.minutes=60"], None, True, str(run))
-    assert resumed.optimiser == config.load(file).optimiser
+    assert (resumed.optimiser, resumed.model.class_gain) == (short.optimiser, 10)
     log = mock.Mock()
     log_start(log, resumed, True, run)
-    assert any("optimiser.lr_scale=0.4" in call.args[0] for call in log.log.call_args_list)
+    assert any("degan new --minutes" in call.args[0] for call in log.log.call_args_list)
 
 
 @pytest.mark.parametrize("override", ["mode.exchange=gradients", "mode.name=degan"])
@@ -242,7 +258,10 @@ def test_grey_photos_get_a_stronger_reconstruction(tmp_path, channels, weight):
 
 
 def test_photos_with_raw_gradients_have_the_settings_of_the_measured_experiment(tmp_path):
-    found, measured = config.load(write(tmp_path, size=128), [RAW]), config.load("large", ["peers=4"])
+    found, measured = (
+        config.load(write(tmp_path, size=128), [RAW, "recipe_steps=1000"]),
+        config.load("large", ["peers=4"]),
+    )
     for name in ("model", "regularisation", "optimiser", "mode", "loss", "class_statistics", "keep_local"):
         assert getattr(found, name) == getattr(measured, name)
 
