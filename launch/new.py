@@ -130,7 +130,7 @@ def _options_of(arguments: Arguments, log: Log) -> Options:
     root = {} if arguments.root is None else {"root": arguments.root}
     return Options(
         name=_default_name() if arguments.name is None else arguments.name,
-        data={"name": data} | root | _parse_data_overrides(arguments.overrides),
+        data={"name": data} | root | parse_data_overrides(arguments.overrides),
         hosts=hosts,
         workers=workers,
         mode=None if isinstance(arguments.mode, DefaultValue) else algorithms.canonical_name(arguments.mode, {}),
@@ -282,13 +282,16 @@ def _warn_of(options: Mapping[str, bool], why: str, log: Log) -> None:
             warn_ignored(option, why, log=log)
 
 
-def _parse_data_overrides(overrides: Sequence[str]) -> dict[str, Any]:
+def parse_data_overrides(overrides: Sequence[str]) -> dict[str, Any]:
     """Parse `--set data.key=value` into values by key. Raises UsageError for any other form."""
     values = {}
     for item in overrides:
         setting = re.fullmatch(r"\s*data\.(?!name\b|root\b)(\w+)\s*=(.*)", item, re.DOTALL)
         if setting is None:
-            raise UsageError("--set: expected data.KEY=VALUE, such as data.label_column=dx; edit the file for the rest")
+            raise UsageError(
+                f"--set {item.partition('=')[0]}: expected data.KEY=VALUE, such as data.label_column=dx; "
+                "edit the file for the rest"
+            )
         values[setting[1]] = degan.settings.parse(setting[2], f"--set data.{setting[1]}")
     return values
 

@@ -150,6 +150,7 @@ SOAP_RATES: dict[int, Values] = {
 # A factor on those rates, from so many `recipe_steps` on. They were tuned for up to 1,000 steps. The noise of the
 # updates adds up in the weights as a random walk, so the factor falls with about the square root of the steps.
 SOAP_RATE_FACTORS = {0: 1.0, LONG_RUN_STEPS: 0.5, 10_000: 0.3, 30_000: 0.2}
+PLAN_AGAIN = "run degan new --minutes N in another folder, as docs/recipes.md describes under Long runs"
 # With Adam. The discriminator learns faster than the generator, whose updates are late.
 SEVERAL_WORKERS: dict[Kind, Values] = {
     "drawings": {},
@@ -262,23 +263,31 @@ def _soap(workers: int, planned_steps: int | None) -> Values:
 
 
 def length_warning(settings: Experiment) -> str | None:
-    """A warning if the run is too long for the fitted values of its plan.
+    """A warning if the run's limit is too long for the fitted values of its plan."""
+    steps = int(_expected_steps(settings))
+    if not (unfit := unfit_values(settings, steps)):
+        return None
+    return (
+        f"warning: the plan is for a shorter run than about {steps:,} local steps, so the samples may get worse over "
+        f"time ({unfit}); {PLAN_AGAIN}"
+    )
+
+
+def unfit_values(settings: Experiment, steps: float) -> str:
+    """A list of the fitted values that belong to a plan of fewer local steps; empty if there are none.
 
     They do not follow the user's limit: an extended run keeps them, and a newcomer must get the same.
     """
-    steps = int(_expected_steps(settings))
-    if settings.recipe_version != RECIPE_VERSION or steps <= (settings.recipe_steps or 0):
-        return None
+    if settings.recipe_version != RECIPE_VERSION or steps < LONG_RUN_STEPS:
+        return ""
 
+    # A resumed run takes `recipe_steps` from the file, so only its values tell the length of its first plan.
     blocks = blocks_of(settings)
-    planned, needed = (values_for(one, blocks) for one in (settings, replace(settings, recipe_steps=steps)))
-    unfit = [key for key in settings.fitted or () if planned.get(key) != needed.get(key)]
-    if not unfit:
-        return None
-    return (
-        f"{', '.join(unfit)}: too high for about {steps:,} local steps, so the samples may get worse over time; "
-        "plan again with degan new --minutes N, and add --set init_from=RUN to start from the weights of a run"
-    )
+    lengths = [length for length in SOAP_RATE_FACTORS if length <= steps]
+    *shorter, needed = (values_for(replace(settings, recipe_steps=length or None), blocks) for length in lengths)
+    used = {key: value_of(blocks, key) for key in settings.fitted or () if key in needed}
+    unfit = [key for key in used if any(used[key] == plan[key] != needed[key] for plan in shorter)]
+    return ", ".join(f"{key} is {used[key]:g} instead of {needed[key]:g}" for key in unfit)
 
 
 def _expected_steps(settings: Experiment) -> float:

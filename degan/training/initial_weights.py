@@ -55,7 +55,8 @@ def load(learner: GradientLearner, settings: Experiment, worker: int, class_name
         worker_tensors, _ = _read_matching_classes(learner, settings, worker_file, class_names)
         saved |= {name: tensor for name, tensor in worker_tensors.items() if name in names}
 
-    new_tensors = []
+    new_networks: list[str] = []
+    new_tensors: list[str] = []
     for network, module in learner.modules.items():
         prefix = network if network != AVERAGE or any(name.startswith(f"{AVERAGE}.") for name in saved) else first
         loaded = {name: saved.get(f"{prefix}.{name}") for name in module.state_dict()}
@@ -70,13 +71,22 @@ def load(learner: GradientLearner, settings: Experiment, worker: int, class_name
         if network == first and 2 * len(unfit) > len(wanted):
             raise UsageError(
                 f"init_from: {file} holds different networks: {len(unfit)} of the {len(wanted)} parameters of the "
-                f"{network} are missing or have another shape ({unfit[0]}); use the model and image size of that run"
+                f"{network} are missing or have another shape ({unfit[0]}); use that run's model, with its width and "
+                "image size"
             )
         module.load_state_dict(compatible, strict=False)
-        new_tensors += [f"{network}.{name}" for name in unfit if network != AVERAGE]
+        if unfit and all(tensor is None for tensor in loaded.values()):
+            new_networks.append(network)
+        elif network != AVERAGE:
+            new_tensors += [f"{network}.{name}" for name in unfit]
 
-    reinitialised = f"; these do not fit, and are reinitialised: {short_list(new_tensors, 4)}" if new_tensors else ""
-    return f"initial weights: {file}{class_note}{reinitialised}"
+    notes = [f"; the file has no {network}, so it starts untrained" for network in new_networks]
+    if new_tensors:
+        notes.append(
+            "; these do not fit, as after a change of the model or the image size, and are reinitialised: "
+            f"{short_list(new_tensors, 4)}"
+        )
+    return f"initial weights: {file}{class_note}{''.join(notes)}"
 
 
 def _read_matching_classes(

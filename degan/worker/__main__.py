@@ -185,7 +185,7 @@ def _identify(arguments: argparse.Namespace, console: Console, origin: ProcessCo
         console.note(fitting.describe(settings, bool(arguments.resume)))
         console.log(exchange_wording.describe(settings))
         if warning := recipes.length_warning(settings):
-            console.log(warning)
+            console.warn(warning)
     return settings, number, out
 
 

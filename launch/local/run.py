@@ -161,7 +161,9 @@ def log_start(log: Log, settings: Experiment, resume: bool, folder: Path) -> Non
         log.note(fitting.describe(settings, resume))
         log.log(exchange_wording.describe(settings))
         if warning := recipes.length_warning(settings):
-            log.log(warning)
+            log.warn(warning)
+    if resume and settings.init_from:
+        log.log("init_from does not replace the run's own checkpoints; a warm start needs a new --out and no --resume")
     verb = "resume" if resume else "start"
     log.log(f"1 worker {verb}s in {folder}" if workers == 1 else f"{workers} workers {verb} in {folder}")
     log.record("started")

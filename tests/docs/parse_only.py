@@ -17,7 +17,7 @@ from unittest import mock
 import degan.settings
 from degan.settings import code_option
 from degan.settings.script import check_steps
-from launch import commands
+from launch import commands, new
 
 ROOT = Path(__file__).resolve().parents[2]
 # These commands take an experiment, which must then load with their --set and --code.
@@ -45,6 +45,8 @@ def parsed(program) -> argparse.Namespace:
 
 def check_degan(words: list[str], follows_new: bool = False) -> None:
     given = vars(parsed(lambda: commands.main(words)))
+    if words[0] == "new":
+        new.parse_data_overrides(given["overrides"])
     if words[0] in WITH_EXPERIMENT:
         default = None if code_option.is_script(given.get("code")) else "experiment.yaml"
         file = given.get("file") or given.get("config") or default

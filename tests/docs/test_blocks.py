@@ -253,6 +253,7 @@ def test_the_urls_of_a_page_have_the_password_of_its_redis(page):
         "```yaml\nmode: {name: gossip, no_such_key: 1}\n```",
         "```sh\n# On each host\ndegan local smoke --no-such-option\n```",
         "```sh\n# On each host\ndegan local smoke --set mode.no_such_key=1\n```",
+        "```sh\n# Needs images\ndegan new --root images --set model.width=16\n```",
         "```sh\n# In a clone\npython benchmarks/no_such_file.py\n```",
     ],
 )

@@ -33,7 +33,9 @@ def locate(given: str | Path, worker: int | None = None) -> Path:
             if file.is_file():
                 return file
         if not path.is_dir():
-            raise UsageError(f"init_from: there is no {path}; name a run folder, a checkpoint or its {_MODEL}")
+            raise UsageError(
+                f"init_from: there is no {path}; name a run folder, a checkpoint or its {_MODEL}, also for a resume"
+            )
 
         for pattern in (f"w{worker}/checkpoints/*", "w*/checkpoints/*", "checkpoints/*", "*"):
             files = [file for file in path.glob(f"{pattern}/{_MODEL}") if re.fullmatch("[0-9]+", file.parent.name)]

@@ -147,15 +147,18 @@ def test_a_warm_start_with_another_class_gain_keeps_the_samples(tmp_path, caplog
     (run / "experiment.yaml").write_text(config.dump(earlier))
     latents, labels = torch.randn(10, 4), torch.arange(10)
     expected = degan.load(run)(latents, labels)
+    notes = []
 
     def samples_from(source):
         settings = experiment({"class_gain": after, "depth": 2}, init_from=str(source), **alone)
-        return build(settings, (1, 32, 32), 10, 0, torch.device("cpu")).modules["ema"].eval()(latents, labels)
+        learner = build(settings, (1, 32, 32), 10, 0, torch.device("cpu"), notes.append)
+        return learner.modules["ema"].eval()(latents, labels)
 
     (file,) = run.glob("w0/checkpoints/*2/model.safetensors")
     assert main(["export", str(run), "--out", str(tmp_path / "export.safetensors")]) == 0
     for source in (run, tmp_path / "export.safetensors", shutil.copy(file, tmp_path)):
         torch.testing.assert_close(samples_from(source), expected)
+    assert ["no discriminator" in note for note in notes] == [False, True, False]
 
     # As 0.6.0 wrote it: only the manifest has the gain.
     file.write_bytes(save(load_file(file)))

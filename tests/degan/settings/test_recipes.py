@@ -230,18 +230,27 @@ GAIN, RATES = ["model.class_gain"], ["optimiser.discriminator_lr", "optimiser.ge
 )
 def test_a_run_that_outlasts_its_plan_is_told_which_values_do_not_fit(tmp_path, overrides, unfit):
     warning = recipes.length_warning(config.load(write(tmp_path), overrides))
-    assert (warning.partition(":")[0].split(", ") if warning else []) == unfit
+    assert re.findall(r"([\w.]+) is \S+ instead", warning or "") == unfit
 
 
-def test_an_extended_run_keeps_its_values_and_is_warned_at_its_start(tmp_path):
+@pytest.mark.parametrize("longer", [["run.minutes=60"], ["recipe_minutes=60", "recipe_steps=30000"]])
+def test_an_extended_run_keeps_its_values_and_is_warned_at_its_start(tmp_path, longer):
     file = write(tmp_path)
     short = config.load(file, ["recipe_steps=1000"])
     run = store(tmp_path / "run", short)
-    resumed = load_experiment(str(file), None, ["run.minutes=60"], None, True, str(run))
+    resumed = load_experiment(str(file), None, longer, None, True, str(run))
     assert (resumed.optimiser, resumed.model.class_gain) == (short.optimiser, 10)
     log = mock.Mock()
     log_start(log, resumed, True, run)
-    assert any("degan new --minutes" in call.args[0] for call in log.log.call_args_list)
+    (warning,) = log.warn.call_args.args
+    assert "model.class_gain is 10 instead of 1" in warning and "degan new --minutes" in warning
+
+
+@pytest.mark.parametrize("resume", [False, True])
+def test_a_resume_says_that_init_from_does_not_apply(tmp_path, resume):
+    log = mock.Mock()
+    log_start(log, config.load(write(tmp_path), ["init_from=earlier"]), resume, tmp_path)
+    assert any("init_from" in call.args[0] for call in log.log.call_args_list) == resume
 
 
 @pytest.mark.parametrize("override", ["mode.exchange=gradients", "mode.name=degan"])

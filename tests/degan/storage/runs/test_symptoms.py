@@ -102,3 +102,22 @@ def test_no_golden_run_has_a_symptom():
 def test_one_picture_for_each_class_is_a_collapse(steps, variety, count):
     sentences = told(records_of(steps, values={"variety300_dinov2": variety}))
     assert ["repeat a few images" in sentence for sentence in sentences] == [True] * count
+
+
+@pytest.mark.parametrize("gain", [1, 10])
+def test_a_collapse_names_a_high_class_gain(gain):
+    settings = config.load("detail", [f"model.class_gain={gain}"])
+    (symptom,) = symptoms.detect(records_of(values={"variety300_dinov2": 0.4}), settings)
+    assert ("model.class_gain" in symptom.sentence) == (gain > 1)
+
+
+@pytest.mark.parametrize(
+    ("planned", "steps", "batches", "count"),
+    [(1000, 5990, 1, 0), (1000, 6000, 1, 1), (1000, 600, 10, 1), (3000, 6000, 1, 0), (3000, 2000, 10, 1)],
+)
+def test_a_run_outlasts_its_plan_by_its_batches_whatever_its_limit(planned, steps, batches, count):
+    recipe = {"recipe": "photos", "recipe_version": 3, "recipe_steps": planned, "conditional": True}
+    data = {"name": "digits", "batch_size": 16}
+    blocks = {"name": "a", "peers": 1, "data": data, "model": {"name": "projected"}, "run": {"epochs": 500}}
+    found = symptoms.detect(records_of(steps, batches=batches), config.build(blocks | recipe))
+    assert [symptom.what for symptom in found] == ["The run has outlasted its plan"] * count
