@@ -21,7 +21,6 @@ from degan import user_code
 from degan.compat import unrecorded_runs
 from degan.data.names import few
 from degan.errors import UsageError
-from degan.models.projected import Norm
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import class_gain, named_classes
 from degan.storage.runs.initial_weights import frozen_files, locate
@@ -119,6 +118,8 @@ def _read_matching_classes(
 
 
 def _with_own_gain(saved: State, learner: GradientLearner, file: Path) -> State:
+    from degan.models.projected import Norm
+
     gains = {
         f"{network}.{name}.of_classes": layer.class_gain
         for network, module in learner.modules.items()
