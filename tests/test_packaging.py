@@ -160,7 +160,9 @@ def test_the_examples_come_with_the_package(installed, tmp_path):
         assert (tmp_path / "examples" / file.name).read_bytes() == file.read_bytes() and file.name in said
 
 
-@pytest.mark.parametrize("form", [wheels.sdist, at_release(wheels.git_url)])
+# CI installs the wheel, which is built from the source archive.
+@pytest.mark.release
+@pytest.mark.parametrize("form", [wheels.sdist, wheels.git_url])
 def test_the_other_forms_install_the_files_of_the_wheel_and_train(installed, tmp_path, form):
     def files(commands: Path) -> set[Path]:
         (packages,) = commands.parent.glob("lib/*/site-packages")

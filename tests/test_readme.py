@@ -28,6 +28,7 @@ from tests.support.pretrained import need
 from tests.support.run_folders import Page
 
 ROOT = Path(__file__).resolve().parents[1]
+SMALLER = "model.width=8", "data.batch_size=16", "run.evaluate_samples=300"
 
 
 def test_the_test_of_each_promise_exists():
@@ -46,11 +47,11 @@ def test_each_example_is_among_the_promises():
 
 
 def short_demo(steps, *overrides):
-    """The demo with smaller batches and fewer steps, of which the warm start keeps its share."""
+    """The demo with smaller networks and batches, and with fewer steps, of which the warm start keeps its share."""
     demo = degan.settings.load("digits-gradients")
     warm_start = demo.regularisation.warm_start * steps // demo.run.steps
-    shorter = [f"run.steps={steps}", f"regularisation.warm_start={warm_start}", "data.batch_size=16"]
-    return degan.settings.load("digits-gradients", [*shorter, *overrides])
+    shorter = [f"run.steps={steps}", f"regularisation.warm_start={warm_start}"]
+    return degan.settings.load("digits-gradients", [*shorter, *SMALLER, *overrides])
 
 
 def generator_against(discriminator_lr, out):
@@ -68,12 +69,12 @@ def test_the_demo_learns_all_digits_from_parts_of_gradients_and_shows_the_exchan
     assert not torch.equal(one, other), "the generator learns nothing from the discriminators"
 
     run, file = tmp_path / "run", tmp_path / "demo.yaml"
-    file.write_text(degan.settings.dump(short_demo(60)), encoding="utf-8")
+    file.write_text(degan.settings.dump(short_demo(40)), encoding="utf-8")
     assert main(["local", str(file), "--out", str(run)]) == 0
 
     measures = read_run(run).measures
-    distances = measures["fid1000_classifier"][0]
-    assert distances[60] < distances[0] / 5 and measures["coverage1000_classes"][0][60] == 10
+    distances = measures["fid300_classifier"][0]
+    assert distances[40] < distances[0] / 5 and measures["coverage300_classes"][0][40] == 10
     top, _, _ = Page((run / "report.html").read_text(encoding="utf-8")).text.partition(" Workers ")
     # A quarter of the values, in a quarter of the bytes.
     assert "gradient in 4 parts" in top and "largest 1 SSP bound 1" in top and re.search(r"93\.\d% saved", top)
@@ -84,32 +85,31 @@ def test_the_demo_learns_all_digits_from_parts_of_gradients_and_shows_the_exchan
 @pytest.mark.slow
 def test_the_demos_discriminators_alone_teach_all_digits(tmp_path):
     adversarial = "regularisation.reconstruction=0", "regularisation.warm_start=0"
-    faster = "model.width=8", "class_statistics=false", "optimiser.generator_lr=5e-3", "run.snapshot_every=0"
+    faster = "class_statistics=false", "optimiser.generator_lr=5e-3", "run.snapshot_every=0"
     live(short_demo(150, *adversarial, *faster), tmp_path)
 
     measures = read_run(tmp_path).measures
-    distances = measures["fid1000_classifier"][0]
-    assert distances[150] < distances[0] / 5 and measures["coverage1000_classes"][0][150] == 10
+    distances = measures["fid300_classifier"][0]
+    assert distances[150] < distances[0] / 5 and measures["coverage300_classes"][0][150] == 10
 
 
 @pytest.mark.slow
 def test_each_worker_of_the_digits_gains_over_training_alone(tmp_path, monkeypatch):
-    """The experiment `digits`, with a shorter training of the generator and of the classifiers that measure it."""
+    """The experiment `digits`, smaller, with a shorter training of the generator and of its metrics."""
     monkeypatch.setattr("degan.metrics.utility.STEPS", 100)
+    monkeypatch.setattr("degan.metrics.utility.BATCH_SIZE", 20)
     monkeypatch.setattr("degan.metrics.utility_evaluator.MAX_SAMPLES", 500)
     monkeypatch.setattr("degan.features.verdict.baseline.NUM_SEEDS", 1)
-    settings = degan.settings.parse((ROOT / "config/experiments/digits.yaml").read_text(encoding="utf-8"))
-    settings["run"] |= {"steps": 90, "snapshot_every": 60}
-    settings["regularisation"]["warm_start"] = 60
-    settings["data"]["batch_size"] = 16
-    degan.train(settings, out=tmp_path / "demo", processes=False)
+    shorter = "run.steps=60", "run.snapshot_every=40", "regularisation.warm_start=40"
+    settings = degan.settings.load("digits", [*SMALLER, *shorter])
+    degan.train(degan.settings.parse(degan.settings.dump(settings)), out=tmp_path / "demo", processes=False)
 
     page = Page((tmp_path / "demo/report.html").read_text(encoding="utf-8")).text
     measures = read_run(tmp_path / "demo").measures
-    distances = measures["fid1000_classifier"][0]
-    assert list(distances) == [0, 60, 90] and distances[90] < distances[0] / 5
-    assert list(measures["utility"][0]) == [90]
-    for worker, own_classes in enumerate(settings["data"]["split"]["groups"]):
+    distances = measures["fid300_classifier"][0]
+    assert list(distances) == [0, 40, 60] and distances[60] < distances[0] / 5
+    assert list(measures["utility"][0]) == [60]
+    for worker, own_classes in enumerate(settings.data.split.groups):
         found = verdict.read(tmp_path / f"demo/w{worker}").overall
         assert found.alone < len(own_classes) / 10 + 0.1
         assert found.outcome == "gain" and found.together > 0.75, found

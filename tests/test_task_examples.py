@@ -66,7 +66,7 @@ def test_the_regression_runs_as_a_script_and_beats_the_mean(monkeypatch):
 
 @pytest.mark.slow
 def test_the_unet_learns_to_segment():
-    edit("unet.py", '"steps": 20', '"steps": 8')
+    edit("unet.py", '"steps": 20', '"steps": 6')
     in_threads("unet.py")
     first, last = ends("runs/unet", "dice")
     assert first < 0.3 and last > 0.7

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -32,6 +33,13 @@ def ran(installed, tmp_path):
         return done.stdout
 
     return run
+
+
+def shortened(file: Path, steps: int) -> Path:
+    text, count = re.subn(r'"steps": \d+', f'"steps": {steps}', file.read_text())
+    assert count == 1
+    file.write_text(text)
+    return file
 
 
 def lines(name: str) -> int:
@@ -66,13 +74,13 @@ def test_each_algorithm_of_the_file_to_begin_with_learns(name, tmp_path):
 
 @pytest.mark.slow
 def test_own_networks_and_data_in_a_script(ran, tmp_path):
-    assert "16 digits of (1, 8, 8)" in ran("examples/own_gan.py")
+    assert "16 digits of (1, 8, 8)" in ran(shortened(tmp_path / "examples/own_gan.py", 30))
     assert lines("own_gan.py") < 40 and (tmp_path / "runs" / "own-digits" / "report.html").is_file()
 
 
 @pytest.mark.slow
-def test_a_federated_classifier_in_a_script(ran):
-    said = ran("examples/federated_classifier.py").splitlines()[-1]
+def test_a_federated_classifier_in_a_script(ran, tmp_path):
+    said = ran(shortened(tmp_path / "examples/federated_classifier.py", 50)).splitlines()[-1]
     assert float(said.partition("%")[0]) > 85 and "test images" in said
     assert lines("federated_classifier.py") < 40
 

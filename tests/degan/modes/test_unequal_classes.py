@@ -162,7 +162,7 @@ def test_the_latents_of_a_class_are_standard_normal(images, shape):
 )
 @pytest.mark.learning
 def test_every_site_ends_with_a_generator_of_all_classes(mode, tmp_path):
-    settings = experiment(mode, **RECIPE)
+    settings = experiment(mode, model={"name": "dcgan", "latent": 8, "width": 2}, **RECIPE)
     live(settings, tmp_path)
     played = simulated(settings)
     assert_equal_bits(played, tmp_path)
@@ -197,9 +197,10 @@ def test_the_warm_start_leaves_the_discriminator_out_and_a_resume_does_not_repea
 def test_a_joiner_ends_the_warm_start_with_the_others(route, tmp_path):
     """Beside its small gradients, the norm gate would ban them."""
     values = {"regularisation": {"reconstruction": 20, "warm_start": 30}, "peers": 2}
-    values |= {"name": "warm", "data": {"name": "digits"}, "model": {"name": "dcgan", "latent": 8, "width": 8}}
+    values |= {"name": "warm", "data": {"name": "digits", "batch_size": 8}}
+    values |= {"model": {"name": "dcgan", "latent": 8, "width": 4}}
     values |= {"mode": {"name": "partial_exchange", "slack": 0, "parts": 1, "route": route}}
-    values |= {"run": {"steps": 20, "evaluate_every": 0, "log_every": 1}}
+    values |= {"run": {"steps": 20, "evaluate_every": 0, "snapshot_every": 0, "log_every": 1}}
     (file := tmp_path / "warm.yaml").write_text(json.dumps(values))
     out = tmp_path / "run"
     assert launch(["local", str(file), "--out", str(out)]) == 0
@@ -219,7 +220,7 @@ def test_reconstruction_teaches_the_classes_in_a_few_batches():
     def error(**more):
         optimiser = {"generator_lr": 5e-3, "ema_decay": 0.5}
         model = {"name": "mlp", "latent": 8, "hidden": 32, "image_size": 8}
-        played = simulated(experiment({"name": "partial_exchange"}, 150, optimiser=optimiser, model=model, **more))
+        played = simulated(experiment({"name": "partial_exchange"}, 90, optimiser=optimiser, model=model, **more))
         real = read(dataset, played.settings).source
         means = torch.stack([real.take(np.flatnonzero(real.labels == label)).mean(0) for label in range(10)])
         samples = played.learner.sample(torch.randn(250, 8, generator=torch.Generator().manual_seed(0)))

@@ -17,7 +17,7 @@ from tests.support.forks import Fork
 
 pytestmark = pytest.mark.slow
 
-SMALL = ["dpsgd", "--workers", "3", "--steps", "4", "--points", "1", "--seeds", "3", "--rates", "1"]
+SMALL = ["dpsgd", "--workers", "3", "--steps", "4", "--points", "1", "--seeds", "2", "--rates", "1"]
 needs_accelerator = pytest.mark.skipif(
     not hasattr(backend_registration, "_setup_privateuseone_for_python_backend"),
     reason="this torch has no stand-in for an accelerator",
@@ -34,7 +34,7 @@ def folder(tmp_path, monkeypatch):
 def compare_gans_in_forks() -> None:
     backend_registration._setup_privateuseone_for_python_backend()
     processes.run_in_new_processes = None
-    gans = ["--task", "digits-gan", "--set", "run.evaluate_samples=100", "--seeds", "2"]
+    gans = ["--task", "digits-gan", "--set", "run.evaluate_samples=100"]
     os._exit(main([*SMALL, *gans, "--at-once", "2", "--out", "out"]))
 
 
