@@ -31,9 +31,16 @@ MUTANTS = (
     Mutant(
         "a long plan keeps the rates of a short one",
         "degan/settings/recipes.py",
-        "_rate_factor(planned_steps) * rate",
+        "factor * rate",
         "rate",
         PLAN + "test_a_longer_plan_lowers_both_rates_alike",
+    ),
+    Mutant(
+        "a long plan keeps the class gain of a short one",
+        "degan/settings/recipes.py",
+        '"photos": {"model.class_gain": 1}}',
+        '"photos": {}}',
+        "tests/degan/settings/test_recipes.py::test_only_a_short_plan_speeds_up_the_class_gains",
     ),
     Mutant(
         "a resume takes the stored length",
