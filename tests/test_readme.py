@@ -20,6 +20,7 @@ from degan.__main__ import main
 from degan.features.verdict import records as verdict
 from degan.models import pretrained
 from degan.models.backbone import Backbone
+from degan.settings.dotted import blocks_of
 from degan.storage.runs.folder import read_run
 from tests.degan.test_pretrained_classifier import features_of
 from tests.golden.runs import live
@@ -102,7 +103,7 @@ def test_each_worker_of_the_digits_gains_over_training_alone(tmp_path, monkeypat
     monkeypatch.setattr("degan.features.verdict.baseline.NUM_SEEDS", 1)
     shorter = "run.steps=60", "run.snapshot_every=40", "regularisation.warm_start=40"
     settings = degan.settings.load("digits", [*SMALLER, *shorter])
-    degan.train(degan.settings.parse(degan.settings.dump(settings)), out=tmp_path / "demo", processes=False)
+    degan.train(blocks_of(settings), out=tmp_path / "demo", processes=False)
 
     page = Page((tmp_path / "demo/report.html").read_text(encoding="utf-8")).text
     measures = read_run(tmp_path / "demo").measures

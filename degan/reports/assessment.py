@@ -1,6 +1,6 @@
 """A short assessment of a run's training, and the status line that shows it.
 
-A symptom takes precedence. Otherwise the worst worker's curve of the primary metric decides.
+A symptom of the training takes precedence. Otherwise the worst worker's curve of the primary metric decides.
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ def assess_run(run: Run) -> Assessment:
     if final_weights.disagreement(run.folder):
         return Assessment("the workers' final weights differ", "bad")
     for symptom in symptoms.detect(run, run.experiment):
-        # A leak is a fault of the data, not of the training.
-        if symptom.what != symptoms.LEAK:
+        # A leak is a fault of the data, not of the training. Beyond its plan, a run may still improve.
+        if symptom.what not in (symptoms.LEAK, symptoms.OUTLASTED):
             return Assessment(symptom.what[:1].lower() + symptom.what[1:], "bad")
     if run.polled is not None:
         # The organiser polls the sites at different steps, so there is no curve of the worst site.

@@ -35,6 +35,7 @@ PLAN_MARGIN = 2
 # A test set leaks if at least this fraction of it nearly duplicates training images. Public sets have up to 3%.
 MIN_LEAK = 0.05
 LEAK = "The test set leaks"
+OUTLASTED = "The run has outlasted its plan"
 
 
 class Symptom(NamedTuple):
@@ -111,7 +112,7 @@ def _detect(records: Records, settings: Experiment | None) -> list[Symptom]:
 
     if evidence := _outlasts_plan(records, settings):
         advice = f"the samples may get worse from now on; {recipes.PLAN_AGAIN}"
-        symptoms.append(_symptom("The run has outlasted its plan", evidence, advice))
+        symptoms.append(_symptom(OUTLASTED, evidence, advice))
     return symptoms
 
 

@@ -5,8 +5,9 @@ from pathlib import Path
 import pytest
 
 import config
+from degan.reports.assessment import assess_run
 from degan.storage.runs import symptoms
-from degan.storage.runs.folder import read_run
+from degan.storage.runs.folder import Run, read_run
 from degan.storage.runs.records import Records, WorkerRecord
 
 UNEVEN = "data.split.kind=dirichlet"
@@ -115,9 +116,10 @@ def test_a_collapse_names_a_high_class_gain(gain):
     ("planned", "steps", "batches", "count"),
     [(1000, 5990, 1, 0), (1000, 6000, 1, 1), (1000, 600, 10, 1), (3000, 6000, 1, 0), (3000, 2000, 10, 1)],
 )
-def test_a_run_outlasts_its_plan_by_its_batches_whatever_its_limit(planned, steps, batches, count):
+def test_a_run_outlasts_its_plan_by_its_batches_whatever_its_limit(tmp_path, planned, steps, batches, count):
     recipe = {"recipe": "photos", "recipe_version": 3, "recipe_steps": planned, "conditional": True}
     data = {"name": "digits", "batch_size": 16}
     blocks = {"name": "a", "peers": 1, "data": data, "model": {"name": "projected"}, "run": {"epochs": 500}}
-    found = symptoms.detect(records_of(steps, batches=batches), config.build(blocks | recipe))
-    assert [symptom.what for symptom in found] == ["The run has outlasted its plan"] * count
+    run = Run(records_of(steps, batches=batches).workers, folder=tmp_path, experiment=config.build(blocks | recipe))
+    assert [symptom.what for symptom in symptoms.detect(run, run.experiment)] == [symptoms.OUTLASTED] * count
+    assert assess_run(run).tone != "bad", "only the metrics tell whether the run has got worse"
