@@ -213,7 +213,7 @@ def _run_command() -> int:
     try:
         if is_module:
             # What `-m` calls. `run_module` would restore `__main__` before the threads and exit handlers have ended.
-            runpy._run_module_as_main(sys.orig_argv[2])
+            runpy._run_module_as_main(sys.orig_argv[sys.orig_argv.index("-m") + 1])
         else:
             main.__file__ = os.path.abspath(sys.argv[0])
             main.__loader__ = importlib.machinery.SourceFileLoader("__main__", main.__file__)

@@ -29,13 +29,15 @@ sys.exit(3)
 """
 
 
-@pytest.mark.parametrize("code", [STATE, "sys.exit('no')", "1 / 0", "os.kill(os.getpid(), 15)"], ids=range(4))
-def test_a_fork_has_the_state_the_output_and_the_exit_code_of_a_new_interpreter(tmp_path, code):
+@pytest.mark.parametrize("flags", [[], ["-u"]], ids=["buffered", "unbuffered"])
+@pytest.mark.parametrize("code", [STATE, "sys.exit('no')", "1 / 0", "print(1); os.kill(os.getpid(), 15)"], ids=range(4))
+def test_a_fork_has_the_state_the_output_and_the_exit_code_of_a_new_interpreter(tmp_path, code, flags):
     (tmp_path / "script.py").write_text(SCRIPT.format(code))
 
     def run(variables):
         options = {"env": os.environ | {"WORD": "größe"} | variables, "input": "line", "umask": 0o027, "text": True}
-        done = subprocess.run([sys.executable, "script.py", "a b"], cwd=tmp_path, capture_output=True, **options)
+        command = [sys.executable, *flags, "script.py", "a b"]
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, **options)
         is_fork, _, output = done.stdout.partition("\n")
         return is_fork, (done.returncode, output, done.stderr)
 

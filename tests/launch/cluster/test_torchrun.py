@@ -14,6 +14,7 @@ import degan
 from degan.features.script import lone_ranks
 from launch.placement import checkpoints_of
 from tests.launch.cluster.test_batch import until
+from tests.support import commands
 from tests.support.servers import free_port
 
 # Rank r adds 1 + 2 r, so the mean of n workers adds n.
@@ -31,16 +32,17 @@ GAN = ["--config", "smoke", *(f"--set=run.{one}" for one in ("steps=900", "check
 
 @pytest.fixture
 def agents(tmp_path):
-    """Starts one agent for each run folder."""
+    """Starts one agent for each run folder. A worker notices the death of its agent only on an `unforked` node."""
     (tmp_path / "train.py").write_text(SCRIPT)
 
-    def start(folders, words, *options):
+    def start(folders, words, *options, unforked=None):
         command = [sys.executable, "-m", "torch.distributed.run", f"--nnodes={len(folders)}", *options]
         command += ["--master-addr=127.0.0.1", f"--master-port={free_port()}"]
         started = []
         for rank, folder in enumerate(folders):
             own = [f"--node-rank={rank}", "-m", "degan.worker", "--out", folder, *words]
-            agent = subprocess.Popen([*command, *own], cwd=tmp_path, env=os.environ | {"DEGAN_SECRET": "x" * 16})
+            variables = {"DEGAN_SECRET": "x" * 16} | ({commands.SOCKET: ""} if rank == unforked else {})
+            agent = subprocess.Popen([*command, *own], cwd=tmp_path, env=os.environ | variables)
             started.append(stack.enter_context(agent))
             stack.callback(agent.terminate)
         return started
@@ -60,7 +62,7 @@ def weights(home, step):
 )
 def test_after_a_killed_agent_a_script_resumes_on_other_nodes(agents, tmp_path, first, second):
     (tmp_path / "slow").touch()
-    survivor, victim = agents(first, ["--script", "train.py"])
+    survivor, victim = agents(first, ["--script", "train.py"], unforked=1)
     until(lambda: checkpoints_of(tmp_path / first[1] / "w1"))
     victim.kill()
     assert survivor.wait(200)

@@ -17,10 +17,10 @@ import config
 from degan.storage.runs.folder import read_run
 from tests.support.secured import tls_server
 from tests.support.sshds import left_in
+from tests.support.wheels import CHECKOUT_PATH
 
 pytestmark = pytest.mark.slow
 
-ROOT = Path(__file__).parents[3]
 needs_tls = pytest.mark.skipif(tls_server() is None, reason="no redis-server >= 7 with TLS on PATH")
 # The launcher is the parent of each ssh. The worker is found first on the path of Python.
 SSH = """#!/bin/bash
@@ -83,7 +83,7 @@ class Launch:
         self.folder, self.home = folder, folder / "home"
         (self.home / "stand-in").mkdir(parents=True)
         (self.home / "stand-in" / "sitecustomize.py").write_text(WORKER)
-        self.ssh(SSH.format(home=self.home, root=ROOT))
+        self.ssh(SSH.format(home=self.home, root=CHECKOUT_PATH))
         (folder / "hosts").write_text("host0 address=127.0.0.1\nhost1 address=127.0.0.1\n")
 
     def ssh(self, text: str) -> None:

@@ -6,7 +6,6 @@ import json
 import re
 import socket
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -16,8 +15,8 @@ from launch.hosts import links, speeds
 from launch.hosts.listing import parse_hosts
 from peers.doctor.link import Link
 from tests.support.checkups import closed_port
+from tests.support.wheels import CHECKOUT_PATH
 
-ROOT = Path(__file__).parents[3]
 SSH = """#!/bin/bash
 export HOME={home} PYTHONPATH={root}
 case "${{@: -2:1}}" in
@@ -32,7 +31,7 @@ exec bash -c "${{!#}}"
 def ssh(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "home").mkdir()
-    (tmp_path / "ssh").write_text(SSH.format(home=tmp_path / "home", root=ROOT))
+    (tmp_path / "ssh").write_text(SSH.format(home=tmp_path / "home", root=CHECKOUT_PATH))
     (tmp_path / "ssh").chmod(0o755)
     return str(tmp_path / "ssh")
 

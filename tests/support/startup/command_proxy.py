@@ -13,7 +13,10 @@ SOCKET, CONDITIONS = "DEGAN_TEST_COMMANDS", "DEGAN_TEST_CONDITIONS"
 COMMANDS = ("worker", "arena", "predict", "generate", "export", "evaluate", "ensemble", "distill", "attack", "doctor")
 MODULES = (
     *(f"degan.{command}" for command in COMMANDS),
+    "degan.planning.reference_step",
     "degan.planning.survey",
+    "degan.features.script.files.rerun",
+    "degan.features.script.other_ranks",
     "degan.features.study.organiser.fetch_result",
     "degan.features.study.service.service_server",
     "tests.docs.parse_only",
@@ -56,7 +59,9 @@ def loads_torch(arguments: list[str]) -> bool:
 
 def hand_over() -> None:
     """Run this process's command in a fork, and exit; or return, if the command is to run here."""
-    if is_fork or not os.environ.get(SOCKET) or not loads_torch(sys.orig_argv[1:]):
+    # torchrun starts its workers with -u, which a fork takes over with the streams.
+    arguments = sys.orig_argv[2:] if sys.orig_argv[1:2] == ["-u"] else sys.orig_argv[1:]
+    if is_fork or not os.environ.get(SOCKET) or not loads_torch(arguments):
         return
     streams = sys.stdin, sys.stdout, sys.stderr
     if any(one is None or one.isatty() for one in streams) or conditions() != os.environ.get(CONDITIONS):
@@ -69,7 +74,7 @@ def hand_over() -> None:
     descriptors = [int(name) for name in os.listdir("/proc/self/fd") if os.path.exists(f"/proc/self/fd/{name}")]
     limits = resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE, resource.RLIMIT_AS
     # A `sitecustomize` that loads ours by `runpy` has replaced this argument.
-    sys.argv[0] = sys.orig_argv[1]
+    sys.argv[0] = arguments[0]
     request = {
         "sys": {name: getattr(sys, name) for name in ("orig_argv", "argv", "path", "executable", "prefix")},
         "folder": os.getcwd(),
