@@ -150,9 +150,16 @@ def test_weights_for_points_or_a_wrong_path_are_errors(cache, file):
 
 @pytest.fixture(scope="module")
 def lively(weights, tmp_path_factory):
-    """Random weights whose features depend on the image: the default initialisation fades from layer to layer."""
+    """Random weights whose features depend on the image: the default initialisation fades from layer to layer.
+
+    Only every eighth feature is not zero, which spares torch-fidelity most of its eigenvalue problem.
+    """
     path = tmp_path_factory.mktemp("weights") / "lively.pth"
-    torch.save({name: one * 6**0.5 if one.ndim == 4 else one for name, one in weights.items()}, path)
+    tensors = {name: one * 6**0.5 if one.ndim == 4 else one for name, one in weights.items()}
+    for name, one in weights.items():
+        if name.startswith("Mixed_7c.") and name.endswith("bn.weight"):
+            tensors[name] = one * (torch.arange(len(one)) % 8 == 0)
+    torch.save(tensors, path)
     return path
 
 

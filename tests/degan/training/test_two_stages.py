@@ -40,6 +40,12 @@ def cache(weights, monkeypatch):
     monkeypatch.setenv("DEGAN_CACHE", str(weights))
 
 
+@pytest.fixture(autouse=True)
+def small_grids(monkeypatch):
+    """Snapshots of 64 large images would take most of a run's time."""
+    monkeypatch.setattr("degan.core.job.sample_grids.GRID_COLUMNS", 2)
+
+
 def pair_of(size=128, channels=3, **more):
     settings = config.build(BLOCKS | {"model": MODEL | {"image_size": size}} | more)
     return build.build(settings, (channels, size, size), 3, 0, torch.device("cpu"))

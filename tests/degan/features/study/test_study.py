@@ -21,7 +21,7 @@ from degan.cli.record import main as record
 from degan.features.study.organiser import study_folder as studies
 from degan.storage.runs.lines import read_lines
 from launch.__main__ import main
-from tests.support import sockets
+from tests.support import commands, sockets
 from tests.support.http_proxy import VARIABLES
 from tests.support.secured import tls_server
 from tests.support.servers import free_port
@@ -118,13 +118,15 @@ def last_line(site):
 
 
 # The sockets are looked up in the tree of each site's processes.
-@pytest.mark.unforked
-def test_a_study_from_the_relay_to_the_report_without_one_of_its_sites(make, capsys):
+def test_a_study_from_the_relay_to_the_report_without_one_of_its_sites(make, capsys, monkeypatch):
     study = make(steps=60)
     study.relay()
     for site in ("hamburg", "berlin"):
         study.invite(site)
-    sites = [study.join(site) for site in ("hamburg", "berlin")]
+    with monkeypatch.context() as patch:
+        # A fork is no descendant of its site, so its sockets would not be seen.
+        patch.setenv(commands.SOCKET, "")
+        sites = [study.join(site) for site in ("hamburg", "berlin")]
     with sockets.watch(*(site.pid for site in sites)) as opened:
         assert [site.wait(DEADLINE_S) for site in sites] == [0, 0], read_text(sites[0].log)
     assert opened.listening == set() and (len(opened.connected) >= 2 or sys.platform != "linux")
