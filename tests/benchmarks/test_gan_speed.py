@@ -11,11 +11,12 @@ from benchmarks.more_workers.gan_speed import results, runs, timeline
 from benchmarks.more_workers.gan_speed.team import Team
 from degan.compat import recipe_search
 from degan.datasets import load
+from degan.planning.plan import plan
 from degan.settings import dotted, recipes
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.training import schedule
 from peers.doctor.link import Link
-from tests.support.plans import text_of
+from tests.support.plans import MACHINES, images
 
 UPDATES = recipes.EXCHANGES["update_parts"] | recipes.SOAP | recipes.ALTERNATING
 
@@ -52,11 +53,13 @@ def test_a_slack_hides_the_delay_but_not_the_bytes(monkeypatch, part_bytes, slac
     assert np.diff(timeline.under_ssp(cpu_s, part_bytes, slack, Link(0.1, 1000)))[-1] == pytest.approx(step_s)
 
 
-@pytest.mark.parametrize("name", runs.RACE)
-def test_all_rivals_have_the_recipes_optimiser_and_send_no_discriminator(name):
-    blocks = config.parse(text_of("a", "mnist", None, None, 4, "photos"))
-    settings = config.build(dotted.with_values(blocks, runs.RACE[name].values))
-    assert settings.optimiser.algorithm == "soap" and settings.has_local_discriminator == (name != "alone")
+@pytest.mark.parametrize("count", [32, 4000])
+def test_all_rivals_have_the_recipes_optimiser_and_send_no_discriminator(monkeypatch, tmp_path, count):
+    monkeypatch.setattr(runs, "survey", lambda options, has_data: plan(options, images(count), MACHINES["2 cores"]))
+    settings = {name: runs.settings_of(tmp_path, one.values) for name, one in runs.CONTESTANTS.items()}
+    for name in runs.RACE:
+        assert settings[name].optimiser.algorithm == "soap"
+        assert settings[name].has_local_discriminator == (name != "alone")
 
 
 def test_the_manual_has_the_table_of_the_stored_races():
