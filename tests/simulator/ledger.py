@@ -195,6 +195,7 @@ class Ledger:
         if last in lineage and any(not life.is_resumed and last - 2 <= life.since for life in lineage[last].means):
             lives |= lineage[last].means
         seen = [other for life in lives for round in rounds if (other := life.passes.get(round)) and other.means] + seen
+        seen += self._repairs(rounds)
         shares = [self._share(one.life, other) for other in seen]
         earlier = (life.passes.get(round) for life in lives for round in nearby)
         is_aligned = any(other and other.is_void for other in (*seen, *earlier))
@@ -212,6 +213,13 @@ class Ledger:
         while calm in lineage and calm not in resets and calm < last + 10 * self._parts:
             calm += 1
         return gain * (1 - momentum ** (2 + (calm - last) // self._parts)) * min(shares), gain * max(shares)
+
+    def _repairs(self, rounds):
+        """The passes whose own term is a NaN. No mean shows their worker, but an alignment mixes in its weights."""
+        for life, round in itertools.product(self.lives, rounds):
+            sent, applying = life.passes.get(round - self._scenario.slack), life.passes.get(round)
+            if sent and sent.is_ruined and applying and applying.means:
+                yield applying
 
     def _may_skip(self, lineage, last):
         """Whether a part's last round before this one was in flight twice while the members changed."""

@@ -16,7 +16,7 @@ from tests.simulator.simulation import Simulation, ViolationError
 
 STREAM = {"parts": 2, "slack": 2, "seconds": PASS_S}
 # Seeds of `draw`, `draw_basic` and `draw_shipped` that have found a bug.
-FOUND = [106, 131, 205, 909, 30177, 40316, 50169, 50300, 60153]
+FOUND = [106, 131, 205, 909, 30177, 40316, 50169, 50300, 60153, 6246659]
 BASIC = [112, 153, 183, 254, 334, 380, 478, 499, 1264, 1314, 1447, 1481, 2900, 2986, 3314, 3532, 3905, 4310, 5633, 9349]
 SHIPPED = [(47, "none"), (77, "none")]
 on_both_routes = pytest.mark.parametrize("route", ["direct", "all_reduce"])
