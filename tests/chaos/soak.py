@@ -24,6 +24,7 @@ from pathlib import Path
 import redis
 
 from benchmarks.support.table import finish, show
+from peers.bus.redis.own_lease import PREVIOUS_INCARNATION_TTL_S
 from peers.chaos.faults import Fault, Faults
 from tests.chaos.fleet import ROOT, Fleet
 from tests.chaos.readings import FILES, MIB, OWN, RSS, THREADS, USED, panels, read_worker
@@ -34,8 +35,11 @@ GROWTH = 1.1
 # A growth by less than these amounts is one buffer more or less.
 SMALL = {RSS: 0.0, OWN: 0.0, USED: 1.0, THREADS: 1.0, FILES: 2.0}
 # A Redis's backlog rises and falls with the faults. In a shorter soak than this, a third has too few of them for a
-# stable median, so the last third is compared with the peak of the middle one. Steady growth still exceeds that.
+# stable median. It therefore ends without faults, until the streams of earlier incarnations have expired, and compares
+# its last readings with the peak of the middle third. Steady growth still exceeds that.
 STABLE_MINUTES = 30
+CALM_S = PREVIOUS_INCARNATION_TTL_S + 30
+LAST_READINGS = 5
 FID = 1.3
 AWAY_S = 3.0
 LEASE_S = 5.0
@@ -138,11 +142,13 @@ class Soak:
 
 
 def flatness(values: list[tuple[float, float]], from_peak: bool = False) -> tuple[float, float]:
-    """The median (or the peak) of the middle third, and the median of the last."""
+    """The medians of the middle and the last third; or the peak of the middle one, and the level at the end."""
     third = len(values) // 3
     plain = [value for _, value in values]
     middle = plain[third : 2 * third]
-    return max(middle) if from_peak else statistics.median(middle), statistics.median(plain[2 * third :])
+    if from_peak:
+        return max(middle), statistics.median(plain[-LAST_READINGS:])
+    return statistics.median(middle), statistics.median(plain[2 * third :])
 
 
 def evaluate(fleet: Fleet) -> dict[int, float]:
@@ -200,7 +206,7 @@ def main(argv: list[str]) -> int:
             for number in range(words.workers):
                 fleet.until_step(number, 1, START_S)
             soak = Soak(fleet, faults, words.every)
-            soak.run(words.minutes)
+            soak.run(words.minutes + (CALM_S / 60 if words.minutes < STABLE_MINUTES else 0))
             for number in range(words.workers):
                 fleet.wait(lambda who=number: fleet.is_alive(who), f"worker {number} to live", 10)
             fleet.advance(list(range(words.workers)), 20, START_S)

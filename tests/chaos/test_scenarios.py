@@ -63,7 +63,9 @@ def test_the_soak_does_nothing_that_only_a_worker_can_do_to_itself():
 def test_a_figure_is_flat_by_its_thirds():
     rising = [(float(minute), 10.0 + minute) for minute in range(30)]
     assert soak.flatness(rising) == (24.5, 34.5)
-    assert soak.flatness(rising, from_peak=True) == (29.0, 34.5)
+    assert soak.flatness(rising, from_peak=True) == (29.0, 37.0)
+    late_restart = [(float(minute), 8.0 if 20 <= minute < 27 else 5.0) for minute in range(30)]
+    assert soak.flatness(late_restart, from_peak=True) == (5.0, 5.0)
     assert soak.flatness([(0.0, 5.0)] * 9) == (5.0, 5.0)
 
 
