@@ -103,8 +103,9 @@ class OwnLease:
         previous, *boards = value.decode(errors="replace").split(" ")
         pipeline = self._node.client.pipeline(transaction=False)
         if previous not in ("", self._incarnation):
-            direct = [keys.direct(me, previous, peer) for peer in self._peers]
-            for name in (keys.state(me, previous), keys.out(me, previous), *direct, *boards):
+            streams = [keys.out(me, previous), *(keys.direct(me, previous, peer) for peer in self._peers)]
+            self._writer.previous_streams = streams
+            for name in (keys.state(me, previous), *streams, *boards):
                 pipeline.expire(name, max(PREVIOUS_INCARNATION_TTL_S, int(2 * ttl_s)))
         pipeline.delete(keys.notice(me))
         pipeline.set(key, self._writer.incarnation_value(), ex=KEY_TTL_S)

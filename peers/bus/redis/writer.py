@@ -48,11 +48,13 @@ class Writer:
     Attributes:
         traffic: counts the headers and payloads, including states.
         busy: entered from the first byte sent to the last reply.
+        previous_streams: those of this worker's previous incarnation, which expire soon.
     """
 
     def __init__(self, node: OwnNode, keys: Keys, incarnation: str, authenticator: Authenticator):
         self.traffic = Traffic()
         self.busy = BusyTimer()
+        self.previous_streams: Sequence[str] = ()
         self._node = node
         self._keys = keys
         self._worker = node.worker
@@ -295,7 +297,8 @@ class Writer:
         if self._max_entries == self._min_entries:
             return
         min_entries = self._min_entries
-        trimmed = sum(self._node.client.xtrim(name, min_entries, approximate=False) for name in self._sequences.copy())
+        names = *self.previous_streams, *self._sequences.copy()
+        trimmed = sum(self._node.client.xtrim(name, min_entries, approximate=False) for name in names)
         self._max_entries = min_entries
         self._node.log(f"own Redis is full: discarded {trimmed} older entries that were kept for restarted workers")
 

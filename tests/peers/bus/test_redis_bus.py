@@ -394,6 +394,26 @@ def test_a_full_redis_gives_up_the_entries_kept_for_replay_and_takes_new_ones():
 
 
 @pytest.mark.slow
+def test_a_full_redis_also_gives_up_the_replay_of_the_previous_incarnation():
+    with redis_server() as url, redis.Redis.from_url(url) as client:
+        first, second = (RedisBus("again", 0, [url] * 2, f"a{k}", [1], 10, 5, full_patience_s=5) for k in (0, 1))
+        for bus in (first, second):
+            bus.configure(50, 100_000, least_entries=5)
+            bus.claim(lease(bus), 100, lambda old: True)
+            for k in range(50):
+                bus.publish([(b"h", b"%06d" % k + bytes(100_000))])
+            client.config_set("maxmemory", str(client.info("memory")["used_memory"] + 300_000))
+
+        # A peer that is behind still gets the last entries.
+        reader = RedisBus("again", 1, [url] * 2, "b0", [0], 10, 5)
+        reader.follow(0, "a0", 45)
+        assert [int(bytes(entry.payload)[:6]) for entry in read(reader, 5)] == [45, 46, 47, 48, 49]
+        assert client.xlen("degan:again:0:a0:out") == 5
+        for bus in (first, second, reader):
+            bus.close()
+
+
+@pytest.mark.slow
 def test_a_full_redis_does_not_answer_again_until_it_takes_an_entry(monkeypatch):
     """Of a large publication the first part is sent, and refused only when its answers are read."""
     count_readings_only(monkeypatch, "peers.bus.redis.own_node", 0.1)
