@@ -100,6 +100,9 @@ def test_the_replicas_stay_bitwise_equal(block):
 @pytest.mark.parametrize(("parts", "slack"), [(3, 2), (2, 1), (2, 2)])
 def test_under_plain_sgd_it_equals_the_exchange_of_parameters(monkeypatch, parts, slack):
     """Each worker takes each gradient at the same weights, and the final models agree."""
+    # The two exchanges round differently, and a ReLU's derivative jumps if that changes the sign of its input.
+    for name in ("relu", "leaky_relu"):
+        monkeypatch.setattr(torch.nn.functional, name, lambda x, *_, **__: torch.nn.functional.silu(x))
 
     def changes(**rule):
         settings = experiment(WORKERS, parts=parts, slack=slack, codec="raw", **rule)
@@ -118,7 +121,7 @@ def test_under_plain_sgd_it_equals_the_exchange_of_parameters(monkeypatch, parts
     before = changes(exchange="parameters")
     after, stale = (changes(exchange="gradients", own=own) for own in ("lookahead", "delayed"))
     error, without = (np.linalg.norm(one - before) / np.linalg.norm(before) for one in (after, stale))
-    assert error < 1e-3 and without > 0.1
+    assert error < 1e-4 and without > 0.1
 
 
 @pytest.mark.slow
