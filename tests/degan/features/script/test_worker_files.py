@@ -266,7 +266,6 @@ def test_a_host_with_one_worker_shares_no_file(project):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("empty_cwd")
 def test_a_site_that_has_trained_on_anothers_file_is_named_first(tmp_path, redis_url):
     before = """
 os.chdir(HERE)

@@ -1,0 +1,6 @@
+import pytest
+
+
+@pytest.fixture(autouse=True)
+def outside_the_checkout(empty_cwd):
+    """A worker would warn of the files that change in the checkout, such as the log of `make release`."""
