@@ -150,7 +150,8 @@ def test_a_state_is_taken_only_with_its_mac(town):
 def test_a_lease_is_taken_only_with_its_mac(town):
     town.writer.claim(lease(town.writer), 20, lambda old: False)
     assert town.reader.leases(0)[0].incarnation == "life0"
-    town.attacker.set(town.key("lease"), town.attacker.get(town.key("lease"))[:-1] + b"\x07", keepttl=True)
+    *rest, last = town.attacker.get(town.key("lease"))
+    town.attacker.set(town.key("lease"), bytes([*rest, last ^ 1]), keepttl=True)
     assert town.reader.leases(0)[0] is None
     assert town.reader.leases(0)[0] is None
     assert town.reader.strangers() == {0: "it has another run key than this worker"}
