@@ -1,3 +1,5 @@
+"""The tests of scripts start in an empty folder."""
+
 import pytest
 
 
