@@ -65,6 +65,7 @@ optimiser:
   weight_decay: null
   momentum: 0.0
   lr_scale: 1.0
+  refresh_delay: 0
 mode: {name: partial_exchange, parts: 5, slack: 2, codec: int8, topk_fraction: 0.01,
   rounding: nearest, exchange: parameters, own: immediate, reduce: mean, byzantine: 1,
   updates: simultaneous, route: direct, local_time_s: null, lookahead_scale: 1.0}

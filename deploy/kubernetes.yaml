@@ -79,6 +79,7 @@ stringData:
       weight_decay: null
       momentum: 0.0
       lr_scale: 1.0
+      refresh_delay: 0
     mode: {name: partial_exchange, parts: 5, slack: 2, codec: int8, topk_fraction: 0.01,
       rounding: nearest, exchange: parameters, own: immediate, reduce: mean, byzantine: 1,
       updates: simultaneous, route: direct, local_time_s: null, lookahead_scale: 1.0}
@@ -216,7 +217,7 @@ spec:
             - |
               # The pod is asked to end, as when its node is drained. With 0 the Job would start no other in its place.
               trap 'asked=143; kill -TERM $!' TERM
-              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/eight-a6f7f75a --resume latest & wait $!
+              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/eight-45818524 --resume latest & wait $!
               code=$?
               if [ $asked ]; then wait $!; fi
               # The others still read the worker's last messages from the Redis of this pod.

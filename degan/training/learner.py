@@ -590,8 +590,8 @@ class GradientLearner(SteppedLearner):
         """The inverse of `local_state`. Raises KeyError: a tensor or a counter is missing."""
         for name, optimiser in self._local_optimisers.items():
             optimiser.steps = int(counters[name])
-            for moment, vector in optimiser.moments.items():
-                vector.copy_(moments[f"{name}.{moment}"])
+            for moment in optimiser.moments:
+                optimiser.write(moment, moments[f"{name}.{moment}"])
         self._local_ema_steps = int(counters.get(LOCAL_EMA_STEPS, 0))
         self.passes.load(moments)
 
@@ -669,7 +669,8 @@ def _check_memory(networks: Mapping[str, nn.Module], optimiser: Optimiser) -> No
     values = (1 + moments) * size
     if optimiser.algorithm == "soap":
         trained = [one for network in networks.values() for one in network.parameters() if one.requires_grad]
-        values += sum(state_size(one.shape) for one in trained)
+        # A refresh copies the covariances, which are half of the state.
+        values += sum(state_size(one.shape) for one in trained) * 3 // 2
     memory.check(4 * values, f"the gradient and optimiser of {size:,} weights", "use smaller networks")
 
 

@@ -27,11 +27,13 @@ MOMENTS = ("exp_avg", "exp_avg_sq")
 MOMENTUM, CUSTOM_STATE = "momentum_buffer", "optimiser_state"
 # What SOAP has beside the moments: covariances and their eigenvectors.
 PRECONDITIONERS = "preconditioners"
+# With a late refresh, also the covariances from which the next eigenvectors are computed.
+COPIED_COVARIANCES = "copied_covariances"
 
 
 def is_moment(name: str) -> bool:
     """Whether a vector is an optimiser's state, such as one of Adam's moments."""
-    return name.rpartition(".")[2] in (*MOMENTS, MOMENTUM, CUSTOM_STATE, PRECONDITIONERS)
+    return name.rpartition(".")[2] in (*MOMENTS, MOMENTUM, CUSTOM_STATE, PRECONDITIONERS, COPIED_COVARIANCES)
 
 
 def network_of(name: str) -> str:

@@ -17,8 +17,8 @@ from torch.optim.adamw import adamw
 from torch.optim.sgd import sgd
 
 from degan.settings.schema.models import Optimiser
-from degan.training.names import MOMENTS, MOMENTUM, PRECONDITIONERS
-from degan.training.preconditioner import REFRESH_EVERY, Preconditioner, state_size
+from degan.training.names import COPIED_COVARIANCES, MOMENTS, MOMENTUM, PRECONDITIONERS
+from degan.training.preconditioner import REFRESH_EVERY, Preconditioner, Refresh, state_size
 from degan.training.transfers import copy_into
 
 # The defaults of torch.optim.SGD and torch.optim.Adam.
@@ -139,6 +139,7 @@ class Soap(Adam):
 
     Args:
         shapes: of the tensors in `values`.
+        refresh_delay: the steps from copying the covariances to using their eigenvectors; below `REFRESH_EVERY`.
     """
 
     def __init__(
@@ -148,6 +149,7 @@ class Soap(Adam):
         rate: float,
         betas: tuple[float, float],
         weight_decay: float = 0.0,
+        refresh_delay: int = 0,
     ):
         super().__init__(values, rate, betas, weight_decay, is_decoupled=True)
         sizes = [state_size(shape) for shape in shapes]
@@ -160,13 +162,27 @@ class Soap(Adam):
                 self._tensors.append((slice(start, stop), Preconditioner(shape, state)))
             start = stop
 
+        self.refresh_delay = refresh_delay
+        self._refresh = Refresh(self._tensors, values.device, is_late=refresh_delay > 0)
+        if refresh_delay:
+            self.moments[COPIED_COVARIANCES] = self._refresh.copied
+
+    def write(self, moment: str, values: torch.Tensor) -> None:
+        super().write(moment, values)
+        if moment == COPIED_COVARIANCES:
+            self._refresh.note_loaded()
+        if moment == PRECONDITIONERS:
+            for _, preconditioner in self._tensors:
+                preconditioner.note_loaded()
+
     def step(self) -> None:
         mean, square = (self.moments[name] for name in MOMENTS)
         self._step += 1
         self._move(mean, square, self.betas[0], self.steps, accumulates=True)
         if self.steps % REFRESH_EVERY == 0:
-            for place, preconditioner in self._tensors:
-                preconditioner.refresh(square[place])
+            self._refresh.begin()
+        if self.steps >= REFRESH_EVERY and self.steps % REFRESH_EVERY == self.refresh_delay:
+            self._refresh.end(square)
 
     def trial_step(self, is_sum: bool = False) -> None:
         mean, square = (self.moments[name].clone() for name in MOMENTS)
@@ -199,7 +215,7 @@ class Soap(Adam):
 
 def optimiser_of(settings: Optimiser, values: nn.Parameter, shapes: Sequence[Sequence[int]], rate: float) -> Descent:
     if settings.algorithm == "soap":
-        return Soap(values, shapes, rate, settings.betas, settings.decay)
+        return Soap(values, shapes, rate, settings.betas, settings.decay, settings.refresh_delay)
     if settings.algorithm == "sgd":
         return Descent(values, rate, settings.decay, settings.momentum)
     return Adam(values, rate, settings.betas, settings.decay, is_decoupled=settings.algorithm == "adamw")

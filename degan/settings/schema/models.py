@@ -282,6 +282,9 @@ class Optimiser(Settings, frozen=True):
     """The momentum of `sgd`."""
     lr_scale: Added[Rate] = 1.0
     """A factor on all learning rates, also those of your own optimiser."""
+    refresh_delay: Added[Annotated[int, msgspec.Meta(ge=0, le=9)]] = 0
+    """`soap` computes eigenvectors in every tenth step. With a delay, a thread computes them, and they are used this
+    many steps later, so that a GPU need not wait. Other optimisers ignore it."""
 
     @property
     def decay(self) -> float:

@@ -317,6 +317,8 @@ ELSEWHERE |= {"model[projected].two_stages"}
 ELSEWHERE |= {"regularisation.reconstruction", "regularisation.warm_start"}
 # In tests/degan/training/test_optimisers.py and test_task.py.
 ELSEWHERE |= {"optimiser.weight_decay", "optimiser.momentum", "optimiser.lr_scale"}
+# In tests/degan/training/test_soap.py.
+ELSEWHERE |= {"optimiser.refresh_delay"}
 
 
 def test_every_setting_of_these_blocks_has_its_row():

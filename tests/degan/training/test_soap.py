@@ -32,9 +32,9 @@ def gradients(count, shape, seed=0):
     return values.flatten(1)
 
 
-def soap(shapes=SHAPES, betas=(0.5, 0.99), weight_decay=0.0, device="cpu"):
+def soap(shapes=SHAPES, betas=(0.5, 0.99), weight_decay=0.0, device="cpu", delay=0):
     values = nn.Parameter(torch.ones(sum(map(math.prod, shapes)), device=device))
-    return values, Soap(values, shapes, RATE, betas, weight_decay)
+    return values, Soap(values, shapes, RATE, betas, weight_decay, delay)
 
 
 def train(values, optimiser, given):
@@ -102,10 +102,26 @@ def test_each_tensor_moves_as_it_would_alone():
         torch.testing.assert_close(alone, expected, atol=1e-4, rtol=0)
 
 
-@pytest.mark.parametrize("stop", [3, REFRESH_EVERY, 17])
-def test_a_loaded_state_continues_bitwise_and_a_trial_step_leaves_it_alone(stop):
-    given = gradients(25, [SIZE])
-    (values, optimiser), (resumed, second) = soap(), soap()
+@pytest.mark.parametrize("delay", [1, 4, REFRESH_EVERY - 1])
+def test_a_late_refresh_has_the_eigenvectors_of_its_copy(delay):
+    (prompt, first), (late, second) = soap([(5, 3)]), soap([(5, 3)], delay=delay)
+    bases = [], []
+    for gradient in gradients(3 * REFRESH_EVERY, (5, 3)):
+        for values, optimiser, seen in (prompt, first, bases[0]), (late, second, bases[1]):
+            train(values, optimiser, [gradient])
+            seen.append(optimiser.read("preconditioners")[25:50].abs())
+    torch.testing.assert_close(bases[1][delay:], bases[0][:-delay], atol=1e-4, rtol=0)
+    # No gradient is missing from the covariances.
+    torch.testing.assert_close(*(one.read("preconditioners")[:25] for one in (first, second)), atol=1e-2, rtol=1e-4)
+
+
+@pytest.mark.parametrize("delay", [0, 4])
+@pytest.mark.parametrize("stop", [3, REFRESH_EVERY, 13, 17, 22])
+def test_a_loaded_state_continues_bitwise_and_a_trial_step_leaves_it_alone(stop, delay):
+    given = gradients(28, [SIZE])
+    (values, optimiser), (resumed, second) = soap(delay=delay), soap(delay=delay)
+    # As a joiner, it has a history of its own, and is in the middle of a refresh.
+    train(resumed, second, gradients(2 * REFRESH_EVERY + 1, [SIZE], seed=1))
     train(values, optimiser, given[:stop])
     for name in optimiser.sizes:
         second.write(name, optimiser.read(name))
@@ -134,9 +150,10 @@ def test_a_resting_tensor_stays_and_gets_its_basis_once_it_trains():
     assert all(torch.equal(first.read(name), second.read(name)) for name in first.sizes)
 
 
-def test_an_overflowing_covariance_is_dropped():
-    values, optimiser = soap([(5, 3)])
-    train(values, optimiser, torch.full((REFRESH_EVERY, 15), 1e19))
+@pytest.mark.parametrize("delay", [0, 4])
+def test_an_overflowing_covariance_is_dropped(delay):
+    values, optimiser = soap([(5, 3)], delay=delay)
+    train(values, optimiser, torch.full((REFRESH_EVERY + delay, 15), 1e19))
     assert values.isfinite().all() and optimiser.read("preconditioners").isfinite().all()
 
 
@@ -147,21 +164,28 @@ def test_bases_are_not_averaged():
 
 @pytest.mark.slow
 @on_device
-def test_a_device_takes_the_steps_of_the_cpu_and_waits_only_at_a_refresh(device):
-    given = gradients(2 * REFRESH_EVERY - 1, [SIZE])
+def test_a_device_takes_the_steps_of_the_cpu_and_a_refresh_is_one_copy_each_way(device):
+    given = gradients(3 * REFRESH_EVERY - 1, [SIZE])
     given[:, 5:77] *= torch.arange(len(given))[:, None] > 3
-    (expected, on_cpu), (values, optimiser) = soap(), soap(device=device)
-    train(expected, on_cpu, given)
-    first, second = given.to(device).split(REFRESH_EVERY)
-    train(values, optimiser, first)
-    with counted() as counts:
-        train(values, optimiser, second)
-    assert counts["kernels"] and not counts["wait"]
-    torch.testing.assert_close(values.cpu(), expected, atol=1e-4, rtol=0)
+    covariance_bytes = 4 * sum(side**2 for side in (4, 3, 6, 2, 4, 9))
+    for delay, waits in (0, 1), (4, 0):
+        (expected, on_cpu), (values, optimiser) = soap(delay=delay), soap(device=device, delay=delay)
+        train(expected, on_cpu, given)
+        first, second = given.to(device).split(2 * REFRESH_EVERY - 1)
+        train(values, optimiser, first)
+        with counted() as of_all, counted(is_this_thread=True) as counts:
+            train(values, optimiser, second)
+        assert counts["wait"] == waits
+        assert of_all["bytes_to_host"] == of_all["bytes_to_device"] == covariance_bytes
+        torch.testing.assert_close(values.cpu(), expected, atol=1e-4, rtol=0)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", [("mode.codec=sign",), ("mode.exchange=gradients", "mode.own=lookahead")], ids=str)
+@pytest.mark.parametrize(
+    "mode",
+    [("mode.codec=sign", "optimiser.refresh_delay=4"), ("mode.exchange=gradients", "mode.own=lookahead")],
+    ids=str,
+)
 def test_a_fork_continues_bitwise_with_shared_and_local_bases(tmp_path, mode):
     run, new = tmp_path / "run", tmp_path / "new"
     small = "model.hidden=8", "model.latent=4", "model.image_size=8", "peers=2", "keep_local=[discriminator]"
