@@ -219,11 +219,15 @@ def unfitted(data: dict[str, Any]) -> dict[str, Any]:
 def resuming(
     data: dict[str, Any], resumed: Callable[[str], Path] | None, own: algorithms.CustomSettings
 ) -> dict[str, Any]:
-    """An experiment file's blocks, with the fitted values, stream's lease and fork's name of the run to resume."""
+    """An experiment file's blocks, with the resumed run's fitted values, stream's lease, fork's name and ancestor."""
     data = _with_canonical_mode(data, own)
     if resumed and isinstance(name := data.get("name"), str):
         with contextlib.suppress(UsageError):
-            stored_name = str(read_blocks(resumed(name) / FILE, is_start=False).get("name"))
+            stored_blocks = read_blocks(resumed(name) / FILE, is_start=False)
+            has_trained = any(resumed(name).glob("w[0-9]*/checkpoints/[0-9]*"))
+            if has_trained and stored_blocks.get("init_from") and not data.get("init_from"):
+                data = data | {"init_from": stored_blocks["init_from"]}
+            stored_name = str(stored_blocks.get("name"))
             if stored_name == fork_name(name, stored_name) and resumed(stored_name) == resumed(name):
                 data = data | {"name": stored_name}
     needs_fit = data.get("recipe") and data.get("fitted") is None

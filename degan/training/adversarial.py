@@ -171,7 +171,7 @@ class AdversarialLearner(GradientLearner):
 
     @property
     def _is_adversarial(self) -> bool:
-        return self._batches >= self.settings.regularisation.warm_start
+        return self._batches >= self.settings.warm_start_batches
 
     def _pass(self, networks: Sequence[str], batch: Batch | None, keeps_graph: bool = True) -> StepMetrics:
         """Compute these networks' unclipped gradients; without a batch, reuse the previous pass's fakes."""

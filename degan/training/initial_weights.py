@@ -5,6 +5,9 @@ worker of the same number. A tensor whose shape differs keeps its new random val
 
 Classes are matched by name: each keeps its weights whatever its earlier label was, and a new class starts with random
 ones. Weights that `model.class_gain` scales are converted to this run's gain, so that the samples stay the same.
+
+Later starts need the same weights: workers compare them, and the verdict trains from them. So each worker keeps a copy,
+and from its first checkpoint on the earlier run may change or disappear.
 """
 
 from __future__ import annotations
@@ -17,19 +20,24 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 
+import degan.settings
 from degan import user_code
 from degan.compat import unrecorded_runs
+from degan.data.history import run_of
 from degan.data.names import few
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
+from degan.settings.schema.data import RunData
 from degan.settings.schema.experiment import Experiment
+from degan.storage.artifacts.tensor_file import write_tensors
 from degan.storage.runs import class_gain, named_classes
-from degan.storage.runs.initial_weights import frozen_files, locate
+from degan.storage.runs.initial_weights import COPY, copy_in, frozen_files, has_checkpoint, locate
 from degan.training import class_digest
 from degan.training.class_weights import class_axes, earlier_labels, remap_classes
 from degan.training.keep_local import local_tensors
 from degan.training.learner import GradientLearner
 from degan.training.names import AVERAGE, GENERATOR
 from degan.training.protocol import State
+from degan.utils.atomic import write_atomically
 from degan.utils.spelling import short_list
 
 
@@ -42,9 +50,10 @@ def load(learner: GradientLearner, settings: Experiment, worker: int, class_name
     Raises:
         UsageError: there are no weights, most of a network's weights do not fit, or its classes cannot be matched.
     """
-    assert settings.init_from is not None
-    file, worker_file = locate(settings.init_from), locate(settings.init_from, worker)
-    file = worker_file if settings.mode.traits.trains_alone else file
+    files = _files(settings, worker)
+    if files is None:
+        return f"initial weights: {settings.init_from} is gone; the run continues from its checkpoint"
+    file, worker_file = files
     networks = learner.trained_modules
     first = next(iter(networks))
     saved, class_note = _read_matching_classes(learner, settings, file, class_names)
@@ -86,6 +95,45 @@ def load(learner: GradientLearner, settings: Experiment, worker: int, class_name
             f"{short_list(new_tensors, 4)}"
         )
     return f"initial weights: {file}{class_note}{''.join(notes)}"
+
+
+def keep(learner: GradientLearner, settings: Experiment, worker: int, home: Path, class_names: Sequence[str]) -> None:
+    """Copy the weights of a new learner into the worker's folder, unless it has them. Raises UsageError."""
+    if copy_in(home) or _files(settings, worker) is None:
+        return
+    metadata = named_classes.as_metadata(class_names) | class_gain.as_metadata(degan.settings.agreed(settings))
+    with os_errors(f"cannot write to {home}"):
+        write_atomically(
+            home / COPY, lambda path: write_tensors(path, learner.live_tensors(), metadata), is_durable=True
+        )
+
+
+def _files(settings: Experiment, worker: int) -> tuple[Path, Path] | None:
+    """The files with the shared and with the worker's local tensors; None if they are gone, and not needed.
+
+    Raises:
+        UsageError: there are no weights.
+    """
+    assert settings.init_from is not None
+    trains_alone = settings.mode.traits.trains_alone
+    is_resumed = False
+    if isinstance(settings.data, RunData) and settings.data.history:
+        run = run_of(Path(settings.data.history))
+        homes = [run / f"w{worker}"]
+        is_resumed = has_checkpoint(homes[0])
+        if not trains_alone:
+            homes += sorted(run.glob("w[0-9]*"))
+        if copy := next(filter(None, map(copy_in, homes)), None):
+            return copy, copy
+
+    try:
+        worker_file = locate(settings.init_from, worker)
+    except UsageError:
+        # A run of an earlier release has no copy.
+        if is_resumed and not (settings.classifier and settings.run.has_verdict):
+            return None
+        raise
+    return worker_file if trains_alone else locate(settings.init_from), worker_file
 
 
 def _read_matching_classes(

@@ -245,6 +245,10 @@ class Setup(Workload):
     def check(self) -> list[str]:
         return [] if self.settings.data.is_test_only else super().check()
 
+    def keep_initial_weights(self, home: Path) -> None:
+        if self.settings.init_from:
+            initial_weights.keep(self.learner, self.settings, self.worker, home, self.shard.source.class_names)
+
     def context(self, log: Callable[[str], None]) -> Context:
         samples = comparable(self.found.contents) if self.settings.data.name == "own" else None
         return super().context(log)._replace(evaluator=self.evaluator, shard=self.shard, samples=samples)

@@ -89,6 +89,7 @@ class TrainingJob:
         settings = site.workload.settings
         if site.is_first and (warning := capacity.disk_warning(settings, site.run, site.workload.learner)):
             site.console.announce(warning)
+        site.workload.keep_initial_weights(site.home)
         context = site.workload.context(site.console.log)._replace(
             may_take_over=site.may_take_over,
             checks_nodes=site.is_first,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -107,6 +108,9 @@ class Workload(ABC):
     def check(self) -> list[str]:
         """Warnings about the data. Raises DataError: it does not allow a measurement that the settings ask for."""
         return held_out.check(self.settings, self.found)
+
+    def keep_initial_weights(self, home: Path) -> None:  # noqa: B027
+        """Save the weights of `init_from` in the worker's folder, before any step or checkpoint changes them."""
 
     def context(self, log: Callable[[str], None]) -> Context:
         """The workload's part of a runner's arguments."""

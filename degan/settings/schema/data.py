@@ -302,7 +302,8 @@ class RunData(Data, frozen=True):
     """The data as one run reads it. No file holds these settings; see `Experiment.of_run`.
 
     Attributes:
-        history: the folder of the run, or of one of its workers. Its images keep their part, training or test.
+        history: the folder of the run, or of one of its workers. Its images keep their part, training or test, and it
+            keeps the weights of `init_from`.
         ancestor: the same of the run that `init_from` names; used until this run has a history.
         roots: the list of which `root` is one.
         external, private: as `is_external` and `is_private`.

@@ -190,6 +190,14 @@ class Experiment(Settings, frozen=True, kw_only=True):
         return isinstance(self.model, Projected) and self.model.two_stages
 
     @property
+    def warm_start_batches(self) -> int:
+        """Reconstruction alone blurs a trained generator, so `init_from` skips it, unless it overrides a recipe."""
+        overrides_recipe = self.recipe is not None and "regularisation.warm_start" not in (self.fitted or ())
+        if self.init_from and not overrides_recipe:
+            return 0
+        return self.regularisation.warm_start
+
+    @property
     def has_discriminator(self) -> bool:
         return self.classifier is None or self.is_paired
 
@@ -297,10 +305,13 @@ class Experiment(Settings, frozen=True, kw_only=True):
 
     def of_run(self, folder: Path) -> Experiment:
         """Return a copy whose data settings refer to the history in this run folder or worker folder."""
-        if self.data.name not in SITE_DATASETS:
+        has_history = self.data.name in SITE_DATASETS
+        if not (has_history or self.init_from):
             return self
         values = msgspec.structs.asdict(self.data)
-        values.update(history=str(folder), ancestor=self.init_from or "")
+        values["history"] = str(folder)
+        if has_history:
+            values["ancestor"] = self.init_from or ""
         return msgspec.structs.replace(self, data=RunData(**values))
 
     def at_site(self, worker: int) -> Experiment:

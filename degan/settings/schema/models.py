@@ -321,4 +321,5 @@ class Regularisation(Settings, frozen=True):
     """Weight of the generator's loss for reconstructing each real image from a closed-form latent. 0: off. See [the
     recipe](gans.md#the-projected-gan)."""
     warm_start: Added[Natural] = 0
-    """This many initial batches per worker train the generator by reconstruction alone, at a third of the cost."""
+    """This many initial batches per worker train the generator by reconstruction alone, at a third of the cost.
+    `init_from` skips them, unless you set this beside a `recipe`."""

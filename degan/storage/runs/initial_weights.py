@@ -1,4 +1,4 @@
-"""Locates the weights file that `init_from` refers to."""
+"""Locates the weights file that `init_from` refers to, and a run's own copy of it."""
 
 from __future__ import annotations
 
@@ -9,6 +9,19 @@ from degan.errors import UsageError, os_errors
 from degan.utils.paths import expand
 
 _MODEL = "model.safetensors"
+# In a worker's folder: the weights with which it began.
+COPY = "init_from.safetensors"
+
+
+def has_checkpoint(home: Path) -> bool:
+    return any(home.glob("checkpoints/[0-9]*"))
+
+
+def copy_in(home: Path) -> Path | None:
+    """A worker's copy. Before its first checkpoint none counts, because the next start may name other weights."""
+    if (home / COPY).is_file() and has_checkpoint(home):
+        return home / COPY
+    return None
 
 
 def frozen_files(weights: Path) -> list[Path]:
@@ -33,9 +46,7 @@ def locate(given: str | Path, worker: int | None = None) -> Path:
             if file.is_file():
                 return file
         if not path.is_dir():
-            raise UsageError(
-                f"init_from: there is no {path}; name a run folder, a checkpoint or its {_MODEL}, also for a resume"
-            )
+            raise UsageError(f"init_from: there is no {path}; name a run folder, a checkpoint or its {_MODEL}")
 
         for pattern in (f"w{worker}/checkpoints/*", "w*/checkpoints/*", "checkpoints/*", "*"):
             files = [file for file in path.glob(f"{pattern}/{_MODEL}") if re.fullmatch("[0-9]+", file.parent.name)]

@@ -174,6 +174,27 @@ def test_a_new_run_starts_from_earlier_weights(site, networks):
         assert "model (init_from)" in setup.facts.keys() - plain.facts.keys()
 
 
+@pytest.mark.parametrize("name", ["folder", "digits"])
+def test_a_fine_tuned_run_outlives_its_source_and_remembers_it(site, tmp_path, name):
+    data = {"name": name}
+    site.train(data=data)
+    earlier, site.run = site.run, tmp_path / "second"
+    began = load_file(earlier / "w0/checkpoints/000002/model.safetensors")
+    assert site.train(data=data, init_from=str(earlier))[0] == 0
+    settings = site.settings(data=data, init_from=str(earlier), peers=2, mode={"name": "gossip"}).of_run(site.run)
+    shutil.rmtree(earlier)
+
+    assert site.train(4, data=data)[0] == 0 and load_settings(site.run).init_from == str(earlier)
+    # Worker 1 is a newcomer.
+    for worker in range(2):
+        tensors = tensors_of(build_setup(settings, worker).learner)
+        assert all(torch.equal(tensors[key], tensor) for key, tensor in began.items())
+
+    # A run of an earlier release has no copy.
+    (site.run / "w0/init_from.safetensors").unlink()
+    assert site.train(6, data=data)[0] == 0 and not (site.run / "w0/init_from.safetensors").exists()
+
+
 def test_with_more_classes_the_head_is_new_and_test_images_stay(site, tmp_path):
     site.train(networks=CLASSIFIER)
     earlier, (_, test) = site.run, site.parts()

@@ -4,6 +4,7 @@ import pytest
 from safetensors.torch import load_file
 
 import degan.settings
+from degan.assemble import build_setup
 from tests.golden.runs import live
 
 pytestmark = pytest.mark.slow
@@ -50,3 +51,21 @@ def test_local_tensors_come_from_the_same_worker(tmp_path):
     after = trained(tmp_path / "second", mode, networks, init_from=str(tmp_path / "first"))
     assert distance(*before, "discriminator") > 0.1
     assert all(distance(old, new) < 0.01 for old, new in zip(before, after, strict=True))
+
+
+@pytest.mark.parametrize("version", [1, 2, 3])
+def test_only_a_value_beside_a_recipe_gives_a_second_warm_start(version, tmp_path):
+    plain = {"name": "init", "device": "cpu", "data": {"name": "digits", "batch_size": 4}, "conditional": True}
+    plain |= {"model": {"name": "dcgan", "width": 4}, "run": {"steps": 1, "evaluate_every": 0, "snapshot_every": 0}}
+    recipe = {"recipe": "drawings", "recipe_version": version}
+    given = {"regularisation": {"reconstruction": 1, "warm_start": 5}}
+    earlier = {"init_from": str(tmp_path)}
+    live(degan.settings.build(plain | recipe), tmp_path)
+
+    def is_adversarial(blocks):
+        setup = build_setup(degan.settings.build(plain | blocks), 0)
+        (section,) = setup.learner.sections("simultaneous")
+        return "d_loss" in setup.learner.gradients(section, setup.next_batch())[1]
+
+    assert is_adversarial(recipe | earlier) and is_adversarial(given | earlier)
+    assert not is_adversarial(recipe) and not is_adversarial(recipe | given | earlier)
