@@ -34,6 +34,10 @@ def _add_resume(parser: ArgumentParser) -> None:
     parser.add_argument("--resume", action="store_true", help="continue the run in the folder FILE")
 
 
+def _add_minutes(parser: ArgumentParser) -> None:
+    parser.add_argument("--minutes", metavar="N", type=float, help="with --resume: train N minutes more")
+
+
 def _add_container_options(parser: ArgumentParser, mount: str, help_text: str) -> None:
     parser.add_argument("--mount", dest="mounts", metavar=mount, action="append", default=[], help=help_text)
     parser.add_argument("--gpus", metavar="N", type=int, default=0, help="GPUs per worker; default: 0")
@@ -133,6 +137,7 @@ def local(parser: ArgumentParser) -> None:
         choices=("latest",),
         help="resume the run in DIR from its newest checkpoints",
     )
+    _add_minutes(parser)
     parser.add_argument(
         "--isolated", action="store_true", help="do not fork; each worker loads the libraries and data itself"
     )
@@ -154,6 +159,7 @@ def hosts(parser: ArgumentParser) -> None:
     _add_ssh(parser)
     _add_sync(parser)
     parser.add_argument("--resume", action="store_true", help="watch or resume the run in DIR, on any hosts")
+    _add_minutes(parser)
     parser.add_argument(
         "--encryption",
         choices=("auto", "tls", "key", "off"),

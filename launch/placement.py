@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import degan.settings
 from degan.errors import UsageError, os_errors
-from degan.settings import Experiment, newcomers, resuming
+from degan.settings import Experiment, extending, newcomers, resuming
 from degan.storage.runs.folder import (
     DIRECTORY,
     FORKED_KEY,
@@ -161,6 +161,8 @@ class Placement:
                 "degan fork, all follow the script"
             )
         run = self.now.run
+        if extending.restarts_stages(self.now) and run.limits != self.before.run.limits:
+            return "both stages run in the steps that remain, from the weights so far"
         if self.now.optimiser.schedule and run.limits != self.before.run.limits:
             length = f"the new {run.budget}" if run.budget else f"{run.steps:,} {self.now.unit}s"
             return f"the decay is stretched to {length}, so the learning rates may rise"

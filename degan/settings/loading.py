@@ -19,6 +19,7 @@ from degan.settings import (
     algorithms,
     budget,
     code_option,
+    extending,
     newcomers,
     pretrained_defaults,
     private_defaults,
@@ -29,6 +30,7 @@ from degan.settings import (
     secure_sum,
     yaml_text,
 )
+from degan.settings.dotted import value_of
 from degan.settings.forks import fork_name
 from degan.settings.schema.base import Added, Private
 from degan.settings.schema.bus import STREAM_LEASE_S, Bus
@@ -219,11 +221,13 @@ def unfitted(data: dict[str, Any]) -> dict[str, Any]:
 def resuming(
     data: dict[str, Any], resumed: Callable[[str], Path] | None, own: algorithms.CustomSettings
 ) -> dict[str, Any]:
-    """An experiment file's blocks, with the resumed run's fitted values, stream's lease, fork's name and ancestor."""
+    """An experiment file's blocks, with the resumed run's fitted values, length, stream's lease, name and ancestor."""
     data = _with_canonical_mode(data, own)
+    is_extended = False
     if resumed and isinstance(name := data.get("name"), str):
         with contextlib.suppress(UsageError):
             stored_blocks = read_blocks(resumed(name) / FILE, is_start=False)
+            is_extended = bool(value_of(stored_blocks, extending.EXTENDED_FROM, None))
             has_trained = any(resumed(name).glob("w[0-9]*/checkpoints/[0-9]*"))
             if has_trained and stored_blocks.get("init_from") and not data.get("init_from"):
                 data = data | {"init_from": stored_blocks["init_from"]}
@@ -232,14 +236,21 @@ def resuming(
                 data = data | {"name": stored_name}
     needs_fit = data.get("recipe") and data.get("fitted") is None
     is_stream = _mode_name(data) == StreamingDiLoCo.__struct_config__.tag
-    if not (resumed and (needs_fit or is_stream) and (file := resumed(str(data.get("name"))) / FILE).is_file()):
+    needs_stored = data.get("recipe") or is_stream or is_extended
+    if not (resumed and needs_stored and (file := resumed(str(data.get("name"))) / FILE).is_file()):
         return data
     from degan.settings import fitting
 
     stored = load(file, is_start=False)
     if is_stream and isinstance(bus := data.get("bus", {}), dict):
         data = data | {"bus": {"lease_s": stored.bus.lease_s} | bus}
-    return fitting.as_stored(data, stored, functools.partial(build, own=own)) if needs_fit else data
+    build_own = functools.partial(build, own=own)
+    if needs_fit:
+        data, plan = extending.follow_plan(data, stored, build_own)
+        data = fitting.as_stored(data, stored, build_own) | plan
+    else:
+        extending.check_plan(data)
+    return extending.keep_extension(data, stored, build_own)
 
 
 def _parse_override(item: str) -> Iterator[tuple[list[str], Any]]:
@@ -320,6 +331,8 @@ def dump(experiment: Experiment) -> str:
         del data["recipe_version"]
     if experiment.recipe_version < RECIPE_VERSION:
         del data["recipe_exchange"], data["recipe_minutes"], data["recipe_steps"]
+    if experiment.run.extended_from is None:
+        del data["run"]["extended_from"]
     if experiment.script == Script():
         del data["script"]
     elif not experiment.script.defaulted:

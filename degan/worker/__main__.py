@@ -21,11 +21,11 @@ from degan.core.job.isolation import IsolatedError
 from degan.core.job.process.origin import OWN_PROCESS, ProcessContext
 from degan.core.job.process.signals import Signals, ThreadSignals
 from degan.errors import UsageError
-from degan.settings import Experiment, code_option, default_file
+from degan.settings import Experiment, code_option, default_file, extending
 from degan.settings.loading import find_experiment, read_blocks
 from degan.settings.peers_wording import degan_wording
 from degan.settings.schema.modes.local import Local
-from degan.storage.runs import events, next_command
+from degan.storage.runs import events, extension, next_command
 from degan.utils.console import ISOLATED, USAGE_ERROR, Parser, open_streams
 from degan.utils.ignored_options import values_of
 from degan.utils.paths import run_folder
@@ -49,6 +49,7 @@ def _parser() -> Parser:
     parser.add_argument("--set", action="append", default=[], metavar="a.b=c", help="override a setting")
     code_option.add_options(parser)
     parser.add_argument("--resume", metavar="latest|PATH", help="resume from a checkpoint")
+    parser.add_argument("--minutes", metavar="N", type=float, help="with --resume: train N minutes more")
     parser.add_argument("--join", metavar="URL", help="join a running experiment through any member's Redis")
     parser.add_argument("--redis", metavar="URL", help="with --join: this worker's Redis (default: the member's)")
     parser.add_argument("--takeover", action="store_true", help="replace a worker of this number that still runs")
@@ -161,6 +162,7 @@ def _identify(arguments: argparse.Namespace, console: Console, origin: ProcessCo
 
         starting.check_number(arguments.number)
 
+    extending.check_option(settings, arguments.minutes, bool(arguments.resume))
     out = run_folder(arguments.out, settings.name)
     if arguments.join is None:
         number, source = worker_number(arguments.number, settings.places, os.environ, platform.node())
@@ -179,6 +181,8 @@ def _identify(arguments: argparse.Namespace, console: Console, origin: ProcessCo
         console.log(notice)
     elif arguments.config is None and file is not None:
         console.log(f"the experiment is that of {file}")
+    checkpoint = None if arguments.resume in (None, "latest") else Path(arguments.resume)
+    settings = extension.extend(out, settings, arguments.minutes, console.log, checkpoint)
     if settings.recipe:
         from degan.settings import exchange_wording, fitting, recipes
 
@@ -242,9 +246,16 @@ class _Worker:
             if end is not None and end.name == "stopped":
                 hint = next_command.after_stop(self.origin.command_line)
                 self.console.log(hint if self.arguments.join is None else RESUME_JOINED.format(self.number))
-            elif line := next_command.after_finish(self.out, self.settings, self.arguments.code):
-                self.console.log(line)
+            else:
+                self._suggest_after_finish()
         return exit_code
+
+    def _suggest_after_finish(self) -> None:
+        command = next_command.worker_resume_command(self.origin.command_line)
+        if self.arguments.join is None and (line := next_command.to_extend(self.out, self.settings, command)):
+            self.console.log(line)
+        if line := next_command.after_finish(self.out, self.settings, self.arguments.code):
+            self.console.log(line)
 
     def _write_report(self) -> None:
         from degan.reports.pages.run_page import write_report

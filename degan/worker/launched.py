@@ -59,6 +59,8 @@ def run(rank: Rank, arguments: argparse.Namespace, log: Log) -> int:
     """Returns the exit code. Raises UsageError."""
     if arguments.resume not in (None, "latest"):
         raise UsageError("--resume: a launcher's ranks resume from the latest checkpoints; use degan fork to go back")
+    if arguments.minutes is not None:
+        raise UsageError("--minutes: not for a launcher's ranks; give the total instead, as --set run.minutes=N")
     if arguments.takeover:
         warn_ignored("--takeover", f"{rank.launcher} starts all workers together", log=log)
     warn_overridden(arguments.set, "peers", rank.launcher, rank.size, log)

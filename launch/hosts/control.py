@@ -17,7 +17,7 @@ from typing import Any
 
 from degan.errors import DiskFullError, UsageError
 from degan.settings import Experiment, load, newcomers
-from degan.storage.runs import lock
+from degan.storage.runs import extension, lock
 from degan.storage.runs.events import ActivityTracker
 from degan.storage.runs.folder import METRICS, SETTINGS, STATS, read_latest, worker_folders
 from degan.storage.runs.next_command import fork_command
@@ -261,7 +261,7 @@ def _ask_to_stop(place: Place, worker: int) -> bool:
     return bool(place.ask("send", number=worker, signal_number=int(signal.SIGUSR2))["was_there"])
 
 
-def resume_here(run: Path, settings: Experiment, log: Log) -> Experiment:
+def resume_here(run: Path, settings: Experiment, log: Log, minutes: float | None = None) -> Experiment:
     """Prepare a run for workers that share its folder; returns their settings. Raises UsageError: its hosts train."""
     with contextlib.closing(RemoteRun(run, log)) as remote:
         remote.poll()
@@ -270,7 +270,7 @@ def resume_here(run: Path, settings: Experiment, log: Log) -> Experiment:
         remote.fetch_to_resume()
         remote.end(lambda place: True)
         remote.disown()
-    placed = placement.place(run, settings)
+    placed = placement.place(run, extension.extend(run, settings, minutes, log.log))
     for line in placed.lines():
         log.log(line)
     placed.apply()

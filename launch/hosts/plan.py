@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import dataclasses
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -15,8 +15,9 @@ from msgspec.structs import replace
 import degan.settings
 from degan.errors import UsageError
 from degan.project import packing
-from degan.settings import code_option, script
+from degan.settings import code_option, extending, script
 from degan.settings.loading import FILE as SETTINGS
+from degan.storage.runs import extension
 from degan.storage.runs.provenance import digest_of
 from degan.utils.command_names import program
 from degan.utils.paths import run_folder
@@ -45,6 +46,7 @@ class HostsPlan:
     encryption: str = "auto"
     limits: Limits = field(default_factory=Limits)
     packed: packing.PackedCode = packing.PackedCode({})
+    minutes: float | None = None
 
     @property
     def tasks(self) -> list[PlannedWorker]:
@@ -94,6 +96,10 @@ class HostsPlan:
     def resume_words(self) -> list[str]:
         return [*program(), "hosts", str(self.out), *self.options, "--resume"]
 
+    def extended(self, log: Callable[[str], None]) -> HostsPlan:
+        """The plan with `minutes` in its settings, once the folder has the newest checkpoints. Raises UsageError."""
+        return dataclasses.replace(self, experiment=extension.extend(self.out, self.experiment, self.minutes, log))
+
     def placed(self) -> tuple[HostsPlan, Placement]:
         """For a resume: the plan with each host at its worker's number. Raises UsageError."""
         placement = place(self.out, self.experiment, [host.target for host in self.hosts])
@@ -110,14 +116,16 @@ def make(
     code: str | None = None,
     options: Sequence[str] = (),
     encryption: str = "auto",
+    minutes: float | None = None,
 ) -> HostsPlan:
     """Validate a run without contacting any host. Raises UsageError."""
     experiment = load_experiment(file, len(hosts), overrides, code, resume, out)
     if encryption == "off" and experiment.security.folder is not None:
         raise UsageError("--encryption off: the experiment has security.folder; remove one of them")
     folder = run_folder(out, experiment.name)
+    extending.check_option(experiment, minutes, resume)
     if resume:
-        check_folder(folder, experiment, resume)
+        check_folder(folder, experiment, resume, minutes)
         if not any(folder.glob(f"w*/{MACHINE}")):
             experiment = replace(script.for_other_machines(experiment), script=experiment.script)
     else:
@@ -133,4 +141,5 @@ def make(
         options,
         encryption,
         packed=packing.pack(code, script.for_other_machines(experiment)),
+        minutes=minutes,
     )

@@ -76,6 +76,7 @@ def command(
     log: Output,
     real_images: bool = False,
     encryption: str = "auto",
+    minutes: float | None = None,
 ) -> int:
     """The `hosts` command. See `parse_hosts`, `make` and `Host.gives_real_images` for the options."""
     parsed_hosts = parse_hosts(hosts, python, ssh, sync)
@@ -85,7 +86,7 @@ def command(
     options = ["--hosts", hosts, "--python", python, "--ssh", ssh, *(["--sync"] if sync else [])]
     options += ["--real-images"] if real_images else []
     options += ["--encryption", encryption] if encryption != "auto" else []
-    planned = partial(make, file, parsed_hosts, out, overrides, resume, code, options, encryption)
+    planned = partial(make, file, parsed_hosts, out, overrides, resume, code, options, encryption, minutes)
     folder = run_folder(out, load_experiment(file, len(parsed_hosts), overrides, code, resume, out).name)
     warn_of_ignored_options(parsed_hosts, python, overrides, log)
     if is_dry:
@@ -102,7 +103,7 @@ def command(
 def _dry_lines(plan: HostsPlan) -> list[str]:
     lines = [*plan.packed.plan, *plan.notes]
     if plan.resume:
-        plan, placement = plan.placed()
+        plan, placement = plan.extended(lines.append).placed()
         lines += placement.lines()
         if any(place.is_active for place in places.read(plan.out)):
             lines.append("no host was asked: they may have newer checkpoints, and workers that still train are kept")
@@ -130,7 +131,7 @@ def run(plan: HostsPlan, log: Output) -> int:
     with Interrupts() as interrupts, contextlib.closing(RemoteRun(plan.out, log)) as remote:
         try:
             (plan.out / TAKEOVER).unlink(missing_ok=True)
-            _begin(plan, remote, interrupts, log)
+            plan = _begin(plan, remote, interrupts, log)
             for place in remote.places:
                 place.resume = os.getcwd(), *plan.resume_words
             remote.save()
@@ -148,8 +149,8 @@ def run(plan: HostsPlan, log: Output) -> int:
             on_all(plan.unique_hosts, Host.close)
 
 
-def _begin(plan: HostsPlan, remote: RemoteRun, interrupts: Interrupts, log: Output) -> None:
-    """Attach to the workers, or start them."""
+def _begin(plan: HostsPlan, remote: RemoteRun, interrupts: Interrupts, log: Output) -> HostsPlan:
+    """Attach to the workers, or start them; returns the plan that they follow."""
     listed = {host.target: host for host in plan.hosts}
     for place in remote.places:
         place.host = listed.get(place.host.target, place.host)
@@ -164,7 +165,7 @@ def _begin(plan: HostsPlan, remote: RemoteRun, interrupts: Interrupts, log: Outp
     why = _why_restart(plan, remote) or _add_hosts(plan, remote, host_info, log)
     if not why:
         log.log(f"watching the workers of {plan.out}")
-        return
+        return plan
 
     for target in silent.keys() & listed.keys():
         raise UsageError(f"{silent[target]}; to resume without {target}, remove it from --hosts or replace it")
@@ -181,7 +182,9 @@ def _begin(plan: HostsPlan, remote: RemoteRun, interrupts: Interrupts, log: Outp
             if place.problem and place.host.target in listed:
                 raise UsageError(place.problem)
         remote.end(lambda place: place.host.target not in listed)
+        plan = plan.extended(log.log)
     _start(plan, remote, host_info, layers, interrupts, log)
+    return plan
 
 
 def _why_restart(plan: HostsPlan, remote: RemoteRun) -> str:
@@ -192,6 +195,8 @@ def _why_restart(plan: HostsPlan, remote: RemoteRun) -> str:
         return "no worker runs"
     if remote.has_finished_elsewhere():
         return "the others have finished the run"
+    if plan.minutes is not None:
+        return "the length changes"
     finished = remote.finished_workers()
     for place in reached:
         if place.code != plan.code_digest:

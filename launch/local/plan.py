@@ -16,7 +16,8 @@ from typing import Any, NamedTuple
 import degan.settings
 from degan.errors import UsageError, os_errors
 from degan.features.script import launching
-from degan.settings import Experiment, code_option, newcomers, script
+from degan.settings import Experiment, code_option, extending, newcomers, script
+from degan.settings.extending import LIMITS
 from degan.settings.forks import may_fork_change, why_no_fork
 from degan.settings.schema.experiment import RECIPE_VERSION
 from degan.storage.runs import lock
@@ -31,7 +32,6 @@ from launch import processes
 from launch.local import servers
 from launch.worker_needs import WorkerNeeds
 
-LIMITS = "run.steps", "run.minutes", "run.epochs"
 MISSING = object()
 # After `kill -9` of a launcher, its workers take a moment to exit.
 EXIT_TIMEOUT_S = 5.0
@@ -96,6 +96,8 @@ class LocalPlan:
     options: tuple[str, ...] = ()
     commands: Commands = field(default_factory=Commands)
     limits: Limits = field(default_factory=Limits)
+    # `--minutes`. It changes `experiment` only once the folder has the newest checkpoints.
+    minutes: float | None = None
 
     @property
     def workers(self) -> int:
@@ -212,6 +214,7 @@ def make(
     code: str | None = None,
     commands: Commands | None = None,
     limits: Limits | None = None,
+    minutes: float | None = None,
 ) -> LocalPlan:
     """Resolve the settings and do all checks that need no writing.
 
@@ -224,6 +227,7 @@ def make(
         isolated: each worker loads the libraries and the data itself.
         per_process: how many workers run as threads of one process; None for one process each.
         code: a file with custom networks and data.
+        minutes: how much longer a resumed run trains.
 
     Raises:
         UsageError: one line with the error and its fix.
@@ -232,8 +236,9 @@ def make(
     experiment = script.with_local_timeout(load_experiment(file, workers, overrides, code, resume, out))
     code = code_option.for_workers(code, experiment)
     folder = run_folder(out, experiment.name)
+    extending.check_option(experiment, minutes, resume)
     lock.check_free(folder)
-    check_folder(folder, experiment, resume)
+    check_folder(folder, experiment, resume, minutes)
     if experiment.is_script and per_process is not None:
         raise UsageError("--per-process: each worker of a script needs a process of its own; leave it out")
     program = servers.find(bus)
@@ -259,6 +264,7 @@ def make(
         options=tuple(options),
         commands=commands or Commands(),
         limits=limits or Limits(),
+        minutes=minutes,
     )
 
 
@@ -278,7 +284,7 @@ def _check_processes(isolated: bool, per_process: int | None) -> bool:
     return isolated or not is_linux
 
 
-def check_folder(folder: Path, experiment: Experiment, resume: bool) -> None:
+def check_folder(folder: Path, experiment: Experiment, resume: bool, minutes: float | None = None) -> None:
     """Refuse a folder in which a worker is running, or that does not match `resume`. Raises UsageError."""
     check_none_running(folder)
     with os_errors(f"cannot read {folder}", "choose another --out"):
@@ -292,7 +298,10 @@ def check_folder(folder: Path, experiment: Experiment, resume: bool) -> None:
     why = newcomers.why_fixed(before)
     if why and before.places != experiment.places:
         raise UsageError(f"peers: {experiment.places} workers, but {folder} must keep its {before.places}: {why}")
-    check_same_settings(before, experiment, folder, free=() if why else (*FREE, "bus.begin_with", "bus.min_peers"))
+    free = [] if why else [*FREE, "bus.begin_with", "bus.min_peers"]
+    if minutes is not None:
+        free += LIMITS
+    check_same_settings(before, experiment, folder, free=free)
 
 
 def check_no_run(folder: Path, option: str) -> None:
@@ -335,8 +344,8 @@ def check_same_settings(
         UsageError: names the first key that differs, with both values.
     """
     old, new = degan.settings.agreed(before), degan.settings.agreed(script.with_clock_of(now, before))
-    if before.recipe_minutes and before.run.budget != now.run.budget:
-        # Any limit of the user's replaces the planned one.
+    if (before.recipe_minutes or before.run.extended_from) and before.run.budget != now.run.budget:
+        # Any limit of the user's replaces the planned one, or that of `--minutes`.
         free = [*free, *LIMITS]
     # The defaults of `bus` follow other settings, which are then the cause.
     for key in sorted({**old, **new}, key=lambda key: key.startswith("bus.")):

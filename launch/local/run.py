@@ -17,7 +17,7 @@ from degan.features.script.files import summary
 from degan.reports.headline import headline
 from degan.settings import Experiment, exchange_wording, fitting, recipes, relative_paths
 from degan.settings.script import with_steps
-from degan.storage.runs import environment, events, final_weights, lock, next_command
+from degan.storage.runs import environment, events, extension, final_weights, lock, next_command
 from degan.storage.runs.absence import sites_in_a_round
 from degan.storage.runs.folder import DATA, ENVIRONMENT, read_shards
 from degan.utils.console import ISOLATED, USAGE_ERROR
@@ -51,6 +51,7 @@ def command(
             what = "a URL in --set peers" if key.strip() == "peers" else f"--set {key}"
             warn_ignored(what, "degan local starts its own Redis servers", "use degan worker for yours", log)
     if is_dry:
+        plan = dataclasses.replace(plan, experiment=extension.extend(plan.out, plan.experiment, plan.minutes, log.show))
         check_data(plan.experiment, plan.code, plan.commands, log, plan.out if plan.resume else None)
         log.show(
             "\n".join([format_plan(plan.tasks), *(place(plan.out, plan.experiment).lines() if plan.resume else ())])
@@ -74,9 +75,9 @@ def run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
     """
     with lock.held(plan.out, log.warn):
         # Another run may have ended there since the plan was made.
-        check_folder(plan.out, plan.experiment, plan.resume)
+        check_folder(plan.out, plan.experiment, plan.resume, plan.minutes)
         if plan.resume:
-            plan = dataclasses.replace(plan, experiment=resume_here(plan.out, plan.experiment, log))
+            plan = dataclasses.replace(plan, experiment=resume_here(plan.out, plan.experiment, log, plan.minutes))
         return _run(plan, log, command_line)
 
 
@@ -242,7 +243,7 @@ def conclude(
         and settings.run.budget
         and board.rows[0].record.step == board.rows[0].total < settings.run.steps
     ):
-        log.log(f"the budget is spent ({settings.run.stopping_rules}); to train further, raise it and resume")
+        log.log(f"the budget is spent ({settings.run.stopping_rules})")
     if cost := table.traffic_summary(board):
         log.log(cost)
     if devices := environment.add_devices(folder):
@@ -272,8 +273,10 @@ def conclude(
             log.log(f"to resume: {resume_command}")
         else:
             log.log(f"no worker had saved a checkpoint; to start over in the same folder: {resume_command}")
-    elif has_result and settings and (line := next_command.after_finish(folder, settings, code)):
-        log.log(line)
+    elif has_result and settings:
+        longer = next_command.to_extend(folder, settings, resume_command.removesuffix(" latest"))
+        for line in filter(None, [longer, next_command.after_finish(folder, settings, code)]):
+            log.log(line)
     for worker in outcome.alone:
         end = events.worker_end_event(worker.log.parent)
         reason = end.why if end and end.why else strip_timestamp("".join(worker.last_lines()[-1:]))

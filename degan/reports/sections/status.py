@@ -9,7 +9,7 @@ from degan.reports.blocks import Alert, Block, Code, Fold, Table
 from degan.reports.headline import headline
 from degan.reports.sections import attendance, exchange, faults
 from degan.reports.text import many
-from degan.storage.runs import events, likeness, metrics, state, symptoms
+from degan.storage.runs import events, likeness, metrics, next_command, state, symptoms
 from degan.storage.runs.folder import Run
 from degan.utils.spelling import short_list
 
@@ -19,7 +19,8 @@ MAX_WARNINGS = 5
 def line(run: Run) -> list[Block]:
     """The status line, the workers' warnings, advice for each symptom, and each site's attendance."""
     sentences = _warnings(run) + [symptom.sentence for symptom in symptoms.detect(run, run.experiment)]
-    status = status_of(run, state.run_state(run))
+    now = state.run_state(run)
+    status = status_of(run, now)
     if number := len(list(faults.fault_sentences(run))):
         status = replace(status, faults=many(number, "fault"))
     return [
@@ -29,7 +30,14 @@ def line(run: Run) -> list[Block]:
         *_likeness(run),
         Alert(sentences) if sentences else None,
         *attendance.sentences(run),
+        _how_to_extend(run) if now.name == "finished" else None,
     ]
+
+
+def _how_to_extend(run: Run) -> str | None:
+    if run.experiment is None or not next_command.can_extend(run.folder, run.experiment):
+        return None
+    return "To train N minutes more, resume the run where you started it, as in: degan local --resume --minutes N"
 
 
 def _likeness(run: Run) -> list[Block]:

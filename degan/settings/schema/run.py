@@ -24,6 +24,9 @@ class Run(Settings, frozen=True):
     epochs: Added[Rate | None] = None
     """End the run after [this many passes](resuming.md#the-length-of-a-run) over the training data of all workers
     together."""
+    extended_from: Private[str | None] = None
+    """The file's limits when `--minutes` [extended the run](resuming.md#training-longer). degan writes this into a
+    run's settings, so that the unchanged file resumes the extension."""
     target: Added[Annotated[float, msgspec.Meta(ge=-1e18, le=1e18)] | None] = None
     """End the run at the first evaluation whose validation metric is [at least this good](resuming.md#a-target)."""
     log_every: Private[Positive] = 10

@@ -78,11 +78,7 @@ class Likeness(NamedTuple):
     @property
     def warning(self) -> str:
         """`sentence`, with advice for whoever trains the model."""
-        return (
-            f"{self.sentence} Try a longer run, with a higher run.steps, minutes or epochs."
-            if self.failures
-            else self.sentence
-        )
+        return f"{self.sentence} Try a longer run." if self.failures else self.sentence
 
 
 def references(real: str, noisy: str) -> str:

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import itertools
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
-from degan.settings import Experiment
+from degan.settings import Experiment, extending
+from degan.storage.runs import choice
 from degan.utils.command_names import program
+
+MIN_SUGGESTED_MINUTES = 10
 
 
 def after_finish(folder: Path, settings: Experiment, code: str | None = None) -> str:
@@ -32,18 +36,53 @@ def after_finish(folder: Path, settings: Experiment, code: str | None = None) ->
     return f"to {purpose}: {shlex.join([*args, *(['--code', code] if code and not settings.is_script else [])])}"
 
 
+def can_extend(folder: Path, settings: Experiment) -> bool:
+    """Whether `--minutes` can train a finished run longer."""
+    has_ended_early = choice.last_step(folder, 0) > 0
+    return not has_ended_early and not extending.why_fixed(settings)
+
+
+def to_extend(folder: Path, settings: Experiment, resume_command: str) -> str:
+    """The hint on how to train a finished run longer; "" if `--minutes` cannot do that."""
+    if not can_extend(folder, settings):
+        return ""
+    minutes = max(MIN_SUGGESTED_MINUTES, round(settings.run.minutes or 0))
+    return f"to train {minutes} minutes more: {resume_command} --minutes {minutes}"
+
+
 def fork_command(folder: Path, step: int | None = None) -> str:
     return shlex.join([*program(), "fork", _argument(folder), "--out", "NEW", *(["--step", str(step)] if step else [])])
 
 
 def after_stop(command_line: Sequence[str]) -> str:
     """The hint on how to resume a worker that was started with `command_line` and stopped early."""
-    # A URL among the arguments may hold a password.
-    if any("://" in argument and "@" in argument for argument in command_line):
-        return "to resume, run the same command with --resume latest"
+    if _has_password(command_line):
+        is_extension = _without_minutes(command_line) != list(command_line)
+        return f"to resume, run the same command {'without --minutes' if is_extension else 'with --resume latest'}"
+    return f"to resume: {worker_resume_command(command_line)}"
 
-    resume = ["--resume", "latest"]
-    return f"to resume: {shlex.join([*command_line, *([] if list(command_line[-2:]) == resume else resume)])}"
+
+def worker_resume_command(command_line: Sequence[str]) -> str:
+    """The command that resumes a worker, without extending the run again."""
+    if _has_password(command_line):
+        return "the same command with --resume latest"
+    words, resume = _without_minutes(command_line), ["--resume", "latest"]
+    return shlex.join(words if words[-2:] == resume else [*words, *resume])
+
+
+def _has_password(command_line: Sequence[str]) -> bool:
+    return any("://" in argument and "@" in argument for argument in command_line)
+
+
+def _without_minutes(command_line: Sequence[str]) -> list[str]:
+    """The words after `--` belong to a script."""
+    words = list(command_line)
+    for index, word in enumerate(itertools.takewhile(lambda word: word != "--", words)):
+        if word == "--minutes":
+            return words[:index] + words[index + 2 :]
+        if word.startswith("--minutes="):
+            return words[:index] + words[index + 1 :]
+    return words
 
 
 def _argument(path: Path) -> str:

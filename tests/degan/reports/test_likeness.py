@@ -64,7 +64,8 @@ def folder(tmp_path):
 def test_the_report(folder):
     parts = {name: Page(html).text for name, html in render_sections(read_run(folder)).items() if html}
     assert list(parts)[:3] == ["state", "samples", "quality"]
-    assert parts["state"].endswith(f"samples are copies of training images {COPIES}")
+    assert f"samples are copies of training images {COPIES} To train" in parts["state"]
+    assert parts["state"].endswith("degan local --resume --minutes N")
     assert parts["quality"].startswith("Classifier distance"), "FD-DINOv2 has a single value, and so no curve"
     assert f"Worker 1 · 5% of the samples are copies · floor 1% · {SEARCHED}" in parts["nearest"]
     assert "steps FD-DINOv2 floor classifier distance copies coverage" in parts["workers"]
@@ -165,7 +166,7 @@ def test_the_three_figures_of_an_earlier_release_come_first_with_what_they_mean_
     summary = " ".join(table.format_table(rows).split())
     assert summary.startswith(f"{FIGURES} {FAR}") and "distance 20.0 (real 21.0)" in table.line(rows[0])
     for text in (top, summary):
-        assert "higher run.steps" in text
+        assert "Try a longer run" in text
         assert "The test set leaks on worker 1 (29% of its images" in text and "remove the duplicates" in text
 
     titles, rows = compare_tables.runs_table(compare_data.read([tmp_path / "run", make_run(tmp_path / "old")]))
