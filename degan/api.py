@@ -78,13 +78,16 @@ class Run:
 
     folder: Path
 
-    def network(self, worker: int | None = None, best: bool = False, model: str | None = None) -> Any:
+    def network(
+        self, worker: int | None = None, best: bool = False, model: str | None = None, *, step: int | None = None
+    ) -> Any:
         """Load the trained generator (its EMA) or classifier as a `torch.nn.Module`; see `load`.
 
         Args:
             worker: the worker whose model to use; None for the first that has one.
             best: load the best checkpoint instead of the newest.
             model: which of the run's models to use, as `name` in `load`; None for the newest checkpoint.
+            step: the step of an earlier model, as in `load`.
 
         Returns:
             The network, on the CPU and in evaluation mode.
@@ -92,7 +95,7 @@ class Run:
         Raises:
             UsageError: the run has no such model, or a script trained it; then pass your network to `load`.
         """
-        return load(self.folder, worker, best, model)
+        return load(self.folder, worker, best, model, step=step)
 
     def predict(
         self,
@@ -150,6 +153,7 @@ class Run:
         as_8_bits: bool = False,
         worker: int | None = None,
         model: str | None = None,
+        step: int | None = None,
         device: str | None = None,
         code: str | Path | None = None,
     ) -> dict[str, Any]:
@@ -164,6 +168,7 @@ class Run:
             as_8_bits: return uint8, also if the training images have more bits.
             worker: the worker whose model to use; None for the first that has one.
             model: which of the run's models to use, as `name` in `load`; None for the newest checkpoint.
+            step: the step of an earlier model, as in `load`.
             device: such as `cpu`, `cuda:1` or `auto`; None for the run's device if this host has it, else `auto`.
             code: as in `predict`.
 
@@ -184,7 +189,7 @@ class Run:
         options.check("{}={!r}")
         user_code.use(None if code is None else str(code))
         with user_code.using({} if code else _networks_of(folder)):
-            sampler = StoredGenerator.load(folder, worker, model_names.from_arguments(model), device)
+            sampler = StoredGenerator.load(folder, worker, model_names.from_arguments(model, step=step), device, step)
         sampler = sampler.with_options(options)
         if sampler.units_caveat:
             log.warning("%s", sampler.units_caveat)
@@ -370,7 +375,15 @@ def _as_yaml(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False, default=str) if is_structured else str(value)
 
 
-def load(run: str | Path, worker: Any = None, best: bool = False, name: str | None = None, **parts: Any) -> Any:
+def load(
+    run: str | Path,
+    worker: Any = None,
+    best: bool = False,
+    name: str | None = None,
+    *,
+    step: int | None = None,
+    **parts: Any,
+) -> Any:
     """Load a trained generator (its EMA) or classifier as a `torch.nn.Module`, on the CPU and in evaluation mode.
 
     Its attribute `description` is a dict with its classes, its inputs and their preprocessing. If a custom network
@@ -385,13 +398,14 @@ def load(run: str | Path, worker: Any = None, best: bool = False, name: str | No
         name: joint (the final shared model), best (that of the best round), personal (the best on this worker's
             validation data), alone (trained without peers), mixture (of `cellular`) or student (of `one_shot`); None
             for the newest checkpoint. `model="personal"` is the same as `name="personal"`.
+        step: load the model of this step instead, from a snapshot or a checkpoint. An error lists the steps.
         parts: custom networks as given to `train`; needed if this process has not trained them itself.
 
     Returns:
         The network. For a script's run, the object that you passed.
 
     Raises:
-        UsageError: there is no such run or model, `best` and `name` conflict, or a script's network is not given.
+        UsageError: there is no such run or model, two arguments choose one, or a script's network is not given.
     """
     from degan.features.script import script_model
     from degan.models import layer_modes
@@ -405,14 +419,14 @@ def load(run: str | Path, worker: Any = None, best: bool = False, name: str | No
     if script_model.is_from_script(folder):
         if not parts or not parts.keys() <= {"model", "ema"}:
             raise UsageError(f"{run} was trained by a script; give its network: degan.load(RUN, model)")
-        saved = script_model.ScriptModel.load(folder, worker, model_names.from_arguments(name, best))
+        saved = script_model.ScriptModel.load(folder, worker, model_names.from_arguments(name, best, step), step)
         saved.into(parts.get("model"), parts.get("ema"))
         return parts.get("model", parts.get("ema"))
     if parts:
         user_code.give(parts)
     networks = parts or _networks_of(folder)
     with user_code.using(networks):
-        network = load_for_user(folder, worker, model_names.from_arguments(name, best))
+        network = load_for_user(folder, worker, model_names.from_arguments(name, best, step), step)
     layer_modes.set_default_modes(network)
     if parts:
         _NETWORKS_BY_RUN[folder.resolve()] = parts

@@ -95,6 +95,7 @@ run:
   evaluate_batch_size: null
   metrics: []
   snapshot_every: 500
+  keep_snapshots_mb: 500
   measure_snapshots: false
   checkpoint_every: null
   keep_checkpoints: 3

@@ -109,6 +109,7 @@ stringData:
       evaluate_batch_size: null
       metrics: []
       snapshot_every: 500
+      keep_snapshots_mb: 500
       measure_snapshots: false
       checkpoint_every: null
       keep_checkpoints: 3
@@ -217,7 +218,7 @@ spec:
             - |
               # The pod is asked to end, as when its node is drained. With 0 the Job would start no other in its place.
               trap 'asked=143; kill -TERM $!' TERM
-              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/eight-45818524 --resume latest & wait $!
+              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/eight-4b74b6dd --resume latest & wait $!
               code=$?
               if [ $asked ]; then wait $!; fi
               # The others still read the worker's last messages from the Redis of this pod.

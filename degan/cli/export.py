@@ -35,7 +35,7 @@ def _parser() -> console.Parser:
     parser.add_argument(
         "--worker", type=int, metavar="N", help="export this worker's network (default: the first that has one)"
     )
-    model_names.add_option(parser)
+    model_names.add_option(parser, has_step=True)
     parser.add_argument("--network", metavar="NAME", help="of a script's networks, export only this one, such as ema")
     parser.add_argument("--no-card", action="store_true", help="write no FILE.md, and so read no test data for it")
     return parser
@@ -54,7 +54,7 @@ def main(argv: list[str]) -> int:
     from degan.trained.saved import Saved
 
     if is_from_script(arguments.run):
-        model = ScriptModel.load(arguments.run, arguments.worker, arguments.model)
+        model = ScriptModel.load(arguments.run, arguments.worker, arguments.model, arguments.step)
         if arguments.network is not None:
             model = model.only(arguments.network)
         model.export(arguments.out)
@@ -67,7 +67,7 @@ def main(argv: list[str]) -> int:
 
     if arguments.network is not None:
         raise UsageError("--network chooses among the networks of a script's run; leave it out")
-    saved = Saved.load(arguments.run, arguments.worker, arguments.model)
+    saved = Saved.load(arguments.run, arguments.worker, arguments.model, arguments.step)
     description, difference = export(dataset, saved, arguments.out)
     message = f"{saved.label} in {arguments.out}"
     if description.kind == "model" and difference is not None:

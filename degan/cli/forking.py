@@ -44,6 +44,7 @@ from degan.storage.runs.folder import (
 )
 from degan.storage.runs.lines import read_lines, read_object
 from degan.storage.runs.provenance import digest_of
+from degan.storage.runs.snapshots import snapshots_of
 from degan.training import total
 from degan.utils import content_digests
 from degan.utils.atomic import atomic_folder, write_atomically
@@ -170,7 +171,11 @@ def _copy_files(source: Path, target: Path, step: int) -> None:
     for home in worker_folders(source).values():
         (target / home.name / CHECKPOINTS).mkdir(parents=True)
     grids = [one for one in source.glob("fakes-*.png") if one.stem[6:].isdecimal() and int(one.stem[6:]) <= step]
-    for path in [*grids, *(one for pattern in RUN_FILES for one in source.glob(pattern))]:
+    snapshots = [
+        path for home in worker_folders(source).values() for saved, path in snapshots_of(home).items() if saved <= step
+    ]
+    for path in [*grids, *snapshots, *(one for pattern in RUN_FILES for one in source.glob(pattern))]:
+        (target / path.relative_to(source)).parent.mkdir(exist_ok=True)
         copy = shutil.copytree if path.is_dir() else shutil.copy2
         copy(path, target / path.relative_to(source))
     for path in [*source.glob(METRICS), *source.glob(f"w[0-9]*/{STATS}")]:

@@ -1,7 +1,8 @@
 """`degan generate RUN --count N --out PATH`: samples from a trained generator.
 
 The suffix of PATH selects the output: FILE.png one grid; FILE.npz one array `images` of shape
-(N, H, W, C) (points: float32 `points` of shape (N, 2)); DIR/ or a name without a suffix one image per sample.
+(N, H, W, C) (points: float32 `points` of shape (N, 2)); DIR/ or a name without a suffix one image per sample;
+FILE.gif or FILE.webp an animation of `--interpolate`.
 Images are uint8, or in the units of training images with more than 8 bits.
 For a conditional run, the array and the folder include labels. `--dataset` writes class folders and a dataset card.
 """
@@ -30,7 +31,7 @@ def _parser() -> console.Parser:
     parser.add_argument(
         "--worker", type=int, metavar="N", help="use this worker's generator (default: the first that has one)"
     )
-    model_names.add_option(parser, has_mixture=True)
+    model_names.add_option(parser, has_mixture=True, has_step=True)
     parser.add_argument("--cell", type=int, metavar="N", help="with --mixture: use this cell's mixture")
     parser.add_argument("--class", metavar="CLASS", dest="label", help="only this class, by its index or its name")
     parser.add_argument(
@@ -44,12 +45,17 @@ def _parser() -> console.Parser:
     parser.add_argument(
         "--truncation", type=float, default=1.0, metavar="PSI", help="scale the latents; below 1, samples vary less"
     )
-    parser.add_argument("--interpolate", type=int, metavar="N", help="draw paths of N samples each, one per row")
+    parser.add_argument(
+        "--interpolate", type=int, metavar="N", help="draw paths of N samples each: rows of a grid, or N frames"
+    )
     parser.add_argument(
         "--8-bit", action="store_true", dest="as_8_bits", help="write 0 to 255, also if the data has more bits"
     )
     parser.add_argument(
-        "--out", required=True, metavar="PATH", help="FILE.png, FILE.npz, or DIR/ for one file per sample"
+        "--out",
+        required=True,
+        metavar="PATH",
+        help="FILE.png, FILE.npz, DIR/ for one file per sample, or FILE.gif or FILE.webp to animate paths",
     )
     parser.add_argument("--dataset", action="store_true", help="write one folder per class, and a dataset card")
     parser.add_argument(
@@ -74,9 +80,8 @@ def main(argv: list[str]) -> int:
     from degan.synthetic.output import SampleRequest, write
 
     run = Path(arguments.run)
-    sampler = StoredGenerator.load(
-        run, arguments.worker if arguments.cell is None else arguments.cell, arguments.model, arguments.device
-    )
+    worker = arguments.worker if arguments.cell is None else arguments.cell
+    sampler = StoredGenerator.load(run, worker, arguments.model, arguments.device, arguments.step)
     if options.as_8_bits and len(sampler.sample_shape) != 3:
         warn_ignored("--8-bit", "the samples are not images")
     sampler = sampler.with_options(options)
@@ -108,6 +113,8 @@ def _check_arguments(arguments: argparse.Namespace, kind: str) -> None:
     """Refuse options that do not fit together. Raises UsageError."""
     if arguments.interpolate and (arguments.dataset or arguments.drop_copies):
         raise UsageError("--dataset and --drop-copies need independent samples; leave them out, or --interpolate")
+    if kind == "animation" and not arguments.interpolate:
+        raise UsageError(f"--out {arguments.out} is an animation; add --interpolate FRAMES, or use FILE.png for a grid")
     if arguments.model == "mixture" and arguments.worker is not None:
         raise UsageError("--mixture draws from a cell, not a worker; use --cell instead of --worker")
     if arguments.cell is not None and arguments.model != "mixture":
@@ -124,14 +131,16 @@ def _check_arguments(arguments: argparse.Namespace, kind: str) -> None:
 
 
 def _output_kind(out: str) -> str:
-    """The output that a path asks for: png, npz or folder. Raises UsageError."""
+    """The output that a path asks for: png, npz, animation or folder. Raises UsageError."""
     path = Path(out)
     if out.endswith("/") or (out and path.is_dir()):
         return "folder"
     suffix = path.suffix.lower().removeprefix(".")
     if suffix in ("", "png", "npz") and path.name:
         return suffix or "folder"
+    if suffix in ("gif", "webp"):
+        return "animation"
     raise UsageError(
-        f"--out {out}: expected FILE.png for one grid, FILE.npz for one array, or a folder with one image per sample, "
-        f"which ends with a slash: {out}/"
+        f"--out {out}: expected FILE.png for one grid, FILE.npz for one array, FILE.gif or FILE.webp for an "
+        f"animation, or a folder with one image per sample, which ends with a slash: {out}/"
     )

@@ -73,10 +73,15 @@ class StoredGenerator:
 
     @classmethod
     def load(
-        cls, run: Path, worker: int | None, model: Name | None = None, device: str | None = None
+        cls,
+        run: Path,
+        worker: int | None,
+        model: Name | None = None,
+        device: str | None = None,
+        step: int | None = None,
     ) -> StoredGenerator:
         """Load a run's generator; see `Saved.load`, and `pick_for_command` for the device. Raises UsageError."""
-        return cls.of(Saved.load(run, worker, model), run, device)
+        return cls.of(Saved.load(run, worker, model, step), run, device)
 
     @classmethod
     def of(cls, saved: Saved, run: Path, device: str | None = None) -> StoredGenerator:

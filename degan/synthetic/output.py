@@ -14,6 +14,7 @@ from degan.errors import UsageError
 from degan.features.privacy import cards, run_units
 from degan.settings.schema.data import Data
 from degan.storage.artifacts import samples
+from degan.storage.artifacts.animation import write_animation
 from degan.storage.artifacts.samples import SampleStream
 from degan.synthetic import membership, usefulness
 from degan.synthetic.card import DatasetCard, describe_copies
@@ -22,7 +23,14 @@ from degan.synthetic.drawing import StoredGenerator
 from degan.synthetic.nearest import small
 from degan.synthetic.reals import RealImages
 
-_WRITERS = {"png": samples.write_grid, "npz": samples.write_array, "folder": samples.write_folder}
+_WRITERS = {
+    "png": samples.write_grid,
+    "npz": samples.write_array,
+    "folder": samples.write_folder,
+    "animation": write_animation,
+}
+# The outputs that are for display, and so have 8 bits and no labels.
+_FOR_DISPLAY = {"png": "a grid", "animation": "an animation"}
 # The utility classifier draws about this many samples in its whole training.
 _MAX_UTILITY_SAMPLES = 20_000
 
@@ -35,7 +43,7 @@ class SampleRequest:
 
     Attributes:
         run: the run folder or export that has the generator.
-        kind: png, npz, folder or dataset.
+        kind: png, npz, animation, folder or dataset.
         labels: the classes to draw, round-robin.
         data: where the training data is; None for the run's own location.
         interpolate: as in `draw`.
@@ -106,7 +114,7 @@ def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[
 
     for text in _notes(request, stream, card, given_up):
         note(text)
-    values = [f"values: {stream.units}"] if stream.units and request.kind != "png" else []
+    values = [f"values: {stream.units}"] if stream.units and request.kind not in _FOR_DISPLAY else []
     if is_dataset:
         return [*values, *card.summary()]
     return values + ([] if card.copies is None else [f"copy check: {describe_copies(card.copies, is_filtered=True)}"])
@@ -136,9 +144,9 @@ def _load_real_images(sampler: StoredGenerator, request: SampleRequest, note: No
 def _notes(request: SampleRequest, stream: SampleStream, card: DatasetCard, given_up: list[int]) -> Iterator[str]:
     """Yield warnings about the written samples."""
     names = stream.classes or stream.folders
-    if request.kind == "png" and stream.units:
-        yield f"a grid has 8 bits; FILE.npz and a folder have {stream.units}"
-    elif request.kind != "png" and card.sampler.units_caveat:
+    if request.kind in _FOR_DISPLAY and stream.units:
+        yield f"{_FOR_DISPLAY[request.kind]} has 8 bits; FILE.npz and a folder have {stream.units}"
+    elif request.kind not in _FOR_DISPLAY and card.sampler.units_caveat:
         yield card.sampler.units_caveat
     if request.labels == card.sampler.drawn and len(request.labels) < len(stream.classes):
         absent = [name for label, name in enumerate(names) if label not in request.labels]
@@ -155,7 +163,7 @@ def _notes(request: SampleRequest, stream: SampleStream, card: DatasetCard, give
     if card.reals is not None and card.reals.other_sites:
         yield "only this site's images were checked; the samples may contain copies of other sites' images"
 
-    if not stream.classes or request.kind in ("png", "npz"):
+    if not stream.classes or request.kind not in ("folder", "dataset"):
         return
     if request.kind == "folder" and samples.has_user_labels(request.path):
         yield (

@@ -49,15 +49,15 @@ def export(read: Reader, saved: Saved, out: Path) -> tuple[Description, float | 
         )
 
 
-def load_for_user(path: Path, worker: int | None, model: Name | None) -> torch.nn.Module:
+def load_for_user(path: Path, worker: int | None, model: Name | None, step: int | None = None) -> torch.nn.Module:
     """Load a run or an export without degan's corrections, and attach its description. Raises as `Saved.load`."""
     network: torch.nn.Module
     if model_file.is_onnx(path):
-        check_no_model_options(path, worker, model)
+        check_no_model_options(path, worker, model, step)
         network = graph = model_file.OnnxNetwork(path)
         described = graph.described
     else:
-        saved = Saved.load(path, worker, model)
+        saved = Saved.load(path, worker, model, step)
         described = _describe(saved)
         network = remove_corrections(saved.network)
 

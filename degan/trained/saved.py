@@ -28,6 +28,7 @@ from degan.storage.artifacts.checkpoints import MANIFEST, Checkpoint, Checkpoint
 from degan.storage.artifacts.description import Description, TrainingOrigin
 from degan.storage.artifacts.learner_state import strip_prefix
 from degan.storage.artifacts.rebuilding import load_export, load_settings, load_student, rebuild, run_generator
+from degan.storage.artifacts.steps import read_step
 from degan.storage.runs import choice, model_names, named_classes, polled
 from degan.storage.runs.folder import DATA, RUINED_KEY
 from degan.storage.runs.lines import read_object
@@ -101,13 +102,14 @@ class Saved:
         return models.latent_of(self.network, self.settings.gan.latent)
 
     @classmethod
-    def load(cls, run: Path, worker: int | None, model: Name | None = None) -> Saved:
+    def load(cls, run: Path, worker: int | None, model: Name | None = None, step: int | None = None) -> Saved:
         """Read a model of a worker.
 
         Args:
             run: the run folder, or a .safetensors or .pt file written by `degan export`.
             worker: None for the lowest-numbered worker with the newest model or, for a mixture, the best cell.
             model: None for the newest intact checkpoint.
+            step: in place of `model`, the step of a checkpoint or a snapshot.
 
         Raises:
             UsageError: no run folder, or the model is not in it; the message says how to get it.
@@ -115,9 +117,13 @@ class Saved:
         if is_from_script(run):
             raise UsageError(f"{run} was trained by a script: {WEIGHTS_ONLY_HINT}")
         if model_file.is_model_file(run):
-            check_no_model_options(run, worker, model)
+            check_no_model_options(run, worker, model, step)
             return cls._from_export(run)
         settings = load_settings(run)
+        if step is not None:
+            number, checkpoint = read_step(run, worker, step)
+            return replace(cls._build(settings.at_site(number), number, checkpoint), origin=run)
+
         stored = cls.stored_name(run, model)
         if stored == "mixture":
             return replace(cls._from_mixture(run, Mixture.load(run, worker)), name=model, origin=run)
@@ -377,8 +383,10 @@ def _progress(home: Path, settings: Experiment) -> int:
     return step if "history" in values or step >= (planned_steps([values]) or settings.run.steps) else 0
 
 
-def check_no_model_options(file: Path, worker: int | None, model: Name | None) -> None:
-    """Refuse `--worker` and `--model` for an export, which holds one model. Raises UsageError."""
+def check_no_model_options(file: Path, worker: int | None, model: Name | None, step: int | None = None) -> None:
+    """Refuse `--worker`, `--model` and `--step` for an export, which holds one model. Raises UsageError."""
+    if step is not None:
+        raise UsageError(f"{file} holds one model; leave out --step, or name the run folder")
     if worker is not None or model is not None:
         raise UsageError(f"{file} holds one model; leave out --worker and --model, or name the run folder")
 

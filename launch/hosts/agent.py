@@ -396,6 +396,7 @@ def _pack(
         names, withheld = export.choose(run, real_images)
         names = names if known is None else export.changed(run, names, known, is_backup)
         checkpoints = export.checkpoints_in(run)
+        snapshots = export.snapshots_in(run)
         export.record(run, names)
         # On a slow link a worker deletes its checkpoint before that is sent, but an open file stays readable.
         opened, recent = {}, export.checkpoints_in(run, newest=2)
@@ -409,7 +410,7 @@ def _pack(
                         archive.addfile(archive.gettarinfo(arcname=str(name), fileobj=opened[name]), opened[name])
                     else:
                         archive.add(run / name, str(name), recursive=False)
-    return {"kept": list(map(str, withheld)), "checkpoints": checkpoints}
+    return {"kept": list(map(str, withheld)), "checkpoints": checkpoints, "snapshots": snapshots}
 
 
 def main() -> int:

@@ -24,7 +24,7 @@ from degan.errors import UsageError, os_errors
 from degan.reports.page import write_page
 from degan.reports.pages.run_page import run_page
 from degan.reports.text import many
-from degan.storage.runs import lock
+from degan.storage.runs import lock, snapshots
 from degan.storage.runs.folder import (
     DATA,
     ENVIRONMENT,
@@ -239,13 +239,18 @@ def _copy_worker(home: Path, target: Path, has_checkpoints: bool) -> None:
     target.mkdir()
     for path in sorted(home.iterdir()):
         # Skip `pid`: its process is working in the source folder.
-        if path.name not in ("pid", CHECKPOINTS, WITHOUT_PEERS) and (
+        if path.name not in ("pid", CHECKPOINTS, snapshots.FOLDER, WITHOUT_PEERS) and (
             has_checkpoints or path.name not in (*PER_WORKER, YIELDED)
         ):
             _copy(path, target / path.name)
     _drop_partial_line(target / STATS)
     if not has_checkpoints or not (home / CHECKPOINTS).is_dir():
         return
+    for snapshot in snapshots.snapshots_of(home).values():
+        (target / snapshots.FOLDER).mkdir(exist_ok=True)
+        # A worker that is still training may thin them out.
+        with contextlib.suppress(FileNotFoundError):
+            shutil.copy2(snapshot, target / snapshots.FOLDER)
     (target / CHECKPOINTS).mkdir()
     for source in sorted((home / CHECKPOINTS).iterdir()):
         copied = target / CHECKPOINTS / source.name

@@ -21,6 +21,7 @@ from degan.errors import UsageError, is_out_of_space
 from degan.settings import yaml_text
 from degan.storage.runs.folder import DIRECTORY, METRICS, MOVED, SETTINGS, worker_folders
 from degan.storage.runs.lines import read_object
+from degan.storage.runs.snapshots import snapshots_of
 from degan.utils.atomic import move_over, write_atomically
 from degan.utils.logs import EVENTS, LOG, Log
 from launch.hosts import export, places
@@ -84,6 +85,7 @@ class RunCopy:
                 part = Path(folder)
                 response = place.host.fetch(f"{place.folder}/run", part, **request)
                 place.checkpoints = response.get("checkpoints", export.checkpoints_in(part))
+                place.snapshots = response.get("snapshots", export.snapshots_in(self.run))
                 for number in place.workers:
                     self._take_worker(part / f"w{number}", place)
                 self._take_shared(part, may_replace=0 in place.workers)
@@ -107,6 +109,9 @@ class RunCopy:
             for checkpoint in checkpoints_of(home).values():
                 if str(checkpoint.relative_to(self.run)) not in place.checkpoints:
                     shutil.rmtree(checkpoint)
+            for snapshot in snapshots_of(home).values():
+                if str(snapshot.relative_to(self.run)) not in place.snapshots:
+                    snapshot.unlink()
 
     def note_machine(self, worker: str, place: Place) -> Path:
         """Record where a worker runs, and return its folder."""

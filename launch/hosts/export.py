@@ -29,6 +29,7 @@ from degan.storage.runs.folder import (
 from degan.storage.runs.model_names import PER_WORKER
 from degan.storage.runs.outgoing import kind_of_file
 from degan.storage.runs.outgoing_kinds import BY_NAME
+from degan.storage.runs.snapshots import snapshots_of
 from degan.utils.logs import EVENTS, LOG
 from launch.placement import CHECKPOINTS, FORMER, MANIFEST, checkpoints_of
 
@@ -74,6 +75,12 @@ def checkpoints_in(folder: Path, newest: int = 0) -> list[str]:
     """The checkpoints of all workers, relative to `folder`: so many newest of each, or all."""
     saved = (list(checkpoints_of(home).values()) for home in worker_folders(folder).values())
     return [str(one.relative_to(folder)) for some in saved for one in some[-newest:]]
+
+
+def snapshots_in(folder: Path) -> list[str]:
+    """The snapshots of all workers, relative to `folder`."""
+    homes = worker_folders(folder).values()
+    return [str(one.relative_to(folder)) for home in homes for one in snapshots_of(home).values()]
 
 
 def changed(folder: Path, names: Sequence[Path], known: Mapping[str, str], is_backup: bool) -> list[Path]:

@@ -36,7 +36,7 @@ class Place:
         code: the digest of what they were started with, beside the settings.
         resume: the launcher's working directory, and the command that resumes the run from there.
         problem: why it has not answered in this command; it is not asked again.
-        states, checkpoints: as of the last poll and fetch.
+        states, checkpoints, snapshots: as of the last poll and fetch.
     """
 
     host: Host
@@ -50,6 +50,7 @@ class Place:
     problem: str = ""
     states: dict[int, dict[str, Any]] = field(default_factory=dict)
     checkpoints: Sequence[str] = ()
+    snapshots: Sequence[str] = ()
 
     @property
     def is_active(self) -> bool:

@@ -208,6 +208,9 @@ class StandInSetup(Setup, Evaluator):
         tensor = {"w": torch.zeros(1)}
         return Checkpoint(step, tensor, tensor, values, config.agreed(self.settings))
 
+    def snapshot(self, step: int) -> None:
+        """The stand-in has no weights."""
+
     def restore(self, checkpoint: Checkpoint) -> tuple[dict, dict]:
         self.shard.drawn = checkpoint.values["drawn"]
         return {}, checkpoint.values["mode"]

@@ -17,7 +17,9 @@ from degan.errors import UsageError
 from degan.settings import Experiment
 from degan.storage.artifacts.checkpoints import BACKGROUND_BYTES
 from degan.storage.runs.folder import worker_folders
+from degan.storage.runs.snapshots import snapshots_of
 from degan.training.device import is_cpu
+from degan.training.names import AVERAGE, network_of
 from degan.training.protocol import Learner
 from degan.utils import memory
 from peers.doctor.findings import FAIL, OK, WARN, Finding, format_bytes
@@ -97,21 +99,34 @@ def checkpoints_on_disk(settings: Experiment, size_bytes: int) -> int:
     return newest + bool(settings.run.keep_best and settings.run.evaluate_every) + 1
 
 
+def _snapshot_bytes(settings: Experiment, learner: Learner) -> int:
+    """The most that a worker's snapshots take."""
+    run = settings.run
+    if not run.snapshot_every:
+        return 0
+    one_bytes = 4 * sum(size for name, size in learner.sizes.items() if network_of(name) == AVERAGE)
+    return min(run.keep_snapshots_mb * 10**6, (2 + run.steps // run.snapshot_every) * one_bytes)
+
+
 def disk_warning(settings: Experiment, run: Path, learner: Learner) -> str:
-    """A warning if the disk cannot hold the checkpoints of the workers in a run folder; else ""."""
+    """A warning if the disk cannot hold the checkpoints and snapshots of the workers in a run folder; else ""."""
     # A script's optimiser has no state yet, so Adam's is assumed. A stream adds shared weights, velocity and parts.
     vectors = (2 if settings.is_script else 0) + (3 if settings.mode.traits.streams else 0)
     one_bytes = 4 * (sum(learner.sizes.values()) + vectors * learner.size)
     count = min(checkpoints_on_disk(settings, one_bytes), 1 + settings.run.steps // max(1, settings.checkpoint_every))
+    snapshot_bytes = _snapshot_bytes(settings, learner)
     with contextlib.suppress(OSError):
         homes = worker_folders(run).values() if run.is_dir() else ()
-        needed_bytes = max(1, len(homes)) * count * one_bytes
+        needed_bytes = max(1, len(homes)) * (count * one_bytes + snapshot_bytes)
         free_bytes = shutil.disk_usage(next(filter(Path.exists, (run, *run.absolute().parents)))).free
         if needed_bytes > free_bytes:
-            needed_bytes -= sum(file.stat().st_size for home in homes for file in home.glob("checkpoints/*/*"))
+            for home in homes:
+                files = [*home.glob("checkpoints/*/*"), *snapshots_of(home).values()]
+                needed_bytes -= sum(file.stat().st_size for file in files)
         if needed_bytes > free_bytes:
+            limits = "run.keep_checkpoints or run.keep_snapshots_mb" if snapshot_bytes else "run.keep_checkpoints"
             return (
                 f"warning: the disk of {run} has {format_bytes(free_bytes)} free, but the checkpoints need about "
-                f"{format_bytes(needed_bytes)} more; free some space, or lower run.keep_checkpoints"
+                f"{format_bytes(needed_bytes)} more; free some space, or lower {limits}"
             )
     return ""

@@ -1,4 +1,4 @@
-"""Records a worker's statistics, metrics and sample images.
+"""Records a worker's statistics, metrics, sample images and snapshots.
 
 They go to the run folder, the trackers, the worker's node and the progress line. A failed write never ends the
 training.
@@ -26,6 +26,7 @@ from degan.core.job.waiting import WaitWatch
 from degan.core.runtime.mode import Mode, Runner
 from degan.metrics.metric import Metric, score
 from degan.settings.schema.models import OwnTask
+from degan.storage.artifacts import snapshot_file
 from degan.storage.artifacts.image_grids import save_png
 from degan.storage.runs import likeness
 from degan.storage.runs.folder import CONFUSION, NEAREST
@@ -33,6 +34,7 @@ from degan.storage.runs.journal import Journal
 from degan.storage.runs.metrics import POOLED_CASES_KEY, as_fields, is_custom, kind_of, plain
 from degan.storage.runs.outgoing import Outgoing
 from degan.storage.runs.records import PLANNED_STEPS
+from degan.storage.runs.snapshots import Snapshots
 from degan.training.names import CLASSIFIER, MODEL
 from degan.utils.atomic import write_atomically
 from degan.utils.seeds import spawn_seed
@@ -85,6 +87,8 @@ class Monitor:
         self._evaluating = evaluating
         self._best = best
         self._journal = Journal(site.run, site.workload.worker, self._log)
+        self._snapshots = Snapshots(site.home, self._settings.run.keep_snapshots_mb * 10**6)
+        self._keeps_snapshots = self._snapshots.limit_bytes > 0
         self._status = status
         self._trackers: Trackers
         self._is_tracking = False
@@ -104,7 +108,8 @@ class Monitor:
         self._waits = WaitWatch(self._settings)
 
     def forget_after(self, step: int) -> None:
-        """Drop the statistics after `step`, because the worker trains these steps again."""
+        """Drop the statistics and snapshots after `step`, because the worker trains these steps again."""
+        self._snapshots.forget_after(step)
         self._journal.forget_after(step)
 
     @contextlib.contextmanager
@@ -320,7 +325,8 @@ class Monitor:
     # --- images -------------------------------------------------------------------------------
 
     def draw(self, step: int, is_for_run: bool) -> None:
-        """Save a grid of samples in the worker's folder; with `is_for_run` also in the run folder."""
+        """Save the generator and its samples in the worker's folder; with `is_for_run` these also in the run's."""
+        self._save_snapshot(step)
         image = self._workload.fakes()
         if image is None:
             return
@@ -338,6 +344,25 @@ class Monitor:
         if self._mode.is_first():
             with self._workload.learner.preserving_rng(self._workload.origin.is_thread):
                 self.draw(step, is_for_run=True)
+
+    def _save_snapshot(self, step: int) -> None:
+        snapshot = self._workload.snapshot(step) if self._keeps_snapshots else None
+        if snapshot is None:
+            return
+
+        size_bytes = snapshot_file.size_bytes(snapshot)
+        if size_bytes > self._snapshots.limit_bytes:
+            self._keeps_snapshots = False
+            self._log(
+                f"the generator has {size_bytes / 10**6:,.1f} MB, so no snapshot keeps it; raise run.keep_snapshots_mb"
+            )
+            return
+        try:
+            self._snapshots.add(step, size_bytes, lambda path: snapshot_file.write(snapshot, path))
+        except OSError as error:
+            self._log(
+                f"cannot save a snapshot in {self._snapshots.folder}: {error.strerror or error}; continuing without it"
+            )
 
     def _save_image(self, path: Path, image: np.ndarray) -> bool:
         """Returns whether the image was saved."""

@@ -48,6 +48,7 @@ from degan.training import class_digest, class_weights, initial_weights
 from degan.training.device import pick_device
 from degan.training.learner import GradientLearner
 from degan.training.loader import Loader
+from degan.training.names import AVERAGE, MIXTURE
 from degan.training.random_generators import RNG_LOCK, WorkerRandomState, seeded
 from degan.utils.allocator import reuse_large_blocks
 from degan.utils.seeds import seed_libraries, spawn_seed
@@ -298,11 +299,9 @@ class Setup(Workload):
             "data": self.shard.state(),
             **data_identity(self.found),
             "mode": mode_values,
-            "sample_shape": list(self.learner.sample_shape),
+            **self._model_values(),
             **values,
         }
-        if self.settings.classifier or self.settings.conditional:
-            all_values |= {"classes": len(self.classes), CLASS_NAMES: list(self.shard.source.class_names)}
         frozen = learner_state.frozen_tensors(self.learner)
         saved_once = {}
         if frozen and self.learner.frozen is not None:
@@ -310,6 +309,22 @@ class Setup(Workload):
             saved_once = frozen if self.learner.frozen.is_saved_once else {}
         model = learner_state.model_tensors(self.learner, frozen)
         return Checkpoint(step, model, optimiser, all_values, degan.settings.agreed(self.settings), saved_once)
+
+    def snapshot(self, step: int) -> Checkpoint | None:
+        if self.settings.model is None:
+            return None
+        tensors = learner_state.model_tensors(self.learner)
+        generator = {name: one for name, one in tensors.items() if name.startswith((f"{AVERAGE}.", f"{MIXTURE}."))}
+        # The file may be passed on as a model, and no noise protects a description of the data.
+        identity = {} if self.settings.has_noise else data_identity(self.found)
+        return Checkpoint(step, generator, {}, self._model_values() | identity, {})
+
+    def _model_values(self) -> dict[str, Any]:
+        """What it takes besides the settings to build a stored network."""
+        values: dict[str, Any] = {"sample_shape": list(self.learner.sample_shape)}
+        if self.settings.classifier or self.settings.conditional:
+            values |= {"classes": len(self.classes), CLASS_NAMES: list(self.shard.source.class_names)}
+        return values
 
     def _has_same_shard(self, checkpoint: Checkpoint) -> bool:
         previous_workers = checkpoint.agreed.get(WORKER_COUNT_KEY, self.settings.workers)

@@ -128,6 +128,10 @@ class Workload(ABC):
     def checkpoint(self, step: int, mode_state: ModeState, **values: Any) -> Checkpoint:
         """Everything needed to continue from this step. Its tensors may be the learner's own, so save it at once."""
 
+    def snapshot(self, step: int) -> Checkpoint | None:
+        """The part of `checkpoint` that generates samples; None without a generator."""
+        return None
+
     @abstractmethod
     def restore(self, checkpoint: Checkpoint) -> ModeState:
         """The inverse of `checkpoint`. Raises UsageError: the checkpoint does not fit the networks."""

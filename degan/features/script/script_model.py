@@ -18,9 +18,11 @@ from degan.features.script.averages import EMA, as_network, by_name
 from degan.features.script.learner import copy_into
 from degan.features.script.tensors import Shadow, Tensors, is_copy, local_names, networks_of, tensors_of
 from degan.features.verdict import own_models
+from degan.settings import Experiment
 from degan.settings.loading import FILE
 from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, FROZEN_FILE, Checkpoint, Checkpoints
 from degan.storage.artifacts.rebuilding import load_settings
+from degan.storage.artifacts.steps import read_step
 from degan.storage.runs import model_names, provenance
 from degan.storage.runs.model_names import Name
 from degan.training.frozen import digest_of
@@ -72,14 +74,18 @@ class ScriptModel(NamedTuple):
     origin: ScriptOrigin
 
     @classmethod
-    def load(cls, path: Path, worker: int | None = None, model: Name | None = None) -> ScriptModel:
+    def load(
+        cls, path: Path, worker: int | None = None, model: Name | None = None, step: int | None = None
+    ) -> ScriptModel:
         """Read a model of a run, or an export. Raises UsageError if it is not there."""
         if not path.is_dir():
-            if worker is not None or model is not None:
-                raise UsageError(f"{path} has one model; choose a worker or a model when you export it")
+            if (worker, model, step) != (None, None, None):
+                raise UsageError(f"{path} has one model; choose a worker, a model or a step when you export it")
             return cls._from_file(path)
 
         settings = load_settings(path)
+        if step is not None:
+            return cls._from_checkpoint(path, settings, None, *read_step(path, worker, step))
         if model not in (None, "joint", *model_names.PER_WORKER):
             raise UsageError(
                 f"{path}: a script's run has no model {model}; it has joint, and may have personal and alone"
@@ -110,9 +116,14 @@ class ScriptModel(NamedTuple):
         checkpoint = _load_newest(Checkpoints(worker_dir / (local_model or "checkpoints"), 1))
         if local_model and not own_models.is_current(worker_dir, checkpoint):
             raise UsageError(f"{path} has trained on since its model {local_model} was made; resume it to the end")
+        return cls._from_checkpoint(path, settings, model, number, checkpoint)
 
+    @classmethod
+    def _from_checkpoint(
+        cls, run: Path, settings: Experiment, model: Name | None, number: int, checkpoint: Checkpoint
+    ) -> ScriptModel:
         digest = checkpoint.values.get(FROZEN_DIGEST_KEY) or ""
-        frozen = _load_frozen(worker_dir / FROZEN_FILE.format(digest), digest)
+        frozen = _load_frozen(run / f"w{number}" / FROZEN_FILE.format(digest), digest)
         tensors = {name: one for name, one in checkpoint.model.items() if not is_copy(name)} | frozen
         origin = ScriptOrigin(
             worker=number,

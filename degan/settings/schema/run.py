@@ -48,7 +48,10 @@ class Run(Settings, frozen=True):
     precision and recall; `fd_dinov2` is a slower distance without them. [`utility`](evaluation.md#utility) is the
     accuracy of a small classifier that is trained on a conditional GAN's samples; it selects the best checkpoint."""
     snapshot_every: Natural = 500
-    """Steps between sample grids."""
+    """Steps between sample grids. Each such snapshot also keeps its generator, for `degan generate --step`."""
+    keep_snapshots_mb: Private[Natural] = 500
+    """The disk space of a worker for [the generators of its snapshots](predict.md#an-earlier-step), in megabytes. At
+    this limit it thins them out evenly. 0 keeps none."""
     measure_snapshots: Private[bool] = False
     """Also measure the model at each sample grid between two evaluations, for a finer learning curve. This leaves out
     `utility`, which is slow, and chooses no best round. A run without evaluations measures nothing."""

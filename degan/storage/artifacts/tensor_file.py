@@ -28,6 +28,12 @@ def write_tensors(path: Path, tensors: Mapping[str, torch.Tensor], metadata: Map
             advance()
 
 
+def file_size(tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str] | None = None) -> int:
+    """The bytes that `write_tensors` writes."""
+    header = next(file_blocks(tensors, metadata))
+    return len(header) + sum(one.numel() * one.element_size() for one in tensors.values())
+
+
 def file_blocks(
     tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str] | None = None
 ) -> Iterator[bytes | memoryview]:

@@ -8,12 +8,13 @@
 | `alone` | the lone model, which the worker trained without its peers |
 | `mixture`, `student` | the joint models of cellular and one_shot |
 
-Without a name, a command takes the worker's newest checkpoint.
+Without a name, a command takes the worker's newest checkpoint, or the model of a given step.
 """
 
 from __future__ import annotations
 
 import argparse
+from numbers import Integral
 from typing import Any, Literal, get_args
 
 from degan.errors import UsageError
@@ -25,14 +26,16 @@ NAMES: tuple[Name, ...] = get_args(Name)
 PER_WORKER = ("personal", "alone")
 
 
-def add_option(parser: argparse.ArgumentParser, has_mixture: bool = False) -> None:
-    """Add `--model`, and its short forms `--best` and `--mixture`; all set `model`."""
+def add_option(parser: argparse.ArgumentParser, has_mixture: bool = False, has_step: bool = False) -> None:
+    """Add `--model`, its short forms `--best` and `--mixture`, which also set `model`, and `--step` in its place."""
     group = parser.add_mutually_exclusive_group()
     text = f"which model: {', '.join(NAMES)} (default: the final one)"
     group.add_argument("--model", choices=NAMES, metavar="NAME", help=text)
     group.add_argument("--best", action=_ModelSwitch, default=False, nargs=0, help="as --model best")
     if has_mixture:
         group.add_argument("--mixture", action=_ModelSwitch, default=False, nargs=0, help="as --model mixture")
+    if has_step:
+        group.add_argument("--step", type=int, metavar="N", help="the model of this step; a wrong one lists the steps")
 
 
 class _ModelSwitch(argparse.Action):
@@ -43,8 +46,12 @@ class _ModelSwitch(argparse.Action):
         namespace.model = self.dest
 
 
-def from_arguments(model: str | None, best: bool = False) -> Name | None:
+def from_arguments(model: str | None, best: bool = False, step: int | None = None) -> Name | None:
     """Resolve the model name from the arguments of a Python API function. Raises UsageError."""
+    if step is not None and (isinstance(step, bool) or not isinstance(step, Integral)):
+        raise UsageError(f"step={step!r}: expected the number of a step")
+    if step is not None and (best or model is not None):
+        raise UsageError(f"step={step} and the model {model or 'best'} choose two models; leave one out")
     if best and model not in (None, "best"):
         raise UsageError(f"best=True and name={model!r} choose two models; leave one out")
     known = next((name for name in NAMES if name == model), None)

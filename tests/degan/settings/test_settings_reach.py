@@ -606,6 +606,8 @@ def test_every_setting_of_a_mode_has_its_row(mode):
     mine -= {"run.share_curves", "run.share_classes"}
     # Of this see tests/degan/reports/test_charts.py.
     mine -= {"run.measure_snapshots"}
+    # Of this see tests/degan/storage/runs/test_snapshots.py.
+    mine -= {"run.keep_snapshots_mb"}
     # Of these see tests/degan/data/test_folds.py and tests/degan/features/verdict/test_across_sites.py.
     mine -= {"data.folds", "data.fold", "data.earlier_runs"}
     mine -= {"run.test_sites", "run.evaluate_only", "run.cross_test", "run.share_lone_model"}

@@ -46,6 +46,8 @@ def fill(whole: Path) -> Path:
         (home / "pid").write_text("1\n")
         for step in (500, 1000):
             add_checkpoint(home, step)
+        (home / "snapshots").mkdir()
+        (home / "snapshots/000250.safetensors").write_text("ema")
     return whole
 
 
@@ -164,6 +166,7 @@ def test_every_file_of_a_worker_comes_along(whole, hosts, call, tmp_path):
 
 def test_checkpoints_may_stay_behind(hosts, call, tmp_path):
     assert call(*hosts, "--no-checkpoints")[0] == 0
+    assert not list((tmp_path / "out").rglob("*.safetensors"))
     assert not list((tmp_path / "out").rglob("checkpoints")) and list((tmp_path / "out").glob("w1/stats.jsonl"))
 
 

@@ -2,12 +2,14 @@
 
 import errno
 import shutil
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
 from degan.errors import UsageError
+from degan.storage.runs.snapshots import Snapshots, snapshots_of
 from launch.hosts import control, copies, fleet, places
 from launch.hosts.control import RemoteRun
 from launch.hosts.copies import RunCopy
@@ -43,6 +45,16 @@ def test_a_backup_has_the_newest_checkpoint_once_and_nothing_that_stays_on_the_h
     (checkpoints_of(home)[20] / "not sent again").touch()
     copy.fetch(place)
     assert list(checkpoints_of(home)) == [10, 20] and (checkpoints_of(home)[20] / "not sent again").exists()
+
+
+@pytest.mark.slow
+def test_the_copy_drops_the_snapshots_that_the_host_has_dropped(pair):
+    copy, place, there = pair
+    save(there, 10)
+    for step in (4, 6, 8, 10):
+        Snapshots(there, limit_bytes=2).add(step, 1, Path.touch)
+        copy.fetch(place, is_backup=True)
+        assert snapshots_of(copy.run / "w0").keys() == snapshots_of(there).keys()
 
 
 @pytest.mark.slow
