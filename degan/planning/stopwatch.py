@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import statistics
 import time
@@ -21,9 +22,12 @@ from degan.metrics.utility_evaluator import MAX_SAMPLES, MIN_SAMPLES, SAMPLES_PE
 from degan.models.backbone import PretrainedNetwork
 from degan.planning.inputs import Dataset, EvaluationCosts, StepCosts
 from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.models import Optimiser
 from degan.storage.runs.metrics import LIKENESS_SAMPLES
 from degan.training import build, device_memory
 from degan.training.gan_pair import GanPair
+from degan.training.learner import GradientLearner
+from degan.training.preconditioner import REFRESH_EVERY, eigenvectors, rotated_sides
 from degan.training.protocol import ALTERNATING_BY_TRIAL
 from degan.training.schedule import SECOND_STAGE
 from peers.codecs.base import round_trip
@@ -68,6 +72,14 @@ def median_time_s(work: Callable[[], object], threads: int, is_on_gpu: bool = Fa
     return min(time_s, median_time_s(work, 1)) if was_busy and threads > 1 else time_s
 
 
+@functools.cache
+def _eigenvectors_s(side: int, threads: int) -> float:
+    """For one of SOAP's covariances."""
+    gradients = torch.randn(side, side, generator=torch.Generator().manual_seed(0))
+    covariance = gradients @ gradients.T
+    return median_time_s(lambda: eigenvectors(covariance), threads)
+
+
 class Stopwatch:
     """Measures each cost once. Its methods raise UsageError if the networks do not fit the data."""
 
@@ -92,6 +104,8 @@ class Stopwatch:
             settings.classifier,
             settings.regularisation,
             settings.keep_local,
+            settings.optimiser.algorithm,
+            settings.optimiser.refresh_delay,
             settings.data.batch_size,
             threads,
         )
@@ -127,6 +141,8 @@ class Stopwatch:
             learner.set_progress(SECOND_STAGE)
             step()
             batch_s = SECOND_STAGE * batch_s + (1 - SECOND_STAGE) * self._time(step, threads)
+        if settings.optimiser.algorithm == "soap":
+            batch_s += self._refresh_share_s(learner, settings.optimiser, batch_s, threads)
 
         sample_s = 0.0
         if isinstance(learner, GanPair):
@@ -136,6 +152,17 @@ class Stopwatch:
         random = np.random.default_rng(len(self._steps))
         read_s = median_time_s(lambda: source.take(random.integers(len(source), size=TIMED_IMAGES)), 1) / TIMED_IMAGES
         return StepCosts(batch_s, sample_s, read_s, learner.size)
+
+    def _refresh_share_s(self, learner: GradientLearner, optimiser: Optimiser, batch_s: float, threads: int) -> float:
+        """What SOAP's refresh adds to a batch, on average. The timed steps end before the first one."""
+        refresh_s = 0.0
+        for network in learner.trained_modules.values():
+            sides = [side for one in network.parameters() if one.requires_grad for side in rotated_sides(one.shape)]
+            refresh_s += sum(_eigenvectors_s(side, threads) for side in sides)
+        if self._device.type != "cpu":
+            # The device trains meanwhile. On a CPU, the thread takes its time from the training.
+            refresh_s = max(0.0, refresh_s - optimiser.refresh_delay * optimiser.accumulate * batch_s)
+        return refresh_s / (REFRESH_EVERY * optimiser.accumulate)
 
     def evaluation(self, settings: Experiment, threads: int) -> EvaluationCosts:
         run, dataset, step = settings.run, self._dataset, self.step(settings, threads)
