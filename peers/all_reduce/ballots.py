@@ -56,6 +56,7 @@ class Ballots(Mailbox):
                 if vote.has_result and self._worker in vote.ballot.view and not has_followed:
                     self.roster.note(sender, received.round)
             case "want":
+                self.note_unwanted(received)
                 self.requests[sender] = received.incarnation
             case "stop":
                 self.roster.stop(received.round)

@@ -8,7 +8,7 @@ helper's state includes everything that was sent before; in a stream (`Options.o
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import numpy as np
@@ -115,7 +115,14 @@ class ReducedExchange:
 
     # --- start --------------------------------------------------------------------------------
 
-    def start(self, start: Start, round: int, sizes: dict[str, int] | None = None, load: Load | None = None) -> int:
+    def start(
+        self,
+        start: Start,
+        round: int,
+        sizes: dict[str, int] | None = None,
+        load: Load | None = None,
+        unwanted: Collection[str] = (),
+    ) -> int:
         def adopt(vectors: Vectors, values: dict[str, Any]) -> None:
             assert load is not None, "a join needs a load function"
             self._rule.load_state(_rule_vectors(vectors))
@@ -125,7 +132,8 @@ class ReducedExchange:
         sizes = (sizes or {}) | rule_sizes
         # In a stream, the admission of another joiner may come first.
         delay = 3 * self._slack if self._stream else self._slack
-        self._round = self._group.start(start, round, sizes, adopt, delay, self._follow if self._stream else None)
+        follow = self._follow if self._stream else None
+        self._round = self._group.start(start, round, sizes, adopt, delay, follow, unwanted)
         self._first_members = 1 + len(self._group.members())
         self._rule.set_in_flight([term for _, term in self._restored])
         while self._restored:

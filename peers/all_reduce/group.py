@@ -19,7 +19,7 @@ admission. Such an operation admits nobody, because the joiner never sees it.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -135,6 +135,7 @@ class Group:
         load: Load,
         delay: int = 0,
         follow: Callable[[], None] | None = None,
+        unwanted: Collection[str] = (),
     ) -> int:
         """Follow the peers and publish hello. Returns the round after which this worker takes part.
 
@@ -143,6 +144,7 @@ class Group:
             sizes, load: for a join, the sizes of the helper's vectors by name, and the function that adopts them.
             delay: how many rounds after its submission a member collects an operation.
             follow: in a stream, called often during a joiner's download.
+            unwanted: for a join, the vectors of `sizes` that the helper need not send.
 
         Raises:
             StalledError, BusError, MessageError: for a join, the helper's state did not arrive. The members may wait
@@ -151,7 +153,7 @@ class Group:
         self._session.hello(round, start.kind == "join")
         self.started_after = round
         if start.kind == "join":
-            self._join(start, sizes, load, delay, follow)
+            self._join(start, sizes, load, delay, follow, unwanted)
         else:
             self._read_members(start.incarnations)
         return self.started_after
@@ -165,7 +167,13 @@ class Group:
         self._session.read(members)
 
     def _join(
-        self, start: Start, sizes: dict[str, int], load: Load, delay: int, follow: Callable[[], None] | None
+        self,
+        start: Start,
+        sizes: dict[str, int],
+        load: Load,
+        delay: int,
+        follow: Callable[[], None] | None,
+        unwanted: Collection[str],
     ) -> None:
         members: dict[int, str] = {}
 
@@ -187,7 +195,8 @@ class Group:
             self._read_members(members)
             self._session.hello(self.started_after, is_joining=False)
 
-        joiner = Joiner(sizes, self._session.ask_for_state, adopt, welcome, enter, follow, delay)
+        ask = partial(self._session.ask_for_state, unwanted=unwanted)
+        joiner = Joiner(sizes, ask, adopt, welcome, enter, follow, delay, unwanted=unwanted)
         self._session.handshake.join(start, joiner)
 
     def has_begun(self, round: int) -> bool:

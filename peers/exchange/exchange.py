@@ -22,7 +22,7 @@ time.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import Any
 
@@ -132,7 +132,14 @@ class Exchange:
 
     # --- start --------------------------------------------------------------------------------
 
-    def start(self, start: Start, round: int, sizes: dict[str, int] | None = None, load: Load | None = None) -> int:
+    def start(
+        self,
+        start: Start,
+        round: int,
+        sizes: dict[str, int] | None = None,
+        load: Load | None = None,
+        unwanted: Collection[str] = (),
+    ) -> int:
         """Follow the peers and publish hello. Returns the round after which this worker continues.
 
         Afterwards the worker has a round number and a cursor into every peer's stream: at the start of the streams,
@@ -142,6 +149,7 @@ class Exchange:
             round: the last round of the loaded checkpoint; 0 for a fresh start.
             sizes: for a join, the sizes of the helper's vectors by name.
             load: for a join, called with the helper's vectors and values.
+            unwanted: for a join, the vectors of `sizes` that the helper need not send.
 
         Raises:
             StalledError, BusError, MessageError: for a join, the helper's state did not arrive; repeat the rendezvous.
@@ -161,7 +169,7 @@ class Exchange:
             self._session.submit(partial(self._append, earlier, entries))
         if is_joining:
             assert load is not None, "a join needs a load function"
-            self._join(start, sizes or {}, load)
+            self._join(start, sizes or {}, load, unwanted)
             return self._round
 
         if start.kind == "together" or not self._cursors:
@@ -184,7 +192,7 @@ class Exchange:
             return round
         return min(round, max(self._cursors[peer].round, round - (self._options.slack or 0)))
 
-    def _join(self, start: Start, sizes: dict[str, int], load: Load) -> None:
+    def _join(self, start: Start, sizes: dict[str, int], load: Load, unwanted: Collection[str]) -> None:
         progress: HelperProgress
 
         def welcome(state: JoinState) -> None:
@@ -211,7 +219,8 @@ class Exchange:
         follow = self._follow if self._stream else None
         # A lost worker may have been ahead of the helper; see `_due_requests`.
         delay = 2 * (self._options.slack or 0)
-        joiner = Joiner(sizes, self._session.ask_for_state, adopt, welcome, enter, follow, delay)
+        ask = partial(self._session.ask_for_state, unwanted=unwanted)
+        joiner = Joiner(sizes, ask, adopt, welcome, enter, follow, delay, unwanted=unwanted)
         self._session.handshake.join(start, joiner)
 
     def _follow(self) -> None:
@@ -315,6 +324,9 @@ class Exchange:
         self._computed_s += time.monotonic() - self._returned_at
         self._round += 1
         round = self._round
+        if self._options.is_solo:
+            self.roster.check()
+            return values
         if self._stream:
             self._stream.end_pass(round, self.work)
             self._collect_before(round, values)
@@ -530,6 +542,8 @@ class Exchange:
     def _flush(self, values: np.ndarray | Remote, may_wait: bool = False) -> bool:
         """Publish every part that may still have values to send. Returns whether all were exchanged in batches."""
         self._is_flushed = True
+        if self._options.is_solo:
+            return False
         # A pending round would change the weights between two batches.
         is_batched = (
             may_wait
@@ -578,6 +592,8 @@ class Exchange:
 
         The arrays may be the exchange's own, and are valid until the next round.
         """
+        if self._options.is_solo:
+            return self.interim_state()
         is_complete = self._completed == self._round
         is_open = self._options.slack is not None and not is_complete and not self._is_flushed
         if is_open and self._options.slack and self._options.exchange == "parameters":
@@ -607,13 +623,17 @@ class Exchange:
     def interim_state(self) -> tuple[Vectors, dict[str, Any]]:
         """Like `state`, without the parts in flight. It needs no Redis, and is valid at any `activity.safe_point`."""
         arrays, rule = self._rule.state()
+        if self._options.is_solo:
+            # No round has moved the shared weights. If the run resumes with peers, they are this worker's weights.
+            arrays.pop("reference", None)
+            rule |= {"is_solo": True}
         return arrays, {"rule": rule, "parts": self._parts_state(), "drops_in_flight": True}
 
     def load_state(self, arrays: Vectors, values: dict[str, Any]) -> None:
         """The inverse of `state`. Call it before `start`. Add `drops_in_flight` if the peers' numbers have changed."""
         self._load_parts(values["parts"])
         self._rule.load_state(arrays, values["rule"])
-        if values.get("drops_in_flight"):
+        if values.get("drops_in_flight") or self._options.is_solo:
             self._rule.drop_in_flight()
             return
         self._cursors = {int(peer): Cursor.from_plain(plain) for peer, plain in values["followed"].items()}

@@ -90,6 +90,7 @@ class Inbox(Mailbox):
                 # It has asked this worker's predecessor.
                 pass
             case "want":
+                self.note_unwanted(received)
                 self._requests[received.sender] = received.incarnation
             case "admit":
                 other, incarnation = int(received.fields["worker"]), str(received.fields["incarnation"])

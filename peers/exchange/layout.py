@@ -4,7 +4,7 @@
 | ----- | ------- | ------- |
 | part  | vector  | this round's slice of the accumulated gradients, or of the parameters |
 | state | vector  | the sender's model buffers (BatchNorm statistics) after this round, for averaging |
-| want  | map     | (to one peer) a request for its state |
+| want  | map     | (to one peer) a request for its state, without the vectors in `unwanted` |
 | admit | map     | the worker that got the sender's state participates after this round |
 | stop  | map     | a proposal that all workers stop after this step |
 

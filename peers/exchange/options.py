@@ -26,6 +26,8 @@ class Options(options.Options):
         sync_periods: steps between the `state` messages, for sizing the outbox.
         outer: for parameters under a bound, makes the exchange a stream: workers count by their `work`, each mean moves
             shared weights by this step, and a joiner downloads while the others continue.
+        is_solo: whether no peer can ever exist, and the rule would leave a lone worker's values as they are. No part
+            is then copied or sent.
     """
 
     slack: int | None = 2
@@ -38,6 +40,7 @@ class Options(options.Options):
     replay_rounds: int | None = None
     sync_periods: tuple[int, ...] = ()
     outer: OuterStep | None = None
+    is_solo: bool = False
 
     @property
     def is_delayed(self) -> bool:

@@ -422,7 +422,7 @@ class ParameterRule(ExchangeRule):
         return arrays, {"broken": [list(part) for part in self._diverged], "offences": offences}
 
     def load_state(self, arrays: State, values: dict[str, Any]) -> None:
-        self.weights.load(arrays, self._reference is not None)
+        self.weights.load(arrays, self._reference is not None and not values.get("is_solo"))
         if self._origin is not None:
             # An earlier release has sent the weights themselves.
             self._origin[:] = arrays.get("origin", 0.0)

@@ -19,7 +19,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -76,6 +76,8 @@ class Joiner:
         follow: in a stream, passes the rounds during the download; else None.
         delay: how many further steps a helper takes before it serves a request.
         may_ask_others: whether nobody waits for this incarnation once it has asked; see `await_state`.
+        unwanted: the vectors of `sizes` that `ask` declines. `load` never gets them, although a helper of an earlier
+            release sends them.
     """
 
     sizes: Mapping[str, int]
@@ -86,10 +88,16 @@ class Joiner:
     follow: Callable[[], None] | None = None
     delay: int = 0
     may_ask_others: bool = False
+    unwanted: Collection[str] = ()
 
 
 class Handshake:
-    """Both sides of a join, for one incarnation. `submit` queues a job for the sender thread."""
+    """Both sides of a join, for one incarnation.
+
+    Args:
+        submit: queues a job for the sender thread.
+        unwanted_by: returns the vectors that a peer's incarnation has declined.
+    """
 
     def __init__(
         self,
@@ -100,10 +108,12 @@ class Handshake:
         options: Options,
         log: Callable[[str], None],
         submit: Callable[[Callable[[], None]], None],
+        unwanted_by: Callable[[int, str], Collection[str]],
     ):
         self._bus, self._fingerprint, self._roster = bus, fingerprint, roster
         self._options, self._log, self._submit = options, log, submit
         self._divergence = divergence
+        self._unwanted_by = unwanted_by
         self._states = JoinStates(bus, options.lease_s)
 
     def join(self, start: Start, joiner: Joiner) -> None:
@@ -122,7 +132,7 @@ class Handshake:
         layout = state_layout(self._fingerprint, joiner.sizes)
         first = layout if joiner.follow is None else state_layout(self._fingerprint, {})
 
-        state = await_state(bus, first, roster, options, helpers, joiner.ask, self._log, joiner.delay)
+        state = await_state(bus, first, roster, options, helpers, joiner.ask, self._log, joiner.delay, joiner.unwanted)
         with _checking_state(state.helper):
             joiner.welcome(state)
         if joiner.follow is None:
@@ -132,7 +142,7 @@ class Handshake:
 
         joiner.enter()
         source = state.helper, helpers[state.helper]
-        second = _download(bus, layout, roster, options, source, joiner.delay, SECOND, joiner.follow)
+        second = _download(bus, layout, roster, options, source, joiner.delay, joiner.unwanted, SECOND, joiner.follow)
         self._load(joiner, JoinState(state.helper, *second))
 
     def _load(self, joiner: Joiner, state: JoinState) -> None:
@@ -145,7 +155,8 @@ class Handshake:
         if self._divergence.health.is_ruined:
             # The members may already wait for the joiner. Every release rejects an empty state at once.
             vectors, facts = {}, dict
-        self._submit(lambda: self._states.put(self._fingerprint, peer, incarnation, vectors, facts(), number))
+        unwanted = self._unwanted_by(peer, incarnation)
+        self._submit(lambda: self._states.put(self._fingerprint, peer, incarnation, vectors, facts(), number, unwanted))
 
     def close(self) -> None:
         self._states.close()
@@ -160,6 +171,7 @@ def await_state(
     ask: Callable[[int], None],
     log: Callable[[str], None],
     delay: int = 0,
+    unwanted: Collection[str] = (),
 ) -> JoinState:
     """Download a state from the first helper that can deliver one.
 
@@ -172,6 +184,7 @@ def await_state(
             for this incarnation once it has asked: they could not serve it, so it must meet them as a new incarnation.
         ask: requests the state of a helper.
         delay: how many further steps a helper takes before it serves a request.
+        unwanted: the vectors of the layout that may be missing, and that the result never has.
 
     Raises:
         StalledError, MessageError: no helper has delivered; the error is that of the last one asked.
@@ -186,7 +199,7 @@ def await_state(
             continue
         ask(helper)
         try:
-            return JoinState(helper, *_download(bus, layout, roster, options, (helper, incarnation), delay))
+            return JoinState(helper, *_download(bus, layout, roster, options, (helper, incarnation), delay, unwanted))
         except (StalledError, MessageError) as error:
             roster.check()
             failure = error
@@ -201,13 +214,14 @@ def _download(
     options: Options,
     source: tuple[int, str],
     delay: int,
+    unwanted: Collection[str],
     number: int = 0,
     on_poll: Callable[[], None] = lambda: None,
 ) -> tuple[Vectors, dict[str, Any]]:
     """Read a state of one helper's incarnation, for as long as it arrives or the helper can still post it."""
     helper, incarnation = source
     query = RoundQuery(incarnation, number, number, bus.incarnation)
-    download = Download(bus, layout, helper, query, is_awaited=True, optional=OPTIONAL_VECTORS)
+    download = Download(bus, layout, helper, query, is_awaited=True, optional=(*OPTIONAL_VECTORS, *unwanted))
     timer = roster.start_timer(lambda: f"the state of worker {helper} ({download.share:.0%} has arrived)")
     hopeful_at = time.monotonic()
 
@@ -227,7 +241,7 @@ def _download(
         lease = _read_lease(bus, helper)
         with contextlib.suppress(BusError):
             if (state := download.resume(note_progress)) is not None:
-                return state
+                return _without(state[0], unwanted), state[1]
         if lease is not None and lease.incarnation != incarnation:
             raise StalledError(f"worker {helper} was restarted before its state had arrived")
 
@@ -245,6 +259,10 @@ def _download(
             roster.note_leases(live_leases(bus))
         timer.tick()
         time.sleep(POLL_S)
+
+
+def _without(vectors: Vectors, unwanted: Collection[str]) -> Vectors:
+    return {name: vector for name, vector in vectors.items() if name not in unwanted}
 
 
 @contextlib.contextmanager
@@ -275,11 +293,19 @@ class JoinStates:
         self._threads: list[threading.Thread] = []
 
     def put(
-        self, fingerprint: bytes, peer: int, incarnation: str, vectors: Vectors, facts: dict[str, Any], number: int = 0
+        self,
+        fingerprint: bytes,
+        peer: int,
+        incarnation: str,
+        vectors: Vectors,
+        facts: dict[str, Any],
+        number: int = 0,
+        unwanted: Collection[str] = (),
     ) -> None:
         """Write a state for this incarnation of a peer. Call it on the sender thread. Raises as `Bus.post`."""
+        # The size of the chunks follows all vectors, as at the joiner.
         layout = state_layout(fingerprint, {name: vector.size for name, vector in vectors.items()})
-        post_state(self._bus, layout, incarnation, number, vectors, facts, kept=1 + number)
+        post_state(self._bus, layout, incarnation, number, _without(vectors, unwanted), facts, kept=1 + number)
         thread = threading.Thread(target=self._keep, args=(peer, incarnation), name="degan-join-state", daemon=True)
         thread.start()
         self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]

@@ -164,7 +164,7 @@ class WeightRule:
         """The inverse of `vectors`. Raises KeyError, ValueError.
 
         Args:
-            is_relative: whether differences are sent. If not, releases up to 0.6.0 may have kept no shared weights.
+            is_relative: whether differences were sent. If not, the state may have no shared weights.
         """
         self._is_shared_missing = "reference" not in vectors and not is_relative and self._outer is None
         if self._is_shared_missing:

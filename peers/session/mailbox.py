@@ -44,6 +44,8 @@ class Mailbox:
         # By kind and sender.
         self._messages: defaultdict[str, dict[int, deque[PeerMessage]]] = defaultdict(dict)
         self._counts: Counter[str] = Counter()
+        # By peer: the latest incarnation that has requested this worker's state, and the vectors that it does not need.
+        self._unwanted: dict[int, tuple[str, frozenset[str]]] = {}
 
     # --- called by the reader threads ---------------------------------------------------------
 
@@ -77,6 +79,10 @@ class Mailbox:
         else:
             self.roster.admit(sender, received.round, incarnation)
 
+    def note_unwanted(self, want: PeerMessage) -> None:
+        """Record the vectors that a request for this worker's state declines."""
+        self._unwanted[want.sender] = want.incarnation, frozenset(want.fields.get("unwanted", ()))
+
     def is_from_member(self, received: PeerMessage) -> bool:
         return self.roster.table.state(received.sender, received.incarnation) in TAKING_PART
 
@@ -104,6 +110,12 @@ class Mailbox:
         """Return the cumulative number of unused messages, by reason."""
         with self.roster.lock:
             return dict(self._counts)
+
+    def unwanted(self, peer: int, incarnation: str) -> frozenset[str]:
+        """Return the names of the vectors that a joiner does not need."""
+        with self.roster.lock:
+            asking, names = self._unwanted.get(peer, ("", frozenset()))
+        return names if asking == incarnation else frozenset()
 
     def take(self, kind: str, through: int) -> list[PeerMessage]:
         """Remove and return the messages of a kind up to round `through`, in worker and round order."""

@@ -68,7 +68,9 @@ class Session:
         self._roster.moved_bytes = lambda: moved_bytes(bus)
         self._sender = Sender(lambda error: self._roster.fail(failed(error, "publishing")), lambda: bus.written_bytes)
         self.divergence = DivergenceWatch(log)
-        self.handshake = Handshake(bus, layout.fingerprint, self._roster, self.divergence, options, log, self.submit)
+        self.handshake = Handshake(
+            bus, layout.fingerprint, self._roster, self.divergence, options, log, self.submit, mailbox.unwanted
+        )
         self._readers: ReaderThreads | None = None
 
     # --- start and end ------------------------------------------------------------------------
@@ -77,8 +79,9 @@ class Session:
         """Announce to all peers that this worker starts after this round."""
         self.publish("hello", round, {"is_joining": is_joining, "is_replaying": is_replaying})
 
-    def ask_for_state(self, helper: int) -> None:
-        self.send(helper, "want", 0, {})
+    def ask_for_state(self, helper: int, unwanted: Collection[str] = ()) -> None:
+        """Request a helper's state, without the vectors that `unwanted` names."""
+        self.send(helper, "want", 0, {"unwanted": sorted(unwanted)} if unwanted else {})
 
     def read(self, incarnations: Mapping[int, str], make_reader: Callable[..., ServerReader] = ServerReader) -> None:
         """Start the reader threads. The bus must already follow these incarnations of the peers.

@@ -311,6 +311,11 @@ class Growth:
         self._warned.add(worker)
         return is_first
 
+    @property
+    def has_diverged(self) -> bool:
+        """Whether this worker's training has diverged since its process began."""
+        return self._resets > 0
+
     def note_diverged(self, measures: Mapping[int, Measure]) -> None:
         """A contribution that has diverged must not become the usual one, also if it was the first."""
         most = EARLY_APART * min((one.norm for one in measures.values() if one.norm > 0), default=math.inf)

@@ -6,12 +6,15 @@ import torch
 
 import config
 from degan.core.runtime.training import Training
+from degan.training.gan_pair import GanPair
 from degan.training.task_learner import TaskLearner
 from peers.types import Slice
 from tests.degan.library import teams
+from tests.degan.modes import test_partial_exchange_mode as gan
 from tests.support.classifiers import BATCH, CLASSES, SHAPE
 from tests.support.devices import assert_same, counted, on_device
 from tests.support.fleets import close, in_threads, memory_buses
+from tests.support.learner_views import unlabelled
 from tests.support.runners import new_runner
 
 BATCH_BYTES, FIGURES_BYTES = BATCH * (4 * teams.PIXELS + 8), 16
@@ -79,6 +82,7 @@ def test_a_step_of_partial_exchange_waits_once_and_copies_one_part_each_way(devi
             codec="int8",
             **mode,
         )
+        settings = config.changed(settings, bus={"max_workers": 2})
         learner = TaskLearner(settings, SHAPE, CLASSES, device)
         runner, next_batch = new_runner(settings, learner, memory_buses(1)[0]), teams.stream(0)
         runner.begin([], {}, None)
@@ -96,6 +100,27 @@ def test_a_step_of_partial_exchange_waits_once_and_copies_one_part_each_way(devi
         # A lone worker receives nothing, but gets its own delayed gradient back.
         arrived = part_bytes if "own" in mode else 0
         assert of_all["bytes_to_device"] - BATCH_BYTES == pytest.approx(arrived, abs=4)
+
+
+@pytest.mark.slow
+@on_device
+def test_a_lone_gan_with_a_late_refresh_waits_once_in_every_step_and_copies_no_part(device):
+    soap = {"algorithm": "soap", "refresh_delay": 4}
+    settings = config.changed(gan.experiment(1), optimiser=soap)
+    pair = GanPair(settings, gan.SHAPE, 0, device)
+    runner, batch = new_runner(settings, pair, memory_buses(1)[0]), unlabelled(torch.zeros(4, *gan.SHAPE))
+    runner.begin([], {}, None)
+    runner.step(1, lambda: batch, False)
+    with counted() as of_all:
+        for step in range(2, 16):
+            with counted(is_this_thread=True) as of_training:
+                runner.step(step, lambda: batch, False)
+            assert of_training["wait"] == 1
+        runner.finish()
+    runner.close()
+
+    covariances = sum(size for name, size in pair.sizes.items() if name.endswith("copied_covariances"))
+    assert 0 < of_all["bytes_to_host"] - 4 * covariances <= 15 * FIGURES_BYTES
 
 
 @pytest.mark.slow

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import threading
 
 import numpy as np
 import pytest
@@ -12,6 +13,7 @@ import config
 from degan.core.runtime.checkpoint_lag import checkpoint_lag, kept_checkpoints
 from degan.core.runtime.connect import agreed_values, fingerprint
 from degan.training.gan_pair import GanPair
+from peers.bus.states import post_state
 from peers.errors import BusError, LeaseExpiredError, MessageError, StalledError
 from tests.degan.modes.test_partial_exchange_mode import RATES, SHAPE, close, experiment
 from tests.support import fleets
@@ -154,6 +156,73 @@ def test_a_joiner_stands_at_the_step_of_its_helper_with_its_state(run_of, update
     np.testing.assert_array_equal(weights(joiner), weights(helper))
     assert counters_of(joiner.context.learner) == counters_of(helper.context.learner)
     assert (run.lease(1).phase, run.lease(1).step) == ("training", 2)
+
+
+def join_with_checkpoint(helper, joiner, load):
+    is_done = threading.Event()
+
+    def serve():
+        for number in itertools.count(3):
+            if is_done.wait(0.01):
+                return
+            step(helper, number)
+
+    def join():
+        try:
+            joiner.begin([1], {}, load)
+        finally:
+            is_done.set()
+            joiner.leave(is_together=False)
+
+    together(join, serve)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("mode", "history", "keeps_own"),
+    [
+        ({}, "sound", True),
+        ({"slack": 1, "local_time_s": 0.001}, "sound", True),
+        ({"route": "all_reduce"}, "sound", True),
+        ({"exchange": "gradients"}, "sound", False),
+        ({}, "diverged", False),
+        ({}, "not finite", False),
+    ],
+)
+def test_a_joiner_with_a_checkpoint_is_sent_no_optimiser_state(run_of, monkeypatch, mode, history, keeps_own):
+    run, posted = run_of(**mode), set()
+    helper, joiner = helper_after_two_steps(run), run.new(1)
+    pair, saved = joiner.context.learner, np.inf if history == "not finite" else 7.0
+    moments = {name: np.full(size, saved, np.float32) for name, size in pair.sizes.items() if "exp_avg" in name}
+    if history == "diverged":
+        joiner.meeting.history.growth.note_diverged({})
+
+    def post(bus, layout, board, number, vectors, *rest, **named):
+        posted.update(vectors)
+        post_state(bus, layout, board, number, vectors, *rest, **named)
+
+    monkeypatch.setattr("peers.membership.join.post_state", post)
+    join_with_checkpoint(helper, joiner, lambda number: pair.load(moments, {"generator": 1, "discriminator": 1}))
+
+    assert posted >= pair.sizes.keys() - moments.keys()
+    assert posted & moments.keys() == (set() if keeps_own else moments.keys())
+    assert all((pair.view(name) == saved).all() == keeps_own for name in moments)
+    assert (counters_of(pair)["generator"] == 1) == keeps_own and counters_of(pair)["applied"] > 2
+
+
+@pytest.mark.parametrize("codec", ["raw", "sign"])
+def test_the_shared_weights_of_a_lone_workers_checkpoint_are_its_own(run_of, codec):
+    (alone,) = run_of(1, parts=2, slack=1, codec=codec).begun()
+    for number in (1, 2, 3):
+        step(alone, number)
+    saved = alone.state()
+
+    run = run_of(2, parts=2, slack=1, codec=codec)
+    team = [run.new(0), run.new(1)]
+    for one in team:
+        one.context.learner.load(*alone.context.learner.state())
+    assert together(*(lambda one=one: one.begin([3], saved[1], lambda number: saved) for one in team)) == [3, 3]
+    np.testing.assert_array_equal(team[0].shared_model(), weights(alone))
 
 
 @pytest.mark.slow

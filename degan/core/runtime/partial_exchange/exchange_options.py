@@ -105,7 +105,17 @@ def options_of(settings: Experiment, layout: ExchangeLayout) -> Options:
         replay_rounds=affordable if affordable < kept else None,
         least_rounds=min_keep_rounds(settings),
         sync_periods=tuple(n for n in (settings.checkpoint_every, run.evaluate_every, run.snapshot_every) if n),
+        is_solo=_is_solo(settings, mode),
     )
+
+
+def _is_solo(settings: Experiment, mode: PartialExchange) -> bool:
+    """See `Options.is_solo`. A script needs the shared weights: it saves them if it is stopped within a pass."""
+    if settings.max_workers > 1 or settings.is_script:
+        return False
+    if mode.exchange == "gradients":
+        return mode.own == "immediate"
+    return outer_step(mode) is None
 
 
 def needs(settings: Experiment, learner: Learner) -> Requirements:

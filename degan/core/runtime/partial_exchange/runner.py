@@ -37,13 +37,14 @@ from degan.settings.loading import default_lease_s
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import AnyOwn
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.training.names import BATCHES
+from degan.training.names import BATCHES, CUSTOM_STATE, is_moment
 from degan.training.protocol import Learner, Vectors
 from peers.bus.interface import Bus
 from peers.codecs.base import AGREED
 from peers.errors import BusError
 from peers.exchange.exchange import Exchange
 from peers.types import Cursor
+from peers.vectors.reduce import is_finite
 from peers.wire.layout import payload_sizes
 from peers.wording import names
 
@@ -171,11 +172,14 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"]):
         self._training.pending = self._exchange.pending
         arrays: Vectors = {}
         if start.kind == "join":
+            unwanted: list[str] = []
             if checkpoints:
                 # No peer has this worker's place in the data, its local tensors, or what a script only keeps.
                 load(checkpoints[-1])
+                unwanted = self._own_optimiser_state()
             with self.meeting.joining():
-                last_step = self._exchange.start(start, 0, self._learner.sizes | self.carry.sizes, self.take_over)
+                sizes = self._learner.sizes | self.carry.sizes
+                last_step = self._exchange.start(start, 0, sizes, self.take_over, unwanted)
                 if self._mode.exchange == "parameters":
                     with self._training.weights_in_place() as weights:
                         self._exchange.catch_up(weights)
@@ -197,6 +201,17 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"]):
         self._log(f"{how} at step {last_step} with {peers_met(start)}")
         return last_step
 
+    def _own_optimiser_state(self) -> list[str]:
+        """The vectors of its checkpoint that a joiner keeps. They would be most of its download.
+
+        In an exchange of gradients, only equal optimisers keep the replicas together. A worker that has diverged may
+        have saved the cause. A custom optimiser's state may hold the schedule's position, or a copy of the weights.
+        """
+        if self._mode.exchange == "gradients" or self.meeting.history.growth.has_diverged:
+            return []
+        kept = [name for name in self._learner.sizes if is_moment(name) and not name.endswith(CUSTOM_STATE)]
+        return kept if all(is_finite(self._learner.view(name)) for name in kept) else []
+
     # --- a step -------------------------------------------------------------------------------
 
     def step(self, step: int, next_batch: Callable[[], Batch], is_sync_point: bool) -> dict[str, float]:
@@ -215,7 +230,8 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"]):
         self._training.end()
 
         self._applied_step = step
-        self._full_exchange_bytes += 4 * self._learner.size * max(1, len(self._exchange.roster.live()))
+        if not self._options.is_solo:
+            self._full_exchange_bytes += 4 * self._learner.size * max(1, len(self._exchange.roster.live()))
         if is_sync_point or self._is_inspection_due(step):
             self.note_weights(step, are_averaged=self._mode.exchange == "parameters")
         self._exchange.serve(self._joiner_state)
