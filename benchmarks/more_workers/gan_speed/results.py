@@ -39,6 +39,7 @@ VARIANTS = {
     "four, two classes each": Series("two_classes"),
     "four unequal, in every step": Series("unequal_waiting"),
     "four unequal, by the clock": Series("unequal"),
+    "four slightly unequal, by the clock": Series("slightly_unequal"),
     "four, passes of 10 steps": Series("passes_of_10"),
     "four, passes of 25 steps": Series("passes_of_25"),
 }

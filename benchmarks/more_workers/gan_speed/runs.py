@@ -68,6 +68,7 @@ DDP: Values = {"mode.exchange": "gradients", "mode.own": "delayed", "mode.parts"
 DDP |= {"mode.codec": "float16", "optimiser.algorithm": "soap"}
 ALONE_WITH_ADAM: Values = {"peers": 1, "optimiser.algorithm": "adam"} | rates(0.0008, 0.0011)
 UNEQUAL = 1, 1, 1 / 2, 1 / 3
+SLIGHTLY_UNEQUAL = 1, 1, 0.95, 0.85
 TWO_CLASSES: Values = {"data.split": {"kind": "classes", "groups": [[0, 1], [2, 3], [4, 5], [6, 7]]}}
 # Where other settings than the recipe's were better for one worker, by the name of the images' folder.
 TUNED_ALONE: dict[str, Values] = {"brain-scans": rates(0.0006, 0.0011)}
@@ -87,6 +88,10 @@ VARIANTS = {
     "two_classes": Contestant(TWO_CLASSES, STEPS),
     "unequal_waiting": Contestant({}, STEPS // 3, speeds=UNEQUAL),
     "unequal": in_passes(links.PASS_MARGIN / min(UNEQUAL), UNEQUAL),
+    # For as long as these machines need for the steps of `four`.
+    "slightly_unequal": in_passes(links.PASS_MARGIN / min(SLIGHTLY_UNEQUAL), SLIGHTLY_UNEQUAL)._replace(
+        steps=round(STEPS / links.PASS_MARGIN)
+    ),
     **{f"passes_of_{steps}": in_passes(steps) for steps in (10, 25)},
 }
 CONTESTANTS = RACE | VARIANTS
