@@ -48,7 +48,9 @@ regularisation:
   weight_clip: 0.0
   spectral_norm: false
   augment: []
+  augment_target: 0.0
   reconstruction: 0.0
+  reconstruction_fades_after: 0
   warm_start: 0
 optimiser:
   algorithm: adam
@@ -57,6 +59,8 @@ optimiser:
   discriminator_lr: 0.0002
   betas: [0.5, 0.999]
   ema_decay: 0.999
+  ema_ramp: 0.0
+  decay_after: 0
   schedule: null
   warm_up: 0
   clip: 0.0

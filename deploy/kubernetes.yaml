@@ -62,7 +62,9 @@ stringData:
       weight_clip: 0.0
       spectral_norm: false
       augment: []
+      augment_target: 0.0
       reconstruction: 0.0
+      reconstruction_fades_after: 0
       warm_start: 0
     optimiser:
       algorithm: adam
@@ -71,6 +73,8 @@ stringData:
       discriminator_lr: 0.0002
       betas: [0.5, 0.999]
       ema_decay: 0.999
+      ema_ramp: 0.0
+      decay_after: 0
       schedule: null
       warm_up: 0
       clip: 0.0
@@ -218,7 +222,7 @@ spec:
             - |
               # The pod is asked to end, as when its node is drained. With 0 the Job would start no other in its place.
               trap 'asked=143; kill -TERM $!' TERM
-              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/eight-4b74b6dd --resume latest & wait $!
+              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/eight-fd61b722 --resume latest & wait $!
               code=$?
               if [ $asked ]; then wait $!; fi
               # The others still read the worker's last messages from the Redis of this pod.

@@ -1,15 +1,18 @@
-"""What limits a long run of the plan for photos: simulated workers, measured along the way.
+"""The quality along a long run of the plan, with simulated workers on random shards.
 
-    python -m benchmarks.recipes.long_run --data DIR --cpu-minutes 120
+    python -m benchmarks.recipes.long_run --data DIR --steps 8000            photos in class folders
+    python -m benchmarks.recipes.long_run --data DIR --steps 8000 --mnist    the recipe for drawings
 
-Each line has the DINOv2 metrics of the run's EMA, and the distances of shorter and longer ones. `overfit` is the chance
-that the discriminator scores one of its training images above a test image; 0.5 means that it has memorised nothing.
+Each line has the metrics of the run's EMA. `overfit` is the chance that the first worker's discriminator scores one of
+its training images above a test image; 0.5 means that it has memorised nothing. `augmented` is that worker's share of
+augmented images. The steps are counted, so a run repeats bitwise on one kind of processor.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
@@ -17,59 +20,52 @@ import torch
 import torch.nn.functional as F
 
 import degan.settings
-from benchmarks.more_workers.gan_speed.results import DISTANCE
-from benchmarks.more_workers.gan_speed.runs import Judge, values_of
+from benchmarks.more_workers.gan_speed import runs as of_photos
 from benchmarks.more_workers.gan_speed.team import Team
+from benchmarks.more_workers.speed_up import runs as of_digits
 from degan.data.base import Source
 from degan.data.sharding import split
 from degan.datasets import load
+from degan.models.logits import per_sample
 from degan.models.projected import FIRST_STAGE_SIDE
 from degan.planning.inputs import Options
 from degan.planning.survey import survey
+from degan.planning.template import EXCHANGES
 from degan.settings import Experiment
 from degan.settings.dotted import with_values
+from degan.storage.artifacts.image_grids import grid, save_png
 from degan.training import schedule
-from degan.training.names import AVERAGE, DISCRIMINATOR, GENERATOR
+from degan.training.names import DISCRIMINATOR
 from degan.utils.allocator import reuse_large_blocks
 
 SCORED_IMAGES = 256
+# With 500 digits, two sets of samples of one generator differ by more than the recipes do.
+DIGIT_SAMPLES = 5000
+PHOTO_METRICS = "fd", "recall", "precision", "variety", "copies"
+
+Measure = Callable[[Team, Path], dict[str, float]]
 
 
-class Emas:
-    """Further EMAs of the first worker's generator, by the number of steps that each spans.
+def judge_of_photos(settings: Experiment, samples: int) -> Measure:
+    judge = of_photos.Judge(settings, samples)
 
-    Like the run's own, each covers the weights and BatchNorm's running statistics.
-    """
+    def measure(team: Team, image: Path) -> dict[str, float]:
+        metrics = judge.measure(team.sample, image)
+        return {name: metrics[f"{name}_dinov2_fast"] for name in PHOTO_METRICS} | {"utility": metrics["utility"]}
 
-    def __init__(self, team: Team, spans: list[int]):
-        self._team = team
-        self._learner = team.workers[0].learner
-        self._values = {span: self._of(GENERATOR) for span in spans}
+    return measure
 
-    def _of(self, network: str) -> list[torch.Tensor]:
-        return [tensor.clone() for tensor in self._tensors(network)]
 
-    def _tensors(self, network: str) -> list[torch.Tensor]:
-        return [one for one in self._learner.modules[network].state_dict().values() if one.is_floating_point()]
+def judge_of_digits(settings: Experiment) -> Measure:
+    judge = of_digits.Judge(settings)
+    latents = torch.randn(DIGIT_SAMPLES, settings.gan.latent, generator=torch.Generator().manual_seed(0))
 
-    def update(self) -> None:
-        newest = self._tensors(GENERATOR)
-        for span, values in self._values.items():
-            for value, new in zip(values, newest, strict=True):
-                value.lerp_(new, 1 / min(span, self._team.steps))
+    def measure(team: Team, image: Path) -> dict[str, float]:
+        samples = team.sample(latents, None)
+        save_png(image, grid(samples[:100], 10))
+        return {"distance": round(judge.distance(samples), 2)}
 
-    def distances(self, judge: Judge) -> dict[str, float]:
-        own = self._of(AVERAGE)
-        found = {}
-        for span, values in self._values.items():
-            self._load(values)
-            found[f"ema_{span}"] = judge.measure(self._learner.sample, None)[DISTANCE]
-        self._load(own)
-        return found
-
-    def _load(self, values: list[torch.Tensor]) -> None:
-        for tensor, value in zip(self._tensors(AVERAGE), values, strict=True):
-            tensor.copy_(value)
+    return measure
 
 
 @torch.no_grad()
@@ -83,7 +79,7 @@ def overfit(team: Team, settings: Experiment, train: Source, test: Source) -> fl
     def scores(source: Source, indices: np.ndarray) -> torch.Tensor:
         chosen = np.random.default_rng(0).permutation(indices)[:SCORED_IMAGES]
         images = F.adaptive_avg_pool2d(source.take(chosen), side)
-        return discriminator(images, torch.as_tensor(source.labels[chosen])).mean(dim=1)
+        return per_sample(discriminator(images, torch.as_tensor(source.labels[chosen])))
 
     shard = split(settings.data.split, train.labels, settings.workers, settings.seed)[0]
     chance = (scores(train, shard)[:, None] > scores(test, np.arange(len(test)))).float().mean()
@@ -94,43 +90,53 @@ def overfit(team: Team, settings: Experiment, train: Source, test: Source) -> fl
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--data", type=Path, required=True)
-    parser.add_argument("--cpu-minutes", type=float, default=120, help="of training, for all workers together")
+    parser.add_argument("--mnist", action="store_true", help="--data has MNIST/raw")
+    parser.add_argument("--steps", type=int, default=8000, help="of each worker")
     parser.add_argument("--workers", type=int, default=2)
-    parser.add_argument("--size", type=int, help="as for degan new")
-    parser.add_argument("--points", type=int, default=8, help="evenly spaced measurements")
-    parser.add_argument("--emas", type=int, nargs="*", default=[100, 2000], help="the steps that further EMAs span")
+    parser.add_argument("--size", type=int, help="as for degan new; 64 for photos, and 32 for MNIST")
+    parser.add_argument("--points", type=int, default=4, help="evenly spaced measurements")
     parser.add_argument("--samples", type=int, default=512, help="that DINOv2 measures")
     parser.add_argument("--set", action="append", default=[], metavar="a.b=c", help="a change to the plan")
     parser.add_argument("--out", type=Path, default=Path("runs/long-run"), help="for the settings and the samples")
     return parser.parse_args()
 
 
+def settings_of(options: argparse.Namespace) -> Experiment:
+    """The plan for these images, without the choices that follow this machine's speed."""
+    kind = "drawings" if options.mnist else "photos"
+    data = {"name": "mnist" if options.mnist else "folder", "root": str(options.data)}
+    size = options.size or (32 if options.mnist else 64)
+    asked = Options(name="long", data=data, kind=kind, workers=options.workers, size=size, minutes=2)
+    counted = {"run.steps": options.steps, "recipe_steps": options.steps, "recipe_exchange": EXCHANGES[kind]}
+    blocks = with_values(survey(asked, has_data=True).blocks, counted)
+    return degan.settings.build(with_values(blocks, of_photos.values_of(options.set)))
+
+
 def main() -> None:
     options = arguments()
     torch.set_num_threads(1)
     reuse_large_blocks()
-    minutes = options.cpu_minutes / options.workers
-    data = {"name": "folder", "root": str(options.data)}
-    asked = Options(name="long", data=data, kind="photos", workers=options.workers, size=options.size, minutes=minutes)
-    given = values_of(options.set)
-    settings = degan.settings.build(with_values(survey(asked, has_data=True).blocks, given))
+    settings = settings_of(options)
     options.out.mkdir(parents=True, exist_ok=True)
     (options.out / "experiment.yaml").write_text(degan.settings.dump(settings))
 
-    judge = Judge(settings, options.samples)
-    test = load(settings.data, settings.image_size, "test")
-    team = Team(settings, judge.train)
-    emas = Emas(team, options.emas)
+    measure = judge_of_digits(settings) if options.mnist else judge_of_photos(settings, options.samples)
+    train, test = (load(settings.data, settings.image_size, part) for part in ("train", "test"))
+    team = Team(settings, train)
+    run = {"data": "mnist" if options.mnist else options.data.name, "workers": options.workers, "set": options.set}
     for point in range(1, options.points + 1):
-        while (progress := team.workers[0].cpu_s / 60 / minutes) < point / options.points:
+        while team.steps < options.steps * point / options.points:
             for worker in team.workers:
-                worker.learner.set_progress(progress)
-            team.step(schedule.decay(settings.optimiser, progress))
-            emas.update()
+                worker.learner.set_progress(team.steps / options.steps)
+            team.step(schedule.share(settings.optimiser, team.steps + 1, options.steps))
 
-        row = {"cpu_minutes": round(progress * options.cpu_minutes, 1), "step": team.steps}
-        row |= judge.measure(team.sample, options.out / f"samples-{point}.png") | emas.distances(judge)
-        print(json.dumps(row | {"overfit": overfit(team, settings, judge.train, test)}), flush=True)
+        cpu_minutes = sum(worker.cpu_s for worker in team.workers) / 60
+        row = run | {"steps": options.steps, "step": team.steps, "cpu_minutes": round(cpu_minutes, 1)}
+        row |= measure(team, options.out / f"samples-{point}.png")
+        row["overfit"] = overfit(team, settings, train, test)
+        if augmentation := team.workers[0].learner.augmentation:
+            row["augmented"] = round(float(augmentation.probability), 2)
+        print(json.dumps(row), flush=True)
 
 
 if __name__ == "__main__":

@@ -21,6 +21,10 @@ Logits = torch.Tensor | Sequence[torch.Tensor]
 OWN_LOSSES_HINT = "other outputs need your own generator_loss and discriminator_loss"
 
 
+def scales_of(logits: Logits) -> Sequence[torch.Tensor]:
+    return [logits] if isinstance(logits, torch.Tensor) else logits
+
+
 def over_scales(function: Callable[[torch.Tensor], torch.Tensor], logits: Logits) -> torch.Tensor:
     """A function of one scale's logits, averaged over the scales."""
     if isinstance(logits, torch.Tensor):

@@ -1,4 +1,4 @@
-"""Fits a recipe's image size, width, batch and EMA to the images, and to the steps that the time allows.
+"""Fits a recipe's image size, width, batch and exchange to the images, and to the steps that the time allows.
 
 The measured runs are short and on CPUs (benchmarks/recipes/README.md). The thresholds for longer runs and for GPUs
 extend them by rules of thumb.
@@ -11,7 +11,7 @@ import math
 from degan.planning import exchange
 from degan.planning.draft import Draft
 from degan.planning.length import MIN_TRAINING_SHARE
-from degan.planning.template import SIZES
+from degan.planning.template import SHARED_EXCHANGES, SIZES
 from degan.settings import recipes
 from degan.settings.dotted import MISSING, Values
 from degan.settings.schema.data import Iid
@@ -33,15 +33,11 @@ MAX_ENLARGEMENT = 1.1
 # one would train on so many images, and must itself reach half of them.
 WIDTH = 16
 MIN_IMAGES: dict[Kind, dict[int, int]] = {"drawings": {32: 2_000_000}, "photos": {32: 100_000, 64: 1_000_000}}
-# The EMA averages over this share of the run, within these numbers of steps.
-EMA_SHARE, MIN_EMA_STEPS, MAX_EMA_STEPS = 0.025, 100, 2000
-# With fewer images, or more passes over them, the discriminator may memorise them.
-FEW_IMAGES, MANY_EPOCHS, TOO_MANY_EPOCHS = 1000, 100, 2000
-# With so many steps the discriminator memorises its shard in fewer epochs, and the samples then stop improving.
-MANY_STEPS, EPOCHS_WITH_MANY_STEPS = 6000, 15
+# With fewer images the discriminator memorises them at once, and after more epochs the generator may.
+FEW_IMAGES, TOO_MANY_EPOCHS = 1000, 2000
 MIN_IMAGES_PER_CLASS = 5
-# Local discriminators were clearly worse than a shared one on shards of 50 images, and good on shards of 900.
-MIN_LOCAL_SHARD = 250
+# From so many epochs over a shard, a shared discriminator was as good as local ones or better. Below, it was worse.
+SHARED_FROM_EPOCHS = 10
 GENERATOR_LR = "optimiser.generator_lr"
 
 
@@ -56,16 +52,31 @@ def fit(draft: Draft, kind: Kind) -> Draft:
 
     if draft.dataset.samples < FEW_IMAGES:
         draft = draft.set({"regularisation.augment": ["translation"]})
-    # Where the sites' classes may differ, each needs its own discriminator.
-    is_random = isinstance(draft.settings.data.split, Iid)
-    if is_random and recipes.has_exchange(draft.settings) and _shard(draft) < MIN_LOCAL_SHARD:
-        draft = draft.set({"recipe_exchange": "shared_gradient_parts"})
-        draft = draft.note(
-            f"the workers share their discriminator, because a local one does badly on only {_shard(draft)} images"
-        )
+        if not draft.settings.data.flip:
+            draft = draft.note(
+                f"there are only {draft.dataset.samples} training images; --set data.flip=true adds their mirror "
+                "images, which is wrong for text and for many scans"
+            )
     if not draft.options.size:
         draft = _largest_size(draft, kind)
-    return _for_length(_largest_batch(_largest_width(draft, kind)), kind)
+    draft = _with_discriminator(draft, kind)
+    draft = _largest_batch(_largest_width(draft, kind))
+    if (epochs := _epochs(draft)) > TOO_MANY_EPOCHS:
+        draft = draft.note(
+            f"in about {round(epochs, -3):,.0f} epochs the networks may memorise the images; check the report's copies"
+        )
+    return _with_loaders(draft)
+
+
+def _with_discriminator(draft: Draft, kind: Kind) -> Draft:
+    """Share the discriminator where each worker's would memorise its shard."""
+    # Where the sites' classes may differ, each needs its own discriminator.
+    is_random = isinstance(draft.settings.data.split, Iid)
+    if not is_random or not recipes.has_exchange(draft.settings) or _epochs(draft) < SHARED_FROM_EPOCHS:
+        return draft
+    return draft.set({"recipe_exchange": SHARED_EXCHANGES[kind]}).note(
+        f"the workers share their discriminator, because a local one would memorise its {_shard(draft):,} images"
+    )
 
 
 def _with_classes(draft: Draft) -> Draft:
@@ -150,22 +161,13 @@ def _largest_batch(draft: Draft) -> Draft:
     return draft
 
 
-def _for_length(draft: Draft, kind: Kind) -> Draft:
-    """The EMA, the augmentation and the loader processes for the chosen networks."""
-    ema_steps = min(max(EMA_SHARE * _steps(draft), MIN_EMA_STEPS), MAX_EMA_STEPS)
-    values: Values = {"optimiser.ema_decay": round(1 - float(f"{1 / ema_steps:.1g}"), 6)}
+def _with_loaders(draft: Draft) -> Draft:
+    """A GPU must not wait while its worker decodes the images."""
     batch = draft.settings.data.batch_size
-    epochs = _steps(draft) * batch / _shard(draft)
-    if kind == "photos" and epochs > (EPOCHS_WITH_MANY_STEPS if _steps(draft) > MANY_STEPS else MANY_EPOCHS):
-        values["regularisation.augment"] = ["translation"]
-    if epochs > TOO_MANY_EPOCHS:
-        draft = draft.note(
-            f"in about {round(epochs, -3):,.0f} epochs the networks may memorise the images; check the report's copies"
-        )
-
-    # A GPU must not wait while its worker decodes the images.
     loaders = min(round(2 * batch * draft.step.read_s / draft.step.batch_s), draft.team.threads - 1)
-    return draft.set(values | ({"data.num_workers": loaders} if draft.machine.gpus and loaders else {}))
+    if draft.machine.gpus and loaders:
+        return draft.set({"data.num_workers": loaders})
+    return draft
 
 
 def _fits_links(draft: Draft) -> bool:
@@ -178,6 +180,11 @@ def _fits_links(draft: Draft) -> bool:
 def _steps(draft: Draft) -> float:
     """The batches on which each worker can train, at least."""
     return min(draft.most_batches, MIN_TRAINING_SHARE * draft.options.seconds / draft.step.batch_s)
+
+
+def _epochs(draft: Draft) -> float:
+    """How often each worker sees its shard."""
+    return _steps(draft) * draft.settings.data.batch_size / _shard(draft)
 
 
 def _images(draft: Draft) -> float:

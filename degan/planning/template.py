@@ -15,6 +15,7 @@ GAN_VALIDATION = 0.1
 # The time to start a worker on each host by hand.
 BY_HAND_TIMEOUT_S = 600
 EXCHANGES: dict[Kind, Exchange] = {"drawings": "gradient_parts", "photos": "update_parts"}
+SHARED_EXCHANGES: dict[Kind, Exchange] = {"drawings": "shared_gradient_parts", "photos": "shared_update_parts"}
 SIZES: dict[Kind, tuple[int, ...]] = {"drawings": (32, 64), "photos": (32, 64, 128, 256)}
 
 

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import logging
+from collections.abc import Iterable
 
-from degan.compat import recipe_search
+from degan.compat import recipe_lengths, recipe_search
 from degan.errors import SettingsError
 from degan.settings import recipes
 from degan.settings.dotted import MISSING, Blocks, Build, Values, assignments, blocks_of, value_of, with_values
@@ -19,20 +20,33 @@ from degan.settings.schema.experiment import RECIPE_VERSION, Experiment
 log = logging.getLogger(__name__)
 
 
-def _is_current(data: Blocks) -> bool:
-    return data.get("recipe_version") == RECIPE_VERSION
+def _has_tables(data: Blocks) -> bool:
+    return data.get("recipe_version") in (recipe_lengths.VERSION, RECIPE_VERSION)
+
+
+def _values_for(settings: Experiment, given: Blocks) -> Values:
+    if settings.recipe_version == recipe_lengths.VERSION:
+        return recipe_lengths.values_for(settings, given)
+    return recipes.values_for(settings, given)
 
 
 def _left_to_recipe(data: Blocks) -> list[str]:
     """The settings that the recipe may fit in any mode, and that the file does not give."""
-    keys = recipes.KEYS if _is_current(data) else recipe_search.all_keys(data)
+    if data.get("recipe_version") == RECIPE_VERSION:
+        keys = recipes.KEYS
+    elif _has_tables(data):
+        keys = recipes.INITIAL_KEYS
+    else:
+        keys = recipe_search.all_keys(data)
     return [key for key in keys if value_of(data, key) is MISSING]
 
 
 def fit(data: Blocks, build: Build, is_start: bool) -> Blocks:
     """The blocks of a file that has a `recipe`, with the fitted values. Raises SettingsError."""
     data = {"mode": {"name": "partial_exchange"}} | data | {"fitted": _left_to_recipe(data)}
-    return recipes.merge(data, build, is_start) if _is_current(data) else recipe_search.fit(data, build, is_start)
+    if _has_tables(data):
+        return recipes.merge(data, build, is_start, _values_for)
+    return recipe_search.fit(data, build, is_start)
 
 
 def unfitted(data: Blocks, build: Build) -> Blocks:
@@ -62,11 +76,13 @@ def as_stored(data: Blocks, stored: Experiment, build: Build) -> Blocks:
     if stored.recipe != data["recipe"] or not is_same_mode or not is_same_exchange:
         return data
 
-    left = _left_to_recipe(data)
     values = blocks_of(stored)
+    if _has_tables(data) and _has_tables(values):
+        data = data | {"recipe_version": stored.recipe_version}
+    left = _left_to_recipe(data)
     kept = {key: value_of(values, key) for key in ("mode.name", *left) if key not in recipes.LENGTH_KEYS}
     data = with_values(data, kept | {"fitted": left})
-    if not _is_current(data):
+    if not _has_tables(data):
         return data
 
     data = recipes.with_length(data, build)
@@ -82,7 +98,11 @@ def as_stored(data: Blocks, stored: Experiment, build: Build) -> Blocks:
 def fitted_values(settings: Experiment) -> Values:
     """The values that the recipe has chosen for a run."""
     blocks = blocks_of(settings)
-    keys = recipes.values_for(settings, blocks) if _is_current(blocks) else recipe_search.keys_for(settings)
+    keys: Iterable[str]
+    if _has_tables(blocks):
+        keys = _values_for(settings, with_values(blocks, dict.fromkeys(settings.fitted or (), MISSING)))
+    else:
+        keys = recipe_search.keys_for(settings)
     left = {key: value_of(blocks, key) for key in keys if key in (settings.fitted or ())}
     # Not every mode or model has each setting.
     return {key: value for key, value in left.items() if value is not MISSING}

@@ -35,7 +35,7 @@ from degan.settings.forks import fork_name
 from degan.settings.schema.base import Added, Private
 from degan.settings.schema.bus import STREAM_LEASE_S, Bus
 from degan.settings.schema.data import SITE_DATASETS, Data, Own
-from degan.settings.schema.experiment import RECIPE_VERSION, Experiment
+from degan.settings.schema.experiment import FIRST_TABLE_VERSION, Experiment
 from degan.settings.schema.models import Optimiser
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.settings.schema.modes.streaming_diloco import StreamingDiLoCo
@@ -329,7 +329,7 @@ def dump(experiment: Experiment) -> str:
         del data["recipe"], data["fitted"]
     if experiment.recipe_version == 1:
         del data["recipe_version"]
-    if experiment.recipe_version < RECIPE_VERSION:
+    if experiment.recipe_version < FIRST_TABLE_VERSION:
         del data["recipe_exchange"], data["recipe_minutes"], data["recipe_steps"]
     if experiment.run.extended_from is None:
         del data["run"]["extended_from"]

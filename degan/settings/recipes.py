@@ -1,6 +1,9 @@
-"""The GAN recipes, version 3: flat tables of settings, which are merged once, in this order:
+"""The GAN recipes, version 4: flat tables of settings, which are merged once, in this order:
 
     networks[kind, size]  +  what the mode needs  +  exchange[name]  +  the number of workers  +  the user's values
+
+No value follows the run's length. The values suit the first steps, and the training itself lowers them with the steps
+so far (`BY_STEP`). Version 3 shares `initial_values`, so a change of those belongs into a table of its own.
 
 `degan new` chooses the names. Loading tries no alternatives, so the experiment's checks refuse a conflict.
 docs/recipes.md lists the values that follow another setting, and benchmarks/recipes/README.md has the measurements.
@@ -9,16 +12,14 @@ docs/recipes.md lists the values that follow another setting, and benchmarks/rec
 from __future__ import annotations
 
 import logging
-import math
-
-from msgspec.structs import replace
+from collections.abc import Callable
 
 from degan.errors import SettingsError
 from degan.settings import budget
-from degan.settings.dotted import MISSING, Blocks, Build, Values, blocks_of, value_of, with_defaults, with_values
+from degan.settings.dotted import MISSING, Blocks, Build, Values, value_of, with_defaults, with_values
 from degan.settings.schema.base import kind_of
 from degan.settings.schema.data import Iid
-from degan.settings.schema.experiment import RECIPE_VERSION, Exchange, Experiment, Kind
+from degan.settings.schema.experiment import Exchange, Experiment, Kind
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.local import Local
@@ -67,9 +68,6 @@ WITH_CLASSES: dict[Kind, Values] = {
     "drawings": {"regularisation.reconstruction": 14, "regularisation.warm_start": 100, "class_statistics": True},
     "photos": {"model.class_gain": 10},
 }
-# From so many `recipe_steps` on. A high gain speeds up a short run, but in a long one each class collapses.
-LONG_RUN_STEPS = 3000
-LONG_RUN_WITH_CLASSES: dict[Kind, Values] = {"drawings": {}, "photos": {"model.class_gain": 1}}
 # The reconstruction loss amplifies colours, so grey images need a larger weight.
 GREY: dict[Kind, Values] = {"drawings": {}, "photos": {"regularisation.reconstruction": 21}}
 # For sites whose classes may differ. On random shards it only costs time.
@@ -101,7 +99,8 @@ CELLULAR: Values = {"optimiser.schedule": None, "class_statistics": False, "keep
 
 # --- the exchange -----------------------------------------------------------------------------------
 
-# A late discriminator teaches badly, so each worker keeps its own and updates it at once, unless its shard is small.
+# A late discriminator teaches badly, so each worker keeps its own and updates it at once, unless it would
+# memorise its shard.
 EXCHANGES: dict[Exchange, Values] = {
     "update_parts": {
         "keep_local": ["discriminator"],
@@ -110,6 +109,7 @@ EXCHANGES: dict[Exchange, Values] = {
         "mode.slack": 2,
         "mode.codec": "sign",
     },
+    "shared_update_parts": {"mode.exchange": "parameters", "mode.parts": 4, "mode.slack": 2, "mode.codec": "sign"},
     "gradient_parts": {
         "keep_local": ["discriminator"],
         "mode.exchange": "gradients",
@@ -147,26 +147,47 @@ SOAP_RATES: dict[int, Values] = {
     2: {"optimiser.generator_lr": 0.0016, "optimiser.discriminator_lr": 0.0014},
     4: {"optimiser.generator_lr": 0.0025, "optimiser.discriminator_lr": 0.0018},
 }
-# A factor on those rates, from so many `recipe_steps` on. They were tuned for up to 1,000 steps. The noise of the
-# updates adds up in the weights as a random walk, so the factor falls with about the square root of the steps.
-SOAP_RATE_FACTORS = {0: 1.0, LONG_RUN_STEPS: 0.5, 10_000: 0.3, 30_000: 0.2}
-PLAN_AGAIN = "run degan new --minutes N in another folder, as docs/recipes.md describes under Long runs"
 # With Adam. The discriminator learns faster than the generator, whose updates are late.
 SEVERAL_WORKERS: dict[Kind, Values] = {
     "drawings": {},
     "photos": {"optimiser.generator_lr": 0.0011, "optimiser.discriminator_lr": 0.0018},
 }
 
+# --- what follows the steps so far ------------------------------------------------------------------
+
+# The noise of the updates adds up in the weights as a random walk, so the rates fall with the square root of the steps.
+BY_STEP: dict[Kind, Values] = {
+    "drawings": {"optimiser.decay_after": 200},
+    "photos": {"optimiser.decay_after": 1000},
+}
+# From so many workers on, with SOAP. Their rates begin higher.
+SOAP_DECAY: dict[int, Values] = {1: {}, 2: {"optimiser.decay_after": 700}, 4: {"optimiser.decay_after": 500}}
+# The rates of `UNTUNED` begin lower.
+UNTUNED_DECAY: Values = {"optimiser.decay_after": 1000}
+# SOAP computes its eigenvectors beside the next steps, so that a GPU does not wait for them.
+LATE_REFRESH: Values = {"optimiser.refresh_delay": 5}
+# The EMA spans 4% of the steps so far, from 100 to 2,000.
+RAMPED_EMA: Values = {"optimiser.ema_decay": 0.9995, "optimiser.ema_ramp": 0.04}
+# Only for the recipe's networks. The reconstruction blurs the samples of a long run.
+FADING_RECONSTRUCTION: Values = {"regularisation.reconstruction_fades_after": 400}
+# A high class gain speeds up the first steps, but in a long run each class collapses.
+FADING_CLASS_GAIN: Values = {"model.class_gain_fades_after": 300}
+# Only for the recipe's networks for photos.
+ADAPTIVE_AUGMENTATION: Values = {"regularisation.augment": ["translation"], "regularisation.augment_target": 0.8}
+
 LENGTH_KEYS = ("run.minutes", "run.steps")
 _FAMILIES = TRAINING, NETWORKS, WITH_CLASSES, ONE_STAGE, UNTUNED, UNTUNED_WITH_CLASSES, EXCHANGES, SEVERAL_WORKERS
 _TABLES = [table for family in _FAMILIES for table in family.values()]
 _TABLES += [SOAP, UNEQUAL_SITES, TWO_STAGES, ALTERNATING, ROUNDS_WITH_CLASSES, MD_GAN_WITH_CLASSES]
-# Every setting that a recipe gives to some run.
-KEYS = sorted({"mode.lookahead_scale", "mode.batches", *LENGTH_KEYS}.union(*_TABLES))
+_TABLES_BY_STEP = [*BY_STEP.values(), LATE_REFRESH, RAMPED_EMA, FADING_RECONSTRUCTION, FADING_CLASS_GAIN]
+_TABLES_BY_STEP += [ADAPTIVE_AUGMENTATION]
+# Every setting that `initial_values`, or the whole recipe, gives to some run.
+INITIAL_KEYS = sorted({"mode.lookahead_scale", "mode.batches", *LENGTH_KEYS}.union(*_TABLES))
+KEYS = sorted(set(INITIAL_KEYS).union(*_TABLES_BY_STEP))
 
 
-def merge(data: Blocks, build: Build, is_start: bool) -> Blocks:
-    """A file's blocks with the values of its recipe. Raises SettingsError."""
+def merge(data: Blocks, build: Build, is_start: bool, values_for: Callable[[Experiment, Blocks], Values]) -> Blocks:
+    """A file's blocks with the values of its recipe's version. Raises SettingsError."""
     settings = _without_length(data, build)
     merged = with_defaults(data, values_for(settings, data))
     if is_start and has_exchange(settings):
@@ -176,6 +197,14 @@ def merge(data: Blocks, build: Build, is_start: bool) -> Blocks:
 
 def values_for(settings: Experiment, given: Blocks) -> Values:
     """The merged tables for a file's settings. `given` has the values that the file itself sets."""
+    values = initial_values(settings, given)
+    if settings.recipe is None or not values:
+        return {}
+    return values | _by_step(settings.recipe, settings, given, values)
+
+
+def initial_values(settings: Experiment, given: Blocks) -> Values:
+    """The values of a run's first steps."""
     kind = settings.recipe
     if kind is None or not settings.has_discriminator or settings.has_epsilon:
         return {}
@@ -194,6 +223,34 @@ def values_for(settings: Experiment, given: Blocks) -> Values:
     return values
 
 
+def _by_step(kind: Kind, settings: Experiment, given: Blocks, initial: Values) -> Values:
+    """The values that lower the initial ones. An EMA or an augmentation that the user gives stays constant."""
+
+    def final(key: str) -> object:
+        return value_of(given, key, initial.get(key))
+
+    values: Values = {}
+    # SGD counts no steps, and a cellular run evolves its rates.
+    if final("optimiser.algorithm") != "sgd" and not settings.mode.traits.evolves:
+        values |= BY_STEP[kind] if is_tuned(settings) else UNTUNED_DECAY
+        if has_exchange(settings) and initial.get("optimiser.algorithm") == "soap":
+            values |= _for_workers(SOAP_DECAY, settings.workers)
+    if final("optimiser.algorithm") == "soap":
+        values |= LATE_REFRESH
+    if value_of(given, "optimiser.ema_decay") is MISSING:
+        values |= RAMPED_EMA
+    if not _has_recipes_networks(kind, settings):
+        return values
+
+    if final("regularisation.reconstruction"):
+        values |= FADING_RECONSTRUCTION
+    if "model.class_gain" in initial:
+        values |= FADING_CLASS_GAIN
+    if kind == "photos" and final("loss") != "own" and value_of(given, "regularisation.augment") is MISSING:
+        values |= ADAPTIVE_AUGMENTATION
+    return values
+
+
 def is_tuned(settings: Experiment) -> bool:
     """Whether the workers train alone or with an exchange of the recipes, for which rates and batches were tuned."""
     return type(settings.mode) in (Local, PartialExchange) and settings.recipe_exchange != "none"
@@ -204,15 +261,18 @@ def has_exchange(settings: Experiment) -> bool:
     return is_tuned(settings) and type(settings.mode) is PartialExchange and settings.max_workers > 1
 
 
+def _has_recipes_networks(kind: Kind, settings: Experiment) -> bool:
+    return settings.model is not None and kind_of(settings.model) == MODELS[kind]
+
+
 def _of_networks(kind: Kind, settings: Experiment, given: Blocks) -> Values:
-    if settings.model is None or kind_of(settings.model) != MODELS[kind]:
+    if not _has_recipes_networks(kind, settings):
         return {}
     values = NETWORKS[kind] | (GREY[kind] if settings.data.channels == 1 else {})
     if settings.conditional:
         values |= WITH_CLASSES[kind]
-        values |= LONG_RUN_WITH_CLASSES[kind] if (settings.recipe_steps or 0) >= LONG_RUN_STEPS else {}
         values |= {} if isinstance(settings.data.split, Iid) else UNEQUAL_SITES
-    if kind == "photos" and (one_stage := ONE_STAGE.get(settings.model.image_size)):
+    if kind == "photos" and (one_stage := ONE_STAGE.get(settings.gan.image_size)):
         has_two_stages = value_of(given, "model.two_stages", not settings.mode.traits.uses_peer_discriminators)
         values |= TWO_STAGES if has_two_stages else one_stage
     return values
@@ -239,65 +299,26 @@ def _of_exchange(settings: Experiment, given: Blocks) -> Values:
     if not has_exchange(settings):
         return {}
     table = EXCHANGES[settings.recipe_exchange]
-    is_raw = table["mode.exchange"] != value_of(given, "mode.exchange") == "gradients"
-    return EXCHANGES["gradient_parts"] if is_raw else table
+    if table["mode.exchange"] == "gradients" or value_of(given, "mode.exchange") != "gradients":
+        return table
+    return EXCHANGES["gradient_parts" if "keep_local" in table else "shared_gradient_parts"]
 
 
 def _of_workers(kind: Kind, settings: Experiment, exchange: Values) -> Values:
     """All values that follow the number of workers."""
     if exchange:
         is_preconditioned = kind == "photos" and exchange["mode.exchange"] == "parameters"
-        optimiser = _soap(settings.workers, settings.recipe_steps) if is_preconditioned else SEVERAL_WORKERS[kind]
+        optimiser = SOAP | _for_workers(SOAP_RATES, settings.workers) if is_preconditioned else SEVERAL_WORKERS[kind]
         return optimiser | {"mode.lookahead_scale": round(settings.workers**-0.5, 2)}
     if kind == "photos" and is_tuned(settings):
-        return _soap(1, settings.recipe_steps)
+        return SOAP | SOAP_RATES[1]
     if isinstance(mode := settings.mode, MultiDiscriminator) and settings.conditional:
         return {"mode.batches": max(1, settings.workers - (not mode.leader_trains))}
     return {}
 
 
-def _soap(workers: int, planned_steps: int | None) -> Values:
-    rates = SOAP_RATES[max(count for count in SOAP_RATES if count <= workers)]
-    factor = SOAP_RATE_FACTORS[max(count for count in SOAP_RATE_FACTORS if count <= (planned_steps or 0))]
-    return SOAP | {key: round(factor * rate, 6) for key, rate in rates.items()}
-
-
-def length_warning(settings: Experiment) -> str | None:
-    """A warning if the run's limit is too long for the fitted values of its plan."""
-    steps = int(_expected_steps(settings))
-    if not (unfit := unfit_values(settings, steps)):
-        return None
-    return (
-        f"warning: the plan is for a shorter run than about {steps:,} local steps, so the samples may get worse over "
-        f"time ({unfit}); {PLAN_AGAIN}"
-    )
-
-
-def unfit_values(settings: Experiment, steps: float) -> str:
-    """A list of the fitted values that belong to a plan of fewer local steps; empty if there are none.
-
-    They do not follow the user's limit: an extended run keeps them, and a newcomer must get the same.
-    """
-    if settings.recipe_version != RECIPE_VERSION or steps < LONG_RUN_STEPS:
-        return ""
-
-    # A resumed run takes `recipe_steps` from the file, so only its values tell the length of its first plan.
-    blocks = blocks_of(settings)
-    lengths = [length for length in SOAP_RATE_FACTORS if length <= steps]
-    *shorter, needed = (values_for(replace(settings, recipe_steps=length or None), blocks) for length in lengths)
-    used = {key: value_of(blocks, key) for key in settings.fitted or () if key in needed}
-    unfit = [key for key in used if any(used[key] == plan[key] != needed[key] for plan in shorter)]
-    return ", ".join(f"{key} is {used[key]:g} instead of {needed[key]:g}" for key in unfit)
-
-
-def _expected_steps(settings: Experiment) -> float:
-    """A worker's local steps until the run's first limit, or 0 if they are unknown."""
-    run, pass_s = settings.run, optional_settings(settings.mode).local_time_s
-    steps_per_s = (settings.recipe_steps or 0) / (60 * (settings.recipe_minutes or math.inf))
-    limits = [60 * run.minutes * steps_per_s] if run.minutes else []
-    if run.steps != UNLIMITED_STEPS:
-        limits.append(run.steps * (pass_s * steps_per_s if pass_s else batches_per_step(settings)))
-    return min(limits, default=0)
+def _for_workers(tables: dict[int, Values], workers: int) -> Values:
+    return tables[max(count for count in tables if count <= workers)]
 
 
 def with_length(data: Blocks, build: Build) -> Blocks:

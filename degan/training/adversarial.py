@@ -16,6 +16,7 @@ from torch import nn
 
 from degan import user_code
 from degan.data.base import Batch
+from degan.models.logits import Logits
 from degan.settings.schema.experiment import Experiment
 from degan.training import device_memory, keep_local, losses
 from degan.training.accumulation import Batches, StepMetrics, mean_gradient
@@ -94,6 +95,9 @@ class AdversarialLearner(GradientLearner):
     def _score(self, discriminator: Flat, samples: torch.Tensor, condition: Any) -> Any:
         raise NotImplementedError
 
+    def _observe_logits(self, real_logits: Logits, fake_logits: Logits) -> None:
+        """Called for each batch on which the discriminator trains with a built-in loss."""
+
     def load(self, vectors: Mapping[str, np.ndarray], counters: Counters) -> None:
         """A joiner takes its helper's `BATCHES`, so that both end the warm start together."""
         super().load(vectors, {name: count for name, count in counters.items() if name != BATCHES})
@@ -101,7 +105,8 @@ class AdversarialLearner(GradientLearner):
 
     def local_state(self) -> tuple[State, Counters]:
         moments, counters = super().local_state()
-        is_read = self.settings.regularisation.warm_start or self.settings.loss == OWN
+        regularisation = self.settings.regularisation
+        is_read = regularisation.warm_start or regularisation.reconstruction_fades_after or self.settings.loss == OWN
         return moments, counters | ({BATCHES: self._batches} if is_read else {})
 
     def load_local_state(self, moments: State, counters: Counters) -> None:
@@ -293,7 +298,7 @@ class AdversarialLearner(GradientLearner):
     def _losses(self, name: str | None) -> GanLosses:
         name = name or self.settings.loss
         if name not in self._losses_by_name:
-            self._losses_by_name[name] = losses_of(self.settings, name, self._is_one_pass)
+            self._losses_by_name[name] = losses_of(self.settings, name, self._is_one_pass, self._observe_logits)
         return self._losses_by_name[name]
 
     def _gan_batch(self, samples: Samples, discriminator: Flat) -> GanBatch:

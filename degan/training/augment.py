@@ -9,8 +9,13 @@ differentiable, so the generator trains through them and does not learn to repro
 | translation | a shift of up to an eighth of its sides, padded with zeros |
 | cutout | a square of zeros, half as wide as the image |
 
-Source: Zhao et al., "Differentiable Augmentation for Data-Efficient GAN Training", NeurIPS 2020 (arXiv:2006.10738),
-section 4 and appendix.
+Augmentation slows early training, and harms data that is aligned, such as cells. So its probability can follow the
+discriminator's *lead*: the share of its logits in which a real image beats its fake, minus the share in which it loses.
+
+Sources: Zhao et al., "Differentiable Augmentation for Data-Efficient GAN Training", NeurIPS 2020 (arXiv:2006.10738),
+section 4 and appendix; Karras et al., "Training Generative Adversarial Networks with Limited Data", NeurIPS 2020,
+section 3. Departures from the latter: the lead compares reals with fakes instead of with zero, so it holds for every
+loss; and the probability moves in proportion to the lead's excess, because the sign of a small batch's is mostly noise.
 """
 
 from __future__ import annotations
@@ -19,9 +24,45 @@ from collections.abc import Sequence
 
 import torch
 
+from degan.models.logits import Logits, scales_of
 from degan.training.transfers import to_device
 
 MAX_SHIFT_FRACTION = 1 / 8
+# The change of the probability in one batch, for each unit by which the lead exceeds its target.
+ADAPTATION_RATE = 0.01
+
+
+class AdaptiveAugmentation:
+    """Augments each image with a probability that keeps the discriminator's lead at a target.
+
+    Attributes:
+        probability: a scalar. It stays on the device, so that the host never waits for it.
+    """
+
+    def __init__(self, policies: Sequence[str], target: float, device: torch.device):
+        self._policies = policies
+        self._target = target
+        self.probability = torch.zeros((), device=device)
+
+    def __call__(self, images: torch.Tensor, random: torch.Generator) -> torch.Tensor:
+        """On a CPU, returns `images` itself if none of them is augmented."""
+        is_chosen = _uniform(len(images), random, images.device) < self.probability
+        # Always drawn, so that the random stream is the same on every device.
+        augmented = augment(images, self._policies, random)
+        if is_chosen.is_cpu and not is_chosen.any():
+            return images
+        return torch.where(is_chosen, augmented, images)
+
+    @torch.no_grad()
+    def observe(self, real_logits: Logits, fake_logits: Logits) -> None:
+        """Adapt the probability to one batch of the discriminator's training. A NaN counts as a tie."""
+        leads = []
+        for real, fake in zip(scales_of(real_logits), scales_of(fake_logits), strict=True):
+            pairs = min(len(real), len(fake))
+            real, fake = real[:pairs], fake[:pairs]
+            leads.append(((real > fake).float() - (real < fake).float()).mean())
+        excess = torch.stack(leads).mean() - self._target
+        self.probability = (self.probability + ADAPTATION_RATE * excess).clamp(0, 1)
 
 
 def augment(images: torch.Tensor, policies: Sequence[str], random: torch.Generator) -> torch.Tensor:

@@ -330,6 +330,6 @@ def _takes_rate(make: Callable[..., Any]) -> bool:
 
 
 def warn_overridden_settings(settings: Optimiser, make: Callable[..., Any]) -> None:
-    names = ["algorithm", "betas", "weight_decay", "momentum", *([] if _takes_rate(make) else [LR_KEY])]
+    names = ["algorithm", "betas", "weight_decay", "momentum", "decay_after", *([] if _takes_rate(make) else [LR_KEY])]
     if changed := [f"optimiser.{name}" for name in names if getattr(settings, name) != getattr(Optimiser(), name)]:
         user_code.warn(f"your optimiser overrides {', '.join(changed)}")

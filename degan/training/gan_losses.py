@@ -23,6 +23,7 @@ from torch import nn
 from degan import user_code
 from degan.errors import UsageError
 from degan.models.conditional import call_with_labels, unwrapped
+from degan.models.logits import Logits
 from degan.settings.schema.experiment import Experiment
 from degan.training import losses
 from degan.training.flat import Flat
@@ -117,11 +118,14 @@ class GanLosses(NamedTuple):
     discriminator: Callable[[GanBatch], torch.Tensor]
 
 
-def losses_of(settings: Experiment, name: str, is_one_pass: bool = False) -> GanLosses:
+def losses_of(
+    settings: Experiment, name: str, is_one_pass: bool, observe: Callable[[Logits, Logits], None]
+) -> GanLosses:
     """The losses of a name: `own`, or one of `degan.training.losses.NAMES`.
 
     Args:
         is_one_pass: whether a built-in loss may score reals and fakes of the same classes in one pass.
+        observe: gets the logits of the reals and of the fakes from a built-in loss of the discriminator.
 
     Raises:
         UsageError: the user's code lacks a loss.
@@ -136,9 +140,12 @@ def losses_of(settings: Experiment, name: str, is_one_pass: bool = False) -> Gan
     def discriminator(gan: GanBatch) -> torch.Tensor:
         if is_one_pass and gan.labels is not None and gan.labels is gan._real_condition:
             both = gan._score(torch.cat([gan.real, gan.fake]), gan.labels.repeat(2))
-            loss = losses.discriminator_loss(name, *both.chunk(2))
+            real_logits, fake_logits = both.chunk(2)
         else:
-            loss = losses.discriminator_loss(name, gan.score_real(), gan.score_fake())
+            real_logits, fake_logits = gan.score_real(), gan.score_fake()
+        observe(real_logits, fake_logits)
+
+        loss = losses.discriminator_loss(name, real_logits, fake_logits)
         if penalty:
             loss = loss + penalty * losses.gradient_penalty(gan.score_real, gan.real, gan.fake, gan.random)
         return loss

@@ -19,17 +19,19 @@ from degan.models.class_statistics import SUMS, record_means
 from degan.models.colour import amplify_chroma
 from degan.models.conditional import RoundRobin, call_with_labels, cyclic_labels_per_batch, run_in_batches
 from degan.models.evaluating import evaluating
+from degan.models.logits import Logits
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import OwnModel, Projected
 from degan.training import device_memory
 from degan.training.adversarial import AdversarialLearner, Samples
-from degan.training.augment import augment
+from degan.training.augment import AdaptiveAugmentation, augment
 from degan.training.class_means import ClassMeans
 from degan.training.flat import Flat
 from degan.training.gan_losses import OWN, Side
-from degan.training.names import AVERAGE, DISCRIMINATOR, GENERATOR, MIXTURE
-from degan.training.protocol import ConditionalSampler, Counters, Metrics, State
+from degan.training.names import AUGMENT_PROBABILITY, AVERAGE, DISCRIMINATOR, GENERATOR, MIXTURE
+from degan.training.protocol import ConditionalSampler, Counters, Metrics, Section, State
 from degan.training.random_generators import seeded
+from degan.training.schedule import fade
 from degan.training.transfers import to_device
 from degan.utils.seeds import spawn_seed
 
@@ -90,6 +92,9 @@ class GanPair(AdversarialLearner):
         # It rounds differently, so runs from before the pixel head and the noise keep their two passes.
         model = settings.gan
         self._is_one_pass = isinstance(model, Projected) and bool(model.pixel_head or model.noise)
+        self.augmentation: AdaptiveAugmentation | None = None
+        if target := settings.regularisation.augment_target:
+            self.augmentation = AdaptiveAugmentation(settings.regularisation.augment, target, device)
         self._encoder: Encoder | None = None
         self._means: ClassMeans | None = None
         self._mixture: ClassMixture | None = None
@@ -107,18 +112,26 @@ class GanPair(AdversarialLearner):
 
     def local_state(self) -> tuple[State, Counters]:
         moments, counters = super().local_state()
-        return moments | ({} if self._means is None else self._means.saved()), counters
+        if self._means is not None:
+            moments |= self._means.saved()
+        if self.augmentation is not None:
+            moments[AUGMENT_PROBABILITY] = self.augmentation.probability.cpu()
+        return moments, counters
 
     def load_local_state(self, moments: State, counters: Counters) -> None:
         super().load_local_state(moments, counters)
         if self._means is not None:
             self._means = self._means.after(moments)
+        # A fork may have turned the adaptation on.
+        if self.augmentation is not None and AUGMENT_PROBABILITY in moments:
+            self.augmentation.probability = moments[AUGMENT_PROBABILITY].to(self.device)
 
     def stash_state(self) -> Callable[[], None]:
         restore_networks = super().stash_state()
         encoder = self._encoder
         mixture = self._mixture
         means = self._means
+        augmentation = copy.copy(self.augmentation)
 
         def bring_back() -> None:
             restore_networks()
@@ -126,6 +139,7 @@ class GanPair(AdversarialLearner):
             self._mixture = mixture
             self._sampling_cache = None
             self._means = means
+            self.augmentation = copy.copy(augmentation)
 
         return bring_back
 
@@ -154,7 +168,8 @@ class GanPair(AdversarialLearner):
         return self._compared(real, call_with_labels(self.generator, latents, labels))
 
     def _compared(self, real: torch.Tensor, fake: torch.Tensor) -> Compared:
-        weight = self.settings.regularisation.reconstruction
+        regularisation = self.settings.regularisation
+        weight = regularisation.reconstruction * fade(regularisation.reconstruction_fades_after, self._batches + 1)
         return Compared(real, fake, weight * amplify_chroma(fake - real).abs().mean() if weight else None)
 
     def _score(self, discriminator: Flat, samples: torch.Tensor, condition: Any) -> Any:
@@ -170,15 +185,46 @@ class GanPair(AdversarialLearner):
         if heads is None or regularisation.r1_gamma or self.settings.loss in ("wasserstein_gp", OWN):
             return real, fake
         features = self.passes.forward(heads.features)
-        if regularisation.augment:
-            return features(self._augmented(real)), features(self._augmented(fake))
-        return features(real, True), features(fake)
+        augmented = self._augmented(real)
+        # Only unchanged images recur, so only their features are worth a cache.
+        return features(augmented, augmented is real), features(self._augmented(fake))
 
     def _augmented(self, samples: torch.Tensor) -> torch.Tensor:
         """Augment images; features pass through, because they come from augmented images."""
-        return (
-            augment(samples, self.settings.regularisation.augment, self._mixing_rng) if samples.dim() == 4 else samples
-        )
+        if samples.dim() != 4:
+            return samples
+        if self.augmentation is not None:
+            return self.augmentation(samples, self._mixing_rng)
+        return augment(samples, self.settings.regularisation.augment, self._mixing_rng)
+
+    def _observe_logits(self, real_logits: Logits, fake_logits: Logits) -> None:
+        if self.augmentation is not None:
+            self.augmentation.observe(real_logits, fake_logits)
+
+    def apply(self, section: Section, gradient: np.ndarray | torch.Tensor) -> None:
+        """As `model.class_gain` fades, the weights that it scales keep a share of their step.
+
+        A lower gain in the forward pass would change the samples of stored weights.
+        """
+        model = self.settings.gan
+        share = 1.0
+        if isinstance(model, Projected) and GENERATOR in self._networks_in(section):
+            step = self._optimisers[GENERATOR].steps + 1
+            share = max(1 / model.class_gain, fade(model.class_gain_fades_after, step))
+        if share >= 1:
+            super().apply(section, gradient)
+            return
+
+        before = [weights.clone() for weights in self._class_weights()]
+        super().apply(section, gradient)
+        for weights, earlier in zip(self._class_weights(), before, strict=True):
+            weights.lerp_(earlier, 1 - share)
+
+    def _class_weights(self) -> list[torch.Tensor]:
+        from degan.models.projected import Norm
+
+        norms = [layer for layer in self.generator.module.modules() if isinstance(layer, Norm)]
+        return [norm.of_classes.data for norm in norms if norm.of_classes is not None]
 
     def draw(self, count: int) -> torch.Tensor:
         """The next latents of this worker, float32 (count, latent)."""

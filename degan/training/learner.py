@@ -45,6 +45,7 @@ from degan.utils.seeds import libraries_seeded, save_global_generators
 # The name of the EMA's step counter.
 EMA_STEPS = "applied"
 LOCAL_EMA_STEPS = f"{EMA_STEPS}.{LOCAL}"
+MIN_RAMPED_EMA_STEPS = 100
 # Workers compare the first `FINGERPRINT_VALUES` values of each untrained tensor, and the first tensors by name.
 FINGERPRINT_VALUES, MAX_NAMED_TENSORS = 1000, 20
 UNTRAINED_PREFIX = "model (values of"
@@ -145,12 +146,12 @@ class GradientLearner(SteppedLearner):
     def _make_optimisers(self) -> dict[str, Descent]:
         groups: dict[str, Group] = dict(self._trained)
         groups |= {f"{name}.{LOCAL}": flat.local for name, flat in self._trained.items() if flat.local.size}
-        return {
-            name: optimiser_of(
-                self._optimiser, group.values, group.shapes, self._lr_factor * self._rates[network_of(name)]
-            )
-            for name, group in groups.items()
-        }
+        optimisers = {}
+        for name, group in groups.items():
+            rate = self._lr_factor * self._rates[network_of(name)]
+            optimisers[name] = optimiser_of(self._optimiser, group.values, group.shapes, rate)
+            optimisers[name].decay_after = self._optimiser.decay_after
+        return optimisers
 
     def scale_rates(self, share: float) -> None:
         """Scale the configured learning rates by this factor from now on."""
@@ -434,7 +435,11 @@ class GradientLearner(SteppedLearner):
         self._flats[AVERAGE].ema_update(self._first, 1 - decay)
 
     def _decay(self, step: int) -> float:
-        return min(self._optimiser.ema_decay, (1 + step) / (10 + step))
+        decay = min(self._optimiser.ema_decay, (1 + step) / (10 + step))
+        if self._optimiser.ema_ramp:
+            span = max(MIN_RAMPED_EMA_STEPS, self._optimiser.ema_ramp * step)
+            decay = min(decay, 1 - 1 / span)
+        return decay
 
     def reset_optimisers(self) -> None:
         """Reset the optimisers to their state before the first step."""

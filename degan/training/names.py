@@ -22,6 +22,8 @@ BUFFERS = "buffers"
 LOCAL = "local"
 # The counter of the batches on which a GAN has trained. The warm start and custom losses read it.
 BATCHES = "batches"
+# In a checkpoint: the state of adaptive augmentation, which each worker has for itself.
+AUGMENT_PROBABILITY = "augment_probability"
 MOMENTS = ("exp_avg", "exp_avg_sq")
 # The state of SGD with momentum, and the state of the user's optimiser.
 MOMENTUM, CUSTOM_STATE = "momentum_buffer", "optimiser_state"

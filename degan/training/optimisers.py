@@ -19,6 +19,7 @@ from torch.optim.sgd import sgd
 from degan.settings.schema.models import Optimiser
 from degan.training.names import COPIED_COVARIANCES, MOMENTS, MOMENTUM, PRECONDITIONERS
 from degan.training.preconditioner import REFRESH_EVERY, Preconditioner, Refresh, state_size
+from degan.training.schedule import fade
 from degan.training.transfers import copy_into
 
 # The defaults of torch.optim.SGD and torch.optim.Adam.
@@ -36,10 +37,13 @@ class Descent:
     Attributes:
         moments: the optimiser state, float32 (parameters,), by name.
         steps: the count of steps on which the next step depends; always 0 here.
+        decay_after: as `optimiser.decay_after`. The rate follows `steps`, because replicas that exchange gradients
+            share that count with their moments.
     """
 
     moments: dict[str, torch.Tensor] = {}
     steps = 0
+    decay_after = 0
 
     def __init__(self, values: nn.Parameter, rate: float, weight_decay: float = 0.0, momentum: float = 0.0):
         self._values, self.rate = values, rate
@@ -49,7 +53,10 @@ class Descent:
     @property
     def lr(self) -> float:
         """The learning rate of the next step."""
-        return self.rate
+        return self._rate_in(self.steps + 1)
+
+    def _rate_in(self, step: int) -> float:
+        return self.rate * math.sqrt(fade(self.decay_after, step))
 
     @property
     def sizes(self) -> dict[str, int]:
@@ -120,7 +127,7 @@ class Adam(Descent):
     def step(self) -> None:
         mean, square = ([self.moments[name]] for name in MOMENTS)
         beta1, beta2 = self.betas
-        options = {"lr": self.rate, "beta1": beta1, "beta2": beta2, "weight_decay": self.weight_decay, **ADAM_DEFAULTS}
+        options = {"lr": self.lr, "beta1": beta1, "beta2": beta2, "weight_decay": self.weight_decay, **ADAM_DEFAULTS}
         (adamw if self.is_decoupled else adam)(
             [self._values], [self._gradient], mean, square, [], [self._step], **options
         )
@@ -208,9 +215,10 @@ class Soap(Adam):
         for place, preconditioner in moving:
             update[place] = preconditioner.rotate_back(update[place])
 
+        rate = self._rate_in(step)
         if self.weight_decay:
-            self._values.mul_(1 - self.rate * self.weight_decay)
-        self._values.sub_(update, alpha=self.rate / (1 - beta1**step))
+            self._values.mul_(1 - rate * self.weight_decay)
+        self._values.sub_(update, alpha=rate / (1 - beta1**step))
 
 
 def optimiser_of(settings: Optimiser, values: nn.Parameter, shapes: Sequence[Sequence[int]], rate: float) -> Descent:

@@ -1,5 +1,7 @@
 """Learning rate schedules: a linear warm-up, then constant, or a linear or cosine decay to zero.
 
+Only these know the run's length. What `fade` lowers follows the steps so far, so a long run begins as a short one.
+
 Source: Loshchilov and Hutter, "SGDR: Stochastic Gradient Descent with Warm Restarts", ICLR 2017 (arXiv:1608.03983),
 equation 5, without restarts.
 """
@@ -46,6 +48,13 @@ def decay(optimiser: Optimiser, progress: float) -> float:
         within = (progress - SECOND_STAGE) / (1 - SECOND_STAGE)
         return min(_late_linear(within), RESTART_FACTOR + within / RESTART_SHARE)
     return (1 + math.cos(math.pi * progress)) / 2 if optimiser.schedule == "cosine" else 1.0
+
+
+def fade(after: int, step: int) -> float:
+    """A factor of 1 until the step `after`, and then `after / step`. It stays 1 if `after` is 0."""
+    if not after or step <= after:
+        return 1.0
+    return after / step
 
 
 def _late_linear(progress: float) -> float:

@@ -14,7 +14,7 @@ from degan.planning import template
 from degan.planning.links import Advice, recommend, useful_share
 from degan.settings import Experiment, recipes
 from degan.settings.dotted import Values, assignments, with_values
-from degan.settings.schema.experiment import RECIPE_VERSION
+from degan.settings.schema.experiment import FIRST_TABLE_VERSION
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.worker.doctor_report import SETTINGS_CHECK, Section
 from launch.hosts.links import measure
@@ -55,7 +55,7 @@ def speeds_of(hosts: Sequence[Host], device: str) -> tuple[list[float], list[Fin
 
 def _is_partitioned(settings: Experiment) -> bool:
     if not settings.mode.traits.exchanges_gradients:
-        return settings.recipe_exchange == "update_parts"
+        return settings.recipe_exchange in ("update_parts", "shared_update_parts")
     return settings.has_local_discriminator or settings.recipe_exchange == "shared_gradient_parts"
 
 
@@ -63,7 +63,7 @@ def partitioned_values(settings: Experiment) -> Values:
     """The changes by which a recipe's GAN takes its usual exchange in parts; none if it has one."""
     if _is_partitioned(settings):
         return {}
-    if settings.recipe and settings.recipe_version == RECIPE_VERSION:
+    if settings.recipe and settings.recipe_version >= FIRST_TABLE_VERSION:
         is_shared = settings.recipe_exchange == "weight_parts" and not settings.has_local_discriminator
         name = "shared_gradient_parts" if is_shared else template.EXCHANGES[settings.recipe]
         plain = {"recipe_exchange": name, "mode.local_time_s": None, "mode.own": "immediate"}
@@ -75,7 +75,7 @@ def partitioned_values(settings: Experiment) -> Values:
 def partitioned(settings: Experiment) -> Experiment | None:
     """The experiment with `partitioned_values`; None if they do not apply to it."""
     is_current = (
-        settings.recipe_version == RECIPE_VERSION and settings.has_discriminator and recipes.has_exchange(settings)
+        settings.recipe_version >= FIRST_TABLE_VERSION and settings.has_discriminator and recipes.has_exchange(settings)
     )
     if type(settings.mode) is PartialExchange and (is_current or recipe_search.has_fine_head(settings)):
         blocks = degan.settings.parse(degan.settings.dump(settings))

@@ -92,7 +92,9 @@ def command(
     if is_dry:
         if not resume:
             lock.check_free(folder)
-        log.show("\n".join(_dry_lines(planned())))
+        plan = planned()
+        local.warn_of_length(log, plan.experiment)
+        log.show("\n".join(_dry_lines(plan)))
         return 0
     if resume and lock.is_held(folder) and places.read(folder):
         _take_over(planned())

@@ -12,10 +12,11 @@ from pathlib import Path
 from typing import IO, Any
 
 import degan.settings
+from degan.compat import recipe_lengths
 from degan.errors import UsageError, os_errors
 from degan.features.script.files import summary
 from degan.reports.headline import headline
-from degan.settings import Experiment, exchange_wording, fitting, recipes, relative_paths
+from degan.settings import Experiment, exchange_wording, fitting, relative_paths
 from degan.settings.script import with_steps
 from degan.storage.runs import environment, events, extension, final_weights, lock, next_command
 from degan.storage.runs.absence import sites_in_a_round
@@ -52,6 +53,7 @@ def command(
             warn_ignored(what, "degan local starts its own Redis servers", "use degan worker for yours", log)
     if is_dry:
         plan = dataclasses.replace(plan, experiment=extension.extend(plan.out, plan.experiment, plan.minutes, log.show))
+        warn_of_length(log, plan.experiment)
         check_data(plan.experiment, plan.code, plan.commands, log, plan.out if plan.resume else None)
         log.show(
             "\n".join([format_plan(plan.tasks), *(place(plan.out, plan.experiment).lines() if plan.resume else ())])
@@ -156,13 +158,17 @@ def _start(
     log_start(log, plan.experiment, plan.resume, folder.path)
 
 
+def warn_of_length(log: Log, settings: Experiment) -> None:
+    if warning := recipe_lengths.length_warning(settings):
+        log.warn(warning)
+
+
 def log_start(log: Log, settings: Experiment, resume: bool, folder: Path) -> None:
     workers = settings.places
     if settings.recipe:
         log.note(fitting.describe(settings, resume))
         log.log(exchange_wording.describe(settings))
-        if warning := recipes.length_warning(settings):
-            log.warn(warning)
+        warn_of_length(log, settings)
     if resume and settings.init_from:
         log.log("init_from does not replace the run's own checkpoints; a warm start needs a new --out and no --resume")
     verb = "resume" if resume else "start"

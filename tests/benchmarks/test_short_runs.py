@@ -162,9 +162,7 @@ RUNS = (
         weights=(RESNET, DINOV2),
     ),
     Run("recipes.few_samples --data {given.mnist} --rows 'federated, both' --set run.steps=1 --set model.width=4"),
-    Run(
-        "recipes.long_run --data {given.two_cells} --cpu-minutes 0.01 --points 1 --samples 8", weights=(RESNET, DINOV2)
-    ),
+    Run("recipes.long_run --data {given.two_cells} --steps 1 --points 1 --samples 8", weights=(RESNET, DINOV2)),
     Run("recipes.replacement --data {given.two_cells} --steps 1 --after 1 --samples 8", weights=(RESNET, DINOV2)),
     Run("recipes.exchanges photos --data {given.two_cells} --steps 1 --samples 8 --seeds 1", weights=(RESNET, DINOV2)),
     Run("recipes.lean_step --data {given.two_cells} --steps 1", weights=(RESNET,)),

@@ -4,6 +4,8 @@ from tests.mutants.mutant import Mutant
 
 PLAN = "tests/degan/planning/test_plan.py::"
 TABLES = "tests/degan/settings/test_recipes.py::"
+LENGTHS = "tests/degan/compat/test_recipe_lengths.py::"
+BY_STEP = "tests/degan/training/test_by_step.py::"
 SEARCH = "tests/degan/compat/test_recipe_search.py::"
 
 MUTANTS = (
@@ -30,17 +32,38 @@ MUTANTS = (
     ),
     Mutant(
         "a long plan keeps the rates of a short one",
-        "degan/settings/recipes.py",
-        "factor * rate",
-        "rate",
-        PLAN + "test_a_longer_plan_lowers_both_rates_alike",
+        "degan/compat/recipe_lengths.py",
+        "factor * values[key]",
+        "values[key]",
+        LENGTHS + "test_a_longer_plan_lowers_the_rates_of_soap_but_not_the_users",
     ),
     Mutant(
         "a long plan keeps the class gain of a short one",
-        "degan/settings/recipes.py",
-        '"photos": {"model.class_gain": 1}}',
-        '"photos": {}}',
-        "tests/degan/settings/test_recipes.py::test_only_a_short_plan_speeds_up_the_class_gains",
+        "degan/compat/recipe_lengths.py",
+        'values["model.class_gain"] = 1',
+        "pass",
+        LENGTHS + "test_only_a_short_plan_speeds_up_the_class_gains",
+    ),
+    Mutant(
+        "the optimisers never hear of their decay",
+        "degan/training/learner.py",
+        "decay_after = self._optimiser.decay_after",
+        "decay_after = 0",
+        BY_STEP + "test_adam_with_a_decay_equals_torchs_adam_with_that_schedule",
+    ),
+    Mutant(
+        "the class gain fades below one",
+        "degan/training/gan_pair.py",
+        "max(1 / model.class_gain, fade(",
+        "max(0, fade(",
+        BY_STEP + "test_a_fading_class_gain_ends_as_a_gain_of_one_and_slows_no_other_weight",
+    ),
+    Mutant(
+        "a resume forgets the augmentation's probability",
+        "degan/training/gan_pair.py",
+        "and AUGMENT_PROBABILITY in moments:",
+        "and not moments:",
+        BY_STEP + "test_a_restored_worker_continues_bitwise",
     ),
     Mutant(
         "a resume takes the stored length",

@@ -35,6 +35,7 @@ BLOCKS = {
     "moments": {"mode": {"name": "cellular", "codec": "raw"}},
     "momentum": {"optimiser": {"algorithm": "sgd"}},
     "weight_clip": {"loss": "wasserstein_gp"},
+    "augment_target": {"regularisation": {"augment": ["cutout"]}},
     "warm_start": {"regularisation": {"reconstruction": 1}},
     **{name: {"conditional": True} for name in ("class_statistics", "class_gain", "own_classes")},
     **{name: {"data": {"name": "folder"}} for name in OF_SITES},

@@ -46,8 +46,18 @@ from degan.settings.schema.script import Script
 
 OfMode = TypeVar("OfMode", bound=ModeSettings)
 Kind = Literal["drawings", "photos"]
-Exchange = Literal["update_parts", "gradient_parts", "shared_gradient_parts", "weight_parts", "whole_gradients", "none"]
-RECIPE_VERSION = 3
+Exchange = Literal[
+    "update_parts",
+    "shared_update_parts",
+    "gradient_parts",
+    "shared_gradient_parts",
+    "weight_parts",
+    "whole_gradients",
+    "none",
+]
+RECIPE_VERSION = 4
+# From this version on, a recipe is a set of flat tables, and the file names its exchange and its length.
+FIRST_TABLE_VERSION = 3
 
 Device = Annotated[
     str,
@@ -78,16 +88,15 @@ class Experiment(Settings, frozen=True, kw_only=True):
     [GPUs](gpu.md)."""
     recipe: Private[Kind | None] = None
     """Gives a GAN [tuned settings](recipes.md) for this kind of images. A value that you give always wins."""
-    recipe_version: Private[Literal[1, 2, 3]] = 1
-    """`degan new` writes 3. Files with [1 or 2](recipes.md#earlier-versions) keep the values of their release."""
+    recipe_version: Private[Literal[1, 2, 3, 4]] = 1
+    """`degan new` writes 4. Files with [1 to 3](recipes.md#earlier-versions) keep the values of their release."""
     recipe_exchange: Private[Exchange] = "gradient_parts"
-    """With `recipe_version: 3`, [what several workers send](recipes.md#exchanges) in `partial_exchange`."""
+    """From `recipe_version: 3`, [what several workers send](recipes.md#exchanges) in `partial_exchange`."""
     recipe_minutes: Private[Rate | None] = None
-    """With `recipe_version: 3`, [the length](recipes.md#the-length) of a run that has no `run.steps`, `run.minutes` or
+    """From `recipe_version: 3`, [the length](recipes.md#the-length) of a run that has no `run.steps`, `run.minutes` or
     `run.epochs`."""
     recipe_steps: Private[Positive | None] = None
-    """A worker's local steps. They replace `recipe_minutes` where the clock cannot end the run. With many, the recipe
-    for photos has [lower learning rates and a lower class gain](recipes.md#long-runs)."""
+    """A worker's local steps. They replace `recipe_minutes` where the clock cannot end the run."""
     fitted: Private[tuple[str, ...] | None] = None
     """The settings whose values came from `recipe`. degan writes this list into a run's settings."""
     data: Data
@@ -413,10 +422,8 @@ class Experiment(Settings, frozen=True, kw_only=True):
             "recipe_steps": self.recipe_steps,
         }
         keys = ", ".join(key for key, value in values.items() if value)
-        if keys and (self.recipe is None or self.recipe_version < RECIPE_VERSION):
-            raise SettingsError(
-                f"{keys}: only for a recipe with recipe_version: {RECIPE_VERSION}; set both, or remove them"
-            )
+        if keys and (self.recipe is None or self.recipe_version < FIRST_TABLE_VERSION):
+            raise SettingsError(f"{keys}: only for a recipe with recipe_version: 3 or 4; set both, or remove them")
 
     def _check_flip(self) -> None:
         if self.data.flip and self.classifier is not None:
@@ -436,6 +443,10 @@ class Experiment(Settings, frozen=True, kw_only=True):
         if self.loss == "own" and self.mode.traits.evolves:
             raise SettingsError(
                 "loss: cellular compares its GANs by a built-in loss; leave out your losses, or choose another mode"
+            )
+        if self.regularisation.augment_target and (self.loss == "own" or not self.regularisation.augment):
+            raise SettingsError(
+                "regularisation.augment_target: needs regularisation.augment and a built-in loss; set it to 0"
             )
         if self.regularisation.weight_clip and self.loss not in ("wasserstein_gp", "own"):
             raise SettingsError(

@@ -88,7 +88,9 @@ class Projected(Settings, frozen=True, tag_field="name", tag="projected"):
     """An extra head judges the finest detail, and the colour and layout of each class. It has weight 1."""
     class_gain: Added[Rate] = 1.0
     """The generator's gains and biases of each class learn this many times faster. In a long run, a high gain
-    makes each class collapse."""
+    makes each class collapse, unless it fades."""
+    class_gain_fades_after: Added[Natural] = 0
+    """After so many steps of the optimiser, that speed-up falls with 1 / steps, until none is left. 0: it stays."""
     noise: Added[bool] = False
     """The generator adds noise to its feature maps, which varies the fine detail. The latent determines the noise."""
     self_modulation: Added[bool] = False
@@ -263,6 +265,11 @@ class Optimiser(Settings, frozen=True):
     """Adam's decay rates of the first and the second moment."""
     ema_decay: Fraction = 0.999
     """Decay of the EMA of the generator's weights. Evaluations and samples use the EMA."""
+    ema_ramp: Added[Fraction] = 0.0
+    """The EMA spans this share of the steps so far, but at least 100, until its decay reaches `ema_decay`. 0: off."""
+    decay_after: Added[Natural] = 0
+    """After so many steps of an optimiser, its learning rate falls with 1 / sqrt(steps), in addition to `schedule`.
+    0: off. Not for `sgd`, which counts no steps."""
     schedule: Literal["linear", "cosine", "late_linear", "two_stages"] | None = None
     """How the learning rates decay to zero by the last step: `linear`, `cosine`, or `late_linear`, which holds them for
     the first half. `two_stages` decays them in each stage of `model.two_stages`. `null` keeps them constant."""
@@ -298,6 +305,10 @@ class Optimiser(Settings, frozen=True):
                 f"optimiser.momentum: applies only to sgd ({self.algorithm} uses optimiser.betas); set "
                 "optimiser.algorithm: sgd, or leave it out"
             )
+        if self.decay_after and self.algorithm == "sgd":
+            raise SettingsError(
+                "optimiser.decay_after: sgd counts no steps; set it to 0, or choose another optimiser.algorithm"
+            )
 
 
 class Regularisation(Settings, frozen=True):
@@ -317,9 +328,14 @@ class Regularisation(Settings, frozen=True):
     augment: tuple[Literal["color", "translation", "cutout"], ...] = ()
     """Differentiable augmentation of the discriminator's inputs: a list of `color`, `translation` and `cutout`. The
     generator's gradient flows through it. It helps with small datasets."""
+    augment_target: Added[Fraction] = 0.0
+    """Each worker augments only as many images as keep its discriminator's [lead](recipes.md#long-runs) at this value.
+    0: all images. Not with custom losses."""
     reconstruction: Added[Weight] = 0.0
     """Weight of the generator's loss for reconstructing each real image from a closed-form latent. 0: off. See [the
     recipe](gans.md#the-projected-gan)."""
+    reconstruction_fades_after: Added[Natural] = 0
+    """After so many batches of a worker, that weight falls with 1 / batches. 0: it stays."""
     warm_start: Added[Natural] = 0
     """This many initial batches per worker train the generator by reconstruction alone, at a third of the cost.
     `init_from` skips them, unless you set this beside a `recipe`."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from degan.settings import recipes
+from degan.compat import recipe_lengths
 from degan.settings.schema.data import POINT_DATASETS
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Projected
@@ -105,13 +105,14 @@ def _detect(records: Records, settings: Experiment | None) -> list[Symptom]:
         symptoms.append(_symptom("Classes have collapsed", evidence, advice))
     elif evidence := _low_variety(records, settings):
         changes = ["set conditional: false"] if settings.conditional else []
-        if settings.conditional and isinstance(settings.model, Projected) and settings.model.class_gain > 1:
+        model = settings.model
+        if isinstance(model, Projected) and model.class_gain > 1 and not model.class_gain_fades_after:
             changes.insert(0, "set model.class_gain: 1")
         advice = _join_with_or([*changes, "lower optimiser.generator_lr", "raise data.batch_size"])
         symptoms.append(_symptom("Classes have collapsed", evidence, advice))
 
     if evidence := _outlasts_plan(records, settings):
-        advice = f"the samples may get worse from now on; {recipes.PLAN_AGAIN}"
+        advice = f"the samples may get worse from now on; {recipe_lengths.PLAN_AGAIN}"
         symptoms.append(_symptom(OUTLASTED, evidence, advice))
     return symptoms
 
@@ -215,7 +216,7 @@ def _outlasts_plan(records: Records, settings: Experiment) -> dict[int, str]:
     evidence = {}
     for index, worker in records.workers.items():
         batches = _batch_count(worker.step or 0, worker.newest("images"), settings)
-        if unfit := recipes.unfit_values(settings, batches / PLAN_MARGIN):
+        if unfit := recipe_lengths.unfit_values(settings, batches / PLAN_MARGIN):
             evidence[index] = f"after {batches:,.0f} batches, {unfit}"
     return evidence
 

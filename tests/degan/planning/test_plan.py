@@ -3,6 +3,7 @@
 import itertools
 
 import pytest
+from msgspec.structs import replace
 
 from degan.errors import UsageError
 from degan.planning.inputs import Machine
@@ -33,7 +34,7 @@ def test_every_plan_uses_the_machine_and_partitions_and_a_longer_one_is_larger(n
             assert settings.regularisation.augment or count > 200
         assert long.image_size >= max(64, short.image_size) and long.model.width >= short.model.width
         assert long.data.batch_size > short.data.batch_size or short.workers * short.data.batch_size > 64
-        assert long.optimiser.ema_decay > short.optimiser.ema_decay
+        assert long.optimiser == short.optimiser
 
 
 @pytest.mark.parametrize(
@@ -67,20 +68,21 @@ def test_a_lone_worker_has_the_best_settings_of_the_benchmark():
     )
 
 
+@pytest.mark.parametrize("kind", ["photos", "drawings"])
+@pytest.mark.parametrize(("workers", "count"), [(1, 200), (2, 200), (2, 3000), (4, 300_000)])
+def test_a_longer_plan_trains_with_the_same_values(kind, workers, count):
+    short, long = (
+        planned(dataset=images(count, 64, kind), workers=workers, size=64, minutes=one)[0] for one in (2, 600)
+    )
+    assert (short.optimiser, short.regularisation) == (long.optimiser, long.regularisation)
+    assert short.model == replace(long.model, width=short.model.width)
+
+
 @pytest.mark.parametrize(
-    ("count", "minutes", "is_augmented"), [(3000, 60, True), (300_000, 60, False), (1200, 10, False)]
+    ("count", "data", "is_suggested"), [(999, {}, True), (1000, {}, False), (99, {"flip": True}, False)]
 )
-def test_a_long_run_is_augmented_before_its_discriminator_memorises_the_shard(count, minutes, is_augmented):
-    settings, _ = planned(Machine(2, Speed(0.1, 0)), images(count, 64), minutes=minutes)
-    assert (settings.recipe_steps * settings.data.batch_size * settings.workers / count > 15) == (count < 100_000)
-    assert settings.regularisation.augment == (("translation",) if is_augmented else ())
-
-
-@pytest.mark.parametrize(("workers", "side"), [(1, 32), (2, 64)])
-def test_a_longer_plan_lowers_both_rates_alike(workers, side):
-    short, long = (planned(dataset=images(side=side), workers=workers, minutes=one)[0].optimiser for one in (2, 60))
-    factor = long.generator_lr / short.generator_lr
-    assert factor < 0.4 and long.discriminator_lr == pytest.approx(factor * short.discriminator_lr)
+def test_a_small_dataset_is_offered_flips(count, data, is_suggested):
+    assert ("data.flip=true" in planned(dataset=images(count), data=data)[1]) == is_suggested
 
 
 @pytest.mark.parametrize(
@@ -100,12 +102,14 @@ def test_the_smallest_photos_have_the_batch_and_the_rate_of_their_benchmark(work
 
 
 @pytest.mark.parametrize(
-    ("count", "split", "is_shared"), [(200, "iid", True), (200, "own", False), (999, "iid", False)]
+    ("count", "minutes", "split", "is_shared"),
+    [(200, 2, "iid", True), (200, 2, "own", False), (4000, 2, "iid", False), (4000, 60, "iid", True)],
 )
-def test_small_random_shards_share_the_discriminator_and_the_plan_says_why(count, split, is_shared):
-    settings, said = planned(dataset=images(count), data={"split": {"kind": split}})
-    assert settings.has_local_discriminator != is_shared == ("share their discriminator" in said)
-    assert (settings.mode.codec, settings.optimiser.algorithm) == (("int8", "adam") if is_shared else ("sign", "soap"))
+def test_workers_that_would_memorise_random_shards_share_the_discriminator(count, minutes, split, is_shared):
+    settings, said = planned(dataset=images(count), data={"split": {"kind": split}}, minutes=minutes)
+    assert settings.has_local_discriminator != is_shared
+    assert ("share their discriminator" in said) == is_shared
+    assert (settings.mode.codec, settings.optimiser.algorithm) == ("sign", "soap")
 
 
 def test_a_generator_is_widened_only_if_it_still_trains_long_enough():
@@ -224,7 +228,7 @@ def test_gpus_that_would_mostly_wait_train_by_the_clock_and_the_plan_says_why():
     assert (settings.recipe_exchange, mode.exchange, mode.parts, mode.slack) == ("update_parts", "parameters", 2, 1)
     assert 450 < settings.recipe_steps * GPU.step(settings, 8).batch_s < 600 and "faster links" in said
     few, _ = planned(MACHINES["1 GPU"]._replace(links=(Link(0.3, 1e6),)), images(200), workers=4)
-    assert few.recipe_exchange == "weight_parts" and settings.keep_local and not few.keep_local
+    assert few.recipe_exchange == "shared_update_parts" and settings.keep_local and not few.keep_local
 
 
 def test_another_model_gets_streaming_diloco_unless_the_user_names_a_mode():

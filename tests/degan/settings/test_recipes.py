@@ -1,4 +1,4 @@
-"""Version 3 of the recipes: an override changes only itself and its documented followers, or is refused."""
+"""Version 4 of the recipes: an override changes only itself and its documented followers, or is refused."""
 
 import fnmatch
 import json
@@ -10,6 +10,7 @@ import pytest
 import config
 import degan.settings
 from benchmarks import ROOT
+from degan.compat import recipe_lengths
 from degan.errors import SettingsError
 from degan.settings import algorithms, dotted, fitting, recipes
 from degan.settings.loading import _flatten, dump_for_sites, for_sites
@@ -28,6 +29,9 @@ WITHOUT_RECIPE = {
     "bus.max_workers": ["bus.begin_with"],
     "run.cross_test": ["run.baseline"],
 }
+
+# Giving one of these turns its adaptation off, also if the value is the recipe's.
+MADE_CONSTANT = {"optimiser.ema_decay": "optimiser.ema_ramp", "regularisation.augment": "regularisation.augment_target"}
 
 
 def write(folder, kind="photos", size=32):
@@ -93,7 +97,7 @@ def test_each_setting_changes_only_itself_and_its_documented_followers(tmp_path,
                 continue
             changed = {name for name in before.keys() & after.keys() if before[name] != after[name]}
             assert all(any(fnmatch.fnmatch(name, one) for one in allowed) for name in changed), (key, value, changed)
-            assert value != before[key] or changed <= {"run.minutes"}, key
+            assert value != before[key] or changed <= {"run.minutes", MADE_CONSTANT.get(key)}, key
             varied |= changed & {key}
     assert len(varied) > 70 and fitting.fitted_values(config.load(file)).keys() <= varied
 
@@ -173,77 +177,40 @@ def test_the_optimiser_of_photos_follows_the_workers_and_the_exchange(tmp_path, 
     assert (optimiser.algorithm, optimiser.generator_lr) == expected
 
 
-@pytest.mark.parametrize(
-    ("overrides", "rates"),
-    [
-        (["recipe_steps=2999"], (0.0025, 0.0018)),
-        (["recipe_steps=null"], (0.0025, 0.0018)),
-        (["recipe_steps=3000"], (0.00125, 0.0009)),
-        (["recipe_steps=12000", "peers=2"], (0.00048, 0.00042)),
-        (["recipe_steps=1000000", "peers=1"], (0.0002, 0.00022)),
-        (["recipe_steps=12000", "optimiser.generator_lr=0.004"], (0.004, 0.00054)),
-        (["recipe_steps=12000", RAW], (0.0011, 0.0018)),
-    ],
-)
-def test_a_longer_plan_lowers_the_rates_of_soap_but_not_the_users(tmp_path, overrides, rates):
-    optimiser = config.load(write(tmp_path), overrides).optimiser
-    assert (optimiser.generator_lr, optimiser.discriminator_lr, optimiser.lr_scale) == (*rates, 1)
+@pytest.mark.parametrize("kind", ["photos", "drawings"])
+@pytest.mark.parametrize("override", ["peers=1", "peers=8", RAW, "model.name=own", "mode.name=federated"])
+def test_no_value_follows_the_planned_length_and_the_rates_follow_the_steps(tmp_path, kind, override):
+    short, long = (
+        config.load(write(tmp_path, kind), [override, f"recipe_steps={steps}", f"recipe_minutes={steps / 500}"])
+        for steps in (100, 1_000_000)
+    )
+    assert fitting.fitted_values(short) == fitting.fitted_values(long)
+    assert short.optimiser.decay_after and short.optimiser.ema_ramp
+    assert recipe_lengths.length_warning(config.load(write(tmp_path, kind), [override, "run.steps=1000000"])) is None
 
 
 @pytest.mark.parametrize(
-    ("overrides", "gain"),
-    [
-        (["recipe_steps=2999"], 10),
-        (["recipe_steps=null"], 10),
-        (["recipe_steps=3000"], 1),
-        (["recipe_steps=3000", RAW], 1),
-        (["recipe_steps=3000", "mode.name=federated"], 1),
-        (["recipe_steps=3000", "model.class_gain=4"], 4),
-        (["recipe_steps=1000", "conditional=false", "run.metrics=[]"], 1),
-    ],
+    ("overrides", "steps"),
+    [(["peers=1"], 1000), (["peers=3"], 700), ([], 500), ([RAW], 1000), (["optimiser.algorithm=sgd"], 0)],
 )
-def test_only_a_short_plan_speeds_up_the_class_gains(tmp_path, overrides, gain):
-    assert config.load(write(tmp_path), overrides).model.class_gain == gain
+def test_rates_that_begin_higher_fall_sooner(tmp_path, overrides, steps):
+    assert config.load(write(tmp_path), overrides).optimiser.decay_after == steps
 
 
-GAIN, RATES = ["model.class_gain"], ["optimiser.discriminator_lr", "optimiser.generator_lr"]
+def test_an_ema_or_an_augmentation_that_the_user_gives_stays_constant(tmp_path):
+    plain = config.load(write(tmp_path))
+    assert plain.optimiser.ema_ramp and plain.regularisation.augment_target and plain.regularisation.augment
+    for augment in ("[]", "[color]"):
+        given = config.load(write(tmp_path), ["optimiser.ema_decay=0.999", f"regularisation.augment={augment}"])
+        assert given.optimiser.ema_ramp == given.regularisation.augment_target == 0
 
 
 @pytest.mark.parametrize(
-    ("overrides", "unfit"),
-    [
-        ([], []),
-        (["run.minutes=15"], []),
-        (["run.minutes=17"], RATES),
-        (["run.steps=30000"], RATES),
-        (["run.steps=30000", "run.minutes=15"], []),
-        (["run.steps=3000", "recipe_steps=null", "recipe_minutes=null"], GAIN + RATES),
-        # A pass of 2 s has 21 steps.
-        (["run.steps=400", "mode.local_time_s=2"], []),
-        (["run.steps=500", "mode.local_time_s=2"], RATES),
-        (["run.steps=30000", "optimiser.generator_lr=0.004"], RATES[:1]),
-        (["run.steps=30000", RAW], []),
-        (["run.steps=30000", RAW, "recipe_steps=1000"], GAIN),
-        (["run.steps=30000", RAW, "recipe_steps=1000", "model.class_gain=10"], []),
-        (["run.steps=10"], []),
-    ],
+    ("overrides", "expected"), [([], ("soap", "sign")), (["mode.exchange=gradients"], ("adam", "int8"))]
 )
-def test_a_run_that_outlasts_its_plan_is_told_which_values_do_not_fit(tmp_path, overrides, unfit):
-    warning = recipes.length_warning(config.load(write(tmp_path), overrides))
-    assert re.findall(r"([\w.]+) is \S+ instead", warning or "") == unfit
-
-
-@pytest.mark.parametrize("longer", [["run.minutes=60"], ["recipe_minutes=60", "recipe_steps=30000"]])
-def test_an_extended_run_keeps_its_values_and_is_warned_at_its_start(tmp_path, longer):
-    file = write(tmp_path)
-    short = config.load(file, ["recipe_steps=1000"])
-    run = store(tmp_path / "run", short)
-    resumed = load_experiment(str(file), None, longer, None, True, str(run))
-    assert (resumed.optimiser, resumed.model.class_gain) == (short.optimiser, 10)
-    log = mock.Mock()
-    log_start(log, resumed, True, run)
-    (warning,) = log.warn.call_args.args
-    assert "model.class_gain is 10 instead of 1" in warning and "degan new --minutes" in warning
+def test_a_shared_discriminator_keeps_soap_and_the_signs_unless_gradients_are_raw(tmp_path, overrides, expected):
+    settings = config.load(write(tmp_path), ["recipe_exchange=shared_update_parts", *overrides])
+    assert (settings.optimiser.algorithm, settings.mode.codec) == expected and not settings.keep_local
 
 
 @pytest.mark.parametrize("resume", [False, True])
@@ -268,7 +235,7 @@ def test_grey_photos_get_a_stronger_reconstruction(tmp_path, channels, weight):
 
 def test_photos_with_raw_gradients_have_the_settings_of_the_measured_experiment(tmp_path):
     found, measured = (
-        config.load(write(tmp_path, size=128), [RAW, "recipe_steps=1000"]),
+        config.load(write(tmp_path, size=128), [RAW, "recipe_steps=1000", "recipe_version=3"]),
         config.load("large", ["peers=4"]),
     )
     for name in ("model", "regularisation", "optimiser", "mode", "loss", "class_statistics", "keep_local"):

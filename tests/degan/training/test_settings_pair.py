@@ -317,6 +317,9 @@ ELSEWHERE |= {"model[projected].two_stages"}
 ELSEWHERE |= {"regularisation.reconstruction", "regularisation.warm_start"}
 # In tests/degan/training/test_optimisers.py and test_task.py.
 ELSEWHERE |= {"optimiser.weight_decay", "optimiser.momentum", "optimiser.lr_scale"}
+# In tests/degan/training/test_by_step.py.
+ELSEWHERE |= {"optimiser.decay_after", "optimiser.ema_ramp", "model[projected].class_gain_fades_after"}
+ELSEWHERE |= {"regularisation.reconstruction_fades_after", "regularisation.augment_target"}
 # In tests/degan/training/test_soap.py.
 ELSEWHERE |= {"optimiser.refresh_delay"}
 
