@@ -26,7 +26,7 @@ from degan.data.folder.label_lists import (
     group_by_label,
     parse_stylegan,
 )
-from degan.data.folder.reading import FIRST, LATEST
+from degan.data.folder.reading import FIRST, WITHOUT_PROFILES
 from degan.data.folder.tree import Folder, ImageFile, has_file_suffix
 from degan.data.history import History, Rules
 from degan.data.names import normal, shown
@@ -48,7 +48,7 @@ def recover_history(build: Callable[..., DataSet], digest: str, started_ns: int)
         lambda file: file.ctime_ns <= started_ns,
         lambda file: file.mtime_ns <= started_ns,
     ]
-    attempts = [(rules, one, LATEST) for one in existed for rules in (Rules.FIRST_LISTS, Rules.WITHOUT_LISTS)]
+    attempts = [(rules, one, WITHOUT_PROFILES) for one in existed for rules in (Rules.FIRST_LISTS, Rules.WITHOUT_LISTS)]
     # The last attempt is for a later run whose history was removed.
     for attempt in (*attempts, (Rules.GUESSED, None, FIRST)):
         with contextlib.suppress(UsageError):

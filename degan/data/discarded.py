@@ -14,7 +14,9 @@ CROPPED = "not square, and cropped to the central square"
 EXTRA_CHANNEL = "read without the alpha or fourth channel"
 GREYED = "in colour, and converted to greyscale"
 NARROWED = "in 16-bit colour or with 16-bit alpha, and read as 8 bits"
+BAD_PROFILE = "read as sRGB, because the colour profile is unusable"
 _ADVICE = {
+    BAD_PROFILE: "if their colours are wrong, convert them to sRGB",
     CROPPED: "pad them to a square to keep everything",
     EXTRA_CHANNEL: "transparent pixels become white; to keep it, give --code a dataset of channels x height x width",
     GREYED: "data.channels: 3 keeps the colour",
@@ -28,7 +30,7 @@ def losses_of(image: Image.Image) -> tuple[str, ...]:
     stored_bands = getattr(image, "tag_v2", {}).get(TiffImagePlugin.SAMPLESPERPIXEL, bands)
     has_16_bits = any(";16" in str(decoder_arguments) for *_, decoder_arguments in getattr(image, "tile", ()))
     found = {
-        EXTRA_CHANNEL: has_alpha(image) or bands > 3 or stored_bands > bands,
+        EXTRA_CHANNEL: has_alpha(image) or (bands > 3 and image.mode != "CMYK") or stored_bands > bands,
         NARROWED: has_16_bits and image.format in ("PNG", "TIFF") and kind_of(image.mode) not in WIDE_KINDS,
     }
     return tuple(loss for loss, applies in found.items() if applies)

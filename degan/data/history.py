@@ -36,15 +36,17 @@ class Rules(enum.IntEnum):
         FIRST_LISTS: the same, but a label list gives the classes of a flat folder (`degan.compat.first_release`).
         GUESSED: every guess of `degan.data.folder.released_rules` applies.
         CHECKED: a guess that the data contradicts is dropped, and duplicates stay in one split.
-        CURRENT: also reads HEIC images, Parquet label lists and the Unicode paths of zip files; knows shard folders,
+        WITH_HEIC: also reads HEIC images, Parquet label lists and the Unicode paths of zip files; knows shard folders,
             the Hub's split folders, and previews beside archives.
+        CURRENT: skips the outputs of other runs, and keeps the test marks of a split column with unknown values.
     """
 
     WITHOUT_LISTS = 0
     FIRST_LISTS = 1
     GUESSED = 2
     CHECKED = 3
-    CURRENT = 4
+    WITH_HEIC = 4
+    CURRENT = 5
 
 
 class SampleRecord(NamedTuple):

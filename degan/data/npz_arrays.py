@@ -96,7 +96,7 @@ def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses
         part["labels"] = part[label or ""]
     _drop_masks(parts, file, left_out, guesses)
     if part_column is not None:
-        parts = _split_by_column(parts, part_column, where, file, left_out)
+        parts = _split_by_column(parts, part_column, where, file, left_out, guesses)
 
     unused = [key for key, name in others.items() if name not in (label, part_column, patient)]
     if unused and data.label_column != NONE:
@@ -264,14 +264,21 @@ def _drop_masks(parts: _Parts, file: Path, left_out: LeftOut, guesses: Guesses) 
         )
 
 
-def _split_by_column(parts: _Parts, column: str, where: str, file: Path, left_out: LeftOut) -> _Parts:
+def _split_by_column(parts: _Parts, column: str, where: str, file: Path, left_out: LeftOut, guesses: Guesses) -> _Parts:
     """Split by a column. Raises DataError if it marks nothing for training, or if the keys already name splits."""
     if len(parts) > 1:
         raise DataError(f"{where} already names its parts in its keys; set data.part_column: null")
     (arrays,) = parts.values()
-    roles = np.array([role(text) or "" for text in _to_strings(arrays[column].ravel())])
+    marks = _to_strings(arrays[column].ravel())
+    roles = np.array([role(text) or "" for text in marks])
+    unknown = few(sorted(repr(text) for text in set(marks) if text and not role(text)))
     if "train" not in roles:
-        raise DataError(f"{where}: data.part_column {column} marks no image as train; write train, val or test there")
+        found = f" (it has {unknown})" if unknown else ""
+        raise DataError(
+            f"{where}: data.part_column {column} marks no image as train{found}; write train, val or test there"
+        )
+    if unknown:
+        guesses.warn(f"the split column has unknown values ({unknown}), which are left out; write train, val or test")
     left_out.add(NO_PART, *[file.name] * int((roles == "").sum()))
     present = [name for name in ("train", "test", "valid") if name in roles]
     return {name: {key: array[roles == name] for key, array in arrays.items()} for name in present}

@@ -19,6 +19,8 @@ from typing import BinaryIO
 import numpy as np
 from PIL import ExifTags, Image, ImageOps
 
+from degan.data.colour_profiles import to_srgb
+
 # An image has colour if, at this size, the channels of a pixel differ by more grey levels than compression explains.
 COLOUR_CHECK_SIDE, MAX_CHROMA_NOISE = 64, 6
 
@@ -129,7 +131,9 @@ def kind_of(mode: str) -> str:
     return GREY if mode in ("1", "L", "LA", "La") else COLOUR
 
 
-def decode(file: Path | BinaryIO, sample_shape: tuple[int, ...], scales: dict[str, Scale]) -> np.ndarray:
+def decode(
+    file: Path | BinaryIO, sample_shape: tuple[int, ...], scales: dict[str, Scale], applies_profile: bool = True
+) -> np.ndarray:
     """Decode an image file to uint8 `(C, size, size)`, centre-cropped by `to_pixels`.
 
     Args:
@@ -142,7 +146,8 @@ def decode(file: Path | BinaryIO, sample_shape: tuple[int, ...], scales: dict[st
     channels, size, _ = sample_shape
     with Image.open(file) as opened:
         opened.draft(None, (2 * size, 2 * size))  # a large JPEG is decoded at a fraction of its size
-        return to_pixels(make_upright(opened), channels, scales, size)
+        image = make_upright(opened)
+        return to_pixels(to_srgb(image) if applies_profile else image, channels, scales, size)
 
 
 def to_pixels(

@@ -9,6 +9,7 @@ from pathlib import Path
 import torch
 
 from degan.data.base import Batch
+from degan.data.folder import outputs
 from degan.data.names import few
 from degan.errors import UsageError
 from degan.features.privacy import cards, run_units
@@ -111,6 +112,7 @@ def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[
         _write_dataset(request.path, stream, card)
     else:
         _WRITERS[request.kind](request.path, stream)
+    outputs.note_generated(request.run, sampler.settings.data, _written(request, stream))
 
     for text in _notes(request, stream, card, given_up):
         note(text)
@@ -118,6 +120,16 @@ def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[
     if is_dataset:
         return [*values, *card.summary()]
     return values + ([] if card.copies is None else [f"copy check: {describe_copies(card.copies, is_filtered=True)}"])
+
+
+def _written(request: SampleRequest, stream: SampleStream) -> Iterator[Path]:
+    """The new files and folders. A folder of samples may also hold the user's own files."""
+    if request.kind != "folder":
+        yield request.path
+        return
+    yield from (request.path / stream.file_name(number) for number in range(stream.count))
+    if stream.classes and not samples.has_user_labels(request.path):
+        yield request.path / samples.LABELS_FILE
 
 
 def _guarantee(sampler: StoredGenerator, request: SampleRequest, note: Note) -> cards.Guarantee | None:

@@ -2,7 +2,7 @@
 
 | given | becomes |
 | --- | --- |
-| a PIL image of any mode | the same as its file in an image folder (`degan.data.pixels`) |
+| a PIL image of any mode | as its file in an image folder (`degan.data.pixels`), but without its colour profile |
 | an array height x width, or height x width x 1, 3 or 4, of bytes or booleans | the same as a PIL image |
 | such an array of wider integers, or of floats with its channels last | -1 to 1, by the rule of `degan.data.pixels` |
 | any other array or tensor | -1 to 1 for bytes; otherwise unchanged |

@@ -25,6 +25,7 @@ from degan.data.folder import layout, packed
 from degan.data.folder.check import ImageScanner, cache_file, cache_lock, read_cache, sampled_digest, write_cache
 from degan.data.folder.image_format import ImageFormat, ImageMetadata
 from degan.data.folder.label_lists import LabelLists
+from degan.data.folder.outputs import Outputs
 from degan.data.folder.patients import PatientResolver, merge_patient_folders
 from degan.data.folder.reading import DEFAULT
 from degan.data.folder.tree import Folder, ImageFile, read_tree
@@ -97,7 +98,15 @@ def _read_trees(root: Path, formats: Sequence[ImageFormat], data: Data, own: Dat
     rules = before.rules if before else Rules.CURRENT
     trees = {exclude: Folder(root, "", "") for exclude in [(), own.exclude, data.exclude]}
     for exclude in trees if root.is_dir() else ():
-        trees[exclude] = read_tree(root, formats, LeftOut(), exclude, failed=lambda path, error: None, rules=rules)
+        trees[exclude] = read_tree(
+            root,
+            formats,
+            LeftOut(),
+            exclude,
+            failed=lambda path, error: None,
+            rules=rules,
+            outputs=Outputs.of(data, rules),
+        )
     read = packed.find_archives(trees[data.exclude], data)
     if not packed.reads_archives(trees[data.exclude], formats, data, rules):
         return trees

@@ -27,7 +27,8 @@ from PIL import Image
 
 from degan.data.archives.member import on_disk, open_file
 from degan.data.base import sha256_of
-from degan.data.discarded import losses_of
+from degan.data.colour_profiles import ProfileError, transform_of
+from degan.data.discarded import BAD_PROFILE, losses_of
 from degan.data.extras import BY_CODE
 from degan.data.folder.image_format import ImageMetadata, ScanRequest, ValueRange
 from degan.data.folder.reading import Reading
@@ -35,13 +36,14 @@ from degan.data.folder.tree import ImageFile
 from degan.data.names import error_line, shown
 from degan.data.pixels import COLOUR, WIDE_KINDS, kind_of, shows_colour
 from degan.errors import CacheError, DataError
+from degan.utils.advancing import counted
 from degan.utils.atomic import write_atomically
 from degan.utils.cache import locked
 from degan.utils.paths import cache_folder
 
 log = logging.getLogger(__name__)
 
-VERSION = 10  # The format version of the cached metadata; increment it when that changes.
+VERSION = 11  # The format version of the cached metadata; increment it when that changes.
 
 SKIP_UNREADABLE = "to leave out all unreadable images, set data.skip_unreadable: true"
 
@@ -51,6 +53,7 @@ _BLOCKS = 16
 _FULLY_HASHED_BYTES = 2 * _EDGE_BYTES + _BLOCKS * _BLOCK_BYTES
 _THREADS = 16
 _VOLUME_THREADS = 2
+_MAX_BATCH_FILES = 16
 _LOCK_TIMEOUT_S = 1800.0
 _END_MARKERS = {"PNG": b"IEND\xaeB`\x82", "JPEG": b"\xff\xd9", "MPO": b"\xff\xd9", "GIF": b";"}
 _ANIMATED_FORMATS = ("GIF", "PNG", "WEBP", "TIFF", "AVIF")
@@ -200,8 +203,10 @@ def _scan_files(
     # A member of an archive is in memory as a whole, and may share a compressed page with its neighbours.
     threads = _THREADS if all(file.reader is None and file.member is None for file in files) else _VOLUME_THREADS
     files = sorted(files, key=lambda file: file.position)
+    size = max(1, min(_MAX_BATCH_FILES, len(files) // threads))
+    batches = [files[start : start + size] for start in range(0, len(files), size)]
     with ThreadPoolExecutor(threads, thread_name_prefix="images") as pool:
-        list(pool.map(scan, [files[first::threads] for first in range(threads)]))
+        list(counted(pool.map(scan, batches), f"checking {len(files):,} images", len(batches)))
     return sorted(errors, key=lambda each: each[0].key)
 
 
@@ -218,12 +223,19 @@ def _scan_file(path: Path, file: ImageFile, reading: Reading, must_decode: bool)
             kind = kind_of(image.mode)
             size = image.size
             losses = losses_of(image)
+            try:
+                has_profile = transform_of(image) is not None
+            except ProfileError:
+                has_profile = False
+                losses += (BAD_PROFILE,)
             is_animation = image.format in _ANIMATED_FORMATS and bool(getattr(image, "is_animated", False))
             end = _END_MARKERS.get(image.format or "")
             may_be_cut = end is None or not content.rstrip(b"\0").endswith(end)
             values = _decode_range(image) if must_decode or may_be_cut or kind in WIDE_KINDS else None
         pixels = _pixel_digest(stream) if file.size <= _FULLY_HASHED_BYTES else ""
-    return ImageMetadata(file.marks, digest, kind, size, is_animation, values, pixels=pixels, losses=losses)
+    return ImageMetadata(
+        file.marks, digest, kind, size, is_animation, values, pixels=pixels, losses=losses, has_profile=has_profile
+    )
 
 
 def _pixel_digest(stream: BinaryIO) -> str:

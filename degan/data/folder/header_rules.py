@@ -9,7 +9,17 @@ from degan.data.dataset_summary import LeftOut
 from degan.data.declared import UNUSED_PLANE
 from degan.data.folder.image_format import ImageMetadata
 from degan.data.folder.parts import OTHER_CLASS, ImageRecord, LabelledFiles
-from degan.data.folder.reading import ACQUIRED, CAPTURE, LOCALISER, MASK, NOT_HOUNSFIELD, SCREEN, SECTION, Reading
+from degan.data.folder.reading import (
+    ACQUIRED,
+    CAPTURE,
+    LOCALISER,
+    MASK,
+    NOT_HOUNSFIELD,
+    SCREEN,
+    SECTION,
+    WITHOUT_PROFILES,
+    Reading,
+)
 from degan.data.folder.tree import ImageFile
 from degan.data.names import shown
 from degan.data.pixels import CT, HOUNSFIELD, WIDE_KINDS, Scale
@@ -97,7 +107,10 @@ def digest_suffix(files: Mapping[ImageFile, ImageMetadata], data: Data, reading:
     scale = ct_scale(files, data, reading).get(CT)
     is_rescaled = scale and any(metadata.window and Scale(*metadata.window) != scale for metadata in files.values())
     is_revised = is_rescaled or any(metadata.is_revised for metadata in files.values())
-    return f"reading {reading.version} {reading.plane}\0".encode() if is_revised else b""
+    suffix = f"reading {min(reading.version, WITHOUT_PROFILES)} {reading.plane}\0".encode() if is_revised else b""
+    if reading.applies_profiles and any(metadata.has_profile for metadata in files.values()):
+        suffix += b"colour profiles\0"
+    return suffix
 
 
 def check_units(files: Mapping[ImageFile, ImageMetadata], data: Data) -> None:

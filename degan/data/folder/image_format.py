@@ -52,6 +52,7 @@ class ImageMetadata(msgspec.Struct, frozen=True, array_like=True):
         losses: what decoding discards, as in `degan.data.discarded`.
         pixels: a pixel digest that duplicates share even if their headers differ; "" for a blank or a large ordinary
             image.
+        has_profile: whether it has a colour profile that changes its pixels.
     """
 
     marks: tuple[int, ...]
@@ -72,6 +73,7 @@ class ImageMetadata(msgspec.Struct, frozen=True, array_like=True):
     other_unit: str = ""
     header_format: Format | None = None
     losses: tuple[str, ...] = ()
+    has_profile: bool = False
 
     @property
     def format(self) -> Format:

@@ -22,19 +22,17 @@ from typing import Any, NamedTuple
 import msgspec
 
 from degan.data.dataset_summary import LeftOut
-from degan.data.folder import released_rules, tables
+from degan.data.folder import released_rules, split_column, tables
 from degan.data.folder.released_rules import (
     DIAGNOSIS_HEADERS,
-    FLAG_HEADERS,
     LABEL_HEADERS,
-    NO,
     PATIENT_HEADERS,
-    YES,
     role,
 )
 from degan.data.folder.tables import LabelTable
 from degan.data.folder.tree import Columns, Folder, ImageFile, is_parquet_list, stem_of
 from degan.data.guesses import Guesses, line
+from degan.data.history import Rules
 from degan.data.names import few, normal, shown
 from degan.data.tables.cells import RECALCULATE, UNCALCULATED
 from degan.data.tables.headers import FULL_NAME, is_inexact, loosely_titled, normalise_header, titled
@@ -53,6 +51,7 @@ STYLEGAN_FILE = "dataset.json"
 # Stands for the path of a list, for the columns of Parquet files and WebDataset shards.
 _SHARDS = "the shards"
 _ABSOLUTE = re.compile("(?:[A-Za-z]:|~)?/")
+_LIST_OF_LABELS = re.compile(r"\[.+,.+\]")
 _NOT_USED = "a list is not used, although it may name patients or parts (list it in data.exclude to silence this)"
 # For each role of a column: its setting, and the normalised headers that are recognised without it.
 _SETTING_KEYS = {"labels": "label_column", "patients": "group_by", "split": "part_column"}
@@ -124,8 +123,11 @@ class LabelLists(Lists):
         UsageError: a list lacks what a setting requires.
     """
 
-    def __init__(self, tree: Folder, left_out: LeftOut, data: Data, guesses: Guesses) -> None:
+    def __init__(
+        self, tree: Folder, left_out: LeftOut, data: Data, guesses: Guesses, rules: Rules = Rules.CURRENT
+    ) -> None:
         super().__init__()
+        self._rules = rules
         self._data = data
         self._left_out = left_out
         self._guesses = guesses
@@ -235,8 +237,14 @@ class LabelLists(Lists):
             return
         where = f"data.root: {shown(place.root / path)}"
         with place.on_disk(path) as file:
-            pairs = parse_stylegan(text_files.read(file, where), where)
+            text = text_files.read(file, where)
+        pairs = parse_stylegan(text, where)
         if pairs == []:
+            if _has_several_labels(text):
+                self._guesses.warn(
+                    f"{shown(path)} gives an image several labels, so all labels are dropped; for classes, "
+                    f"give each image one label; to confirm, write {line('label_column', NONE)}"
+                )
             self.labels |= {file.path: SINGLE_CLASS for file in place.all_images()}
             self.used[path] = ["labels"]
         elif pairs:
@@ -329,6 +337,7 @@ class LabelLists(Lists):
         if label_column is None:
             return
 
+        self._warn_of_further_labels(table, path, label_column)
         spellings = defaultdict(set)
         for row, written in zip(table.rows, table.written, strict=True):
             spellings[row[label_column]].add(written[label_column])
@@ -336,6 +345,27 @@ class LabelLists(Lists):
             self._guesses.warn(
                 f"the labels {few(sorted(merged))} of {shown(path)} are read as one class; "
                 "if they differ, list them in data.classes"
+            )
+
+    def _warn_of_further_labels(self, table: LabelTable, path: str, column: int) -> None:
+        """An image has one class. Say what becomes of its other labels."""
+        several = f"{shown(path)} gives an image several labels"
+        if table.overlong and column == len(table.titles) - 1:
+            self._guesses.warn(
+                f"{several} ({few(table.overlong)}), and all but the first are dropped; give each image one label"
+            )
+        if listed := sorted(value for value in table.values(column) if _LIST_OF_LABELS.fullmatch(value)):
+            self._guesses.warn(
+                f"{several} ({shown(listed[0])}), and each combination is a class; give each image one label"
+            )
+
+        stems = [normalise_header(title).rstrip("0123456789") for title in table.titles]
+        others = [one for one, stem in enumerate(stems) if one != column and stem == stems[column]]
+        others = list(filter(table.values, others))
+        if others and "labels" not in self._named_columns:
+            self._guesses.warn(
+                f"{several}, and those of {table.listed(others)} are dropped; to confirm, write "
+                f"{line('label_column', table.titles[column])}"
             )
 
     def _skip_unreadable(self, error: UsageError, place: Folder, has_labels: bool) -> None:
@@ -402,7 +432,7 @@ class LabelLists(Lists):
     def _part_column(self, table: LabelTable, labels: int | None) -> int | None:
         name = self._data.part_column
         if name is None:
-            return released_rules.part_column(table, labels)
+            return split_column.find(table, labels, self._rules)
         return _require_column(table, "part_column", name) if name != NONE and _columns_titled(table, name) else None
 
     def _record_columns(
@@ -434,11 +464,9 @@ class LabelLists(Lists):
         for use, column in sorted(columns.items()):
             known = {"labels": self.labels, "patients": self.patients, "split": self.parts}[use]
             try:
-                self._use_column(
-                    use,
-                    ListColumn(path, table.titles[column], _values_by_image(table, use, column, row_images, known)),
-                    known,
-                )
+                parts = split_column.parts_by_value(table, column, self._rules, self._guesses) if use == "split" else {}
+                values = _values_by_image(table, use, column, row_images, known, parts)
+                self._use_column(use, ListColumn(path, table.titles[column], values), known)
             except DataError as error:
                 if use in self._named_columns or (self._data.label_file and use == "labels"):
                     raise
@@ -583,6 +611,14 @@ def parse_stylegan(text: str, where: str) -> list[tuple[str, Any]] | None:
     return pairs if all(isinstance(label, int | str) for _, label in pairs) else []
 
 
+def _has_several_labels(text: str) -> bool:
+    """Whether a valid `dataset.json` has lists of labels. Fractions are measurements, such as a camera's pose."""
+    labels = msgspec.json.decode(text)["labels"] or []
+    pairs = labels.items() if isinstance(labels, dict) else labels
+    values = [value for _, label in pairs if isinstance(label, list) for value in label]
+    return bool(values) and not any(isinstance(value, float) and not value.is_integer() for value in values)
+
+
 def _columns_titled(table: LabelTable, name: str) -> list[int]:
     """Return the column with exactly this header, or else the non-empty ones that match up to spelling."""
     columns = titled(table.titles, name)
@@ -595,26 +631,31 @@ def _require_column(table: LabelTable, key: str, name: str) -> int:
     """Return the column that `data.<key>` names. Raises UsageError unless exactly one matches."""
     columns = _columns_titled(table, name)
     if len(columns) != 1:
-        problem = "several columns" if columns else "no column"
-        raise table.undecoded or DataError(
-            f"{table.where} has {problem} {name!r}; set data.{key} to one of {table.listed()}"
-        )
+        problem = f"no column {name!r}; set data.{key} to one of {table.listed()}"
+        if columns:
+            problem = f"several columns {name!r}; give them distinct titles"
+        raise table.undecoded or DataError(f"{table.where} has {problem}")
     return columns[0]
 
 
 def _values_by_image(
-    table: LabelTable, use: str, column: int, rows: Sequence[tuple[list[str], list[str]]], known: dict[str, str]
+    table: LabelTable,
+    use: str,
+    column: int,
+    rows: Sequence[tuple[list[str], list[str]]],
+    known: dict[str, str],
+    parts: dict[str, str],
 ) -> dict[str, str]:
     """Return each image's value in a column, by image path.
 
     Args:
         rows: each row with the paths of its images.
         known: the values from other lists.
+        parts: the part that each value of a split column means.
 
     Raises:
         DataError: an image has two values.
     """
-    parts = _parts_by_value(table, column) if use == "split" else {}
     values: dict[str, str] = {}
     for row, paths in rows:
         value = parts.get(row[column], "") if use == "split" else _normalise_cell(use, row[column])
@@ -625,18 +666,6 @@ def _values_by_image(
                     f"{table.where} gives {shown(image)} two {what}, {other} and {value}; remove one of them"
                 )
     return values
-
-
-def _parts_by_value(table: LabelTable, column: int) -> dict[str, str]:
-    """Map the split column's values to "train", "test" or "valid". Raises DataError if the training set is unclear."""
-    values = sorted(table.values(column))
-    flag_parts = FLAG_HEADERS.get(normalise_header(table.titles[column]))
-    if flag_parts and all(role(value) or value.casefold() in (*YES, *NO) for value in values):
-        return {value: role(value) or flag_parts[value.casefold() in NO] for value in values}
-    parts = {value: part for value in values if (part := role(value))}
-    if "train" not in parts.values() and (other := next((value for value in values if value not in parts), None)):
-        raise DataError(f"{table.where}: the split column has the value {shown(other)!r}; write train, val or test")
-    return parts
 
 
 def _normalise_cell(use: str, cell: str) -> str:

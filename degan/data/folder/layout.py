@@ -197,7 +197,7 @@ def _read_lists(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guess
     """Remove the files that are not samples from the tree, and read the label lists."""
     if rules > Rules.FIRST_LISTS:
         masks.remove(tree, left_out, data, rules, guesses)
-        lists = LabelLists(tree, left_out, data, guesses)
+        lists = LabelLists(tree, left_out, data, guesses, rules)
         tiny_imagenet.apply(tree, lists, left_out, data)
         return lists
     first_release.keep_pillow_images(tree, left_out)

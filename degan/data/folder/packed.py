@@ -17,6 +17,7 @@ from degan.data.dataset_summary import LeftOut
 from degan.data.extras import BY_CODE
 from degan.data.folder import rows, webdataset
 from degan.data.folder.image_format import ImageFormat
+from degan.data.folder.outputs import Outputs
 from degan.data.folder.released_rules import role
 from degan.data.folder.shards import Exclusion, Shard, shard_warnings
 from degan.data.folder.tree import Folder, heic_fix, is_label_list, is_parquet_list, read_tree, skip_reason
@@ -39,7 +40,9 @@ def read_root(
 ) -> Folder:
     """List the images of `data.root`, on the disk or in archives. Raises UsageError."""
     on_disk = LeftOut()
-    tree = Folder(root, "", "") if not root.is_dir() else read_tree(root, formats, on_disk, data.exclude, rules=rules)
+    tree = Folder(root, "", "")
+    if root.is_dir():
+        tree = read_tree(root, formats, on_disk, data.exclude, rules=rules, outputs=Outputs.of(data, rules))
     archives = find_archives(tree, data)
     if data.archives and not archives:
         guesses.warn("data.archives has no effect, because data.root has no archives; remove it")

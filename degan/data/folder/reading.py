@@ -1,9 +1,10 @@
-"""The versioned rules for decoding medical files. A run's history pins the version of its first start.
+"""The versioned rules for decoding files. A run's history pins the version of its first start.
 
 | version | rules |
 | --- | --- |
 | 1 | DICOM as it is stored, NIfTI in axial slices, no spacing; CT by each file's window; every type of image |
 | 2 | one orientation and square pixels (`geometry`); one range for all CT, and acquired images only (`header_rules`) |
+| 3 | embedded colour profiles are applied (`degan.data.colour_profiles`) |
 
 Any change to the pixels or to the selection of samples needs a new version.
 """
@@ -12,7 +13,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-FIRST, LATEST = 1, 2
+FIRST, WITHOUT_PROFILES, LATEST = 1, 2, 3
 
 # The image types that a header can state: a cross-section, another acquired image, or a value of `data.extra_images`.
 SECTION, ACQUIRED = "sections", "acquired"
@@ -30,6 +31,10 @@ class Reading(NamedTuple):
     @property
     def is_first(self) -> bool:
         return self.version == FIRST
+
+    @property
+    def applies_profiles(self) -> bool:
+        return self.version > WITHOUT_PROFILES
 
 
 # The rules of a new run without `data.plane`.

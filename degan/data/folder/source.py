@@ -27,7 +27,7 @@ from degan.data.folder import ambiguities, header_rules, layout, layout_warnings
 from degan.data.folder.check import ImageScanner, read_extremes, unreadable_error
 from degan.data.folder.image_format import ImageFormat, ImageMetadata
 from degan.data.folder.parts import AssignedSamples, ImageRecord, LabelledFiles, PartAssigner, content_digest, label
-from degan.data.folder.reading import LATEST, Reading
+from degan.data.folder.reading import LATEST, WITHOUT_PROFILES, Reading
 from degan.data.folder.tree import ImageFile, heic_fix, is_label_list, skip_reason
 from degan.data.formats import Formats
 from degan.data.guesses import Guesses
@@ -82,7 +82,7 @@ def folder(data: Data, formats: Sequence[ImageFormat]) -> DataSet:
         before = first_release.recover_history(build, *stored)
     elif before is None and (classes := unrecorded_runs.unrecorded_classes(data)):
         with contextlib.suppress(UsageError):
-            recovered = build(None, Rules.WITHOUT_LISTS).history
+            recovered = build(None, Rules.WITHOUT_LISTS, version=WITHOUT_PROFILES).history
             before = recovered if recovered is not None and recovered.classes == classes else None
     if before is not None:
         return build(before, before.rules)
@@ -446,7 +446,7 @@ def decode_file(
     """Decode frames of a file of any format, each as uint8 `sample_shape`. The decoders may raise any exception."""
     if file.reader is None:
         with open_file(path, file.member) as stream:
-            return [decode(stream, sample_shape, scales)]
+            return [decode(stream, sample_shape, scales, reading.applies_profiles)]
     channels, size, _ = sample_shape
     with on_disk(path, file.member) as local:
         images = file.reader.images(local, scales, frames, reading)

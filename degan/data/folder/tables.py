@@ -35,6 +35,7 @@ class LabelTable:
         written: the same rows as in the file, before numbers and empty cells are normalised.
         comments: the skipped rows that begin with `#` and have an image's name in a later cell.
         marked: the first cells of the rows that begin with `#` and are read.
+        overlong: the first cells of the rows that have values beyond the last column.
     """
 
     where: str
@@ -44,6 +45,7 @@ class LabelTable:
     written: Sequence[list[str]] = ()
     comments: Sequence[list[str]] = ()
     marked: Sequence[str] = ()
+    overlong: Sequence[str] = ()
 
     def named(self, names: Sequence[str]) -> list[int]:
         """Return the non-empty columns that have one of these normalised headers, in the order of `names`."""
@@ -101,7 +103,8 @@ def read(
     titles = ["file", "label"] if header_row is None else pairs[header_row][0]
     body = [pair for pair in pairs[0 if header_row is None else header_row + 1 :] if pair[0] != titles]
     rows, written = ([(pair[side] + [""] * len(titles))[: len(titles)] for pair in body] for side in (0, 1))
-    return LabelTable(where, titles, rows, undecoded, written, comments, marked)
+    overlong = [cells[0] for cells, _ in body if any(cells[len(titles) :])]
+    return LabelTable(where, titles, rows, undecoded, written, comments, marked, overlong)
 
 
 def raw_rows(text: str, path: Path, where: str) -> list[list[Any]]:

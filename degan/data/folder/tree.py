@@ -25,9 +25,11 @@ from degan.data.dataset_summary import LeftOut
 from degan.data.extras import HEIC_SUFFIXES, enable_heic
 from degan.data.folder import patterns
 from degan.data.folder.image_format import ImageFormat
+from degan.data.folder.outputs import OUTPUT, Outputs
 from degan.data.history import Rules
 from degan.data.names import normal, shown
 from degan.errors import DataError
+from degan.utils.advancing import counted
 from degan.utils.installing import install_command
 
 # Excludes documents, videos and tables, some of which Pillow can open too.
@@ -50,6 +52,7 @@ _SYSTEM_NAMES = {
     "system volume information",
     "lost+found",
 }
+_ARCHIVE_SUFFIXES = (".zip", ".tar", ".tgz", ".gz", ".bz2", ".xz", ".parquet", ".pq")
 # The suffixes of images that Pillow does not read, and of files that commonly accompany images.
 _COMMON_SUFFIX = re.compile(
     r"\.(?:dcm|dic|dicom|ima|nii"
@@ -118,6 +121,7 @@ class Folder:
         excluded: the patterns of `data.exclude` that matched in it.
         members: the whole tree's files that are in archives and are not images, by path.
         columns: only in the root of a tree of `degan.data.folder.rows`.
+        has_outputs: whether outputs of a run were skipped in it, or below it.
         encoding_warning: only in the root; says that the names from a zip file may be garbled.
     """
 
@@ -134,6 +138,7 @@ class Folder:
     members: dict[str, Member] = field(default_factory=dict)
     columns: Columns | None = None
     encoding_warning: str = ""
+    has_outputs: bool = False
 
     def __str__(self) -> str:
         return shown(self.root / self.path)
@@ -141,6 +146,11 @@ class Folder:
     @property
     def has_others(self) -> bool:
         return bool(self.others)
+
+    @property
+    def has_data_files(self) -> bool:
+        """Whether it has label lists or archives."""
+        return bool(self.lists) or any(path.lower().endswith(_ARCHIVE_SUFFIXES) for path in self.others)
 
     @property
     def has_images(self) -> bool:
@@ -154,6 +164,14 @@ class Folder:
     def on_disk(self, path: str) -> AbstractContextManager[Path]:
         """Provide a file that is not an image, given by its path relative to the root."""
         return on_disk(self.root / path, self.members.get(os.path.normpath(path)))
+
+    def adopt(self, inner: Folder) -> None:
+        """Add a sub-folder, unless it only holds outputs, as `runs` does: it would look like a class without images."""
+        self.has_outputs |= inner.has_outputs
+        if inner.has_outputs and not any(one.files or one.has_data_files for one in inner.walk()):
+            self.excluded.update(*(one.excluded for one in inner.walk()))
+        else:
+            self.folders.append(inner)
 
     def all_images(self) -> list[ImageFile]:
         return [file for folder in self.walk() for file in folder.files]
@@ -183,6 +201,7 @@ def read_tree(
     ancestor_ids: frozenset[tuple[int, int]] = frozenset(),
     failed: Callable[[str, DataError], None] | None = None,
     rules: Rules = Rules.CURRENT,
+    outputs: Outputs | None = None,
 ) -> Folder:
     """List a folder recursively. Entries that are not images are counted in `left_out`.
 
@@ -191,6 +210,7 @@ def read_tree(
         path: the folder's path, relative to `root`.
         ancestor_ids: device and inode of the folders that contain this one.
         failed: called with the path and error of an unreadable entry; without it, the error is raised.
+        outputs: what is skipped because a run has written it; None for nothing.
 
     Raises:
         DataError: a folder or file is unreadable, or two names differ only in Unicode normalisation.
@@ -198,6 +218,8 @@ def read_tree(
     folder = Folder(root, path, os.path.basename(path))
     entries, folder_id = _list_entries(folder)
     ancestor_ids |= {folder_id}
+    is_run = outputs is not None and outputs.is_run(root / path, [entry.name for entry in entries])
+    folder.has_outputs = is_run
 
     def add(entry: os.DirEntry[str], entry_path: str) -> None:
         if matching := [pattern for pattern in exclude if patterns.matches(pattern, entry_path)]:
@@ -205,13 +227,16 @@ def read_tree(
             left_out.add(EXCLUDED, entry_path)
         elif is_hidden(entry.name):
             left_out.add(HIDDEN, entry_path)
+        elif outputs is not None and outputs.has(entry_path, is_run):
+            folder.has_outputs = True
+            left_out.add(OUTPUT, entry_path)
         elif (status := _stat(entry)) is None:
             folder.broken.append(entry_path)
             left_out.add(BROKEN_LINK, entry_path)
         elif (status.st_dev, status.st_ino) in ancestor_ids and stat.S_ISDIR(status.st_mode):
             left_out.add("link to a folder that contains the link", entry_path)
         elif stat.S_ISDIR(status.st_mode):
-            folder.folders.append(read_tree(root, formats, left_out, exclude, entry_path, ancestor_ids, failed, rules))
+            folder.adopt(read_tree(root, formats, left_out, exclude, entry_path, ancestor_ids, failed, rules, outputs))
         elif not stat.S_ISREG(status.st_mode):
             left_out.add("no file (a socket, a pipe or a device)", entry_path)
         elif (reader := _reader(entry, formats)) or _is_image(entry, rules):
@@ -221,9 +246,9 @@ def read_tree(
             if is_label_list(entry.name, rules):
                 folder.lists.append(entry_path)
             else:
-                left_out.add(skip_reason(entry.name), entry_path)
+                left_out.add(OUTPUT if is_run else skip_reason(entry.name), entry_path)
 
-    for entry in entries:
+    for entry in counted(entries, f"listing {folder}"):
         entry_path = os.path.join(path, entry.name)
         try:
             add(entry, entry_path)

@@ -1,0 +1,79 @@
+"""Finds the split column of a label list, and reads its values. An unknown value is named, and voids no test mark."""
+
+from __future__ import annotations
+
+from degan.data.folder import released_rules
+from degan.data.folder.released_rules import (
+    DIAGNOSIS_HEADERS,
+    FLAG_HEADERS,
+    LABEL_HEADERS,
+    MAYBE_SPLIT_HEADERS,
+    NO,
+    YES,
+    role,
+)
+from degan.data.folder.tables import LabelTable
+from degan.data.guesses import Guesses
+from degan.data.history import Rules
+from degan.data.names import few, shown
+from degan.data.tables.headers import normalise_header
+from degan.errors import DataError
+
+# A column with more values holds something else.
+_MAX_VALUES = 20
+_FIX = "write train, val or test"
+
+
+def find(table: LabelTable, labels: int | None, rules: Rules) -> int | None:
+    """The split column, if no setting names it. `labels` is the user's label column."""
+    found = released_rules.part_column(table, labels)
+    if found is not None or rules < Rules.CURRENT:
+        return found
+
+    # The released rules overlook these columns if they have a single unknown value.
+    reserved = labels, *table.named((*LABEL_HEADERS, *DIAGNOSIS_HEADERS))
+    for column, title in enumerate(map(normalise_header, table.titles)):
+        if column in reserved or len(table.values(column)) > _MAX_VALUES:
+            continue
+        parts = set(_known_parts(table, column).values())
+        if "test" in parts and ("train" in parts or title in MAYBE_SPLIT_HEADERS):
+            return column
+    return None
+
+
+def parts_by_value(table: LabelTable, column: int, rules: Rules, guesses: Guesses) -> dict[str, str]:
+    """Map the column's values to "train", "test" or "valid".
+
+    The images of other values are left out, or trained on if the column marks only held-out images.
+
+    Raises:
+        DataError: the training set is unclear.
+    """
+    values = sorted(table.values(column))
+    parts = _known_parts(table, column)
+    if len(parts) < len(values) and rules < Rules.CURRENT:
+        parts = {value: part for value, part in parts.items() if role(value)}
+    unknown = [value for value in values if value not in parts]
+    if not unknown:
+        return parts
+
+    named = few([repr(shown(value)) for value in unknown])
+    problem = f"the split column {shown(table.titles[column])} has unknown values ({named})"
+    if "train" in parts.values():
+        guesses.warn(f"{problem}, which are left out; {_FIX}")
+        return parts
+    if parts and rules >= Rules.CURRENT:
+        guesses.warn(f"{problem}, which are read as train; {_FIX}")
+        return parts | dict.fromkeys(unknown, "train")
+    raise DataError(f"{table.where}: {problem}; {_FIX}")
+
+
+def _known_parts(table: LabelTable, column: int) -> dict[str, str]:
+    flag_parts = FLAG_HEADERS.get(normalise_header(table.titles[column]))
+    parts = {}
+    for value in table.values(column):
+        if part := role(value):
+            parts[value] = part
+        elif flag_parts and value.casefold() in (*YES, *NO):
+            parts[value] = flag_parts[value.casefold() in NO]
+    return parts

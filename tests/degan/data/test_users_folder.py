@@ -1,0 +1,171 @@
+"""A user's folder as it is: outputs among the images, colour profiles, further labels, and unknown split marks."""
+
+from __future__ import annotations
+
+import json
+import struct
+
+import msgspec
+import numpy as np
+import pytest
+from PIL import Image, ImageCms
+
+from degan.data.folder import outputs
+from degan.data.history import Rules
+from degan.datasets import dataset
+from degan.settings.schema.data import Own, RunData
+from tests.degan.data.test_holdout import listed, parts_of
+from tests.support.pictures import found_in, make, save
+
+FLAT = [f"{number}.png" for number in range(20)]
+CLASSES = [f"{'ab'[number % 2]}/{number}.png" for number in range(20)]
+
+
+@pytest.fixture
+def root(tmp_path, monkeypatch):
+    monkeypatch.setenv("DEGAN_CACHE", str(tmp_path / "cache"))
+    return tmp_path / "set"
+
+
+def of_run(root, run, **settings):
+    return RunData("folder", str(root), history=str(run / "w0"), **settings)
+
+
+def store(run, data, **changes):
+    """Leave what a worker leaves, with these changes of its history; returns the data's digest."""
+    whole = dataset(data)
+    (run / "w0/checkpoints/000001").mkdir(parents=True)
+    (run / "w0/data.json").write_text(whole.record("folder").as_json())
+    (run / "w0/samples.json").write_text(json.dumps(msgspec.to_builtins(whole.history) | changes))
+    (run / "log.txt").touch()
+    for number, name in enumerate(["reals.png", "fakes-000001.png", "w0/nearest.png"]):
+        save(run / name, np.full((4, 4), number, np.uint8))
+    return whole.record("folder").digest
+
+
+def digest(data):
+    return dataset(data).record("folder").digest
+
+
+@pytest.mark.parametrize(("images", "out"), [(FLAT, "runs/mine"), (FLAT, "."), (CLASSES, "a"), (CLASSES, "b/x/run")])
+def test_no_run_trains_on_the_grids_of_a_run(root, tmp_path, images, out):
+    before = found_in(make(root, *images), split=Own())
+    store(root / out, of_run(root, root / out, split=Own()))
+    for run in (root / out, tmp_path / "another"):
+        found = dataset(of_run(root, run, split=Own())).record("folder")
+        assert (found.digest, found.classes, found.warnings) == (before.digest, before.classes, before.warnings)
+
+
+def test_a_stored_run_keeps_the_grids_of_another_that_it_has_trained_on(root):
+    make(root, *CLASSES, "a/earlier/reals.png")
+    run = root / "runs/mine"
+    before = store(run, of_run(root, run), version=Rules.WITH_HEIC)
+    (root / "a/earlier/w0/checkpoints").mkdir(parents=True)
+    (root / "a/earlier/w0/data.json").touch()
+    assert digest(of_run(root, run)) == before != found_in(root).digest
+
+
+def test_only_the_run_that_generated_samples_skips_them(root, tmp_path):
+    data = of_run(make(root, *FLAT), tmp_path / "run")
+    before = store(tmp_path / "run", data)
+    for name in ("grid.png", "samples/000000.png"):
+        outputs.note_generated(tmp_path / "run", data, [save(root / name, np.eye(4, dtype=np.uint8))])
+    assert digest(data) == before
+    (root / "samples/000000.png").unlink()
+    assert found_in(root).digest != before
+
+
+def swapped_profile():
+    """sRGB with its red and blue primaries swapped."""
+    profile = ImageCms.ImageCmsProfile(ImageCms.createProfile("sRGB")).tobytes()
+    return profile.replace(b"rXYZ", b"----", 1).replace(b"bXYZ", b"rXYZ", 1).replace(b"----", b"bXYZ", 1)
+
+
+def linear_grey_profile():
+    tags = struct.pack(">I4sII", 1, b"kTRC", 144, 12) + b"curv" + bytes(8)
+    header = struct.pack(">I4xI4s4s4s12x4s", 156, 0x02100000, b"mntr", b"GRAY", b"XYZ ", b"acsp")
+    return header.ljust(128, b"\0") + tags
+
+
+def with_profile(root, image, suffix, profile):
+    root.mkdir()
+    for number in range(4):
+        image.resize((8 + number, 8 + number)).save(root / f"{number}.{suffix}", icc_profile=profile)
+    return root
+
+
+def colour_of(data):
+    return dataset(data).read("train").resized(4).compact([0])[0, :, 0, 0].tolist()
+
+
+RED = Image.new("RGB", (8, 8), (200, 100, 0))
+
+
+@pytest.mark.parametrize(
+    ("image", "suffix", "profile", "expected"),
+    [
+        (RED, "png", swapped_profile(), (0, 100, 200)),
+        (RED, "jpg", swapped_profile(), (0, 100, 200)),
+        (RED.quantize(), "png", swapped_profile(), (0, 100, 200)),
+        (Image.new("RGBA", (8, 8), (200, 100, 0, 128)), "png", swapped_profile(), (127, 177, 227)),
+        (Image.new("L", (8, 8), 55), "png", linear_grey_profile(), (128,)),
+        (RED, "png", b"damaged", (200, 100, 0)),
+    ],
+    ids=["png", "jpeg", "palette", "alpha", "grey", "damaged"],
+)
+def test_a_colour_profile_is_applied(root, image, suffix, profile, expected):
+    with_profile(root, image, suffix, profile)
+    assert colour_of(RunData("folder", str(root))) == pytest.approx(expected, abs=3)
+    assert any("colour profile" in one for one in found_in(root).warnings) == (profile == b"damaged")
+
+
+def test_a_stored_run_keeps_its_colours_and_its_digest(root, tmp_path):
+    data = of_run(with_profile(root, RED, "png", swapped_profile()), tmp_path / "run")
+    converted = store(tmp_path / "run", data, reading=2)
+    assert colour_of(data) == [200, 100, 0] and digest(data) != converted
+
+
+def test_an_srgb_profile_changes_nothing(root, tmp_path):
+    profile = ImageCms.ImageCmsProfile(ImageCms.createProfile("sRGB")).tobytes()
+    data = of_run(with_profile(root, RED, "png", profile), tmp_path / "run")
+    assert store(tmp_path / "run", data, reading=2) == digest(data)
+
+
+def test_cmyk_loses_no_channel(root):
+    with_profile(root, RED.convert("CMYK"), "jpg", None)
+    assert not any("channel" in one for one in found_in(root).warnings)
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("dataset.json", json.dumps({"labels": [[name, [1, 0, 1]] for name in FLAT]})),
+        ("labels.csv", "file_name,label\n" + "".join(f"{name},cat,dog\n" for name in FLAT)),
+        ("labels.csv", "file_name,label,label_2\n" + "".join(f"{name},cat,{name[0]}\n" for name in FLAT)),
+        ("metadata.jsonl", "\n".join(json.dumps({"file_name": name, "label": ["cat", "dog"]}) for name in FLAT)),
+    ],
+    ids=["vectors", "long rows", "columns", "lists"],
+)
+def test_several_labels_of_an_image_are_reported(root, name, text):
+    (make(root, *FLAT) / name).write_text(text)
+    assert any("several labels" in one for one in found_in(root).warnings)
+
+
+@pytest.mark.parametrize(
+    ("column", "marks", "trained"),
+    [
+        ("split", ("learn", "test", "learn"), (0, 2)),
+        ("subset", ("learn", "test", "learn"), (0, 2)),
+        ("split", ("train", "test", "learn"), (0,)),
+        ("Aufteilung", ("train", "test", "learn"), (0,)),
+        ("is_test", ("0", "1", "learn"), (0,)),
+    ],
+)
+def test_an_unknown_split_mark_is_named_and_voids_no_test_mark(root, column, marks, trained):
+    listed(root, f"file_name,label,{column}", [(f"{n}.png", "ab"[n % 2], marks[n % 3]) for n in range(12)])
+    train, test = ({int(path[:-4]) for path in part} for part in parts_of(root))
+    assert test == set(range(1, 12, 3)) and train == {n for n in range(12) if n % 3 in trained}
+    found = found_in(root)
+    assert any("'learn'" in one for one in found.warnings) and found.proposed.get("part_column") != "none"
+    # `degan new` writes the proposed settings.
+    assert found_in(root, **found.proposed).digest == found.digest
