@@ -8,6 +8,7 @@ This module gives the folder reader its medical formats, so the core never impor
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 
 from degan.data import validation
@@ -15,6 +16,8 @@ from degan.data.base import Source
 from degan.data.data_set import PARTS, DataSet, Part, Reader, load_part
 from degan.data.dataset_summary import DatasetSummary
 from degan.settings.schema.data import Data
+
+TRAINS_ON_ALL = "every image is trained on (data.train_on_all), so the metrics compare with training images"
 
 
 def reader(data: Data) -> Reader:
@@ -72,6 +75,8 @@ def dataset(data: Data) -> DataSet:
         from degan.data.unseen import as_test_part
 
         return as_test_part(read, data)
+    if data.train_on_all:
+        return dataclasses.replace(read(data), parts=TRAINS_ON_ALL, lacks_test_by_choice=True)
     if data.folds:
         from degan.data.folds import with_fold
 

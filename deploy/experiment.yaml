@@ -31,6 +31,7 @@ data:
   group_by: null
   label_map: {}
   validation: 0.0
+  train_on_all: false
   folds: null
   fold: null
   earlier_runs: []

@@ -45,6 +45,7 @@ stringData:
       group_by: null
       label_map: {}
       validation: 0.0
+      train_on_all: false
       folds: null
       fold: null
       earlier_runs: []
@@ -222,7 +223,7 @@ spec:
             - |
               # The pod is asked to end, as when its node is drained. With 0 the Job would start no other in its place.
               trap 'asked=143; kill -TERM $!' TERM
-              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/eight-fd61b722 --resume latest & wait $!
+              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/eight-189c3472 --resume latest & wait $!
               code=$?
               if [ $asked ]; then wait $!; fi
               # The others still read the worker's last messages from the Redis of this pod.

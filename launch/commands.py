@@ -23,7 +23,7 @@ from degan.utils.command_names import program
 from degan.utils.import_names import import_name
 from degan.utils.installing import install_command
 from degan.utils.spelling import closest_match
-from launch import options, package
+from launch import doc_pages, options, package
 from launch.output import Output
 
 
@@ -123,7 +123,7 @@ EXAMPLES = """examples:
   degan generate runs/first --out samples.png
   degan sweep smoke --grid mode.parts=1,4 --grid seed=1..3
 
-degan COMMAND --help says more."""
+degan COMMAND --help says more, and degan --docs [PAGE] prints the manual."""
 # For each optional module, the extra or the package that has it.
 EXTRAS = {"starlette": "dashboard", "uvicorn": "dashboard", "anyio": "dashboard", "sklearn": "scikit-learn"}
 # The values of these options begin with a dash, which argparse takes for another option.
@@ -153,6 +153,8 @@ def build_parsers() -> tuple[argparse.ArgumentParser, Mapping[str, argparse.Argu
 def _without_command(argv: Sequence[str]) -> int:
     if argv and argv[0] == "help":
         return main([*argv[1:2], "--help"])
+    if argv and argv[0] == "--docs":
+        return doc_pages.show(argv[1] if argv[1:] else None)
     if argv and not argv[0].startswith("-"):
         suggestion = closest_match(argv[0].lower(), COMMANDS)
         raise UsageError(

@@ -7,8 +7,10 @@ import math
 import os
 import re
 import sys
+import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from subprocess import PIPE
 from typing import Any, NamedTuple
 
 import msgspec
@@ -19,7 +21,7 @@ from degan.cli.examples import EXAMPLES_DIR
 from degan.errors import UsageError
 from degan.features.privacy import protection
 from degan.planning import template
-from degan.planning.inputs import Options, Plan
+from degan.planning.inputs import PROGRESS_PREFIX, Options, Plan
 from degan.settings import Experiment, algorithms, redis_urls, yaml_text
 from degan.settings.dotted import with_defaults
 from degan.settings.schema.base import Name
@@ -30,12 +32,13 @@ from degan.utils.atomic import write_atomically
 from degan.utils.ignored_options import DefaultInt, warn_ignored
 from degan.utils.logs import Log
 from degan.utils.paths import expand, outer_path
-from launch import processes
+from launch import new_from, processes
 from launch.hosts.links import measure
 from launch.hosts.speeds import describe_speeds, measure_speeds
 from launch.hosts.ssh import Host
 from launch.new_text import experiment_text
 from launch.options import DefaultValue, split_hosts
+from launch.processes import Lifetime
 from peers.doctor.link import Link
 
 ALGORITHM = "algorithm.py"
@@ -66,6 +69,7 @@ class Arguments(NamedTuple):
     epsilon: float | None
     minutes: float | None
     is_algorithm: bool
+    earlier: str | None = None
 
     @property
     def for_links(self) -> dict[str, bool]:
@@ -107,7 +111,7 @@ def run(log: Log, **parsed: Any) -> int:
         )
 
     if has_data and options.is_folder:
-        log.show(f"inspecting the images in {arguments.root}, and timing this machine; this can take a minute")
+        log.show(f"inspecting the images in {options.data['root']}, and timing this machine; this can take a minute")
     plan = _survey(options, has_data, links, speeds)
     _write(Path(SETTINGS), experiment_text(plan.blocks))
     _show(plan, split_hosts(arguments.hosts), log)
@@ -127,10 +131,15 @@ def _options_of(arguments: Arguments, log: Log) -> Options:
     is_gan = not arguments.classify and arguments.epsilon is None
     if arguments.kind and not (is_gan and data in ("folder", *KINDS)):
         raise UsageError("--kind: chooses a GAN's recipe for images, without --classify or --epsilon; leave it out")
-    root = {} if arguments.root is None else {"root": arguments.root}
-    return Options(
+    source = {"name": data} | ({} if arguments.root is None else {"root": arguments.root})
+    earlier = None if arguments.earlier is None else new_from.read(arguments.earlier)
+    if earlier is not None and is_default and arguments.root is None:
+        if earlier.data is None:
+            raise UsageError(f"--from {earlier.path}: an export does not name its data; add --root DIR")
+        source = earlier.data
+    options = Options(
         name=_default_name() if arguments.name is None else arguments.name,
-        data={"name": data} | root | parse_data_overrides(arguments.overrides),
+        data=source | parse_data_overrides(arguments.overrides),
         hosts=hosts,
         workers=workers,
         mode=None if isinstance(arguments.mode, DefaultValue) else algorithms.canonical_name(arguments.mode, {}),
@@ -142,6 +151,7 @@ def _options_of(arguments: Arguments, log: Log) -> Options:
         size=arguments.size,
         device=arguments.device,
     )
+    return options if earlier is None else new_from.with_networks(options, earlier)
 
 
 def _check(options: Options, workers: int) -> Experiment:
@@ -231,10 +241,20 @@ def _survey(options: Options, has_data: bool, links: list[Link], speeds: list[fl
     arguments = {"options": options, "has_data": has_data, "links": links, "speeds": speeds}
     request = yaml_text.dump(msgspec.to_builtins(arguments))
     command = [sys.executable, "-m", "degan.planning.survey", request]
-    result = processes.run(command, environment=processes.environment_for_degan())
-    if result.code:
-        raise processes.failure("inspecting the data and this machine", result.code, result.errors.splitlines())
-    blocks, lines, warnings = json.loads(result.output)
+    with (
+        tempfile.TemporaryFile() as errors,
+        processes.start(command, PIPE, errors, bond=Lifetime.IN_OUR_GROUP) as process,
+    ):
+        assert process.stdout is not None
+        plan = b""
+        for line in process.stdout:
+            if line.startswith(PROGRESS_PREFIX.encode()):
+                print(line.decode(errors="replace").rstrip(), file=sys.stderr, flush=True)
+            else:
+                plan = line
+        if code := process.wait():
+            raise processes.failure("inspecting the data and this machine", code, processes.output_lines(errors))
+    blocks, lines, warnings = json.loads(plan)
     return Plan(degan.settings.parse(blocks), lines, warnings)
 
 
@@ -270,6 +290,7 @@ def _experiment_options(arguments: Arguments) -> dict[str, bool]:
         "--set": bool(arguments.overrides),
         "--classify": arguments.classify,
         "--kind": bool(arguments.kind),
+        "--from": arguments.earlier is not None,
         "--size": bool(arguments.size),
         "--device": bool(arguments.device),
     }
@@ -287,6 +308,8 @@ def parse_data_overrides(overrides: Sequence[str]) -> dict[str, Any]:
     values = {}
     for item in overrides:
         setting = re.fullmatch(r"\s*data\.(?!name\b|root\b)(\w+)\s*=(.*)", item, re.DOTALL)
+        if option := {"data.name": "--data NAME", "data.root": "--root DIR"}.get(item.partition("=")[0].strip()):
+            raise UsageError(f"--set {item.partition('=')[0]}: degan new takes it as {option}")
         if setting is None:
             raise UsageError(
                 f"--set {item.partition('=')[0]}: expected data.KEY=VALUE, such as data.label_column=dx; "

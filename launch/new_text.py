@@ -41,7 +41,7 @@ OFFERED_WITH_RECIPE = {
 }
 OFFERED_WITH_EPSILON = {"device", "classifier.image_size", "model.symmetry", "privacy.delta", "privacy.budget"}
 PRIVATE_TITLE = (
-    "A degan experiment with differential privacy; see docs/privacy.md. This whole file counts as public.\n"
+    "A degan experiment with differential privacy; see `degan --docs privacy`. This whole file counts as public.\n"
     "# The recipe is fixed: each try with other settings spends the budget again."
 )
 COMMENTS = {
@@ -50,10 +50,12 @@ COMMENTS = {
     "connect_timeout_s": "how long a worker waits for Redis and its peers at the start",
     "device": "auto, cpu, cuda, cuda:1 or mps; auto uses a CUDA GPU if there is one",
     "recipe": "the tuned settings that fill in what this file leaves out",
-    "recipe_version": "docs/recipes.md has this version's settings",
-    "recipe_exchange": "what several workers send; docs/recipes.md has the choices",
+    "recipe_version": "`degan --docs recipes` has this version's settings",
+    "recipe_exchange": "what several workers send; `degan --docs recipes` has the choices",
     "recipe_minutes": "the clock ends the run, unless you give run.steps, run.minutes or run.epochs",
     "recipe_steps": "the length where the clock cannot end the run",
+    "init_from": "the run whose weights this one continues",
+    "train_on_all": "hold out no image for testing or validation",
     "flip": "also train on mirrored images; wrong for text and for many scans",
     "num_workers": "processes of each worker that read images ahead",
     "two_stages": "train 64 pixels first, and then an upsampler",
@@ -100,7 +102,7 @@ COMMENTS = {
     "exchange": "what the workers exchange",
     "reduce": "the aggregation rule",
     "updates": "the order of the two networks' steps",
-    "route": "all_reduce keeps a worker's traffic from growing with the workers; see docs/all_reduce.md",
+    "route": "all_reduce keeps a worker's traffic from growing with the workers; see `degan --docs all_reduce`",
     "fraction": "fraction of the live workers selected for a round",
     "local_steps": "local steps per round",
     "local_time_s": "seconds of training between two exchanges; run.steps then counts such passes",
@@ -123,7 +125,7 @@ def experiment_text(blocks: Blocks) -> str:
     if settings.has_epsilon:
         title, shown = PRIVATE_TITLE, set(OFFERED_WITH_EPSILON)
     else:
-        title = "A degan experiment; use the same file on every host. docs/settings.md explains every setting."
+        title = "A degan experiment; use the same file on every host. `degan --docs settings` explains every setting."
         shown = OFFERED | {f"mode.{key}" for key in algorithms.mode_values(blocks["mode"]["name"], {})}
     if settings.recipe:
         shown |= OFFERED_WITH_RECIPE

@@ -99,6 +99,9 @@ def new(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--size", type=int, choices=(32, 64, 128, 256), help="the side of a GAN's images; default: by images and time"
     )
+    parser.add_argument(
+        "--from", dest="earlier", metavar="RUN", help="fine-tune this run's GAN, with its size and width"
+    )
     parser.add_argument("--device", metavar="NAME", help="cpu, cuda, or mps on a Mac; default: cuda if there is one")
     parser.add_argument("--classify", action="store_true", help="write a pretrained classifier instead of a GAN")
     parser.add_argument(

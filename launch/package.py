@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 from degan import HOME
 
+_LEFT_OUT = {"__pycache__", "doc_files"}
 PACKAGES = ("config", "degan", "launch", "peers")
 # Not all of PyTorch's builds are on the usual index.
 TORCH = ("torch", "torchvision")
@@ -48,7 +49,7 @@ def _files() -> Iterator[tuple[str, bytes]]:
     for name in PACKAGES:
         root = HOME / name
         for path in sorted(root.rglob("*")):
-            if path.is_file() and "__pycache__" not in path.parts:
+            if path.is_file() and not _LEFT_OUT.intersection(path.relative_to(root).parts):
                 yield f"{name}/{path.relative_to(root)}", path.read_bytes()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 from pathlib import Path
 
@@ -158,6 +159,14 @@ def test_the_examples_come_with_the_package(installed, tmp_path):
     said = run(installed / "degan", "examples", cwd=tmp_path)
     for file in (ROOT / "examples").glob("*.py"):
         assert (tmp_path / "examples" / file.name).read_bytes() == file.read_bytes() and file.name in said
+
+
+def test_the_pages_that_hints_name_come_with_the_package(installed, tmp_path):
+    sources = [*ROOT.glob("config/**/*.yaml"), *ROOT.glob("launch/**/*.py"), *ROOT.glob("degan/**/*.py")]
+    named = {page for file in sources for page in re.findall(r"degan --docs ([a-z_/-]+)", file.read_text())}
+    listed = {line.partition(":")[0] for line in run(installed / "degan", "--docs", cwd=tmp_path).splitlines()}
+    assert "settings" in named and named <= listed
+    assert run(installed / "degan", "--docs", "settings", cwd=tmp_path) == (ROOT / "docs/settings.md").read_text()
 
 
 # CI installs the wheel, which is built from the source archive.

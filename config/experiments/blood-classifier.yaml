@@ -1,5 +1,5 @@
 # Four laboratories hold two kinds of blood cells each. One sum yields the classifier of their pooled images.
-# Give the folder with train/CLASS/*.jpg and test/CLASS/*.jpg: --set data.root=DIR. See docs/classifiers.md.
+# Give the folder with train/CLASS/*.jpg and test/CLASS/*.jpg: --set data.root=DIR. See `degan --docs classifiers`.
 name: blood-classifier
 peers: 4
 data:

@@ -1,4 +1,4 @@
-# Four laboratories hold two kinds of blood cells each, and train one generator of all eight. See docs/gans.md.
+# Four laboratories hold two kinds of blood cells each, and train one generator of all eight. See `degan --docs gans`.
 # Give the folder with train/CLASS/*.jpg and test/CLASS/*.jpg: --set data.root=DIR.
 name: blood
 peers: 4

@@ -1,4 +1,4 @@
-# One GAN for photos or scans with classes, with the networks of `degan new`. See docs/gans.md.
+# One GAN for photos or scans with classes, with the networks of `degan new`. See `degan --docs gans`.
 # Give the folder with one subfolder per class, or with train/CLASS/*.jpg: --set data.root=DIR
 name: detail
 peers: 1

@@ -1,6 +1,6 @@
 # Three workers, each with only some of scikit-learn's digits, train one generator of all ten. No download.
 # In each step a worker sends a fifth of its generator, as 8-bit differences; its discriminator is never sent.
-# At the end each worker measures its gain over training alone. See docs/gans.md.
+# At the end each worker measures its gain over training alone. See `degan --docs gans`.
 name: digits
 peers: 3
 data:

@@ -1,4 +1,4 @@
-# Four workers train one GAN on photos or scans with classes, without the fine head of `detail`. See docs/gans.md.
+# Four workers train one GAN on photos or scans with classes, without the fine head of `detail`. See `degan --docs gans`.
 # Give the folder with one subfolder per class, or with train/CLASS/*.jpg: --set data.root=DIR
 name: images
 peers: 4

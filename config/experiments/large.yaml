@@ -1,4 +1,4 @@
-# One GAN for photos or scans of 128 pixels with classes, in two stages, by the recipe of `degan new`. See docs/gans.md.
+# One GAN for photos or scans of 128 pixels with classes, in two stages, by the recipe of `degan new`. See `degan --docs gans`.
 # Give the folder with one subfolder per class, or with train/CLASS/*.jpg: --set data.root=DIR
 name: large
 peers: 1

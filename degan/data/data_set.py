@@ -44,6 +44,7 @@ class DataSet:
         proposed, in_folds: as in the summary.
         files: the number of files or volumes that hold the samples; None for one per sample.
         is_test_given: whether the data provides its test set; False if degan holds one out.
+        lacks_test_by_choice: whether the user wants no test set, and so needs no warning.
         remarks: returns, for an evaluated model, the files that it may not get as in its training, by the reason.
     """
 
@@ -64,6 +65,7 @@ class DataSet:
     files: int | None = None
     is_test_given: bool = True
     in_folds: int = 0
+    lacks_test_by_choice: bool = False
     remarks: Callable[[], LeftOut] = LeftOut
 
     def record(self, name: str, with_contents: bool = False) -> DatasetSummary:
@@ -93,7 +95,11 @@ class DataSet:
             values=self.values,
             scales={kind: str(scale) for kind, scale in self.scales.items()},
             left_out=dict(self.left_out),
-            warnings=(*self.warnings, *([] if len(test) else [NO_TEST_WARNING]), *filter(None, [most_lost])),
+            warnings=(
+                *self.warnings,
+                *([] if len(test) or self.lacks_test_by_choice else [NO_TEST_WARNING]),
+                *filter(None, [most_lost]),
+            ),
             digest=sha256_of(content)[:DIGEST_DIGITS],
             proposed=dict(self.proposed),
             most_lost=most_lost,

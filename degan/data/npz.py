@@ -122,8 +122,8 @@ def dataset(data: Data, file: Path) -> DataSet:
     contents = [history.short_hash(images[number].tobytes()) for number in kept_indices]
     samples = SampleTable.unnamed(contents, class_ids, patients, file.name)
     is_test_given = any(is_test[number] for number in kept_indices)
-    if is_test_given or data.is_external:
-        samples = samples._replace(given=[is_test[number] and not data.is_external for number in kept_indices])
+    if is_test_given or data.is_one_part:
+        samples = samples._replace(given=[is_test[number] and not data.is_one_part for number in kept_indices])
     rules = SplitRules(
         data.is_private, independent_skips_inherited=True, min_test=MIN_TEST_IMAGES, always_joins_copies=True
     )
@@ -133,7 +133,7 @@ def dataset(data: Data, file: Path) -> DataSet:
     kept_indices = [kept_indices[position] for position in parts.kept]
     images, samples, is_test = images[kept_indices], parts.samples, parts.is_test
     warnings = [*classes.warnings, *parts.warnings, *train_test.patient_warnings(samples.patients, is_test)]
-    if all(is_test) or not (any(is_test) or data.is_external or data.folds or isinstance(data.split, Own)):
+    if all(is_test) or not (any(is_test) or data.is_one_part or data.folds or isinstance(data.split, Own)):
         fix = EMPTY_HOLDOUT_HINT if data.is_private and not any(is_test) else "add some"
         raise DataError(f"{where} leaves no images for {'training' if any(is_test) else 'testing'}; {fix}")
 

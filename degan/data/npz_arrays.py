@@ -112,7 +112,7 @@ def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses
         patients = _to_strings(part[patient].ravel()) if patient else [""] * len(images)
         return ArchiveSamples(images, labels, patients, part[_ORIGINS].tolist())
 
-    valid_arrays = parts.pop("valid") if "test" in parts and "valid" in parts and not data.is_external else None
+    valid_arrays = parts.pop("valid") if "test" in parts and "valid" in parts and not data.is_one_part else None
     part_samples = list(map(samples_of, parts.values()))
     kinds = {(one.images.shape[1:], one.images.dtype) for one in part_samples}
     if len(kinds) > 1 or len({"labels" in part for part in parts.values()}) > 1:

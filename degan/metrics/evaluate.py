@@ -124,10 +124,17 @@ class Evaluator:
             name = next(iter(self._dinov2))
             raise DataError(f"run.metrics: {name} needs images, but found {train.sample_shape}; leave it out")
 
+    @property
+    def _compares_halves(self) -> bool:
+        """Whether half of the training set stands in for the test set, and the other half gives the floor."""
+        return self._settings.data.train_on_all and not self._settings.data.is_external
+
     @lazy_property
     def _test(self) -> Source:
         data = self._settings.data
-        test = load_part(self._reader, data, self._settings.image_size, "train" if data.is_external else "test")
+        test = load_part(self._reader, data, self._settings.image_size, "train" if data.is_one_part else "test")
+        if self._compares_halves:
+            test = test.subset(_shuffled(test)[len(test) // 2 :])
         if len(test) < 2:
             raise DataError(
                 f"the metrics need two test samples, but {self._settings.data.name} has {len(test)}; add some"
@@ -276,7 +283,7 @@ class Evaluator:
         self._classifier = feature_classifier.load_or_train(train).to(self._device)
         if self._dinov2:
             self._prepare_dinov2(train, test)
-        chosen = np.random.default_rng(_FLOOR_SEED).permutation(len(train))[: self.count]
+        chosen = _shuffled(train)[: min(self.count, len(train) // 2) if self._compares_halves else self.count]
         valid = self._valid
         return {
             network: RealFeatures(
@@ -293,8 +300,8 @@ class Evaluator:
         if network := self._dinov2.get("fd_dinov2"):
             self._dinov2_metrics = Dinov2Metrics(network, train, test, self._valid)
         if network := self._dinov2.get("dinov2"):
-            # External data has no parts: its test set is its training set.
-            held_out = None if self._settings.data.is_external else test
+            # The test set is then among the training images.
+            held_out = None if self._settings.data.is_one_part else test
             self._likeness = Likeness(network, train, held_out, self._valid, self.count, self._settings.conditional)
 
     @torch.no_grad()
@@ -348,6 +355,10 @@ def _as_metrics(values: dict[str, float], started_at: float, valid_distance: flo
         Metric(name, value, seconds, valid=valid_distance if name == distance else None)
         for name, value in values.items()
     ]
+
+
+def _shuffled(source: Source) -> np.ndarray:
+    return np.random.default_rng(_FLOOR_SEED).permutation(len(source))
 
 
 def _concatenate(pieces: list[Features]) -> Features:

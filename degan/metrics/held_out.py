@@ -20,6 +20,8 @@ def has_identical_shards(settings: Experiment) -> bool:
 
 
 def has_enough_test_samples(settings: Experiment, found: DatasetSummary) -> bool:
+    if settings.data.train_on_all:
+        return sum(found.train) >= 4
     return sum(found.test) >= (2 if settings.classifier is None else 1)
 
 
@@ -29,10 +31,11 @@ def check(settings: Experiment, found: DatasetSummary) -> list[str]:
     Raises:
         DataError: the settings ask for a measurement that this data does not allow.
     """
+    if settings.data.train_on_all:
+        return []
     if settings.run.early_stopping and not found.valid and (settings.splits_one_dataset or settings.max_workers == 1):
-        raise DataError(
-            f"{settings.run.early_stopping}: needs validation data, and there is none; set data.validation: 0.1"
-        )
+        fix = "add images or patients" if settings.data.validation else "set data.validation: 0.1"
+        raise DataError(f"{settings.run.early_stopping}: needs validation data, and there is none; {fix}")
     if not has_enough_test_samples(settings, found) and not settings.splits_one_dataset:
         # Such a site trains without metrics. If it has no test samples at all, the dataset summary already warns.
         return ["data: warning: a GAN's metrics need two test samples, so this site has none"] * sum(found.test)

@@ -35,7 +35,7 @@ class Draft:
     def set(self, values: Values) -> Draft:
         """A copy with these settings, except for those that the user has given."""
         given = {f"data.{key}": value for key, value in self.options.data.items()}
-        return dataclasses.replace(self, blocks=with_values(self.blocks, values | given))
+        return dataclasses.replace(self, blocks=with_values(self.blocks, values | given | self.options.fixed))
 
     def say(self, *lines: str) -> Draft:
         return dataclasses.replace(self, lines=(*self.lines, *lines))

@@ -12,6 +12,8 @@ from degan.settings.schema.experiment import Experiment, Kind
 from peers.doctor.link import Link
 
 MINUTES = 10.0
+# The survey's lines of progress begin with it; its last line is the plan.
+PROGRESS_PREFIX = "data: "
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
@@ -20,6 +22,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         data: the given settings of the data, with its name.
         hosts: the Redis URL of each worker; empty for workers on this machine.
+        fixed: the settings that `--from` dictates, by dotted key.
     """
 
     name: str
@@ -33,6 +36,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     kind: Kind | None = None
     size: int | None = None
     device: str | None = None
+    fixed: dict[str, Any] = {}
 
     @property
     def is_folder(self) -> bool:
@@ -54,7 +58,7 @@ class Dataset(NamedTuple):
         guessed: the settings of `data` that replace the reader's guesses.
         patients: the patients of each class, or else its images.
         has_many_bits: whether the images have more than 8 bits.
-        listing_s: the time to find and check the files.
+        listing_s: the time in which the run finds and checks the files, once they are cached.
         lines: the description for the user.
     """
 

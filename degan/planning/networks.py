@@ -57,6 +57,10 @@ def fit(draft: Draft, kind: Kind) -> Draft:
                 f"there are only {draft.dataset.samples} training images; --set data.flip=true adds their mirror "
                 "images, which is wrong for text and for many scans"
             )
+        if draft.options.is_folder and not draft.settings.data.train_on_all:
+            draft = draft.note(
+                "--set data.train_on_all=true also trains on the images that are held out for the metrics"
+            )
     if not draft.options.size:
         draft = _largest_size(draft, kind)
     draft = _with_discriminator(draft, kind)
@@ -93,7 +97,8 @@ def _with_classes(draft: Draft) -> Draft:
 
 def _with_metrics(draft: Draft, kind: Kind) -> Draft:
     """All metrics that the data allows; `degan.planning.length` leaves out those that take too long."""
-    metrics = ["utility"] if kind == "photos" and draft.settings.conditional else []
+    holds_out = not draft.settings.data.train_on_all
+    metrics = ["utility"] if kind == "photos" and draft.settings.conditional and holds_out else []
     # On random shards a verdict has nothing to find, and it costs six trainings of a classifier at each worker.
     if metrics and not isinstance(draft.settings.data.split, Iid):
         draft = draft.set({"run.baseline": True})
@@ -101,7 +106,7 @@ def _with_metrics(draft: Draft, kind: Kind) -> Draft:
         draft = draft.warn(f"{why}; the file leaves out run.metrics: [dinov2]")
     else:
         metrics.append("dinov2")
-    if draft.found and min(draft.dataset.samples, draft.dataset.test) < 2:
+    if draft.found and min(draft.dataset.samples, draft.dataset.test) < 2 and holds_out:
         draft = draft.set({"run.evaluate_every": 0})
         draft = draft.warn("a GAN's metrics need two training and two test images, so the file has evaluate_every: 0")
     return draft.set({"run.metrics": metrics})

@@ -17,7 +17,7 @@ def plan(options: Options, dataset: Dataset | None, machine: Machine) -> Plan:
     """`dataset` is None if the data is not on this machine. Raises UsageError: the options do not fit the data."""
     kind = options.kind or (dataset.kind if dataset else None)
     warnings = list(dataset.warnings) if dataset else []
-    if (why := machine.missing_weights.get(RESNET)) and kind == "photos":
+    if (why := machine.missing_weights.get(RESNET)) and kind == "photos" and not options.fixed:
         warnings.append(f"{why}; the file has the recipe for drawings, which needs no weights")
         kind = "drawings"
     elif why:

@@ -51,6 +51,8 @@ def _model(draft: Draft) -> str:
     what, other = RECIPES[settings.recipe]
     classes = "with" if settings.conditional else "without"
     shape = f"width {draft.blocks['model']['width']}, batches of {settings.data.batch_size}"
+    if settings.init_from:
+        other = f"it continues from {settings.init_from}"
     return f"model: {what}{pixels}, {classes} classes, {shape}; {other}"
 
 
@@ -94,7 +96,11 @@ def _notes(draft: Draft) -> Iterator[str]:
         yield "OMP_NUM_THREADS leaves cores idle; unset it for degan new and for the run"
     if settings.has_two_stages:
         yield "two stages: the first 60% of the run learns 64 pixels, so its samples are soft"
-    if settings.recipe and settings.image_size > (measured := MEASURED_SIZE[settings.recipe]):
+    if (
+        settings.recipe
+        and settings.image_size > (measured := MEASURED_SIZE[settings.recipe])
+        and not settings.init_from
+    ):
         yield f"this recipe was not tuned at {settings.image_size} pixels; --size {measured} is better tested"
 
 

@@ -10,7 +10,7 @@ import os
 import statistics
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -28,7 +28,7 @@ from degan.datasets import dataset
 from degan.errors import DataError, WeightsError
 from degan.models import pretrained
 from degan.planning import template
-from degan.planning.inputs import Dataset, Machine, Options, Plan
+from degan.planning.inputs import PROGRESS_PREFIX, Dataset, Machine, Options, Plan
 from degan.planning.plan import plan
 from degan.planning.pretrained import MAX_DECLARED_CLASSES
 from degan.planning.stopwatch import Stopwatch, local_link
@@ -37,7 +37,7 @@ from degan.settings.schema.experiment import Kind
 from degan.settings.schema.models import DINOV2, RESNET
 from degan.storage.runs.environment import usable_cores
 from degan.training.device import accelerators, fallback_warning, take_device
-from degan.utils import console
+from degan.utils import advancing, console
 from degan.utils.allocator import reuse_large_blocks
 from degan.worker.prepare import check_fit
 from peers.doctor.link import Link
@@ -48,6 +48,9 @@ MIN_FLAT_FRACTION, FLAT_TOLERANCE = 0.6, 2.5 / 255
 # is textured if few of its pixels are flat. For each pixel that is not flat, digits have 0.3 of these, scans 0.5 to 1.
 PATCH_SIDE, MAX_FLAT_IN_TEXTURE, MAX_TEXTURED_PATCHES = 11, 0.3, 0.45
 SAMPLED_IMAGES = 64
+LONG_SCAN_S = 1.0
+# Progress shows after so many seconds, and then at growing intervals up to the second value.
+FIRST_PROGRESS_S, MAX_PROGRESS_S = 2.0, 10.0
 TRAINS_IN_GREY = "these RGB images are all grey, so the file has data.channels: 1; set 3 if other sites have colour"
 
 
@@ -84,6 +87,20 @@ def survey(options: Options, has_data: bool, links: Sequence[Link] = (), speeds:
     return result._replace(warnings=[*warnings, *result.warnings])
 
 
+def _progress_printer() -> Callable[[str, float], None]:
+    began_s = time.monotonic()
+    due_s = began_s
+
+    def show(part: str, done: float) -> None:
+        nonlocal due_s
+        now_s = time.monotonic()
+        if now_s >= due_s:
+            due_s = now_s + min((now_s - began_s) / 2, MAX_PROGRESS_S)
+            print(f"{PROGRESS_PREFIX}{part}, {done:.0%}", flush=True)
+
+    return show
+
+
 def inspect_machine(options: Options) -> Machine:
     """The hardware alone. Raises UsageError: the requested device is not available."""
     device = take_device(options.device or "auto")
@@ -96,12 +113,22 @@ def inspect_machine(options: Options) -> Machine:
 
 
 def inspect_data(options: Options) -> tuple[Dataset, Source]:
-    """The dataset and its training samples. Raises DataError."""
+    """The dataset and its training samples; prints the progress of a long scan. Raises DataError."""
+    with advancing.shown_by(_progress_printer(), FIRST_PROGRESS_S):
+        return _inspect_data(options)
+
+
+def _inspect_data(options: Options) -> tuple[Dataset, Source]:
     started_s = time.process_time()
     data_set, first = _read(options, {})
     listing_s = time.process_time() - started_s
     guessed = {key: value for key, value in first.proposed.items() if options.data.get(key) is None}
-    data_set, summary = _read(options, guessed) if guessed else (data_set, first)
+    summary = first
+    if guessed or listing_s > LONG_SCAN_S:
+        # The first scan has filled the cache, so the run takes only as long as a second one.
+        started_s = time.process_time()
+        data_set, summary = _read(options, guessed)
+        listing_s = time.process_time() - started_s
     train = data_set.read("train")
     lines = [summary.summary(), *(summary.details() if options.is_folder or options.kind else ())]
     declared = declared_data(data_set, summary) if options.is_folder else {}
@@ -168,7 +195,10 @@ def are_drawings(source: Source) -> bool:
 def _has_colour(source: Source) -> bool:
     """Whether any RGB image has visible colour. A sample of the images would miss a rare class."""
     small = source.resized(COLOUR_CHECK_SIDE)
-    images = (small.compact([index])[0].permute(1, 2, 0).numpy() for index in range(len(small)))
+    images = (
+        small.compact([index])[0].permute(1, 2, 0).numpy()
+        for index in advancing.counted(range(len(small)), "looking for colour")
+    )
     return any(shows_colour(Image.fromarray(image)) for image in images)
 
 

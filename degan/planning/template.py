@@ -45,7 +45,7 @@ def blocks_for(options: Options, workers: int, kind: Kind | None) -> Blocks:
 
 def _gan(options: Options, mode: str, kind: Kind | None) -> Values:
     data = options.data["name"]
-    values: Values = {"data.validation": GAN_VALIDATION}
+    values: Values = {} if options.data.get("train_on_all") else {"data.validation": GAN_VALIDATION}
     if kind is None:
         values |= {"model.name": "mlp" if data in POINT_DATASETS else "dcgan", "run.evaluate_samples": 1000}
         # scikit-learn's digits are few and small.
@@ -57,6 +57,7 @@ def _gan(options: Options, mode: str, kind: Kind | None) -> Values:
             f"--size {options.size}: the recipe for {kind} makes {sizes} pixels; take one, or another --kind"
         )
     values |= {"recipe": kind, "recipe_version": RECIPE_VERSION, "model.name": recipes.MODELS[kind]}
+    values |= options.fixed
     if algorithms.mode_values(mode, {})["name"] == "partial_exchange":
         # A paper has its own exchange.
         values["recipe_exchange"] = EXCHANGES[kind] if mode == "partial_exchange" else "none"

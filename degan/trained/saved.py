@@ -440,7 +440,7 @@ def _why_no_best(run: Path, settings: Experiment, worker: int | None) -> str:
         return f"the worker was absent at {best}; repeat its command to get that model from the others"
     if polled.read(run) is not None:
         return "no site has reported a best round, which needs validation data; set data.validation: 0.1 in the study"
-    return "no checkpoint has a metric; evaluate where checkpoints are saved, or set data.validation: 0.1"
+    return "no checkpoint has a metric; evaluate where checkpoints are saved, or hold out data by data.validation"
 
 
 def _describe_shape(shape: tuple[int, ...]) -> str:

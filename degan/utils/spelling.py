@@ -7,8 +7,8 @@ from collections.abc import Iterable, Sequence
 
 
 def closest_match(word: str, known: Iterable[str], cutoff: float = 0.6) -> str:
-    """The closest known word; "" if none is close."""
-    return next(iter(difflib.get_close_matches(word, sorted(known), n=1, cutoff=cutoff)), "")
+    """The closest known word, other than the word itself; "" if none is close."""
+    return next(iter(difflib.get_close_matches(word, sorted(set(known) - {word}), n=1, cutoff=cutoff)), "")
 
 
 def short_list(names: Sequence[str], limit: int = 5) -> str:

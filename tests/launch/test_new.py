@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import yaml
 from msgspec.structs import replace
+from safetensors.numpy import save_file
 
 import config
 import degan.settings
@@ -330,3 +331,39 @@ def test_a_run_that_the_clock_has_ended_is_extended_by_steps(here, capsys):
     said = capsys.readouterr().out
     assert f"{steps}/{steps}" in said and "generator's gradient" in said
     assert "generator_lr" not in said and "generator_lr" in (here / "runs/mine/log.txt").read_text()
+
+
+def earlier_run(folder, **model):
+    """The files of a trained run that `--from` reads."""
+    blocks = {"name": "first", "data": {"name": "folder", "root": ".", "exclude": ["old"]}, "model": model}
+    checkpoint = folder / "w0/checkpoints/000001"
+    checkpoint.mkdir(parents=True)
+    (folder / FILE).write_text(degan.settings.dump(degan.settings.build(blocks)))
+    save_file({}, checkpoint / "model.safetensors")
+    (checkpoint / "manifest.json").write_text('{"values": {"sample_shape": [3, 64, 64]}}')
+    return str(folder)
+
+
+@pytest.mark.parametrize(
+    "model",
+    [
+        {"name": "projected", "image_size": 64, "width": 24, "latent": 32},
+        {"name": "projected", "image_size": 128, "width": 8, "two_stages": False, "scales": 3},
+        {"name": "dcgan", "image_size": 64, "width": 8},
+    ],
+)
+def test_a_plan_from_a_run_has_its_networks(here, tmp_path, model):
+    run = earlier_run(tmp_path / "first", **model)
+    assert main(["new", "--from", run, "--root", str(tmp_path), "--minutes", "600"]) == 0
+    found, earlier = config.load(FILE), config.load(run)
+    keys = ("lean", "class_gain", "class_gain_fades_after") if model["name"] == "projected" else ()
+    free = {key: getattr(earlier.model, key) for key in keys}
+    assert replace(found.model, **free) == earlier.model and found.init_from == run
+    assert (found.data.root, found.data.exclude, found.data.channels) == (str(tmp_path), (), 3)
+
+
+def test_a_plan_from_a_run_takes_its_data_and_refuses_another_size(here, tmp_path, capsys):
+    run = earlier_run(tmp_path / "first", name="projected", image_size=64)
+    for words in (["--size", "32"], ["--kind", "drawings"], ["--classify"]):
+        assert main(["new", "--from", run, *words]) == 2 and words[0] in capsys.readouterr().err
+    assert main(["new", "--from", run]) == 0 and config.load(FILE).data.exclude == ("old",)

@@ -33,7 +33,7 @@ def run(*words: object, cwd: Path) -> str:
 
 def _copy_sources(home: Path) -> Path:
     tree = home / "tree"
-    for name in ("config", "degan", "examples", "launch", "peers"):
+    for name in ("config", "degan", "docs", "examples", "launch", "peers"):
         shutil.copytree(ROOT / name, tree / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("setup.cfg", "pyproject.toml", "README.md", "LICENSE", ".gitignore"):
         shutil.copy(ROOT / name, tree)

@@ -38,7 +38,7 @@ def resolve(layout: FolderLayout, tree: Folder, others: Sequence[str], data: Dat
     has_labels = any(use.startswith("labels") for uses in layout.lists.used.values() for use in uses)
     if data.archives is None:
         _question_archives(layout, not has_labels and data.label_column != NONE, guesses)
-    if layout.tested is None and not (layout.lists.parts or data.part_column or data.is_external):
+    if layout.tested is None and not (layout.lists.parts or data.part_column or data.is_one_part):
         _question_holdout(tree, others, layout, guesses)
     if has_labels or data.label_column or data.classes or data.label_map or data.archives == "classes":
         return layout

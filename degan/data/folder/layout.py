@@ -143,7 +143,7 @@ def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Gue
         class_root = class_roots[first]
         origin = f"training: {shown(parts[first].path)}"
         used = {"train": class_root.path}
-        may_lack_test = isinstance(data.split, Own) or data.is_external
+        may_lack_test = isinstance(data.split, Own) or data.is_one_part
         if tests and may_lack_test and not any(part.has_images for part in tests.values()):
             test_classes, used = [], {part_role: part.path for part_role, part in tests.items()} | used
         elif tests:

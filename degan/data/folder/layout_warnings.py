@@ -44,7 +44,7 @@ _COMPANION = re.compile(
 _LABEL_HINT = re.compile("label|diagnos|finding|befund|ground.?truth", re.IGNORECASE)
 
 
-def class_warnings(layout: FolderLayout, parts: AssignedSamples, left_out: LeftOut) -> Iterator[str]:
+def class_warnings(layout: FolderLayout, parts: AssignedSamples, data: Data, left_out: LeftOut) -> Iterator[str]:
     """Yield warnings about the classes, and about what is left out."""
     yield from parts.assignment.warnings
     classes = parts.names
@@ -53,7 +53,7 @@ def class_warnings(layout: FolderLayout, parts: AssignedSamples, left_out: LeftO
         only = layout.classes[0]
         place = f"the folder {shown(only.path)} in it" if only.root.is_dir() else str(only)
         subject = f"the only class {layout.names[0]} has its images in sub-folders ({few(inside)})"
-        if all(map(is_shard_folder, only.filled)):
+        if data.label_column is None and all(map(is_shard_folder, only.filled)):
             yield (
                 f"{subject}, which are read as shards; to confirm, write {line('label_column', NONE)}; if they are "
                 f"classes, write {line('label_column', FOLDER)} and set data.root to {place}"

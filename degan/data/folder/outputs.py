@@ -30,7 +30,7 @@ _WORKER = re.compile("w[0-9]+")
 _LAUNCHER_RECORDS = {"experiment.yaml", "environment.json"}
 # A worker's folder has at least two of these at any time.
 _WORKER_RECORDS = ("pid", "log.txt", "events.jsonl", "environment.json", "data.json", "checkpoints")
-_RUN_ENTRIES = ("reals.png", "fakes*.png")
+_RUN_ENTRIES = ("reals.png", "fakes*.png", "samples*", "redis[0-9]*")
 
 
 class Outputs(NamedTuple):

@@ -93,7 +93,7 @@ class LabelledFiles(NamedTuple):
 def label(layout: FolderLayout, data: Data, left_out: LeftOut) -> LabelledFiles:
     """Map the folders, or a list's labels, to the classes. Raises DataError if no image maps to a class."""
     folders = [*((one, False) for one in layout.classes), *((one, True) for one in layout.tested or ())]
-    if data.is_external:
+    if data.is_one_part:
         folders += [(one, False) for one in layout.validated]
     counts: Counter[str] = Counter()
     for folder, _ in folders:
@@ -113,7 +113,7 @@ def label(layout: FolderLayout, data: Data, left_out: LeftOut) -> LabelledFiles:
         is_test |= {file.path: is_tested for file in files}
     records.sort(key=lambda record: (record.label, record.file.key))
 
-    if data.is_external:
+    if data.is_one_part:
         return LabelledFiles(classes.classes, records, dict.fromkeys(is_test, False), classes.warnings)
 
     valid = _validation_records(layout, classes.classes, data, left_out)

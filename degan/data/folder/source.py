@@ -158,8 +158,8 @@ def _build(
     records = {"train": parts.of(is_test=False), "test": parts.of(is_test=True)}
     if not records["train"]:
         raise DataError(f"data.root: {shown(root)} leaves no images for training; mark some as train, or add some")
-    may_lack_test = isinstance(data.split, Own) or data.is_external or data.folds is not None
-    if not records["test"] and earlier and any(one.is_test for one in earlier.entries) and not data.is_external:
+    may_lack_test = isinstance(data.split, Own) or data.is_one_part or data.folds is not None
+    if not records["test"] and earlier and any(one.is_test for one in earlier.entries) and not data.is_one_part:
         raise DataError(f"data.root: {shown(root)} has none of the run's test images; restore them, or add new images")
     if not records["test"] and not may_lack_test and data.is_private:
         raise DataError(f"data.root: {shown(root)} leaves no images for testing; {EMPTY_HOLDOUT_HINT}")
@@ -231,7 +231,7 @@ def _build(
         left_out=left_out,
         warnings=[
             *guesses.warnings,
-            *layout_warnings.class_warnings(folder_layout, parts, left_out),
+            *layout_warnings.class_warnings(folder_layout, parts, data, left_out),
             *layout_warnings.skipped_warnings(left_out, rules),
             *valid_warnings,
             *layout_warnings.subfolder_warnings(folder_layout, parts, data),

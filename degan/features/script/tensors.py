@@ -43,7 +43,7 @@ WRAPPERS = {
     ("torch._dynamo.eval_frame", "OptimizedModule"): "_orig_mod",
     ("opacus.grad_sample.gsm_base", "AbstractGradSampleModule"): "_module",
 }
-SHARDED_ADVICE = "or for FSDP2 peers.averaging.Averaging(module=model), as in examples/average_fsdp.py"
+SHARDED_ADVICE = "or for FSDP2 peers.averaging.Averaging(module=model), as in average_fsdp.py of `degan examples`"
 WEIGHT_COPIES = "weight_copies"
 BATCH_COUNT = "num_batches_tracked"
 # All counters are sent in one message header.

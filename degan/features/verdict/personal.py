@@ -42,7 +42,7 @@ from degan.storage.runs.values import MAX_MAGNITUDE, Comparison
 JOINT, FINE_TUNED, BLEND = "joint", "fine-tuned", "blend"
 # The margin of a candidate that is made from the joint model.
 DERIVED_MARGIN = 0.25
-NO_VALIDATION = "there is no validation data to choose on; set data.validation: 0.2"
+NO_VALIDATION = "there is no validation data to choose on; raise data.validation, or add patients"
 NO_CLEAR_DIFFERENCE = "neither the lone nor the joint model is clearly better on the data to choose on"
 TOO_LITTLE_DATA = "the data to choose on has too few patients or events"
 

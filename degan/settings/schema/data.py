@@ -189,6 +189,9 @@ class Data(Settings, frozen=True):
     validation: Added[Annotated[float, msgspec.Meta(ge=0, le=0.5)]] = 0.0
     """Share of the training data that is held out by patient for [choosing the best
     round](evaluation.md#the-best-round). Not used where the data has its own validation part."""
+    train_on_all: Added[bool] = False
+    """A GAN trains on [every image](data.md#training-on-every-image) of a folder: none is held out for testing or
+    validation, whatever `validation` and the data's own parts say."""
     folds: Added[Annotated[int, msgspec.Meta(ge=2, le=1000)] | None] = None
     """The number of [folds by patient](evaluation.md#folds) for cross-validation."""
     fold: Added[Natural | None] = None
@@ -217,6 +220,11 @@ class Data(Settings, frozen=True):
         return False
 
     @property
+    def is_one_part(self) -> bool:
+        """Whether all samples are read as the "train" split."""
+        return self.is_external or self.train_on_all
+
+    @property
     def is_private(self) -> bool:
         """Whether one patient's assignment to the train or test set must not depend on the other patients."""
         return False
@@ -238,7 +246,7 @@ class Data(Settings, frozen=True):
 
     def _check_declaration(self) -> None:
         datasets_by_key: dict[str, tuple[str, ...]]
-        datasets_by_key = dict.fromkeys((*FILE_SETTINGS, "plane", "extra_images"), SITE_DATASETS[:1])
+        datasets_by_key = dict.fromkeys((*FILE_SETTINGS, "plane", "extra_images", "train_on_all"), SITE_DATASETS[:1])
         datasets_by_key |= dict.fromkeys(
             ("classes", "channels", "size", "window", "label_map", "group_by"), SITE_DATASETS
         )

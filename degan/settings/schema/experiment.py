@@ -407,6 +407,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
         self.check_networks()
         self._check_recipe()
         self._check_flip()
+        self._check_train_on_all()
         self._check_size()
         self._check_learner()
         if self.run.evaluate_only:
@@ -424,6 +425,20 @@ class Experiment(Settings, frozen=True, kw_only=True):
         keys = ", ".join(key for key, value in values.items() if value)
         if keys and (self.recipe is None or self.recipe_version < FIRST_TABLE_VERSION):
             raise SettingsError(f"{keys}: only for a recipe with recipe_version: 3 or 4; set both, or remove them")
+
+    def _check_train_on_all(self) -> None:
+        needs_held_out = {
+            "a classifier": self.classifier is not None,
+            "privacy.epsilon": self.has_epsilon,
+            "data.folds": self.data.folds,
+            "utility in run.metrics": "utility" in self.run.metrics,
+            "fd_dinov2 in run.metrics": "fd_dinov2" in self.run.metrics,
+            "run.baseline": self.run.has_verdict and self.conditional,
+            self.run.early_stopping: self.run.early_stopping,
+        }
+        for what, is_set in needs_held_out.items():
+            if is_set and self.data.train_on_all:
+                raise SettingsError(f"data.train_on_all: {what} needs held-out images; remove one of the two")
 
     def _check_flip(self) -> None:
         if self.data.flip and self.classifier is not None:

@@ -10,9 +10,12 @@ import numpy as np
 import pytest
 from PIL import Image, ImageCms
 
+import degan.settings
+from degan.assemble import build_setup
 from degan.data.folder import outputs
 from degan.data.history import Rules
 from degan.datasets import dataset
+from degan.errors import SettingsError
 from degan.settings.schema.data import Own, RunData
 from tests.degan.data.test_holdout import listed, parts_of
 from tests.support.pictures import found_in, make, save
@@ -169,3 +172,23 @@ def test_an_unknown_split_mark_is_named_and_voids_no_test_mark(root, column, mar
     assert any("'learn'" in one for one in found.warnings) and found.proposed.get("part_column") != "none"
     # `degan new` writes the proposed settings.
     assert found_in(root, **found.proposed).digest == found.digest
+
+
+@pytest.mark.slow
+def test_a_gan_trains_on_every_image_and_is_evaluated(root):
+    for number in range(24):
+        part = ("train", "train", "val", "test")[number % 4]
+        save(
+            root / part / "ab"[number // 12] / f"{number}.png",
+            np.random.default_rng(number).integers(0, 256, (4, 4), np.uint8),
+        )
+    plain = {"name": "all", "device": "cpu", "model": {"name": "mlp", "hidden": 8, "image_size": 4}}
+    plain["data"] = {"name": "folder", "root": str(root), "validation": 0.1, "train_on_all": True}
+    setup = build_setup(degan.settings.build(plain | {"run": {"evaluate_samples": 64}}), 0)
+    assert (setup.samples, setup.found.test, setup.found.valid) == (24, (0, 0), ())
+    assert not setup.check() and not setup.found.warnings
+
+    distance, floor, *_ = setup.measure(validates=False).test
+    assert floor.name == f"{distance.name}_floor" and distance.value > 0 and floor.value > 1e-3
+    with pytest.raises(SettingsError, match="^data.train_on_all: utility"):
+        degan.settings.build(plain | {"conditional": True, "run": {"metrics": ["utility"]}})

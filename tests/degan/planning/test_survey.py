@@ -10,6 +10,7 @@ from PIL import Image
 import config
 from benchmarks.recipes.shapes import draw
 from degan.data.base import ImageSource
+from degan.data.folder import check
 from degan.datasets import dataset, load, prepare
 from degan.errors import DataError, UsageError
 from degan.models import pretrained
@@ -238,3 +239,23 @@ def test_images_of_one_class_get_no_classifier(two_classes, tmp_path, monkeypatc
     root = make(tmp_path / "flat", *(f"{n}.png" for n in range(9)), size=32)
     with pytest.raises(UsageError, match="--classify"):
         surveyed({"root": str(root)}, workers=1, mode="federated", classify=True)
+
+
+def test_a_long_scan_shows_its_progress_and_is_not_charged_to_the_run(tmp_path, monkeypatch, capsys):
+    clock = SimpleNamespace(now_s=0.0)
+    scan_file = check._scan_file
+
+    def slow_scan(*arguments):
+        clock.now_s += 5
+        return scan_file(*arguments)
+
+    monkeypatch.setenv("DEGAN_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setattr(check, "_scan_file", slow_scan)
+    monkeypatch.setattr(check, "MIN_CACHE_AGE_NS", 0)
+    fake_time = SimpleNamespace(process_time=lambda: clock.now_s, monotonic=lambda: clock.now_s)
+    monkeypatch.setattr("degan.planning.survey.time", fake_time)
+    monkeypatch.setattr("degan.planning.survey.FIRST_PROGRESS_S", 0)
+    root = make(tmp_path / "set", *(f"{number}.png" for number in range(20)))
+    found, _ = inspect_data(Options(name="a", data={"name": "folder", "root": str(root)}))
+    assert clock.now_s >= 100 and found.listing_s == 0
+    assert "data: checking 20 images, " in capsys.readouterr().out

@@ -103,6 +103,7 @@ TABLE = {
     ),
     **dict.fromkeys(("data.file_column", "data.part_column"), Row(None, (None, "x"), ("", 1, []))),
     "data.skip_unreadable": Row(False, (False, True), ("x", None)),
+    "data.train_on_all": Row(False, (False, True), ("x", None)),
     "data.archives": Row(None, (None, "shards", "classes"), ("x", 1)),
     "data.zip_encoding": Row(None, (None, "gbk", "utf-8"), ("", "chinese-ish", "hex", "utf-16", 1)),
     "data.exclude": Row((), ([], ["a", "*_b.png"]), ("a", [""], [1], None)),
