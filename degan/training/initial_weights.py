@@ -20,24 +20,21 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 
-import degan.settings
 from degan import user_code
 from degan.compat import unrecorded_runs
 from degan.data.history import run_of
 from degan.data.names import few
-from degan.errors import UsageError, os_errors
+from degan.errors import UsageError
 from degan.settings.schema.data import RunData
 from degan.settings.schema.experiment import Experiment
-from degan.storage.artifacts.tensor_file import write_tensors
 from degan.storage.runs import class_gain, named_classes
-from degan.storage.runs.initial_weights import COPY, copy_in, frozen_files, has_checkpoint, locate
+from degan.storage.runs.initial_weights import copy_in, frozen_files, has_checkpoint, locate
 from degan.training import class_digest
 from degan.training.class_weights import class_axes, earlier_labels, remap_classes
 from degan.training.keep_local import local_tensors
 from degan.training.learner import GradientLearner
 from degan.training.names import AVERAGE, GENERATOR
 from degan.training.protocol import State
-from degan.utils.atomic import write_atomically
 from degan.utils.spelling import short_list
 
 
@@ -97,15 +94,9 @@ def load(learner: GradientLearner, settings: Experiment, worker: int, class_name
     return f"initial weights: {file}{class_note}{''.join(notes)}"
 
 
-def keep(learner: GradientLearner, settings: Experiment, worker: int, home: Path, class_names: Sequence[str]) -> None:
-    """Copy the weights of a new learner into the worker's folder, unless it has them. Raises UsageError."""
-    if copy_in(home) or _files(settings, worker) is None:
-        return
-    metadata = named_classes.as_metadata(class_names) | class_gain.as_metadata(degan.settings.agreed(settings))
-    with os_errors(f"cannot write to {home}"):
-        write_atomically(
-            home / COPY, lambda path: write_tensors(path, learner.live_tensors(), metadata), is_durable=True
-        )
+def needs_copy(settings: Experiment, worker: int, home: Path) -> bool:
+    """Whether a new learner has weights of `init_from` that its worker's folder lacks. Raises as `load`."""
+    return bool(settings.init_from) and copy_in(home) is None and _files(settings, worker) is not None
 
 
 def _files(settings: Experiment, worker: int) -> tuple[Path, Path] | None:

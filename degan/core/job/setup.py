@@ -29,7 +29,7 @@ from degan.data.history import History
 from degan.data.pixels import WIDE_KINDS
 from degan.data.shard import Shard
 from degan.data.sharding import check_all_held, class_counts, split
-from degan.errors import UsageError
+from degan.errors import UsageError, os_errors
 from degan.metrics import held_out
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.evaluators import create_evaluator, measure_utility
@@ -42,6 +42,9 @@ from degan.settings.schema.models import AnyOwn, OwnModel
 from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, WORKER_COUNT_KEY, Checkpoint, data_identity
 from degan.storage.artifacts.image_grids import grid, is_drawable
+from degan.storage.artifacts.tensor_file import write_tensors
+from degan.storage.runs import class_gain, named_classes
+from degan.storage.runs.initial_weights import COPY
 from degan.storage.runs.named_classes import CLASS_NAMES
 from degan.storage.runs.outgoing import Outgoing
 from degan.training import class_digest, class_weights, initial_weights
@@ -51,6 +54,7 @@ from degan.training.loader import Loader
 from degan.training.names import AVERAGE, MIXTURE
 from degan.training.random_generators import RNG_LOCK, WorkerRandomState, seeded
 from degan.utils.allocator import reuse_large_blocks
+from degan.utils.atomic import write_atomically
 from degan.utils.seeds import seed_libraries, spawn_seed
 
 if TYPE_CHECKING:
@@ -247,8 +251,13 @@ class Setup(Workload):
         return [] if self.settings.data.is_test_only else super().check()
 
     def keep_initial_weights(self, home: Path) -> None:
-        if self.settings.init_from:
-            initial_weights.keep(self.learner, self.settings, self.worker, home, self.shard.source.class_names)
+        if not initial_weights.needs_copy(self.settings, self.worker, home):
+            return
+        metadata = named_classes.as_metadata(self.shard.source.class_names)
+        metadata |= class_gain.as_metadata(degan.settings.agreed(self.settings))
+        tensors = self.learner.live_tensors()
+        with os_errors(f"cannot write to {home}"):
+            write_atomically(home / COPY, lambda path: write_tensors(path, tensors, metadata), is_durable=True)
 
     def context(self, log: Callable[[str], None]) -> Context:
         samples = comparable(self.found.contents) if self.settings.data.name == "own" else None
