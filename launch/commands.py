@@ -156,7 +156,8 @@ def _without_command(argv: Sequence[str]) -> int:
     if argv and argv[0] == "--docs":
         return doc_pages.show(argv[1] if argv[1:] else None)
     if argv and not argv[0].startswith("-"):
-        suggestion = closest_match(argv[0].lower(), COMMANDS)
+        name = argv[0].lower()
+        suggestion = name if name in COMMANDS else closest_match(name, COMMANDS)
         raise UsageError(
             f"no command {argv[0]!r}; {f'did you mean {suggestion!r}? ' if suggestion else ''}--help lists them"
         )

@@ -7,8 +7,9 @@ from collections.abc import Iterable, Sequence
 
 
 def closest_match(word: str, known: Iterable[str], cutoff: float = 0.6) -> str:
-    """The closest known word, other than the word itself; "" if none is close."""
-    return next(iter(difflib.get_close_matches(word, sorted(set(known) - {word}), n=1, cutoff=cutoff)), "")
+    """The closest known word; "" if none is close, or if it is the word itself, which was refused for another cause."""
+    closest = next(iter(difflib.get_close_matches(word, sorted(known), n=1, cutoff=cutoff)), "")
+    return "" if closest == word else closest
 
 
 def short_list(names: Sequence[str], limit: int = 5) -> str:

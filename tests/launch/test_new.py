@@ -367,3 +367,13 @@ def test_a_plan_from_a_run_takes_its_data_and_refuses_another_size(here, tmp_pat
     for words in (["--size", "32"], ["--kind", "drawings"], ["--classify"]):
         assert main(["new", "--from", run, *words]) == 2 and words[0] in capsys.readouterr().err
     assert main(["new", "--from", run]) == 0 and config.load(FILE).data.exclude == ("old",)
+
+
+@pytest.mark.parametrize(
+    ("setting", "said", "unsaid"),
+    [("data.root=images", "--root", "data.KEY"), ("data.channels='3'", "data.channels", "did you mean")],
+)
+def test_a_hint_does_not_propose_what_it_has_refused(here, capsys, setting, said, unsaid):
+    assert main(["new", "--root", ".", "--set", setting]) == 2
+    error = capsys.readouterr().err
+    assert said in error and unsaid not in error
