@@ -111,6 +111,7 @@ stringData:
       log: []
       evaluate_every: 500
       evaluate_samples: null
+      evaluate_reals: 1024
       evaluate_batch_size: null
       metrics: []
       snapshot_every: 500
@@ -223,7 +224,7 @@ spec:
             - |
               # The pod is asked to end, as when its node is drained. With 0 the Job would start no other in its place.
               trap 'asked=143; kill -TERM $!' TERM
-              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/eight-189c3472 --resume latest & wait $!
+              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/eight-b0150575 --resume latest & wait $!
               code=$?
               if [ $asked ]; then wait $!; fi
               # The others still read the worker's last messages from the Redis of this pod.

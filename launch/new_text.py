@@ -114,6 +114,7 @@ COMMENTS = {
     "log_every": "steps between two lines of stats.jsonl",
     "evaluate_every": "steps between two evaluations; 0 is never",
     "evaluate_samples": "samples per evaluation",
+    "evaluate_reals": "training images with which dinov2 compares them",
     "metrics": "more metrics: dinov2, utility, kid, precision_recall, density_cover",
     "snapshot_every": "steps between sample grids",
 }

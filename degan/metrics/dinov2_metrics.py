@@ -20,7 +20,7 @@ import functools
 import hashlib
 import logging
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import numpy as np
 import safetensors.torch
@@ -49,28 +49,46 @@ EXACT_THRESHOLD = 0.2
 NEAREST_PAIRS = 8
 BATCH_SIZE, SEED, LOCK_TIMEOUT_S = 16, 1019, 3600.0
 
+# Changes images, given with their indices.
+Change = Callable[[torch.Tensor, np.ndarray], torch.Tensor]
+
 
 class _Comparison:
     """Compares samples with some training images, whose features are computed once and cached on disk.
+
+    Args:
+        flips: whether the training mirrors the images, so that a mirrored one is a copy too.
 
     Attributes:
         pairs: set by `measure`: the samples nearest to a training image, followed by those training images.
         valid_distance: set by `measure`: the Frechet distance to the validation set, if any.
     """
 
-    def __init__(self, network: Dinov2, train: Source, indices: np.ndarray, valid: Source | None):
+    def __init__(
+        self,
+        network: Dinov2,
+        train: Source,
+        indices: np.ndarray,
+        valid: Source | None,
+        max_valid: int = MAX_HELD_OUT_IMAGES,
+        flips: bool = False,
+    ):
         self._network, self._train, self._train_indices = network, train, indices
         self._training = self._real_features(train, indices)
-        self._valid = None if valid is None else self._held_out(valid)
+        # What is searched for copies: these features, and then those of the mirrored images.
+        self._searched = self._training
+        if flips:
+            self._searched = torch.cat([self._training, self._real_features(train, indices, _mirrored)])
+        self._valid = None if valid is None else self._held_out(valid, max_valid)
         self.pairs: torch.Tensor | None = None
         self.valid_distance: float | None = None
 
-    def _held_out(self, source: Source) -> torch.Tensor:
-        return self._real_features(source, np.random.default_rng(SEED).permutation(len(source))[:MAX_HELD_OUT_IMAGES])
+    def _held_out(self, source: Source, most: int = MAX_HELD_OUT_IMAGES) -> torch.Tensor:
+        return self._real_features(source, np.random.default_rng(SEED).permutation(len(source))[:most])
 
-    def _real_features(self, source: Source, indices: np.ndarray, is_noisy: bool = False) -> torch.Tensor:
+    def _real_features(self, source: Source, indices: np.ndarray, change: Change | None = None) -> torch.Tensor:
         def take(batch: np.ndarray) -> torch.Tensor:
-            return _with_noise(source.take(batch), batch) if is_noisy else source.take(batch)
+            return source.take(batch) if change is None else change(source.take(batch), batch)
 
         batches = np.array_split(indices, math.ceil(len(indices) / BATCH_SIZE))
         key = hashlib.sha256(f"{self._network.key} {source.sample_shape}".encode())
@@ -93,8 +111,10 @@ class _Comparison:
         parts = (part for batch in batches for part in batch.split(BATCH_SIZE))
         for samples in counted(parts, "samples", total, len):
             pieces.append(self._network.features(samples))
-            distances, train_indices = torch.cdist(pieces[-1], self._training).min(dim=1)
-            nearest += zip(distances.tolist(), train_indices.tolist(), samples.cpu(), strict=True)
+            distances, train_indices = torch.cdist(pieces[-1], self._searched).min(dim=1)
+            nearest += zip(
+                distances.tolist(), (train_indices % len(self._training)).tolist(), samples.cpu(), strict=True
+            )
             nearest = sorted(nearest, key=lambda pair: pair[0])[:NEAREST_PAIRS]
         originals = self._train.take(self._train_indices[[index for _, index, _ in nearest]])
         self.pairs = torch.cat([torch.stack([sample for _, _, sample in nearest]), originals])
@@ -109,7 +129,7 @@ class _Comparison:
         """Return the metrics of the module's table. `held_out` has the distances of held-out to training images."""
         count, typical = len(features), held_out.median()
         limit = COPY_THRESHOLD * typical
-        distances = torch.cdist(features, self._training).min(dim=1).values
+        distances = torch.cdist(features, self._searched).min(dim=1).values
         copies = (distances <= limit).double().mean()
         return {
             f"copies{count}_{source}": float(copies) if features.isfinite().all() else math.nan,
@@ -157,6 +177,7 @@ class Likeness(_Comparison):
         test: searched for duplicates of training images; None for no search.
         count: the number of samples that `measure` gets.
         is_conditional: whether the generator takes a class, so that each class counts alike.
+        max_reference: the most reference images, and also the most validation images.
     """
 
     def __init__(
@@ -167,20 +188,35 @@ class Likeness(_Comparison):
         valid: Source | None = None,
         count: int = table.LIKENESS_SAMPLES,
         is_conditional: bool = False,
+        max_reference: int = MAX_REFERENCE_IMAGES,
+        flips: bool = False,
     ):
         self._count = count
-        self._split = reference, real, _ = real_images.split(train, MAX_REFERENCE_IMAGES, count, is_conditional)
-        super().__init__(network, train, np.concatenate([real, reference]), valid)
-        self._reference = self._training[len(real) :].numpy()
-        self._floors = self._figures(self._training[: len(real)])
-        self._noisy_floors = self._figures(self._real_features(train, real, True)) if len(real) else self._floors
-        self._leak = {} if test is None else {table.LEAKED: real_images.leaked_share(train, test)}
+        self._split = real_images.split(train, max_reference, count, is_conditional)
+        real = self._split.real
+        compared = searched = np.concatenate([real, self._split.reference])
+        self._searched_share = self._split.share
+        if len(train) <= real_images.MAX_FULL_SEARCH:
+            searched = np.concatenate([compared, np.setdiff1d(np.arange(len(train)), compared)])
+            self._searched_share = 1.0
+        super().__init__(network, train, searched, valid, min(max_reference, MAX_HELD_OUT_IMAGES), flips)
 
-        # For the copy check, an image is held out from the images of all other patients.
-        groups = torch.from_numpy(real_images.groups_of(train)[self._train_indices].astype(np.int64))
-        distances = torch.cdist(self._training[:MAX_HELD_OUT_IMAGES], self._training)
-        distances[groups[:MAX_HELD_OUT_IMAGES, None] == groups] = math.inf
-        self._held_out_distances = distances.min(dim=1).values.nan_to_num(posinf=0.0)
+        self._compared = self._training[: len(compared)]
+        self._reference = self._compared[len(real) :].numpy()
+        self._floors = self._figures(self._training[: len(real)])
+        self._noisy_floors = self._figures(self._real_features(train, real, _with_noise)) if len(real) else self._floors
+        self._leak = {} if test is None else {table.LEAKED: real_images.leaked_share(train, test)}
+        self._held_out_distances = self._distances_of_new_images()
+
+    def _distances_of_new_images(self) -> torch.Tensor:
+        """For the copy check: how near some images are to those of all other patients, without near-duplicates."""
+        indices = np.resize(self._train_indices, len(self._searched))
+        groups = torch.from_numpy(real_images.groups_of(self._train)[indices].astype(np.int64))
+        held_out = self._compared[:MAX_HELD_OUT_IMAGES]
+        distances = torch.cdist(held_out, self._searched)
+        distances[groups[: len(held_out), None] == groups] = math.inf
+        distances[:, torch.from_numpy(np.isin(indices, self._split.duplicates))] = math.inf
+        return distances.min(dim=1).values.nan_to_num(posinf=0.0)
 
     def places(self, drawn: Sequence[int]) -> np.ndarray:
         """Choose samples with the classes of the real images from a generator that draws classes round-robin.
@@ -213,7 +249,7 @@ class Likeness(_Comparison):
         for kind, figure, floor, noisy in zip(table.LIKENESS, figures, self._floors, self._noisy_floors, strict=True):
             name = f"{kind.family}{count}_{table.FAST}"
             values |= {name: float(figure), name + table.FLOOR: floor, name + table.NOISY_FLOOR: noisy}
-        copies = self._copies(features, self._training, self._held_out_distances, self._split.share, table.FAST)
+        copies = self._copies(features, self._compared, self._held_out_distances, self._searched_share, table.FAST)
         return (
             values | copies | {table.COMPARED: float(size), table.REFERENCE: float(len(self._reference))} | self._leak
         )
@@ -234,6 +270,10 @@ class Likeness(_Comparison):
 def _with_noise(images: torch.Tensor, indices: np.ndarray) -> torch.Tensor:
     noise = np.random.default_rng([SEED, *indices]).standard_normal(images.shape, np.float32)
     return (images + table.NOISE_LEVELS / 127.5 * torch.from_numpy(noise)).clamp(-1, 1)
+
+
+def _mirrored(images: torch.Tensor, indices: np.ndarray) -> torch.Tensor:
+    return images.flip(-1)
 
 
 def _pick(batches: Iterable[torch.Tensor], places: np.ndarray) -> Iterable[torch.Tensor]:

@@ -302,7 +302,16 @@ class Evaluator:
         if network := self._dinov2.get("dinov2"):
             # The test set is then among the training images.
             held_out = None if self._settings.data.is_one_part else test
-            self._likeness = Likeness(network, train, held_out, self._valid, self.count, self._settings.conditional)
+            self._likeness = Likeness(
+                network,
+                train,
+                held_out,
+                self._valid,
+                self.count,
+                self._settings.conditional,
+                self._settings.run.evaluate_reals,
+                self._settings.data.flip,
+            )
 
     @torch.no_grad()
     def _extract_real_features(self, network: Network, source: Source, indices: np.ndarray) -> Features:

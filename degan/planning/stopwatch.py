@@ -16,7 +16,7 @@ from degan.data.base import Source
 from degan.data.shard import Shard
 from degan.errors import DeviceMemoryError
 from degan.features.verdict.baseline import NUM_SEEDS
-from degan.metrics import dinov2_metrics, feature_classifier, utility
+from degan.metrics import dinov2_metrics, feature_classifier, real_images, utility
 from degan.metrics.dinov2 import FAST_INPUT_SIDE, Dinov2
 from degan.metrics.utility_evaluator import MAX_SAMPLES, MIN_SAMPLES, SAMPLES_PER_CLASS
 from degan.models.backbone import PretrainedNetwork
@@ -182,11 +182,13 @@ class Stopwatch:
             verdict_s = NUM_SEEDS * (2 * training_s + drawing_s) - training_s if run.has_verdict else 0.0
         if "dinov2" in run.metrics:
             features_s = self._once(self._dinov2_s, source, threads)
-            reals = min(len(source), samples + dinov2_metrics.MAX_REFERENCE_IMAGES)
+            reals = min(len(source), samples + run.evaluate_reals)
+            if len(source) <= real_images.MAX_FULL_SEARCH:
+                reals = len(source)
+            mirrored = reals if settings.data.flip else 0
             noisy = min(len(source) // 3, samples)
-            first_s += (features_s + step.read_s) * (
-                reals + noisy + min(dataset.valid, dinov2_metrics.MAX_HELD_OUT_IMAGES)
-            )
+            valid = min(dataset.valid, dinov2_metrics.MAX_HELD_OUT_IMAGES, run.evaluate_reals)
+            first_s += (features_s + step.read_s) * (reals + mirrored + noisy + valid)
             each_s += features_s * samples
         return EvaluationCosts(first_s, each_s, verdict_s)
 

@@ -99,6 +99,7 @@ run:
   log: []
   evaluate_every: 500
   evaluate_samples: null
+  evaluate_reals: 1024
   evaluate_batch_size: null
   metrics: []
   snapshot_every: 500

@@ -33,7 +33,8 @@ class Speed(NamedTuple):
         run = settings.run
         samples = (run.evaluate_samples or 512) if "dinov2" in run.metrics else 0
         utility = 300 if "utility" in run.metrics else 0
-        costs = 1000 + utility + (samples and 1324 + 2 * samples), 50 + samples + utility, 1500 * run.has_verdict
+        reals = run.evaluate_reals + min(300, run.evaluate_reals)
+        costs = 1000 + utility + (samples and reals + 2 * samples), 50 + samples + utility, 1500 * run.has_verdict
         return EvaluationCosts(*(self.features_s * cost for cost in costs))
 
     def backbone_s(self, size, threads):

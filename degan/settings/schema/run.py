@@ -39,6 +39,9 @@ class Run(Settings, frozen=True):
     evaluate_samples: Annotated[int, msgspec.Meta(ge=64, le=2**63 - 1)] | None = None
     """Samples per evaluation. Without a value: 5,000 of a generator, 512 with `dinov2`, 500 with `fd_dinov2`, and the
     whole test set for a classifier."""
+    evaluate_reals: Added[Annotated[int, msgspec.Meta(ge=64, le=4096)]] = 1024
+    """The most training images with which `dinov2` [compares the samples](evaluation.md#image-metrics). Fewer shorten
+    the first evaluation, and raise the distance, also that of real images."""
     evaluate_batch_size: Private[Positive | None] = None
     """Batch size of the evaluation. Without a value: `data.batch_size`, and up to 256 for a GAN. It changes no metric,
     and each site decides for itself."""

@@ -139,6 +139,22 @@ def test_a_leak_is_reported_and_changes_no_figure_and_hides_no_copy(leaked):
     assert (f"leaks ({leaked}% of its images" in sentences[-1]) == bool(leaked)
 
 
+@pytest.mark.parametrize("flips", [False, True])
+def test_in_a_small_set_a_copy_of_any_image_is_found(flips):
+    """Few images are compared, and the last twenty are paler duplicates, which the comparison leaves out."""
+    pixels = pixels_of(one_class(400), 1)
+    pixels[-20:] = pixels[:20] // 4 + 96
+    train = source(one_class(400), 0, pixels)
+    measure = Likeness(Pixels(), train, None, count=64, max_reference=64, flips=flips).measure
+    copies = train.take(np.arange(400))
+
+    values = measure([copies])
+    assert (values["copies400_dinov2_fast"], values["searched_dinov2_fast"]) == (1, 1)
+    assert values["reference_dinov2_fast"] == 64 and values["copies400_dinov2_fast_floor"] < 0.05
+    assert measure([copies[:-20].flip(-1)])["copies380_dinov2_fast"] == float(flips)
+    assert measure([samples(one_class(400))])["copies400_dinov2_fast"] < 0.05
+
+
 @pytest.mark.parametrize("images", [1, 2, 9])
 def test_a_tiny_set_has_no_real_values(images):
     values = Likeness(Pixels(), source(one_class(images), 1), None, count=64).measure([samples(one_class(64))])
@@ -161,6 +177,7 @@ def test_the_evaluator_matches_the_classes_that_a_generator_draws_and_ranks_by_t
     monkeypatch.setattr(evaluate.feature_classifier, "load_or_train", lambda train: untrained)
     monkeypatch.setattr(evaluate, "load_part", lambda *arguments: test)
     settings = config.load("digits", ["conditional=true", "run.metrics=[dinov2]", "run.evaluate_samples=null"])
+    fewer = config.load("digits", ["run.metrics=[dinov2]", "run.evaluate_reals=70", "data.flip=true"])
     seeds = itertools.count(10)
 
     def draw(count):
@@ -171,6 +188,10 @@ def test_the_evaluator_matches_the_classes_that_a_generator_draws_and_ranks_by_t
     distance = likeness.of_values({one.name: one.value for one in metrics}).distance
     assert distance.value == pytest.approx(distance.real, rel=0.25) and score(metrics) == distance.value
     assert validation_metric(metrics).name == "fd512_dinov2_fast" and len(evaluator.nearest) == 16
+
+    mirrored = evaluate.Evaluator(None, fewer, train=train).evaluate(lambda n: train.take(np.arange(n) % 200).flip(-1))
+    values = {one.name: one.value for one in mirrored}
+    assert (values["reference_dinov2_fast"], values[f"copies{fewer.run.evaluate_samples}_dinov2_fast"]) == (70, 1)
 
 
 @pytest.mark.slow

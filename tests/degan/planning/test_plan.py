@@ -1,6 +1,7 @@
 """The plan for imagined machines and datasets: it uses the machine, partitions, and keeps its time."""
 
 import itertools
+import math
 
 import pytest
 from msgspec.structs import replace
@@ -154,7 +155,10 @@ def test_a_run_keeps_its_time_and_trains_for_three_quarters_of_it(mode, batches)
         first_s, each_s, _ = speed.evaluation(settings, 1) if run.evaluate_every else (0, 0, 0)
         interim = (steps - 1) // (run.evaluate_every or steps)
 
-        assert training_s > 0.745 * 60 * minutes
+        is_cheapest = (run.evaluate_samples, run.evaluate_reals) == (64, 128)
+        assert training_s > (0.495 if is_cheapest else 0.745) * 60 * minutes
+        if run.evaluate_every and "dinov2" in run.metrics:
+            assert interim + 1 >= (5 if minutes >= 10 else 2) and run.evaluate_every % run.snapshot_every == 0
         assert START_S + training_s + first_s + (interim + 1) * each_s < 60 * minutes
         if mode == "mixture":
             assert (run.minutes, run.steps) == (None, steps)
@@ -168,6 +172,30 @@ def test_the_minutes_that_the_plan_names_suffice_for_the_full_evaluation():
     slow = Machine(2, Speed(features_s=0.1))
     minutes = int(planned(slow)[1].partition("evaluation needs --minutes ")[2].split()[0])
     assert "to keep" not in planned(slow, minutes=minutes)[1] and "to keep" in planned(slow, minutes=minutes - 1)[1]
+
+
+@pytest.mark.parametrize(
+    ("features_s", "samples", "reals", "metrics"),
+    [
+        (0.01, None, 1024, ("utility", "dinov2")),
+        (0.02, 256, 1024, ("utility", "dinov2")),
+        (0.04, 128, 256, ("dinov2",)),
+        (1.0, 64, 128, ("dinov2",)),
+    ],
+)
+def test_the_default_plan_keeps_dinov2_and_five_evaluations_on_any_machine(features_s, samples, reals, metrics):
+    settings, _ = planned(Machine(2, Speed(features_s=features_s)))
+    run = settings.run
+    assert (run.evaluate_samples, run.evaluate_reals, run.metrics) == (samples, reals, metrics)
+    assert 4.4 < settings.recipe_steps / run.evaluate_every <= 4.5
+
+
+@pytest.mark.parametrize(("minutes", "evaluations"), [(None, 2), (3, 2), (10, 5), (30, 8), (600, 10)])
+def test_a_plan_for_mnist_evaluates_twice_or_more(minutes, evaluations):
+    mnist = {"data": {"name": "mnist"}, "dataset": images(side=28, kind="drawings")}
+    settings, _ = planned(Machine(2, Speed(0.02, 0)), minutes=minutes, **mnist)
+    assert math.ceil((settings.recipe_steps or settings.run.steps) / settings.run.evaluate_every) == evaluations
+    assert settings.run.metrics == ("dinov2",)
 
 
 def test_a_short_first_run_is_not_stretched():
@@ -212,7 +240,7 @@ def test_parts_and_slack_follow_the_step_and_the_link(link, expected):
     ],
 )
 def test_photos_on_a_home_link_train_by_the_clock_if_the_hosts_are_unequal_or_fast(speeds, expected):
-    machine = Machine(1, Speed(0.1, 0), (Link(0.1, 1.25e6),), speeds=speeds)
+    machine = Machine(1, Speed(0.1, 0, 0.001), (Link(0.1, 1.25e6),), speeds=speeds)
     settings, said = planned(machine, hosts=hosts(4), minutes=2)
     mode = settings.mode
     assert (mode.parts, mode.slack, mode.local_time_s) == expected

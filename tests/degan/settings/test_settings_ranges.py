@@ -424,6 +424,7 @@ TABLE = {
     "run.patience": Row(None, (None, 1, 9), (0, 1.5)),
     "run.evaluate_batch_size": Row(None, (None, 1, 64), (0, 1.5)),
     "run.measure_snapshots": switch(False),
+    "run.evaluate_reals": Row(1024, (64, 4096), (63, 4097, None)),
     "run.keep_snapshots_mb": Row(500, (0, 1, 10**6), (-1, 1.5)),
     "run.record": switch(False),
     "run.baseline": switch(False),

@@ -608,6 +608,8 @@ def test_every_setting_of_a_mode_has_its_row(mode):
     mine -= {"run.measure_snapshots"}
     # Of this see tests/degan/storage/runs/test_snapshots.py.
     mine -= {"run.keep_snapshots_mb"}
+    # Of this see tests/degan/metrics/test_likeness_figures.py.
+    mine -= {"run.evaluate_reals"}
     # Of these see tests/degan/data/test_folds.py and tests/degan/features/verdict/test_across_sites.py.
     mine -= {"data.folds", "data.fold", "data.earlier_runs"}
     mine -= {"run.test_sites", "run.evaluate_only", "run.cross_test", "run.share_lone_model"}
