@@ -29,9 +29,10 @@ class Heading:
 
 @dataclass(frozen=True)
 class Alert:
-    """A list of problems, one sentence each."""
+    """A list of problems, one sentence each; the `css` doubt gives it a milder colour."""
 
     lines: Sequence[str]
+    css: str = ""
 
 
 @dataclass(frozen=True)
@@ -142,6 +143,12 @@ class SampleSlider:
     reals: CaptionedImage | None
     aside: str
     empty: str = "No samples yet."
+
+    @property
+    def aspect(self) -> float:
+        """The width of the images side by side, over their height."""
+        shown = [*self.frames[-1:], *filter(None, [self.reals])]
+        return max((one.image.aspect for one in shown), default=1.0) * (2 if self.reals else 1)
 
 
 @dataclass(frozen=True)

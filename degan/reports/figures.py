@@ -49,7 +49,6 @@ def figure(
     from_zero: bool = False,
     count_of: float | None = None,
     smooth: bool = False,
-    height: int = svg.HEIGHT,
     note: str = "",
 ) -> Figure | None:
     """One chart over steps and one over time, or numbers if no curve changes; None without a value other than zero.
@@ -59,7 +58,7 @@ def figure(
         text: formats a value.
         may_be_log: use a logarithmic axis if the values span more than a factor of ten.
         names: the names of the curves; None to take them from `labels`.
-        floor, from_zero, count_of, smooth, height: see `svg.chart`.
+        floor, from_zero, count_of, smooth: see `svg.chart`.
         note: what the values mean.
     """
     values = [value for samples in series.values() for _, _, value in samples if value is not None]
@@ -95,7 +94,6 @@ def figure(
             from_zero=from_zero,
             count_of=count_of,
             smooth=smooth,
-            height=height,
         )
 
     by_steps = chart(

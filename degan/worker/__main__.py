@@ -261,6 +261,8 @@ class _Worker:
     def _write_report(self) -> None:
         from degan.reports.pages.run_page import write_report
 
+        if line := next_command.newest_samples(self.out):
+            self.console.log(line)
         try:
             self.console.log(f"report: {write_report(self.out)}")
         except Exception as error:

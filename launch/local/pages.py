@@ -9,15 +9,18 @@ from pathlib import Path
 from degan.errors import UsageError
 from degan.features.verdict.report_section import log_verdicts
 from degan.reports.pages import compare_page, run_page
+from degan.storage.runs import next_command
 from degan.storage.runs.folder import METRICS, STATS
 from degan.utils.logs import Log
 from launch.interrupts import Interrupted, raise_on_signal
 
 
 def report(folder: Path, log: Log) -> None:
-    """Write the report of a run that has results, and log its path and the verdict."""
+    """Write the report of a run that has results, and log its path, the newest samples and the verdict."""
     results = [folder / METRICS, *folder.glob(f"w*/{STATS}")]
     if any(file.is_file() and file.stat().st_size for file in results):
+        if line := next_command.newest_samples(folder):
+            log.log(line)
         why = _try_write(lambda: run_page.write_report(folder), log)
         log.log(f"cannot write the report: {why}" if why else f"report: {folder / 'report.html'}")
         log_verdicts(folder, log)

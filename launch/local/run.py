@@ -173,6 +173,7 @@ def log_start(log: Log, settings: Experiment, resume: bool, folder: Path) -> Non
         log.log("init_from does not replace the run's own checkpoints; a warm start needs a new --out and no --resume")
     verb = "resume" if resume else "start"
     log.log(f"1 worker {verb}s in {folder}" if workers == 1 else f"{workers} workers {verb} in {folder}")
+    log.log(next_command.to_watch(folder))
     log.record("started")
 
 

@@ -201,6 +201,8 @@ class LiveDisplay:
             Text(f"{table.first_few(workers)}{stage}", "dim", overflow="ellipsis", no_wrap=True)
             for stage, workers in list(stages.items())[:MAX_STAGES]
         ]
+        if samples := self._board.newest_samples():
+            notes.append(Text(samples, "dim"))
         notes += map(Text, table.likeness_of(rows))
         notes += [Text(text, "dim") for text in table.remarks(rows)]
         notes += [Text(symptom.sentence, "yellow") for symptom in table.symptoms_of(rows)]

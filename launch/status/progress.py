@@ -12,7 +12,7 @@ import degan.settings
 from degan.errors import UsageError
 from degan.reports.labels import Labels
 from degan.settings import Experiment
-from degan.storage.runs import choice, events
+from degan.storage.runs import choice, events, next_command
 from degan.storage.runs.events import ActivityTracker
 from degan.storage.runs.feed import RecordFeed
 from degan.storage.runs.folder import METRICS
@@ -122,6 +122,10 @@ class ProgressBoard:
                 row.ended = record.choice.ended if record else None
             activity.update()
             row.stage = worker.stage() if row.state == "starting" else _stage_of(row, activity)
+
+    def newest_samples(self) -> str:
+        """As `next_command.newest_samples`."""
+        return next_command.newest_samples(self._folder.path)
 
     def _read_total(self) -> None:
         with contextlib.suppress(UsageError):

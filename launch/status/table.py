@@ -16,6 +16,7 @@ from degan.reports.text import byte_size, count, percent, short
 from degan.settings.schema.run import UNLIMITED_STEPS
 from degan.storage.runs import facts, likeness, metrics, symptoms
 from degan.storage.runs.facts import MetricSummary
+from degan.storage.runs.records import TRAFFIC_COUNTERS
 from launch.status.progress import ProgressBoard, WorkerRow
 from launch.status.watch import Summary
 from peers.timesheet import TRAINING
@@ -122,6 +123,8 @@ def first_few(texts: list[str]) -> str:
 
 # The prefix of a primary metric's key in `Column.needs`.
 METRIC_PREFIX = "measured "
+# The keys whose columns a lone worker does not need.
+PEER_KEYS = {*TRAFFIC_COUNTERS, "staleness_mean", "live_peers"}
 # For `Column.unless`: the first and the best value repeat a single one, and a verdict has the result on real data.
 MEASURED_ONCE, HAS_VERDICT = "measured once", "has a verdict"
 
@@ -252,6 +255,9 @@ def visible_columns(rows: Sequence[WorkerRow], columns: Sequence[Column]) -> lis
             keys.add(MEASURED_ONCE)
         if rows[0].settings is not None and rows[0].settings.run.has_verdict:
             keys.add(HAS_VERDICT)
+    settings = rows[0].settings if rows else None
+    if settings is not None and settings.max_workers == 1 and not settings.seats:
+        keys -= PEER_KEYS
     # These keys always exist, so hide their columns while the counts are zero.
     for key, count_of in (("offences", facts.offences), ("dropped", facts.dropped)):
         if not any(count_of(row.record) for row in rows):

@@ -75,7 +75,7 @@ MUTANTS = (
     Mutant(
         "evaluations overrun the planned time",
         "degan/planning/length.py",
-        "    draft = _affordable(draft, spare_s, start_s)\n",
+        "    draft = _affordable(draft, start_s, least)\n",
         "",
         PLAN + "test_a_run_keeps_its_time_and_trains_for_three_quarters_of_it",
     ),

@@ -33,7 +33,7 @@ from degan.storage.runs.folder import CONFUSION, NEAREST
 from degan.storage.runs.journal import Journal
 from degan.storage.runs.metrics import POOLED_CASES_KEY, as_fields, is_custom, kind_of, plain
 from degan.storage.runs.outgoing import Outgoing
-from degan.storage.runs.records import PLANNED_STEPS
+from degan.storage.runs.records import PLANNED_STEPS, TRAFFIC_COUNTERS
 from degan.storage.runs.snapshots import Snapshots
 from degan.training.names import CLASSIFIER, MODEL
 from degan.utils.atomic import write_atomically
@@ -105,6 +105,9 @@ class Monitor:
         # Training time, time waiting for data, and samples drawn before this incarnation's first step.
         self._initial_totals = 0.0, 0.0, 0
         self._has_advised = False
+        # Until its first peer, what a lone worker writes stays on its own node; a relay is somebody else's.
+        self._is_lone = self._settings.workers == 1 and self._settings.security.study is None
+        self._unsent_bytes: dict[str, float] = {}
         self._waits = WaitWatch(self._settings)
 
     def forget_after(self, step: int) -> None:
@@ -137,6 +140,8 @@ class Monitor:
         """Record a step's losses. An algorithm may report a value in some steps only."""
         for name, value in losses.items():
             self._losses[name].append(value)
+        if company.live:
+            self._is_lone = False
         planned = self._mode.length.last
         self._report(StepReport(step, losses, len(company.live), self._latest_stats, self._metrics, planned))
 
@@ -146,7 +151,7 @@ class Monitor:
         seconds = self._timers(trained_s, stats)
         record: dict[str, Any] = {"step": step, "time_s": round(trained_s, 3), "images": self._workload.drawn}
         record |= {name: sum(values) / len(values) for name, values in self._losses.items()}
-        record |= stats
+        record |= stats | self._traffic(stats)
         record |= {
             name: (total - self._interval_timers[name]) / (step - self._since) for name, total in seconds.items()
         }
@@ -180,6 +185,12 @@ class Monitor:
         self._since = step
         self._interval_timers = seconds
         self._losses.clear()
+
+    def _traffic(self, stats: dict[str, Any]) -> dict[str, float]:
+        """The counters of bytes, without those from the time in which the worker had no peer yet."""
+        if self._is_lone:
+            self._unsent_bytes = {key: stats[key] for key in TRAFFIC_COUNTERS if stats.get(key)}
+        return {key: stats[key] - unsent for key, unsent in self._unsent_bytes.items()}
 
     def _timers(self, trained_s: float, stats: dict[str, Any]) -> dict[str, float]:
         """The cumulative timers in seconds, by their keys in a statistics record."""

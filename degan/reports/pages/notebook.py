@@ -9,7 +9,7 @@ from degan.reports.text import finite, join_dotted, metric_label
 from degan.storage.runs import facts, state
 from degan.storage.runs.folder import Run
 
-SHOWN_SECTIONS = ("verdict", "confusion", "samples", "classes", "quality")
+SHOWN_SECTIONS = ("samples", "verdict", "confusion", "classes", "quality")
 
 
 def cell_output(run: Run) -> str:

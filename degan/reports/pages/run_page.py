@@ -23,7 +23,19 @@ from degan.features.verdict import report_section as verdict
 from degan.reports.blocks import Block
 from degan.reports.labels import Labels
 from degan.reports.page import render, render_blocks, write_page
-from degan.reports.sections import classes, curves, data, exchange, faults, network, samples, settings, status, workers
+from degan.reports.sections import (
+    classes,
+    curves,
+    data,
+    exchange,
+    faults,
+    network,
+    realism,
+    samples,
+    settings,
+    status,
+    workers,
+)
 from degan.reports.text import join_dotted, many
 from degan.storage.runs import state
 from degan.storage.runs.folder import Run, last_write_s, read_run
@@ -38,11 +50,11 @@ SECTIONS: dict[str, Callable[[Run], list[Block]]] = {
     # The top of the page.
     "state": status.line,
     **{name: _study_section(section) for name, section in study.SECTIONS.items()},
+    "samples": samples.sample_slider,
     "verdict": lambda run: [*verdict.advice(run), *verdict.summary(run), *verdict.across_sites(run)],
     "confusion": classes.confusion,
-    "samples": samples.sample_slider,
     "classes": classes.accuracies,
-    "quality": lambda run: [*exchange.diagram(run), *curves.quality(run)],
+    "quality": lambda run: [*realism.section(run), *exchange.diagram(run), *curves.quality(run)],
     # The rest.
     "by-class": lambda run: [*classes.utilities(run), *classes.other_confusions(run), *verdict.by_class(run)],
     "workers": workers.section,

@@ -6,7 +6,6 @@ import re
 from collections.abc import Iterator
 from dataclasses import replace
 
-from degan.reports import svg
 from degan.reports.blocks import Block, Figure, Grid, Heading
 from degan.reports.figures import figure, series_of
 from degan.reports.labels import Labels
@@ -38,8 +37,6 @@ UNCHARTED_KEYS = re.compile(
     r"|round|leader|cohort|answered|void_rounds|late|swaps|swaps_missed"
     r"|[gd]_rate|g_generation|score"
 )
-# The height of a chart that fills the space beside the samples.
-HEIGHT_BESIDE_SAMPLES = 340
 
 
 def quality(run: Run) -> list[Block]:
@@ -47,9 +44,7 @@ def quality(run: Run) -> list[Block]:
     if run.polled is not None:
         return []
     name = _top_metric(run)
-    chart = (
-        None if name is None else _metric_chart(run, name, HEIGHT_BESIDE_SAMPLES if _has_samples(run) else svg.HEIGHT)
-    )
+    chart = None if name is None else _metric_chart(run, name)
     if name is None or chart is None:
         is_script = run.experiment is not None and run.experiment.is_script
         missing = "No scores yet: a script reports them with degan.score." if is_script else "No evaluation yet."
@@ -86,11 +81,6 @@ def _baseline_clause(run: Run, name: str) -> str:
     return span and f"; trained on a worker's own real data, the same classifier has {span}"
 
 
-def _has_samples(run: Run) -> bool:
-    """Whether the chart is placed beside samples. If there is a verdict, it is shown there instead."""
-    return bool(run.sample_grids) and not run.plain.get("classifier") and not run.verdicts
-
-
 def training(run: Run) -> list[Block]:
     """The losses, the values that the algorithm logs, and the curves that are not at the top of the report."""
     names = facts.meaningful_metrics(run)
@@ -109,7 +99,7 @@ def training(run: Run) -> list[Block]:
     return [Heading("Training", switch=Labels.of(run.experiment).step + "s"), note, Grid(figures)]
 
 
-def _metric_chart(run: Run, name: str, height: int = svg.HEIGHT, note: str = "") -> Figure | None:
+def _metric_chart(run: Run, name: str, note: str = "") -> Figure | None:
     return figure(
         f"{metric_label(name)} {facts.small_test_caveat(run, name)}".strip(),
         run.measured(name),
@@ -117,7 +107,6 @@ def _metric_chart(run: Run, name: str, height: int = svg.HEIGHT, note: str = "")
         may_be_log=metrics.is_distance(name),
         labels=Labels.of(run.experiment),
         count_of=facts.newest_value(run, metrics.CLASSES) if metrics.kind_of(name).unit == "classes" else None,
-        height=height,
         note=note,
     )
 

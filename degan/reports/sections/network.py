@@ -19,7 +19,7 @@ from degan.storage.runs.folder import Run
 def traffic(run: Run) -> list[Block]:
     """The total bytes, compared with a full exchange."""
     sent = facts.total(run, "sent_bytes")
-    if not sent:
+    if not sent or run.is_lone:
         return []
     sentence = f"{byte_size(sent)} sent {total_qualifier(run)}"
     if full := facts.total(run, "full_exchange_bytes"):
@@ -56,7 +56,8 @@ def _stats_charts(run: Run) -> Iterator[Figure | None]:
     yield chart(f"Time per {labels.step}", "step_s", seconds)
     yield chart(f"Waiting per {labels.step}", "wait_s", seconds)
     yield chart(f"Waiting for data per {labels.step}", "data_s", seconds)
-    yield chart("Sent so far", "sent_bytes", byte_size, smooth=False)
+    if not run.is_lone:
+        yield chart("Sent so far", "sent_bytes", byte_size, smooth=False)
     yield chart("Received so far", "received_bytes", byte_size, smooth=False)
     # Rounds with a leader have no staleness: they complete or are void.
     if not facts.has_rounds(run):
@@ -83,7 +84,7 @@ def _metric_over_bytes(run: Run) -> Figure | None:
     """The worst worker's primary metric against the total bytes sent."""
     name = facts.primary_metric(run)
     # The total is unknown if some workers' records are on other hosts.
-    if name is None or run.absent:
+    if name is None or run.absent or run.is_lone:
         return None
     points = [
         (point.sent_bytes, point.value)

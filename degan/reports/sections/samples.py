@@ -9,8 +9,9 @@ from degan.reports.labels import Labels
 from degan.reports.text import count, join_dotted, many, short, word
 from degan.settings.schema.data import SITE_DATASETS
 from degan.storage.runs import facts, metrics, symptoms
-from degan.storage.runs.folder import NEAREST, REALS, Run
+from degan.storage.runs.folder import NEAREST, REALS, Run, worker_folders
 from degan.storage.runs.images import RunImage
+from degan.storage.runs.snapshots import snapshots_of
 from degan.utils.grouping import grouped
 
 # The maximum number of class rows in a grid.
@@ -34,10 +35,12 @@ def sample_slider(run: Run) -> list[Block]:
         value = None if image.step is None else values.get(image.step)
         remark = join_dotted(image.remark, "" if value is None else f"{word(name)} {short(value)}")
         frames.append(CaptionedImage(image, f"frame-{len(frames)}", _step(image, Labels.of(run.experiment)), remark))
-    omitted_note = f"{many(run.sample_grids_left_out, 'image')} in between not shown; they are in the run folder."
-    block = SampleSlider(
-        frames, reals, f"{omitted_note if run.sample_grids_left_out else ''} {_row_names(run)}".strip()
-    )
+    notes = []
+    if run.sample_grids_left_out:
+        notes.append(f"{many(run.sample_grids_left_out, 'image')} in between not shown; they are in the run folder.")
+    if any(len(snapshots_of(home)) > 1 for home in worker_folders(run.folder).values()):
+        notes.append("`degan generate RUN --step N` draws from an earlier model.")
+    block = SampleSlider(frames, reals, " ".join([*notes, _row_names(run)]).strip())
     if run.experiment is not None and not run.experiment.run.snapshot_every:
         block = replace(block, empty="No samples were drawn; see run.snapshot_every.")
     return [block]

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 
 from degan.reports.assessment import status_of
-from degan.reports.blocks import Alert, Block, Code, Fold, Table
+from degan.reports.blocks import Alert, Block, Code, Fold
 from degan.reports.headline import headline
 from degan.reports.sections import attendance, exchange, faults
 from degan.reports.text import many
-from degan.storage.runs import events, likeness, metrics, next_command, state, symptoms
+from degan.storage.runs import events, next_command, state, symptoms
 from degan.storage.runs.folder import Run
 from degan.utils.spelling import short_list
 
@@ -27,7 +27,6 @@ def line(run: Run) -> list[Block]:
         status,
         headline(run, run.experiment, run.shards) or None,
         exchange.sentence(run),
-        *_likeness(run),
         Alert(sentences) if sentences else None,
         *attendance.sentences(run),
         _how_to_extend(run) if now.name == "finished" else None,
@@ -38,23 +37,6 @@ def _how_to_extend(run: Run) -> str | None:
     if run.experiment is None or not next_command.can_extend(run.folder, run.experiment):
         return None
     return "To train N minutes more, resume the run where you started it, as in: degan local --resume --minutes N"
-
-
-def _likeness(run: Run) -> list[Block]:
-    """The DINOv2 proximity, distance, precision and recall, each beside its value for real images."""
-    if (figures := likeness.of_run(run)) is None:
-        is_elsewhere = run.absent and run.experiment is not None and run.experiment.evaluates_once and 0 in run.absent
-        return ["The first worker evaluates the model for all, so see the report on its host."] if is_elsewhere else []
-    names, values, reals, noisy = zip(*figures.rows, strict=True)
-    aside = "" if figures.proximity is None else f"{metrics.PROXIMITY.note} "
-    aside += "The distance is better when lower; precision and recall (variety) when higher. "
-    aside += "Shapeless samples can have a high precision. "
-    aside += "From the newest evaluation, and of several models the one with the greatest distance."
-    rows = [["samples", *values], ["real images", *reals]]
-    if noisy[0] != likeness.MISSING:
-        rows.append([f"real images with noise of {metrics.NOISE_LEVELS} grey levels", *noisy])
-    table = Table(["by DINOv2", *names], rows, aside=aside)
-    return [table, likeness.age_note(run) or None, Alert([figures.warning]) if figures.warning else None]
 
 
 def _warnings(run: Run) -> list[str]:

@@ -104,8 +104,9 @@ def _columns(run: Run, names: list[str]) -> Iterator[Column]:
     yield f"{step}s", lambda worker: or_dash(worker.step, count)
     for name in names:
         yield from _metric_columns(run, name)
-    yield "sent", lambda worker: or_dash(worker.last("sent_bytes"), byte_size)
-    yield "received", lambda worker: or_dash(worker.last("received_bytes"), byte_size)
+    if not run.is_lone:
+        yield "sent", lambda worker: or_dash(worker.last("sent_bytes"), byte_size)
+        yield "received", lambda worker: or_dash(worker.last("received_bytes"), byte_size)
     yield f"{step}s/s", lambda worker: or_dash(facts.steps_per_s(worker))
     yield "local steps/s", lambda worker: or_dash(facts.local_rate(worker))
     if not all("spent_s" in worker.line for worker in run.workers.values() if worker.line):
@@ -150,10 +151,7 @@ def _metric_columns(run: Run, name: str) -> Iterator[Column]:
 
 def _notes(run: Run, names: list[str]) -> Iterator[str]:
     """What the metrics mean, and their caveats."""
-    kinds = dict.fromkeys(map(metrics.kind_of, names))
-    for kind in kinds:
-        # A caution recommends the DINOv2 distance.
-        yield from filter(None, (kind.note, "" if metrics.DISTANCE in kinds else kind.caution))
+    yield from (kind.note for kind in dict.fromkeys(map(metrics.kind_of, names)) if kind.note)
     with_floor = [name for name in names if name == facts.primary_metric(run) or facts.has_curve(run, name)]
     if any(facts.floor(run, name) is not None for name in with_floor):
         yield "A floor is the value that real samples score."

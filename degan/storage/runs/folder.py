@@ -170,6 +170,11 @@ class Run(Records):
         return len(self.peers) + self.joined or len(self.workers)
 
     @property
+    def is_lone(self) -> bool:
+        """Whether the run has one worker, to which nobody has ever sent anything."""
+        return self.size == 1 and not any(worker.last("received_bytes") for worker in self.workers.values())
+
+    @property
     def seen(self) -> int:
         """The number of workers with records in this folder."""
         return self.size - len(self.absent)

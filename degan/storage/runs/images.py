@@ -26,6 +26,12 @@ class RunImage(NamedTuple):
         return self.name == "reals"
 
     @property
+    def aspect(self) -> float:
+        """Its width over its height, from the PNG's header."""
+        width, height = (int.from_bytes(self.data[start : start + 4], "big") for start in (16, 20))
+        return max(1, width) / max(1, height)
+
+    @property
     def step(self) -> int | None:
         """The step in its name."""
         digits = re.search(r"\d+", self.name)

@@ -170,7 +170,8 @@ CLASSIFIER = MetricKind(
     reads=("classifier",),
     has_floor=True,
     note="Classifier distance is the Fréchet distance on a small classifier's features (lower is better).",
-    caution="The classifier distance can be fooled; for images, run.metrics: [dinov2] is the one to trust.",
+    caution="The classifier distance cannot see blur, texture, fine detail or copies, so blobs can score almost as "
+    "well as real images; for images, DINOv2 is the one to trust.",
 )
 COPIES = MetricKind(
     "copies_dinov2",

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from degan.settings import Experiment, extending
-from degan.storage.runs import choice
+from degan.storage.runs import choice, images
 from degan.utils.command_names import program
 
 MIN_SUGGESTED_MINUTES = 10
@@ -48,6 +48,16 @@ def to_extend(folder: Path, settings: Experiment, resume_command: str) -> str:
         return ""
     minutes = max(MIN_SUGGESTED_MINUTES, round(settings.run.minutes or 0))
     return f"to train {minutes} minutes more: {resume_command} --minutes {minutes}"
+
+
+def to_watch(folder: Path) -> str:
+    return f"to watch in a browser: {shlex.join([*program(), 'dashboard', _argument(folder)])}"
+
+
+def newest_samples(folder: Path) -> str:
+    """The line that names a run's newest sample grid; "" if it has none."""
+    grid = images.newest_samples(folder)
+    return "" if grid is None else f"samples: {grid}"
 
 
 def fork_command(folder: Path, step: int | None = None) -> str:

@@ -24,19 +24,14 @@ from degan.compat.renamed_keys import with_current_keys
 from degan.storage.runs import metrics, thinning
 from degan.storage.runs.lines import Line
 
-COUNTERS = (
-    "time_s",
-    "images",
+TRAFFIC_COUNTERS = (
     "sent_bytes",
     "received_bytes",
     "predicted_sent_bytes",
     "predicted_received_bytes",
     "full_exchange_bytes",
-    "late",
-    "swaps",
-    "swaps_missed",
-    "alone_steps",
 )
+COUNTERS = ("time_s", "images", *TRAFFIC_COUNTERS, "late", "swaps", "swaps_missed", "alone_steps")
 # With `run.minutes` or `run.epochs`, the key of the estimated last step, in a line and in a checkpoint's values.
 PLANNED_STEPS = "planned_steps"
 # Fault counters; each line at which one has increased is an event.

@@ -6,14 +6,22 @@ import math
 import re
 import shutil
 
+import numpy as np
 import pytest
 
+import config
 from degan.reports.assessment import assess_curve
+from degan.storage.artifacts.image_grids import save_png
 from degan.storage.runs.facts import EvaluationPoint
+from degan.storage.runs.lines import read_lines
 from degan.utils.pid_files import hold
+from launch.local import pages
+from launch.local.run import log_start
+from launch.output import Output
 from tests.degan.reports.reading import html_of, text_of
 from tests.degan.test_released import RELEASED
 from tests.golden.__main__ import FOLDERS
+from tests.golden.runs import live
 from tests.support.browser import CHROMIUM, open_browser
 from tests.support.run_folders import make_run, metric_lines, stats_line, write_lines
 
@@ -165,3 +173,26 @@ def test_all_of_it_is_on_the_first_screen_and_the_slider_works(tmp_path, width):
         for fold in page.locator("summary").all():
             fold.click()
         assert page.evaluate("document.documentElement.scrollWidth") <= width
+
+        # As for the user's own images: no real ones, and a row for each of many classes.
+        (folder / "reals.png").unlink()
+        save_png(folder / "fakes-000008.png", np.zeros((728, 519, 3), np.uint8))
+        page.set_content(html_of(folder))
+        panel, image = (page.locator(part).bounding_box() for part in ("#samples", "#frame-1 img"))
+        assert image["width"] > 0.9 * panel["width"] and image["y"] + image["height"] <= 900
+        assert image["height"] == pytest.approx(image["width"] * 728 / 519, abs=1)
+
+
+@pytest.mark.slow
+def test_a_lone_worker_sends_nothing_and_the_terminal_names_its_samples_and_the_dashboard(tmp_path, capsys):
+    folder, settings = tmp_path / "run", config.load("smoke", ["peers=1", "run.steps=4", "run.evaluate_every=0"])
+    log_start(Output(), settings, False, folder)
+    live(settings, folder)
+    assert {line["sent_bytes"] for line in read_lines(folder / "w0/stats.jsonl")} == {0}
+
+    pages.report(folder, Output())
+    shown = capsys.readouterr().out
+    assert shown.count(f"dashboard {folder}") == shown.count(f"samples: {folder}/fakes-000004.png") == 1
+    # An earlier release has counted what the worker wrote to its own Redis.
+    write_lines(folder / "w0/stats.jsonl", [stats_line(0, step, received_bytes=0) for step in (2, 4)])
+    assert not re.search(r"\bsent\b", text_of(folder).partition("Finished")[2], re.IGNORECASE)

@@ -66,16 +66,26 @@ def test_the_report(folder):
     assert list(parts)[:3] == ["state", "samples", "quality"]
     assert f"samples are copies of training images {COPIES} To train" in parts["state"]
     assert parts["state"].endswith("degan local --resume --minutes N")
-    assert parts["quality"].startswith("Classifier distance"), "FD-DINOv2 has a single value, and so no curve"
+    assert parts["quality"].startswith(
+        f"Copies: 25 of 500 samples copy a training image; {SEARCHED}. Classifier distance"
+    ), "FD-DINOv2 has a single value, and so no curve"
     assert f"Worker 1 · 5% of the samples are copies · floor 1% · {SEARCHED}" in parts["nearest"]
     assert "steps FD-DINOv2 floor classifier distance copies coverage" in parts["workers"]
     assert "worker 0 1,000 1,101 146 34.3 0.05" in parts["workers"]
-    assert "can be fooled" in parts["workers"] and "FID" not in " ".join(parts.values())
+    assert "cannot see" not in parts["quality"] and "FID" not in " ".join(parts.values())
 
 
-def test_a_whole_search_without_copies_has_no_remark(tmp_path):
+@pytest.mark.parametrize(("data", "is_said"), [("digits", True), ("gaussian-ring", False)])
+def test_a_report_of_images_without_dinov2_says_what_its_metric_cannot_see(tmp_path, data, is_said):
+    run = read_run(make_run(tmp_path / "run", f"data.name={data}", "model.name=mlp"))
+    quality = render_sections(run, ["quality"])["quality"]
+    assert ("cannot see blur" in quality) == is_said
+
+
+def test_a_whole_search_without_copies_says_so(tmp_path):
     text = Page(run_page(read_run(copying(tmp_path / "run", searched_dinov2=1.0, copies500_dinov2=0.0)))).text
-    assert "Nearest training images" in text and "searched" not in text and "do not publish" not in text
+    assert "Nearest training images" in text and SEARCHED not in text and "do not publish" not in text
+    assert "Copies: 0 of 500 samples copy a training image; every training image was searched." in text
 
 
 @pytest.mark.slow
@@ -104,6 +114,7 @@ def test_the_tables(folder, monkeypatch):
     run = read_run(folder)
     rows = [WorkerRow(worker, 1000, run, "training", settings=run.experiment) for worker in run.workers.values()]
     board = SimpleNamespace(rows=rows, progress=lambda: RunProgress(500, 1000, 1.0, 1.0), update=lambda: None)
+    board.newest_samples = lambda: ""
     console = Console(width=80, force_terminal=False)
     with console.capture() as capture:
         console.print(LiveDisplay(board)._table())
@@ -157,9 +168,9 @@ def with_figures(folder, distance=306.0, recall=0.05, leaked=0.29):
     return read_run(folder)
 
 
-def test_the_three_figures_of_an_earlier_release_come_first_with_what_they_mean_and_the_leak(tmp_path):
+def test_the_three_figures_of_an_earlier_release_come_with_what_they_mean_and_the_leak(tmp_path):
     run = with_figures(tmp_path / "run")
-    top = Page(render_sections(run)["state"]).text
+    top = Page("".join(render_sections(run, ["state", "quality"]).values())).text
     assert "distance precision recall samples 306.0 0.70 0.05 real images 34.0 0.88 0.90" in top and FAR in top
 
     rows = [WorkerRow(worker, 1000, run, "finished", settings=run.experiment) for worker in run.workers.values()]
@@ -231,7 +242,8 @@ def test_a_page_says_why_one_worker_has_the_metrics(tmp_path):
 
 
 def test_a_run_near_real_images_without_a_leak_has_no_sentence(tmp_path):
-    top = Page(render_sections(with_figures(tmp_path / "run", 40.0, 0.8, 0.02))["state"]).text
+    parts = render_sections(with_figures(tmp_path / "run", 40.0, 0.8, 0.02))
+    top = Page(parts["state"] + parts["quality"]).text
     assert "samples 40.0" in top and "far from" not in top and "leaks" not in top
 
 
@@ -265,7 +277,7 @@ def test_the_figures_of_a_dead_evaluator_are_not_shown_as_final(tmp_path, capsys
     assert main(["status", str(folder)]) == 0
 
     run = read_run(folder)
-    for text in (capsys.readouterr().out, Page(render_sections(run)["state"]).text):
+    for text in (capsys.readouterr().out, Page(render_sections(run)["quality"]).text):
         assert ("222.0" in text, "777.0" not in text, "from step 500" not in text) == (is_replaced,) * 3
     assert set(facts.last_value_range(run, "fd512_dinov2_fast")) == {evaluations[-1][2]}
 

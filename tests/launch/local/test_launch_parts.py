@@ -195,6 +195,7 @@ def test_columns_stand_still(monkeypatch):
 
     rows = [row_of(0, total=2000, step=5, d_loss=0.5, staleness_mean=1.0, live_peers=12_345)]
     board = SimpleNamespace(rows=rows, progress=lambda: RunProgress(500, 2000, 61.0, 183.0))
+    board.newest_samples = lambda: ""
     shown = LiveDisplay(board)
     console = Console(width=100, force_terminal=False)
 

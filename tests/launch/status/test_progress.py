@@ -387,6 +387,7 @@ def test_a_live_table_of_many_workers_fits_a_small_terminal(monkeypatch):
     rows = [row_of(worker, step=100 - worker) for worker in range(32)]
     rows[3].state = "died"
     board = SimpleNamespace(rows=rows, progress=lambda: RunProgress(100_000, 200_000, 40_000.0, 40_000.0))
+    board.newest_samples = lambda: ""
     console = Console()
     with console.capture() as capture:
         console.print(LiveDisplay(board)._table())

@@ -48,18 +48,21 @@ def test_nothing_is_said_of_own_classes_if_the_training_data_is_unknown():
 
 
 @pytest.mark.slow
-def test_it_opens_the_report_and_names_classes(tmp_path):
+def test_it_follows_the_samples_and_names_classes(tmp_path):
     run = make_run(tmp_path / "run")
     verdict.write(run / "w0", of(GAIN, LOSS))
     verdict.write(run / "w1", Verdict(step=1000, why_not="it is idle"))
-    first, _, _ = html_of(run).partition('<section id="samples">')
+    first, _, _ = html_of(run).partition('<section id="quality">')
     assert "<b>cat" not in first and Page(html_of(run))
 
     text = text_of(run)
     assert "worker 0, 2 of 3 classes 25.0% 70.0% gain +45.0 (+41.0 to +49.0)" in text
     assert "its own: <b>cat 97.0% 88.0% loss -9.0 (-14.0 to -4.0)" in text
     assert "no test samples of eel" in text and "worker 1: no verdict: it is idle" in text
-    assert text.index("Training together") < text.index("Step 1,000") and "has continued" not in text
+    assert (
+        text.index("Step 1,000") < text.index("Training together") < text.index("Workers")
+        and "has continued" not in text
+    )
 
 
 @pytest.mark.slow
