@@ -56,7 +56,7 @@ ARRAYS = [
         ("png", by_pillow, noise(8, 8, dtype="uint16"), {}, set()),
         ("png", imagecodecs.imwrite, noise(8, 8, 3, dtype="uint16"), {}, {NARROWED}),
         ("tif", imagecodecs.imwrite, noise(8, 8, 3, dtype="uint16"), {}, {NARROWED}),
-        ("tif", as_cmyk, noise(8, 8, 4), {}, {EXTRA_CHANNEL}),
+        ("tif", as_cmyk, noise(8, 8, 4), {}, set()),
         ("dcm", save_dicom, noise(8, 16), {}, {CROPPED}),
         ("dcm", lambda path, values: save_dicom(path, values, PixelSpacing=[2, 1]), noise(8, 16), {}, set()),
         ("dcm", lambda path, values: save_dicom(path, values, PixelSpacing=[2, 1]), noise(8, 8), {}, {CROPPED}),
