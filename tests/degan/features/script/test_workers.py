@@ -65,6 +65,8 @@ def test_two_workers_begin_alike_get_the_weighted_mean_and_export_it(sites, tmp_
     assert export.main([str(run.run), "--out", str(tmp_path / "model.safetensors")]) == 0
     assert_equal(load_file(tmp_path / "model.safetensors"), run.saved("final"))
     assert export.main([str(run.run), "--out", str(tmp_path / "model.onnx")]) == 2
+    assert export.main([str(run.run), "--step", "2", "--out", str(tmp_path / "model.safetensors")]) == 0
+    assert_equal(load_file(tmp_path / "model.safetensors"), run.saved("top2"))
 
 
 @pytest.mark.parametrize("mode", ["fedadam", "diloco", "slowmo", "gossip", "partial_exchange"])
