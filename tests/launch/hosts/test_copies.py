@@ -2,7 +2,6 @@
 
 import errno
 import shutil
-from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -52,7 +51,7 @@ def test_the_copy_drops_the_snapshots_that_the_host_has_dropped(pair):
     copy, place, there = pair
     save(there, 10)
     for step in (4, 6, 8, 10):
-        Snapshots(there, limit_bytes=2).add(step, 1, Path.touch)
+        Snapshots(there, limit_bytes=2).add(step, 1, lambda path: path.write_bytes(b"1"))
         copy.fetch(place, is_backup=True)
         assert snapshots_of(copy.run / "w0").keys() == snapshots_of(there).keys()
 
