@@ -35,6 +35,7 @@ class Activity:
         grace_s: how long it takes to leave out a peer that hangs; None while no hang is watched for.
         has_pace: whether the thread has finished a pass.
         on_hang: called, from another thread, with whether this one counts as hung.
+        on_too_slow: see `warn_too_slow`.
         on_safe_point: called on this thread; see `safe_point`.
     """
 
@@ -44,6 +45,7 @@ class Activity:
         self.grace_s: float | None = None
         self.has_pace = False
         self.on_hang: Callable[[bool], None] = lambda is_hung: None
+        self.on_too_slow: Callable[[str], None] | None = None
         self.on_safe_point: Callable[[], None] = lambda: None
         self.timesheet = Timesheet(now)
         self._longest_s = 0.0
@@ -60,6 +62,10 @@ class Activity:
         self._floor_s = MIN_PACED_S if margin_s is None else max(margin_s, lease_s, FRESH_S)
         self.fixed_s, self.grace_s = fixed_s, grace_s
         self._alive_at = self._waited_at = self._now()
+
+    def warn_too_slow(self, line: str, log: Callable[[str], None]) -> None:
+        """Report, from any thread, that a worker is left out for its slowness: to `on_too_slow`, or else to the log."""
+        (self.on_too_slow or log)(line)
 
     def note_progress(self) -> None:
         """Record that the work has visibly advanced."""

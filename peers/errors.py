@@ -9,12 +9,13 @@ PeersError
 │   └── AbsentError         a peer did not start in time
 ├── MessageError            a peer: it sent an invalid message; counted, never fatal
 ├── LeaseExpiredError       this worker: its lease expired, so the others continued without it
+├── OtherValuesError        this worker: it must begin again with values of the run that it joins
 ├── NotReportedError        nobody: a server does not provide optional information
 ├── BusError                a Redis that worked, and then failed for longer than a lease
 └── StalledError            a live peer that stopped making progress
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 
 from peers.wording import fix_for
@@ -128,6 +129,10 @@ class LeaseExpiredError(PeersError):
     code = "lease_expired"
 
 
+class AwayError(LeaseExpiredError):
+    """This worker has not renewed its lease in time, although its Redis answers."""
+
+
 class OutrankedError(LeaseExpiredError):
     """This worker has trained up to `step` apart from others, whose model has more work."""
 
@@ -138,6 +143,16 @@ class OutrankedError(LeaseExpiredError):
 
 class ResultWantedError(PeersError):
     """This worker has finished the run, and a peer that waits in the rendezvous has not."""
+
+
+class OtherValuesError(PeersError):
+    """The run has other values for `keys`, which this worker leaves to it. `values` lacks those that it omits."""
+
+    def __init__(self, peer: int, keys: Sequence[str], values: Mapping[str, object]):
+        listing = ", ".join(f"{key} is {values.get(key)!r}" for key in keys)
+        super().__init__(f"at worker {peer}, {listing}")
+        self.keys = keys
+        self.values = values
 
 
 class NotReportedError(PeersError):

@@ -29,7 +29,7 @@ from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.local import Local
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.storage.artifacts.checkpoints import FORMAT, FROZEN_FILE, ONLY_BEST_MARKER, read_manifest, write_manifest
-from degan.storage.runs import attendance, choice, initial_weights
+from degan.storage.runs import attendance, choice, initial_weights, undrawn
 from degan.storage.runs.folder import (
     CODE,
     DATA,
@@ -57,7 +57,7 @@ from launch.placement import CHECKPOINTS, MACHINE, MANIFEST, checkpoints_of
 
 # What a worker needs besides its checkpoint, and what describes its data. All else may stem from later steps.
 WORKER_FILES = (
-    *(DATA, CODE, MACHINE, history.FILE, total.FILE, content_digests.FILE, attendance.FILE),
+    *(DATA, CODE, MACHINE, history.FILE, total.FILE, content_digests.FILE, attendance.FILE, undrawn.FILE),
     *(FROZEN_FILE.format("*"), INITIAL, initial_weights.COPY),
 )
 RUN_FILES = (SHARDS, REALS, outputs.GENERATED, *(f"w[0-9]*/{name}" for name in WORKER_FILES))

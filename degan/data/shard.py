@@ -179,6 +179,15 @@ class Shard:
         self._epoch, self._batch = divmod(batches, self.batches_per_epoch)
         self._order = self._permutation(self._epoch)
 
+    def replace_samples(self, indices: np.ndarray) -> None:
+        """Continue with other samples of the source. `drawn` keeps counting."""
+        # The reader may have prefetched the former samples.
+        self.close()
+        state = self.state()
+        self._indices = np.array(indices, dtype=np.int64)
+        self.batches_per_epoch = max(1, len(self._indices) // self._batch_size)
+        self.continue_after(state)
+
     def _permutation(self, epoch: int) -> np.ndarray:
         """Return the shard's indices in the order of `epoch`."""
         random = np.random.default_rng(np.random.SeedSequence([self._seed, self._worker, epoch, _RNG_STREAM]))

@@ -52,8 +52,13 @@ def check_option(settings: Experiment, minutes: float | None, is_resumed: bool) 
 def extended(settings: Experiment, trained_s: float, minutes: float) -> Experiment:
     """The settings of a run that has trained for so long, and now ends after so many more minutes."""
     trained = math.ceil(100 * trained_s / 60) / 100
-    run = replace(settings.run, extended_from=settings.run.extended_from or _format_limits(settings))
+    run = replace(settings.run, extended_from=file_limits(settings))
     return _with_minutes(replace(settings, run=run), float(f"{trained + minutes:.10g}"))
+
+
+def file_limits(settings: Experiment) -> str:
+    """The value of `run.extended_from` when the run gets other limits."""
+    return settings.run.extended_from or _format_limits(settings)
 
 
 def _with_minutes(settings: Experiment, minutes: float) -> Experiment:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, TypeVar
@@ -30,7 +30,7 @@ from degan.settings import (
     secure_sum,
     yaml_text,
 )
-from degan.settings.dotted import value_of
+from degan.settings.dotted import value_of, with_values
 from degan.settings.forks import fork_name
 from degan.settings.schema.base import Added, Private
 from degan.settings.schema.bus import STREAM_LEASE_S, Bus
@@ -370,8 +370,6 @@ def _added_defaults(mode: type) -> dict[str, Any]:
 
 def changed(experiment: Experiment, **values: Any) -> Experiment:
     """Return a copy with whole blocks or top-level settings, such as `peers`, replaced. Raises like `build`."""
-    mode = experiment.mode
-    custom = {str(mode.__struct_config__.tag): type(mode)} if mode.is_own else {}
     settings_dict = yaml_text.parse(dump(experiment), "the settings")
     peers = seats.expand_relay(values.get("peers", experiment.peers))
     if (len(peers) if isinstance(peers, list) else peers) != experiment.places:
@@ -380,7 +378,18 @@ def changed(experiment: Experiment, **values: Any) -> Experiment:
     if experiment.run.test_sites and "#" not in str(seats.expand_relay(settings_dict["peers"])):
         # The new peers have no names.
         settings_dict["run"] = settings_dict["run"] | {"test_sites": experiment.test_workers}
-    return build(settings_dict, own=custom)
+    return build(settings_dict, own=_custom_mode_of(experiment))
+
+
+def with_settings(experiment: Experiment, values: Mapping[str, Any]) -> Experiment:
+    """Return a copy with these settings, by dotted name; `MISSING` stands for the default. Raises like `build`."""
+    blocks = with_values(yaml_text.parse(dump(experiment), "the settings"), values)
+    return build(blocks, own=_custom_mode_of(experiment))
+
+
+def _custom_mode_of(experiment: Experiment) -> algorithms.CustomSettings:
+    mode = experiment.mode
+    return {str(mode.__struct_config__.tag): type(mode)} if mode.is_own else {}
 
 
 def for_sites(experiment: Experiment) -> Experiment:

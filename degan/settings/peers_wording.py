@@ -14,6 +14,7 @@ TERMS = {
     "run": "`name`",
     "timeout_s": "connect_timeout_s",
     "stall_timeout_s": "bus.stall_timeout_s",
+    "finish_timeout_s": "bus.finish_timeout_s",
     "begin_with": "bus.begin_with",
     "max_workers": "bus.max_workers",
     "min_peers": "bus.min_peers",

@@ -177,6 +177,11 @@ def _identify(arguments: argparse.Namespace, console: Console, origin: ProcessCo
     console.adopt((out.absolute() if arguments.code else out) / f"w{number}")
     if arguments.number is None and arguments.join is None:
         console.log(f"this is worker {number}, from {source}")
+    is_by_hand = not console.is_launched and origin.settings is None and IN_TASK not in os.environ
+    if arguments.resume and is_by_hand and arguments.join is None and not arguments.dry_run:
+        from degan.worker.renumbering import renumber
+
+        renumber(out, settings, number, console.log)
     if notice := default_file.script_notice(arguments.config, os.environ, arguments.code):
         console.log(notice)
     elif arguments.config is None and file is not None:

@@ -69,7 +69,7 @@ def join(
         log(f"this is worker {worker}; to start it again, add that number and --resume latest to the same command")
     if settings.splits_one_dataset:
         twin = worker % len(directory.planned)
-        log(f"the run splits one dataset, so this worker trains on the shard of worker {twin}")
+        log(f"the run splits one dataset, so this worker takes an absent worker's shard, or else that of worker {twin}")
     overrides = [f"peers={json.dumps(directory.planned)}", f"bus.max_workers={directory.seats}"]
     if folder := settings.security.folder:
         # The printed commands name it by a relative path, and a script may change the working folder.

@@ -63,7 +63,7 @@ def add(
     starting.start_workers(plan, place)
     remote.poll()
     data = (
-        "shares a planned worker's shard until the next start"
+        "takes an absent worker's shard, or shares another's until the next start"
         if plan.experiment.splits_one_dataset
         else "reads its own data"
     )

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import IO, Generic, TypeVar
 
 from degan.errors import UsageError
+from degan.storage.runs import events
 from degan.storage.runs.folder import STATS
 from degan.storage.runs.lines import Tail
 from degan.utils.console import ISOLATED, USAGE_ERROR
@@ -28,6 +29,8 @@ class WorkerProcess:
     # On hosts: whether it was added to a running run, and why the launcher has given it up.
     is_newcomer = False
     lost_because = ""
+    # Whether another process has been seen in its folder, after its own had ended.
+    was_restarted = False
 
     def __init__(self, plan: LocalPlan, number: int, folder: Path) -> None:
         self.number = number
@@ -60,6 +63,12 @@ class WorkerProcess:
         # A finished worker's process may still be running other workers.
         return pid if pid != self.process.pid else None
 
+    @property
+    def has_recovered(self) -> bool:
+        """Whether it was restarted by hand, and has then finished or stopped cleanly."""
+        end = events.worker_end_event(self.folder) if self.was_restarted else None
+        return end is not None and end.name in ("finished", "stopped")
+
     def state(self, seen: bool) -> str:
         """Return starting, training, finished, alone or died. `seen` is whether the worker has reported a step."""
         if self.code is None:
@@ -67,7 +76,10 @@ class WorkerProcess:
         if self.code == 0:
             return "finished"
         if self.adopted_pid is not None:
+            self.was_restarted = True
             return "training"
+        if self.has_recovered:
+            return "finished"
         return "alone" if self.code == ISOLATED else "died"
 
     def stage(self) -> str:

@@ -196,14 +196,24 @@ class Supervisor:
         return bool(adopted)
 
     def _all_ended(self) -> RunOutcome:
-        for worker in self._lost:
-            how = f"had died: {worker.describe_exit()}"
-            self._log_failed(worker, f"is lost: {worker.lost_because}" if worker.lost_because else how)
-        for worker in self._failed[:1]:
-            self._log_failed(worker, f"had failed ({worker.describe_exit()})")
-            return RunOutcome(worker.code or 1, worker)
+        """The exit code tells of a fault also if its worker has recovered."""
+        for worker in (*self._lost, *self._failed, *self._alone):
+            if worker.has_recovered:
+                self._log.log(
+                    f"worker {worker.number} was restarted, and has ended well; "
+                    f"the exit code stems from its first process ({worker.describe_exit()})"
+                )
+            elif worker in self._lost:
+                how = f"had died: {worker.describe_exit()}"
+                self._log_failed(worker, f"is lost: {worker.lost_because}" if worker.lost_because else how)
+        for worker in self._failed:
+            if not worker.has_recovered:
+                self._log_failed(worker, f"had failed ({worker.describe_exit()})")
+                return RunOutcome(worker.code or 1, worker)
+        if self._failed:
+            return RunOutcome(self._failed[0].code or 1)
         if self._alone:
-            return RunOutcome(ISOLATED, alone=tuple(self._alone))
+            return RunOutcome(ISOLATED, alone=tuple(worker for worker in self._alone if not worker.has_recovered))
         return RunOutcome(1 if self._lost else 0)
 
     def _stop_others(self, failed: WorkerProcess) -> RunOutcome:

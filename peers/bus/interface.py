@@ -344,6 +344,9 @@ class Bus(Protocol):
     def strangers(self) -> dict[int, str]:
         """Return the workers whose lease last failed authentication, with the reason. They count as absent."""
 
+    def misplaced(self) -> list[Lease]:
+        """Return the leases of this run on nodes where this worker's list has no worker of their number."""
+
     def sightings(self, missing: Collection[int]) -> list[str]:
         """Return log lines with evidence that another host uses a different list of nodes.
 

@@ -3,6 +3,9 @@
 If the run needs all workers, a difference stops both sides at once. With `begin_with`, and in a study, the fault may be
 the peer's, so the peer is left out. A worker then stops only once its own group is known to have the wrong experiment;
 until then both groups wait for more workers.
+
+A worker may leave some values open. Once the run has begun, a difference in these stops nobody: the worker with the
+lower `Standing` begins again with the other's values, and the other waits for that.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple
 
-from peers.errors import DisagreementError
+from peers.errors import DisagreementError, OtherValuesError
 from peers.options import Options
 from peers.types import Lease
 from peers.wording import term
@@ -27,6 +30,24 @@ class Description(NamedTuple):
     implied: Mapping[str, Any]
     changed: Collection[str] | None
     samples: tuple[str, str] | None
+
+
+class Standing(NamedTuple):
+    """How far a worker is part of the run, from its lease and hello. The open values of the greater one hold."""
+
+    is_training: bool
+    newest_step: int
+    has_taken_values: bool
+    minus_worker: int
+
+    @classmethod
+    def of(cls, worker: int, is_training: bool, hello: Mapping[str, Any]) -> Standing:
+        newest_step = max(map(int, hello["checkpoints"]), default=0)
+        return cls(is_training, newest_step, "has_taken_values" in hello, -worker)
+
+    @property
+    def has_begun(self) -> bool:
+        return self.is_training or self.newest_step > 0 or self.has_taken_values
 
 
 class MismatchedPeer(NamedTuple):
@@ -46,6 +67,7 @@ class Comparison:
 
     Attributes:
         mismatched: the peers that are left out.
+        hello: this worker's, once it is published.
     """
 
     def __init__(
@@ -61,16 +83,21 @@ class Comparison:
         # Whether a mismatch may be the peer's fault, and so is not immediately fatal for this worker.
         self._is_tolerant = options.begin_with is not None or own.changed is not None
         self.mismatched: dict[int, MismatchedPeer] = {}
+        self.hello: dict[str, Any] = {"checkpoints": []}
 
     def forget(self, peer: int) -> None:
         """The next incarnation of a peer may have other settings."""
         self.mismatched.pop(peer, None)
 
-    def agrees(self, peer: int, lease: Lease, hello: dict[str, Any]) -> bool:
+    def agrees(self, peer: int, lease: Lease, hello: dict[str, Any], is_alive: bool = True) -> bool:
         """Whether a peer's hello is valid, and shows the same experiment.
+
+        Args:
+            is_alive: False if the lease may be that of a dead worker, whose values nobody takes.
 
         Raises:
             DisagreementError: it differs, and the peer cannot be left out.
+            OtherValuesError: this worker must take some of the peer's values.
         """
         own = self._own
         try:
@@ -86,6 +113,15 @@ class Comparison:
         different = sorted(key for key in ours.keys() | theirs.keys() if ours.get(key) != theirs.get(key))
         if not different:
             return True
+
+        our_standing = Standing.of(self._worker, False, self.hello)
+        their_standing = Standing.of(peer, lease.is_training, hello)
+        if their_standing > our_standing and their_standing.has_begun and (keys := _open_in(self.hello, different)):
+            if is_alive:
+                raise OtherValuesError(peer, keys, {key: theirs[key] for key in keys if key in theirs})
+            return False
+        if our_standing > their_standing and our_standing.has_begun and _open_in(hello, different):
+            return False
 
         named = [key for key in different if key in own.implied] or different[:3]
         differences = "; ".join(f"{key} is {ours.get(key)!r} here and {theirs.get(key)!r} there" for key in named)
@@ -170,3 +206,9 @@ class Comparison:
         error.ours = {key: self._values.get(key) for key in mismatch.values}
         error.theirs = mismatch.values
         return error
+
+
+def _open_in(hello: Mapping[str, Any], keys: list[str]) -> list[str]:
+    """Those of the keys that a worker leaves to the run."""
+    left = hello.get("open")
+    return [key for key in keys if key in left] if isinstance(left, list) else []

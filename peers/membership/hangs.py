@@ -83,9 +83,10 @@ class HangWatch:
         if not blocked or not self._is_overdue() or self._closing.is_set():
             return False
         what = f"worker {self._bus.worker} has made no progress for {self._activity.idle_s:.0f} s"
-        self._log(
+        self._activity.warn_too_slow(
             f"{what}, and worker {names(blocked)} is waiting; the others continue without it until it "
-            f"wakes. If it does not hang, raise {term('stall_timeout_s')}"
+            f"wakes. If it does not hang, raise {term('stall_timeout_s')}",
+            self._log,
         )
         self._lease.give_up(LeaseExpiredError(f"{what}, and was left out"))
         return True

@@ -21,7 +21,7 @@ from peers.bus.interface import Bus
 from peers.bus.outage import Outage
 from peers.bus.parallel import ask_all
 from peers.bus.traffic import moved_bytes
-from peers.errors import BusError, DuplicateError, LeaseExpiredError, PeersError, SetupError
+from peers.errors import AwayError, BusError, DuplicateError, LeaseExpiredError, PeersError, SetupError
 from peers.membership.processes import is_dead, is_same_host, process_birth, this_host
 from peers.membership.state import OwnEvent, next_phase
 from peers.types import BLOCKED_BEAT, MAX_WORKERS, MIN_TRANSFER_BYTES, RUINED_BEAT, TRANSFER_BEAT, Lease, Side
@@ -272,7 +272,7 @@ class LeaseKeeper:
         if state == "taken":
             self._fail(BusError(f"another process has taken over worker {worker}; this process stops", TAKEN_OVER))
         else:
-            self._fail(LeaseExpiredError(f"worker {worker} was away for longer than its lease of {self._lease_s:g} s"))
+            self._fail(AwayError(f"worker {worker} was away for longer than its lease of {self._lease_s:g} s"))
 
     def _reclaim(self, lease: Lease) -> bool:
         """Reclaim the number from the replaced worker, whose last renewal may have raced with the claim."""

@@ -118,6 +118,8 @@ class Policy:
             histories.
         leaders: the workers without one of which the run cannot continue; None if any worker can.
         samples: a digest of the samples that all workers must have, and the platform that has computed them.
+        open_keys: the agreed values that this worker takes from a run that has begun; see `OtherValuesError`.
+        has_taken_values: whether it has done so.
     """
 
     peer_info: dict[str, Any] | None = None
@@ -136,6 +138,8 @@ class Policy:
     slack: int | None = None
     leaders: Collection[int] | None = None
     samples: tuple[str, str] | None = None
+    open_keys: Collection[str] = ()
+    has_taken_values: bool = False
 
 
 class Rendezvous:
@@ -216,6 +220,11 @@ class Rendezvous:
             hello["takes_newest"] = True
         if self._policy.samples is not None:
             hello["samples"] = self._policy.samples
+        if self._policy.open_keys:
+            hello["open"] = list(self._policy.open_keys)
+        if self._policy.has_taken_values:
+            hello["has_taken_values"] = True
+        self._comparison.hello = hello
         self.lease.claim(msgpack.packb(hello), checkpoints or [0])
         self._arrival.replays_until = time.monotonic() + (
             self._lease_s if self._policy.may_replay and self.lease.replaced else 0.0
@@ -260,6 +269,7 @@ class Rendezvous:
             DisagreementError: a peer runs a different experiment; the message names the key.
             AbsentError: a peer did not start in time, or has failed.
             ResultWantedError: see `History.has_result`.
+            OtherValuesError: see `Policy.open_keys`.
             BusError, LeaseExpiredError: another incarnation has taken this number, or Redis has lost the lease.
         """
         try:
@@ -299,7 +309,11 @@ class Rendezvous:
                 if lease and (agreeing.get(peer) or comparison.mismatched.get(peer) or ("",))[0] != lease.incarnation
             }
             hellos = ask_all(self._try_hello, unchecked.items())
-            for (peer, lease), hello in zip(unchecked.items(), hellos, strict=True):
+            # Two new workers may differ only until both have taken the values of one with checkpoints.
+            arrivals = sorted(
+                zip(unchecked.items(), hellos, strict=True), key=lambda one: not one[1].get("checkpoints")
+            )
+            for (peer, lease), hello in arrivals:
                 agreeing.pop(peer, None)
                 comparison.forget(peer)
                 common = self._check(peer, lease, hello)
@@ -693,7 +707,7 @@ class Rendezvous:
             self._takes_newest[peer] = "takes_newest" in hello
         except (KeyError, TypeError, ValueError, OverflowError):
             return None
-        return checkpoints if self._comparison.agrees(peer, lease, hello) else None
+        return checkpoints if self._comparison.agrees(peer, lease, hello, self._is_beating(lease)) else None
 
     def _read_hello(self, peer: int, incarnation: str) -> dict[str, Any]:
         state = self._bus.get_state(peer, incarnation, ["hello"])

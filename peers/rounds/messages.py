@@ -46,6 +46,8 @@ class RoundMailbox(Mailbox):
         self._now = now
         self.arrivals = 0
         self.slow_reads: dict[int, tuple[int, str]] = {}
+        # By kind, the newest sender whose message came after its round was closed.
+        self.late_senders: dict[str, int] = {}
         self._closed: dict[str, int] = {}
         # When the answers were requested, by kind and round.
         self._opened_at: dict[tuple[str, int], float] = {}
@@ -69,6 +71,7 @@ class RoundMailbox(Mailbox):
             self.roster.end_transfer(received.sender)
         if received.round <= self._closed.get(received.kind, -1):
             self.count("late")
+            self.late_senders[received.kind] = received.sender
             self.note_answer(received.kind, received.round, received.at_s)
             return
         super().keep(received)

@@ -17,6 +17,7 @@ from typing import Any
 
 import numpy as np
 
+from peers import activity
 from peers.bus.interface import Bus
 from peers.bus.traffic import moved_bytes
 from peers.errors import StalledError
@@ -33,7 +34,7 @@ from peers.vectors.update_filter import UpdateFilter
 from peers.wire.assembler import Decoder
 from peers.wire.encode import encode_fields, encode_vector
 from peers.wire.layout import Layout
-from peers.wording import names
+from peers.wording import names, term
 
 
 class Session:
@@ -116,7 +117,8 @@ class Session:
             )
         except StalledError as error:
             missing = len(unfinished())
-            self._log(f"{error}; exiting without their remaining messages")
+            fix = f"if they are only slow, raise {term('finish_timeout_s')}"
+            activity.current().warn_too_slow(f"{error}; exiting without their remaining messages; {fix}", self._log)
         self._sender.drain(limit_s, self._log)
         return missing
 

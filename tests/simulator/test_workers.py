@@ -9,6 +9,7 @@ from degan.reports.assessment import assess_run
 from degan.reports.sections.faults import fault_sentences
 from degan.storage.artifacts.checkpoints import read
 from degan.storage.runs import facts, final_weights
+from degan.storage.runs.events import ActivityTracker
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.lines import Tail
 from launch.local.run import conclude
@@ -105,6 +106,22 @@ def test_a_leader_that_fails_costs_one_round_and_returns_as_a_follower(kind, sec
     assert hosts[2].joint_with == ((1,) if kind == "kill" else (0, 1))
     record = read_run(tmp_path).workers[2]
     assert record.last("leader") == 1 and record.last("void_rounds") <= 1
+
+
+@pytest.mark.parametrize(
+    ("mode", "fault", "setting"),
+    [
+        (WEIGHTS, (9, "hang", (1,), 40), "stall_timeout_s"),
+        (WEIGHTS, (9, "freeze", (1,), 20), "bus.lease_s"),
+        (LEADER, (15, "hang", (1,), 14), "mode.deadline.floor_s"),
+    ],
+)
+def test_the_launcher_learns_which_setting_has_dropped_a_slow_worker(mode, fault, setting, tmp_path):
+    simulated(mode, fault, folder=tmp_path, last_round=16)
+    trackers = [ActivityTracker(home) for home in tmp_path.glob("w?")]
+    for tracker in trackers:
+        tracker.update()
+    assert any(setting in notice for tracker in trackers for notice in tracker.notices)
 
 
 def test_a_second_succession(tmp_path):

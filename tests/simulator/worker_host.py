@@ -114,6 +114,9 @@ class WorkerHost(Host):
         patch.setattr("degan.core.runtime.connect.RedisBus", partial(SimulatedBus, simulation.network))
         # A killed greenlet releases no lock on a file.
         patch.setattr("degan.core.job.home.lock", lambda *_: io.StringIO())
+        patch.setattr(
+            "degan.core.job.home.is_locked", lambda pid: simulation.hosts[int(pid.parent.name[1:])].is_running
+        )
         patch.setattr("os.fsync", lambda file: None)
         for name in (
             "progress.WorkerProgress.start",

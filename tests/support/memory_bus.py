@@ -383,6 +383,9 @@ class MemoryBus:
     def strangers(self) -> dict[int, str]:
         return {}
 
+    def misplaced(self) -> list[Lease]:
+        return []
+
     def sightings(self, missing: Collection[int]) -> list[str]:
         return []
 

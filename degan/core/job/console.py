@@ -127,6 +127,7 @@ class Console(Log):
         # Whether warnings are also recorded as events; set for a script, whose checks cannot run in the launcher.
         self.records_warnings = False
         self._warnings: list[tuple[str, bool]] = []
+        self._notices: list[str] = []
 
     @property
     def is_launched(self) -> bool:
@@ -163,6 +164,8 @@ class Console(Log):
         # Readers ignore the events before a start.
         for warning in self._warnings:
             self.record("warning", None, *warning)
+        for notice in self._notices:
+            self._append_event("activity", {"notice": notice})
 
     def write(self, kind: Kind, text: str, **fields: object) -> None:
         """Show and log a message, with worker numbers replaced by seat names."""
@@ -178,7 +181,8 @@ class Console(Log):
 
     def announce(self, text: str) -> None:
         """Like `warn_launcher`, and a launcher also shows it at once."""
-        self._append_event("activity", {"notice": with_seat_names(text, self._seats)})
+        self._notices.append(with_seat_names(text, self._seats))
+        self._append_event("activity", {"notice": self._notices[-1]})
         self.warn_launcher(text)
 
     def record_warning(self, text: str, is_urgent: bool = False) -> None:

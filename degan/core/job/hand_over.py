@@ -18,7 +18,7 @@ import torch
 from degan.core.job.best_round import BestRound
 from degan.core.job.hooks import Site
 from degan.core.job.membership import Membership
-from degan.core.runtime import final_average, final_model
+from degan.core.runtime import continuation, final_average, final_model, run_values
 from degan.core.runtime.deployment import Deployment
 from degan.core.runtime.mode import Arrays, HasRounds, Mode
 from degan.core.runtime.own_results import OwnResults
@@ -27,11 +27,11 @@ from degan.errors import UsageError
 from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.runs import attendance
-from degan.storage.runs.provenance import BEST, RESULT, STOPPED, Model
+from degan.storage.runs.provenance import BEST, RESULT, STOPPED, Model, read_marks
 from degan.training import build
 from degan.training.protocol import Learner
 from peers.bus.interface import Bus
-from peers.errors import BusError
+from peers.errors import BusError, OtherValuesError
 
 
 class HandOver:
@@ -207,6 +207,8 @@ class HandOver:
             restore: loads this worker's newest checkpoint, so that its local tensors are kept; None if it has no
                 checkpoint.
         """
+        if self._deployment.reuses_names and not self._has_current_result(bus):
+            return None
         origin, steps = self._take_final(bus, restore)
         if origin is None:
             self._warn_of_other_settings(bus)
@@ -224,14 +226,38 @@ class HandOver:
             self._log(f"worker {origin.giver} has trained {origin.alone_steps} of the {steps} {unit} alone")
         return origin, steps
 
+    def continuation(self, bus: Bus) -> str:
+        """As `continuation.evidence`. The sites of a study follow its organiser instead."""
+        return continuation.evidence(bus, self._settings) if self._deployment.reuses_names else ""
+
+    def _has_current_result(self, bus: Bus) -> bool:
+        """Whether a worker has finished, and nobody continues the run. Raises as `_find_other_quorum`."""
+        marks = bus.finished()
+        if not marks or self.continuation(bus):
+            return False
+        self._find_other_quorum(bus, marks)
+        return True
+
+    def _find_other_quorum(self, bus: Bus, marks: dict[int, bytes]) -> None:
+        """Raise OtherValuesError if the others have finished this worker's history with another `bus.begin_with`."""
+        if self._site.has_taken_values or not self._site.history.incarnations:
+            return
+        if any(mark.fits for mark in read_marks(self._settings, marks).values()):
+            return
+        for settings in run_values.with_other_quorums(self._settings):
+            for worker, mark in read_marks(settings, marks).items():
+                if mark.fits and worker != bus.worker:
+                    key = run_values.BEGIN_WITH
+                    raise OtherValuesError(worker, [key], {key: settings.bus.begin_with})
+
     def _warn_of_other_settings(self, bus: Bus) -> None:
-        """The peers of a host that was away may have resumed with `bus.begin_with`, or with another length."""
+        """The peers of a host that was away may have resumed with another length, or with other hosts."""
         if not (self._deployment.reuses_names and self._site.history.incarnations):
             return
         if finished := final_model.finished_beyond(bus, self._settings, max(self._checkpoints.steps(), default=0)):
             self._log(
                 f"warning: worker {finished[0]} has finished this run with other settings; to take its final model, "
-                "resume with its --set options, such as bus.begin_with"
+                "resume with its file and its options"
             )
 
     def _take_final(self, bus: Bus, restore: Callable[[], object] | None) -> tuple[final_model.ModelOrigin | None, int]:

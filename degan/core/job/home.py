@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import IO
 
 from degan.errors import UsageError, os_errors
-from degan.storage.runs.folder import ENVIRONMENT
+from degan.storage.runs.folder import ENVIRONMENT, worker_folders
 from degan.storage.runs.lines import read_object
 from degan.utils.locks import is_locked
 from degan.utils.logs import EVENTS, LOG, Log
@@ -77,6 +77,16 @@ def take_over(folder: Path, worker: int, log: Callable[[str], None]) -> None:
             time.sleep(POLL_S)
     if folder.exists():
         lock(folder, worker).close()
+
+
+def check_no_idle_checkpoints(run: Path, worker: int) -> None:
+    """Raise UsageError if the folder of another worker has checkpoints, and that worker does not run."""
+    for number, folder in worker_folders(run).items():
+        if number != worker and any(folder.glob("checkpoints/[0-9]*")) and not is_locked(folder / "pid"):
+            raise UsageError(
+                f"worker {worker} would begin the run again, but {folder} has checkpoints; start worker {number} too, "
+                f"or if this host has a new number, rename that folder to w{worker}"
+            )
 
 
 def _is_held(folder: Path, pid: int) -> bool:

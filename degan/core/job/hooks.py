@@ -31,6 +31,7 @@ class Site:
         may_take_over: whether to replace a worker of this number that still runs.
         is_first: whether this is the first incarnation of its process.
         history: that of the worker's model, which the incarnations of a process share.
+        has_taken_values: whether it has taken values from the run; see `degan.core.runtime.run_values`.
     """
 
     workload: Workload
@@ -41,6 +42,7 @@ class Site:
     may_take_over: bool = False
     is_first: bool = True
     history: History = field(default_factory=History)
+    has_taken_values: bool = False
 
     @property
     def home(self) -> Path:

@@ -8,6 +8,7 @@ import functools
 import os
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 from degan.core.job import capacity, faults, home, trackers
 from degan.core.job.console import Console
@@ -17,13 +18,17 @@ from degan.core.job.plan import Job, Plan
 from degan.core.job.process.origin import OWN_PROCESS, ProcessContext
 from degan.core.job.process.signals import Signals, ThreadSignals
 from degan.core.job.rehearse import rehearse
+from degan.core.runtime import run_values
 from degan.core.runtime.connect import directory_of
 from degan.core.runtime.final_model import StopRequestedError
 from degan.errors import UsageError
 from degan.settings import Experiment
-from peers.errors import BusError, LeaseExpiredError, PeersError, SetupError
+from peers.errors import AwayError, BusError, LeaseExpiredError, OtherValuesError, PeersError, SetupError
 from peers.membership.lifecycle import can_heal, heal
 from peers.membership.sides import History
+
+# Peers that disagree with each other could make a worker change its values for ever.
+MAX_TAKEN = 8
 
 
 class RejoinError(PeersError):
@@ -38,6 +43,7 @@ class Incarnation:
         assemble: `degan.assemble.assemble`, which the core may not import.
         out: the run folder.
         resume, may_take_over, is_first, history: see `Site`.
+        taken: the values that it has taken from the run each time, oldest first.
     """
 
     settings: Experiment
@@ -51,6 +57,7 @@ class Incarnation:
     may_take_over: bool = False
     is_first: bool = True
     history: History = dataclasses.field(default_factory=History)
+    taken: tuple[dict[str, Any], ...] = ()
 
     @functools.cached_property
     def plan(self) -> Plan:
@@ -65,6 +72,16 @@ class Incarnation:
         """The next incarnation. It reads the data again, because that may have changed."""
         origin = self.origin._replace(data=None)
         return dataclasses.replace(self, origin=origin, resume="latest", may_take_over=False, is_first=False)
+
+    def with_values(self, error: OtherValuesError) -> Incarnation:
+        """The same attempt, with the run's values. Raises UsageError."""
+        if len(self.taken) >= MAX_TAKEN:
+            raise UsageError(f"the other workers have different experiments ({error}); give all hosts the same file")
+        settings = run_values.settings_with(self.settings, error).of_run(self.folder).at_site(self.worker)
+        self.console.log(f"this worker takes the run's values: {error}")
+        taken = (*self.taken, {key: error.values.get(key) for key in error.keys})
+        origin = self.origin._replace(data=None)
+        return dataclasses.replace(self, settings=settings, origin=origin, may_take_over=False, taken=taken)
 
     def dry_run(self) -> None:
         """Check the settings, the data and the networks, and start nothing. Raises UsageError."""
@@ -88,15 +105,15 @@ class Incarnation:
 
         def renew(error: PeersError) -> None:
             nonlocal incarnation
-            incarnation = incarnation.next()
+            incarnation = incarnation.with_values(error) if isinstance(error, OtherValuesError) else incarnation.next()
 
-        return heal(lambda: incarnation.live(), renew, lambda error: isinstance(error, RejoinError))
+        return heal(lambda: incarnation.live(), renew, lambda error: isinstance(error, RejoinError | OtherValuesError))
 
     def live(self) -> int:
         """Do the job; returns the exit code.
 
         Raises:
-            RejoinError: the worker must begin another incarnation.
+            RejoinError, OtherValuesError: the worker must begin another incarnation.
             UsageError, OSError, MemoryError: the user must fix something; see `degan.core.job.failures`.
             IsolatedError: the worker has lost all its peers.
         """
@@ -138,9 +155,12 @@ class Incarnation:
         # Invalid faults are refused before the data is read.
         faults.parse(os.environ, settings)
         workload = self.plan.workload(settings, self.worker, self.origin)
+        for values in self.taken:
+            workload.facts = run_values.facts_with(workload.facts, values)
         site = Site(
             workload, self.out, self.console, self.signals, self.resume, self.may_take_over, self.is_first, self.history
         )
+        site.has_taken_values = bool(self.taken)
         warnings = workload.check()
         for hook in self.plan.hooks:
             hook.prepare(site)
@@ -164,6 +184,9 @@ class Incarnation:
             return 0
         except SetupError as error:
             raise UsageError(str(error)) from None
+        except OtherValuesError:
+            self.signals.has_begun = False
+            raise
         except (PeersError, RecoverableIsolationError) as error:
             return self._after_losing_peers(error)
         finally:
@@ -196,4 +219,9 @@ class Incarnation:
             return 1
         self.signals.has_begun = False
         self.console.log(f"{error}; {consequence}")
+        if isinstance(error, AwayError):
+            self.console.announce(
+                f"warning: worker {self.worker} was left out, because its lease expired; if it was only busy, and its "
+                "host and network were up, raise bus.lease_s"
+            )
         return None

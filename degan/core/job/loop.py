@@ -16,9 +16,10 @@ from functools import partial
 from typing import Any
 
 import degan.settings
-from degan.core.job import describe
+from degan.core.job import describe, home
 from degan.core.job.best_round import BestRound
 from degan.core.job.budget import Budget
+from degan.core.job.coverage import Coverage
 from degan.core.job.hooks import Site
 from degan.core.job.isolation import IsolatedError, RecoverableIsolationError
 from degan.core.job.membership import Membership
@@ -94,6 +95,7 @@ class Loop:
         self._monitor = Monitor(site, mode, self._best, status, report, evaluating)
         workload.watch(self._monitor.record)
         self._membership = Membership(workload.settings, mode, plan.deployment, plan.quorum, site.home, log)
+        self._coverage = Coverage(workload, mode, site.home, site.console)
         self._hand_over = plan.hand_over(site, mode, plan.deployment, checkpoints, self._best, self._membership)
         self.saver = Saver(site, mode, checkpoints, self._stop, self._checkpoint_values)
         self._cores = Cores(log, pool_threads=workload.settings.bus.threads)
@@ -131,6 +133,8 @@ class Loop:
         may_be_late = (is_dynamic and self._site.resume is not None) or not self._site.is_first
         if self._mode.bus is not None and self._mode.ends_alike:
             results = self._hand_over.own_results(self._mode.bus)
+            if has_finished and (continuation := self._hand_over.continuation(results)):
+                raise UsageError(f"this worker has finished after {self._settings.unit} {newest:,}, but {continuation}")
             # A peer that has taken the final model comes to no rendezvous.
             if has_finished and (
                 is_dynamic or not self._site.is_first or final_model.is_taken(results, self._settings)
@@ -162,6 +166,8 @@ class Loop:
         except LeftError as error:
             return self._drop_step(error)
         except (BusError, LeaseExpiredError) as error:
+            if isinstance(error, LeaseExpiredError):
+                self._coverage.discard()
             if isinstance(error, OutrankedError):
                 self._save_yielded(error.step)
             if isinstance(error, DivergedError) and isinstance(self._mode, PeerRunner):
@@ -184,6 +190,7 @@ class Loop:
             raise IsolatedError(f"{error}, and no peer is left; {fix}") from None
         finally:
             self._membership.close()
+            self._coverage.save()
         self._stop.end(step)
         return step
 
@@ -214,6 +221,7 @@ class Loop:
             step += 1
             self._share_cores()
             self._before_step(step)
+            self._coverage.update(step)
             self._workload.begin_step(step, mode.length.rate_share(settings.optimiser, step))
 
             # Train, and exchange with the peers.
@@ -247,6 +255,7 @@ class Loop:
             if step % settings.run.log_every == 0 or is_last or stop.answer(step) is StopDecision.GIVE_UP:
                 monitor.write_stats(step, self._trained_s, stop.isolation.alone_steps)
                 self._membership.write()
+                self._coverage.save()
 
             # Continue, stop together, or leave.
             if (decision := stop.answer(step)) is not StopDecision.CONTINUE:
@@ -296,6 +305,7 @@ class Loop:
         self._best.end(self._site.console.warn_launcher)
         self._budget.end(step, self._site.console.warn_launcher)
         self._warn_if_never_asked()
+        self._coverage.end()
         if self._site.history.health.is_ruined:
             self._site.console.warn_launcher(RUINED_WARNING)
         self._hand_over.publish_best(step)
@@ -363,7 +373,9 @@ class Loop:
         step = self._mode.begin(self._resume_from, self._newest_values().get("mode", {}), self._load)
         if step and isinstance(self._mode, PeerRunner):
             self._mode.note_adopted()
+        self._check_new_start(step)
         self._membership.begin(step)
+        self._coverage.begin(step)
         self._monitor.forget_after(step)
         self._checkpoints.set_aside_after(step)
         self._stop.begin(step)
@@ -374,6 +386,13 @@ class Loop:
             hook.joined(self._site, step, is_own_step=step in (self._resume_from or [0]))
         describe.write_files(self._workload, self._run_folder, self._mode.is_first(), is_start=step == 0)
         return step
+
+    def _check_new_start(self, step: int) -> None:
+        """Raise UsageError if a resume would begin the run again, beside the checkpoints of another number."""
+        site = self._site
+        is_new = step == 0 and site.resume is not None and site.is_first and not self._resume_from
+        if is_new and self._mode.ends_alike and takes_newest(self._settings):
+            home.check_no_idle_checkpoints(site.run, self._workload.worker)
 
     def _begin_budget(self, step: int) -> None:
         mode = self._mode
@@ -399,6 +418,7 @@ class Loop:
         if lease is None or not lease.has_outage or not self._checkpoints.is_interim(self._checkpoints.committed):
             self.saver.save(step)
         self.has_left = True
+        self._coverage.end()
         self._log(f"stopped after {self._settings.unit} {step}, {decision.value}; continue with {resume_option()}")
         return step
 

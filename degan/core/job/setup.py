@@ -20,6 +20,7 @@ from degan.core.job.process import inherited
 from degan.core.job.process.origin import OWN_PROCESS, ProcessContext
 from degan.core.job.workload import Evaluation, ModeState, Workload
 from degan.core.runtime.context import Context
+from degan.core.runtime.run_values import INITIAL_WEIGHTS
 from degan.core.runtime.task_check import check_task
 from degan.data.base import Batch, Source
 from degan.data.contents import comparable
@@ -124,6 +125,7 @@ class Setup(Workload):
     generators: Sequence[Any] | None = None
     history: History | None = None
     changes: str = ""
+    parts: Sequence[np.ndarray] = ()
 
     @classmethod
     def build(
@@ -155,7 +157,7 @@ class Setup(Workload):
             source = copy.copy(source)
         parts = split(settings.data.split, source.labels, settings.places, settings.seed, source.people)
         check_classes(settings, source, parts)
-        # A worker that was not planned has its own data, or else a copy of another worker's shard.
+        # A worker that was not planned has its own data, or else another worker's shard; see `Coverage`.
         parts = [parts[number % len(parts)] for number in range(max(len(parts), worker + 1))]
         trains = not settings.data.is_test_only
         shard = Shard(source, parts[worker], order_seed, worker, settings.data.batch_size, settings.data.flip)
@@ -224,6 +226,7 @@ class Setup(Workload):
             generators=generators,
             history=history,
             changes=changes,
+            parts=parts[: settings.workers] if settings.splits_one_dataset else (),
         )
 
     @property
@@ -267,6 +270,12 @@ class Setup(Workload):
         optimiser = self.settings.optimiser
         if optimiser.schedule or optimiser.warm_up:
             self.learner.scale_rates(rate_share)
+
+    def use_part(self, number: int) -> None:
+        self.shard.replace_samples(self.parts[number])
+        # A classifier's statistics are the sum over all shards by now.
+        if self.settings.classifier is None:
+            self.learner.adapt_to(self.shard)
 
     def next_batch(self) -> Batch:
         return self.shard.next_batch()
@@ -346,7 +355,9 @@ class Setup(Workload):
             model = checkpoint.with_frozen(next(iter(self.learner.modules.values())))
             learner_state.load(self.learner, model, checkpoint.optimiser, counters)
             # After a change of the data or the number of workers, the shard has different samples and a new order.
-            if checkpoint.values.get("data_digest", self.found.digest) != self.found.digest:
+            # A newcomer may have saved with any shard.
+            has_other_data = checkpoint.values.get("data_digest", self.found.digest) != self.found.digest
+            if has_other_data or (self.parts and self.worker >= len(self.parts)):
                 self.shard.continue_after(checkpoint.values["data"])
             elif self._has_same_shard(checkpoint):
                 self.shard.load_state(checkpoint.values["data"])
@@ -394,7 +405,7 @@ def _facts(
     """The values other than settings on which all workers must agree; they must stay small."""
     facts = _data_facts(settings, found, source, classes)
     if settings.init_from:
-        facts["model (init_from)"] = initial_weights.digest(learner)
+        facts[INITIAL_WEIGHTS] = initial_weights.digest(learner)
     facts |= user_code.code_metadata()
     if _has_custom_networks(settings):
         # Custom networks may be initialised differently on each host. Rounding errors are ignored.

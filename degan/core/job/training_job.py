@@ -100,12 +100,14 @@ class TrainingJob:
             history=site.history,
             is_rejoining=not site.is_first,
             is_resumed=self.is_resumed,
+            has_taken_values=site.has_taken_values,
         )
         mode = self._mode = self._plan.open_runner(context)
         progress.start()
         callbacks = self._injector.begin, progress.note, progress.evaluating
         own = activity.current()
         own.on_hang = lambda is_hung: site.console.record_activity("hang" if is_hung else None)
+        own.on_too_slow = site.console.announce
         # The pace shows in the lease, so with noise it has only whole steps, whose times the peers see anyway.
         listener = None if settings.mode.traits.has_noise else own.note_progress
         try:
@@ -134,6 +136,7 @@ class TrainingJob:
         finally:
             # The thread's record outlives the job, and would keep its networks in memory.
             activity.current().on_hang = lambda is_hung: None
+            activity.current().on_too_slow = None
 
 
 def _is_ruined(checkpoint: Checkpoint, site: Site) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -49,6 +49,7 @@ class Workload(ABC):
     Attributes:
         outgoing: what the worker may send of it.
         counts: each worker's samples per class; empty for a worker whose data is on another host.
+        parts: the indices of each planned worker's shard, if one dataset is split; else empty.
         facts: values other than settings on which all workers must agree.
         origin: what the worker inherits from its process.
         history, changes: see `degan.data.data_set.DataSet`.
@@ -68,6 +69,7 @@ class Workload(ABC):
     origin: ProcessContext = OWN_PROCESS
     history: History | None = None
     changes: str = ""
+    parts: Sequence[np.ndarray] = ()
 
     @property
     @abstractmethod
@@ -119,6 +121,10 @@ class Workload(ABC):
     @abstractmethod
     def begin_step(self, step: int, rate_share: float) -> None:
         """Called before each step, with the schedule's factor on the learning rates."""
+
+    def use_part(self, number: int) -> None:
+        """Draw the next batches from this one of `parts`."""
+        raise NotImplementedError
 
     def next_batch(self) -> Batch:
         """The next samples; the runtime draws none for a learner with an `own_pass`."""

@@ -40,6 +40,7 @@ class Context(NamedTuple):
         history: that of this worker's model; None to keep none.
         is_rejoining: whether this process has had an earlier incarnation.
         is_resumed: whether this worker has a checkpoint.
+        has_taken_values: whether it has taken values from the run; see `degan.core.runtime.run_values`.
         samples: see `peers.membership.rendezvous.Policy`; only for a custom dataset, whose digest omits them.
     """
 
@@ -64,4 +65,5 @@ class Context(NamedTuple):
     history: History | None = None
     is_rejoining: bool = False
     is_resumed: bool = False
+    has_taken_values: bool = False
     samples: tuple[str, str] | None = None

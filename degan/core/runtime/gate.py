@@ -47,7 +47,7 @@ FORWARDED_ATTRIBUTES = frozenset(
     | {"look", "expect", "fetch", "last", "finished", "follow", "holds", "newest", "receive", "read_again", "leases"}
     | {"refused", "with_notice", "strangers", "sightings", "keep", "clear", "delete_state", "release"}
     | {"gather", "stream", "written_bytes", "read_by", "get_state", "withdraw_notice"}
-    | {"claims", "locate", "vacant", "echo", "read_marks"}
+    | {"claims", "locate", "vacant", "echo", "read_marks", "misplaced"}
 )
 # The boards that have the name of their kind. In a run that lacks the kind, all their entries are refused.
 KIND_BOARDS = (

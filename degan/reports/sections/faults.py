@@ -10,7 +10,7 @@ from degan.reports.labels import Labels
 from degan.reports.matrix import Matrix
 from degan.reports.text import count, many
 from degan.settings.seats import with_seat_names
-from degan.storage.runs import facts, final_weights, state
+from degan.storage.runs import facts, final_weights, state, undrawn
 from degan.storage.runs.events import hangs_of
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import WorkerRecord
@@ -42,6 +42,11 @@ def fault_sentences(run: Run) -> Iterator[str]:
     behind = facts.lagging_workers(run)
     present = [worker for worker in run.workers.values() if worker.number not in run.absent]
     labels = Labels.of(run.experiment)
+    for gap in undrawn.merged(gap for worker in present for gap in undrawn.read(run.folder / f"w{worker.number}")):
+        if gap.last >= reached:
+            yield f"Nobody has drawn {gap.what} since {labels.step} {gap.first:,}."
+        else:
+            yield f"Nobody drew {gap.what} in {labels.step}s {gap.first:,} to {gap.last:,}."
     observers: dict[str, list[str]] = {}
     for worker in present:
         name = labels.name(worker.number)
@@ -50,7 +55,7 @@ def fault_sentences(run: Run) -> Iterator[str]:
             ended = f"{name} wrote its last line at {labels.step} {worker.step or 0:,}; another reached {reached:,}."
             yield ended if worker.lines else f"{name} wrote no statistics in this folder."
         if hangs := hangs_of(run.folder / f"w{worker.number}"):
-            yield f"The training of {name} hung {many(hangs, 'time')}."
+            yield f"The training of {name} hung {many(hangs, 'time')}; if it was only slow, raise bus.stall_timeout_s."
         yield from _worker_faults(worker, labels)
         if lost := facts.lost_peers(run, worker):
             until = f", all of them again at {labels.step} {lost.back:,}" if lost.back is not None else ""

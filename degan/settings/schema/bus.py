@@ -39,7 +39,8 @@ class Bus(Settings, frozen=True):
     its default (for a script, seven days) the limit follows the [pace of the run](reliability.md#hangs) instead."""
     begin_with: Positive | None = None
     """How many workers are enough to start or resume a run after `connect_timeout_s`; the others join later. With
-    fewer, a worker waits indefinitely. Without a value all are needed."""
+    fewer, a worker waits indefinitely. Without a value all are needed. Once the run has begun, a worker
+    takes the others' value."""
     min_peers: Natural = 0
     """A worker with fewer live peers is on the smaller side of a partition: it pauses until they are back, then takes
     their state. In the modes with a leader it does not lead."""

@@ -103,7 +103,7 @@ class ActivityTracker:
                     self.notices = []
                 elif "notice" in line:
                     self.notices.append(str(line["notice"]))
-            if lines := [line for line in lines if line.get("event") != "warning"]:
+            if lines := [line for line in lines if line.get("event") != "warning" and "notice" not in line]:
                 self._apply_record(lines[-1])
 
     def _apply_record(self, line: Line) -> None:

@@ -133,7 +133,10 @@ def classify_bundle(facts: Mapping[str, Any]) -> Parts:
 
 # --- hello ----------------------------------------------------------------------------------------------
 
-HELLO_FIELDS = ("agreed", "also_agreed", "checkpoints", "is_interim", "takes_newest", "samples", "peer_info")
+HELLO_FIELDS = (
+    *("agreed", "also_agreed", "open", "has_taken_values"),
+    *("checkpoints", "is_interim", "takes_newest", "samples", "peer_info"),
+)
 # The message kind of each field. `noise` is a random name.
 PEER_INFO_KINDS = {"samples": "samples", "histogram": "histogram", "card": "card", "noise": "card"}
 # The values that workers compare, besides settings and value ranges, each with its message kind. The data format is

@@ -296,6 +296,9 @@ class RedisBus:
     def with_notice(self) -> Mapping[int, str]:
         return self._notices.present
 
+    def misplaced(self) -> list[Lease]:
+        return self._misplaced.leases(self._nodes)
+
     def sightings(self, missing: Collection[int]) -> list[str]:
         return self._misplaced.lines(self._nodes, self._may_inspect, missing)
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -92,13 +92,31 @@ class MisplacedWorkers:
             hints.setdefault((run, worker), line)
         return list(hints.values())[:MAX_LINES]
 
+    def leases(self, nodes: Mapping[str, redis.Redis]) -> list[Lease]:
+        """Return the leases of this run that are not on the node of their number. A silent node has none."""
+
+        def search_node(url: str) -> list[tuple[Lease, bool]]:
+            node = RedisUrl.of(url).place
+            with contextlib.suppress(redis.RedisError, OSError):
+                return [(one, self._addresses.get(number) == node) for number, one in self._leases_on(nodes[url])]
+            return []
+
+        found = list(itertools.chain(*ask_all(search_node, nodes)))
+        # One node may be listed under two names.
+        placed = {lease.incarnation for lease, is_placed in found if is_placed}
+        return [lease for lease, _ in found if lease.incarnation not in placed]
+
+    def _leases_on(self, client: redis.Redis) -> Iterator[tuple[int, Lease]]:
+        numbers = range(len(self._addresses) + EXTRA_WORKER_NUMBERS)
+        values: Any = client.mget([self._keys.lease(number) for number in numbers])
+        for number, value in zip(numbers, values, strict=True):
+            if value is not None and (lease := self._authenticator.open_lease(number, value)) is not None:
+                yield number, lease
+
     def _search_leases(self, client: redis.Redis, node: DatabaseAddress, missing: Collection[int]) -> Any:
         name = str(node)
-        numbers = range(len(self._addresses) + EXTRA_WORKER_NUMBERS)
-        values = client.mget([self._keys.lease(number) for number in numbers])
-        for number, value in zip(numbers, values, strict=True):
-            lease = None if value is None else self._authenticator.open_lease(number, value)
-            if lease is None or (number != self._me and self._addresses.get(number) == node):
+        for number, lease in self._leases_on(client):
+            if number != self._me and self._addresses.get(number) == node:
                 continue
             if number == self._me:
                 if lease.incarnation != self._incarnation:

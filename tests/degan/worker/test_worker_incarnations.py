@@ -55,6 +55,7 @@ class Incarnations:
         found = SimpleNamespace(lines=list)
         context = Context(settings, number, pair, "facts", "peer_info", print, outgoing_of(settings))
         told = {"found": found, "samples": 9, "check": list, "close": list, "context": lambda log: context}
+        told["keep_initial_weights"] = lambda home: None
         return SimpleNamespace(settings=settings, worker=number, learner=pair, device_name="cpu", **told)
 
     def build_mode(self, context, *_) -> Any:

@@ -26,6 +26,7 @@ class StandInWorker:
         self.is_newcomer, self.lost_because = False, ""
         self.code: int | None = None
         self.adopted_pid: int | None = None
+        self.has_recovered = False
 
     def describe_exit(self) -> str:
         return processes.describe_exit(self.code)
@@ -196,6 +197,14 @@ def test_a_worker_that_ends_alone_stops_nobody_and_gives_the_exit_code():
 def test_an_error_counts_more_than_an_end_alone():
     one = Script(3, {1: {0: 3}, 2: {1: 2}})
     assert one.ended() == (2, 1) and one.fleet.calls == ["terminate"]
+
+
+@pytest.mark.parametrize(("code", "exit_code"), [(-9, 1), (3, 3)])
+def test_a_restarted_worker_that_finishes_is_no_failure(code, exit_code):
+    one = Script(2, {1: {1: code}, 3: {0: 0}})
+    one.fleet.workers[1].has_recovered = True
+    assert one.run() == RunOutcome(exit_code)
+    assert "worker 1 was restarted" in one.said[-1] and one.events == [("lost", 1)]
 
 
 def test_a_worker_restarted_by_hand_is_awaited_and_reported_once():

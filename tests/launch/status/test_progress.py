@@ -190,6 +190,18 @@ def test_the_state_of_a_worker(tmp_path, monkeypatch, code, pid, states):
     assert "--resume" not in worker.call.words and worker.restart_command.endswith(" --resume latest")
 
 
+@pytest.mark.parametrize(("end", "state"), [("finished", "finished"), ("stopped", "stopped"), ("failed", "died")])
+def test_a_restarted_worker_has_the_state_of_its_last_process(tmp_path, monkeypatch, end, state):
+    worker = started(tmp_path, 0, -9)
+    board = ProgressBoard(RunFolder(tmp_path), [worker], 60)
+    # A process may also die after its training has ended.
+    (worker.folder / "events.jsonl").write_text(f'{{"event": "{end}"}}\n')
+    for pid, expected in ((None, "died"), (9, "training"), (None, state)):
+        monkeypatch.setattr("launch.local.fleet.holder", lambda path, pid=pid: pid)
+        board.update()
+        assert board.rows[0].state == expected
+
+
 # --- shown values ----------------------------------------------------------------------------------
 
 

@@ -10,7 +10,7 @@ import msgpack
 import msgspec
 import pytest
 
-from peers.errors import BusError, DisagreementError, LeaseExpiredError, UnreachableError
+from peers.errors import AwayError, BusError, DisagreementError, UnreachableError
 from peers.graphs.graph import build
 from peers.membership import rendezvous
 from peers.membership.lease import LeaseKeeper
@@ -419,7 +419,7 @@ def test_a_redis_that_refuses_for_good_ends_the_run_at_once(town):
 @pytest.mark.parametrize(
     ("state", "kind", "text"),
     [
-        ("expired", LeaseExpiredError, "worker 0 was away for longer than its lease of 20 s"),
+        ("expired", AwayError, "worker 0 was away for longer than its lease of 20 s"),
         ("taken", BusError, "another process has taken over worker 0"),
     ],
 )

@@ -76,6 +76,7 @@ class Leader:
         self._state, self._has_quorum = parts.state, parts.has_quorum
         self._holds_rounds_open, self._joiners = parts.holds_rounds_open, parts.joiners
         self._needs_a_peer = link.settings.bus.waits_when_alone(link.settings.workers)
+        self._has_warned_of_late = False
         rounds = link.rounds
         settings = link.settings
         # The feedback of discriminators and the stages of a private recipe have no usual size.
@@ -151,10 +152,22 @@ class Leader:
         asked = self._shared.ask(step, self._driver.ask(self._shared.by_name()), cohort)
         self._state.note_asked(cohort)
         gathered = self._gather(Round(step, cohort, began_s, deadline_s, bool(fields.get("is_swap"))), asked)
+        self._warn_of_late_answers(step)
         self._unread = (self._unread | set(cohort)) - {self._me, *gathered.messages}
         answered = gathered.messages if self._conclude(step, gathered) else {}
         self._swaps.wait(step, lambda sender: sender in answered)
         return gathered.losses or mean_losses(answered, self._driver.training.learner.losses)
+
+    def _warn_of_late_answers(self, step: int) -> None:
+        """Only an answer that arrives after all shows that its worker was slow, and not dead."""
+        slow = self._rounds.messages.late_senders.get("result")
+        if slow is not None and not self._has_warned_of_late:
+            self._has_warned_of_late = True
+            activity.current().warn_too_slow(
+                f"warning: before round {step}, worker {slow} has answered too late, "
+                "and was left out; to wait longer, raise mode.deadline.floor_s",
+                self._log,
+            )
 
     def _are_too_few(self, live: list[int]) -> bool:
         return not self._has_quorum(live, self._shared) or (self._needs_a_peer and set(live) <= {self._me})

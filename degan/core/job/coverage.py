@@ -1,0 +1,154 @@
+"""Who draws from which shard of a split dataset while workers come and go, and which data nobody draws.
+
+A planned worker has the shard of its number. The newcomers, in their order, take the shards of the absent ones; a
+newcomer for which none is left shares that of worker `number mod shards`. Each worker derives this from the members
+that it sees, so nothing is sent.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection
+from pathlib import Path
+
+import numpy as np
+from msgspec.structs import replace
+
+from degan.core.job.console import Console
+from degan.core.job.workload import Workload
+from degan.core.runtime.mode import Mode
+from degan.settings import newcomers
+from degan.settings.schema.experiment import Experiment
+from degan.storage.runs import undrawn
+from degan.storage.runs.undrawn import Gap
+from peers.types import MembershipView
+
+
+def assign(shards: int, present: Collection[int]) -> dict[int, int]:
+    """The shard of each of these workers."""
+    vacant = [shard for shard in range(shards) if shard not in present]
+    unplanned = sorted(worker for worker in present if worker >= shards)
+    return {worker: worker % shards for worker in present} | dict(zip(unplanned, vacant, strict=False))
+
+
+class Coverage:
+    """One incarnation's side. Not thread-safe."""
+
+    def __init__(self, workload: Workload, mode: Mode, home: Path, console: Console):
+        self._workload = workload
+        self._settings = workload.settings
+        self._mode = mode
+        self._home = home
+        self._console = console
+        self._shards = len(workload.parts)
+        self._is_tracked = mode.bus is not None and self._shards > 1 and _draws_together(self._settings)
+        # A worker knows only of the peers that it follows, such as its neighbours or the leaders.
+        followed = {peer for group in mode.bus.servers for peer in group} if mode.bus is not None else set()
+        self._unseen = set(range(self._shards)) - followed
+        self._gaps = undrawn.read(home)
+        self._missing: tuple[int, ...] = ()
+        self._shares: dict[tuple[int, ...], float] = {(): 0.0}
+        self._shard = workload.worker % max(1, self._shards)
+
+    def begin(self, step: int) -> None:
+        """Start after `step`; the run repeats the later ones."""
+        if self._gaps:
+            self._gaps = [replace(gap, last=min(gap.last, step)) for gap in self._gaps if gap.first <= step]
+            self._write()
+
+    def update(self, step: int) -> None:
+        """Before a step, choose this worker's shard, and note those that nobody has."""
+        if not self._is_tracked:
+            return
+        view = self._mode.company()
+        if view.has_finished or self._mode.is_stopping(self._mode.length.last):
+            # The peers leave because the run ends.
+            missing = self._missing
+        else:
+            holders = assign(self._shards, self._present(view))
+            self._draw_from(holders[self._workload.worker], step)
+            missing = tuple(shard for shard in range(self._shards) if shard not in holders.values())
+
+        if missing != self._missing:
+            self._note_change(missing, step)
+        elif missing:
+            self._gaps[-1] = replace(self._gaps[-1], last=step)
+
+    def save(self) -> None:
+        """Record how long the present gap has lasted."""
+        if self._missing:
+            self._write()
+
+    def discard(self) -> None:
+        """This worker was the one that was cut off, and its steps without the others do not enter the model."""
+        if self._missing:
+            self._gaps.pop()
+            self._missing = ()
+            self._write()
+
+    def end(self) -> None:
+        """At a stop or the end, repeat which data is still missing."""
+        if self._missing:
+            gap = self._gaps[-1]
+            self._console.warn(f"warning: nobody has drawn {gap.what} since {self._settings.unit} {gap.first:,}")
+            self._write()
+
+    def _present(self, view: MembershipView) -> set[int]:
+        """The workers that are not known to be absent."""
+        present = {self._workload.worker, *view.live, *view.returning, *self._unseen}
+        if self._settings.mode.traits.gossips:
+            # On a changing graph, the neighbours of other rounds are no members either.
+            present |= set(range(self._shards)) - set(view.lost)
+        return present
+
+    def _draw_from(self, shard: int, step: int) -> None:
+        if shard != self._shard:
+            self._shard = shard
+            self._workload.use_part(shard)
+            self._console.log(f"from {self._settings.unit} {step:,} on, this worker draws the shard of worker {shard}")
+
+    def _note_change(self, missing: tuple[int, ...], step: int) -> None:
+        unit = self._settings.unit
+        had_gap = bool(self._missing)
+        share = self._share_of(missing)
+        self._missing = missing if share else ()
+        if share:
+            gap = Gap(missing, self._shards, share, step, step)
+            if self._gaps and self._gaps[-1].continues_in(gap):
+                gap = replace(self._gaps.pop(), last=step)
+            self._gaps.append(gap)
+            self._console.announce(
+                f"warning: since {unit} {gap.first:,}, nobody draws {gap.what}; {_remedy(self._settings)}"
+            )
+        elif had_gap:
+            self._console.log(f"from {unit} {step:,} on, all training data is drawn again")
+        if share or had_gap:
+            self._write()
+
+    def _share_of(self, missing: tuple[int, ...]) -> float:
+        """Shards may overlap."""
+        if missing not in self._shares:
+            parts = self._workload.parts
+            drawn = [part for shard, part in enumerate(parts) if shard not in missing]
+            self._shares[missing] = 1 - len(np.unique(np.concatenate(drawn))) / len(np.unique(np.concatenate(parts)))
+        return self._shares[missing]
+
+    def _write(self) -> None:
+        with contextlib.suppress(OSError):
+            undrawn.write(self._home, self._gaps)
+
+
+def _draws_together(settings: Experiment) -> bool:
+    """Whether the workers meet in every step. A study has `degan.storage.runs.attendance` instead."""
+    if settings.seats or settings.security.study is not None:
+        return False
+    traits = settings.mode.traits
+    return not (traits.trains_alone or traits.exchanges_at_end)
+
+
+def _remedy(settings: Experiment) -> str:
+    if newcomers.why_fixed(settings):
+        return "start its worker again, on any host"
+    if settings.bus.max_workers is not None:
+        return "start its worker again, add a machine, or resume without its host"
+    return "start its worker again, or resume with other hosts"

@@ -1,0 +1,261 @@
+"""Drawn lives of a run that is started by hand: hosts die, the user edits `peers`, and resumes with a later end.
+
+Each host has its own folder and its own copy of the file, which has a recipe, and runs `degan worker` itself. One
+worker evaluates for all, and the validation distance is a known function of the step.
+"""
+
+import io
+import os
+import random
+
+import pytest
+import yaml
+
+import degan.settings
+import degan.worker.__main__ as worker_command
+from degan.core.job.monitor import Monitor
+from degan.core.job.process.origin import ProcessContext
+from degan.core.job.process.signals import Signals, ThreadSignals
+from degan.core.job.setup import Setup
+from degan.core.job.workload import Evaluation
+from degan.metrics.metric import Metric
+from degan.reports.sections.faults import fault_sentences
+from degan.storage.artifacts.checkpoints import read
+from degan.storage.runs.folder import read_run
+from launch.placement import checkpoints_of
+from tests.simulator.host import Host
+from tests.simulator.network import SimulatedBus, url_of
+from tests.simulator.scenario import LEASE_S, Scenario
+from tests.simulator.scheduler import current, sleep
+from tests.simulator.simulation import END_S, Simulation
+from tests.simulator.worker_host import WorkerHost
+
+pytestmark = pytest.mark.slow
+FIRST_SEED = int(os.environ.get("DEGAN_FIRST_SEED", 0))
+SEEDS = range(FIRST_SEED, FIRST_SEED + int(os.environ.get("DEGAN_HOST_LISTS", 4)))
+EVERY, BEST, STEP_S = 4, 8, 1.0
+FILE = {
+    "name": "run",
+    "device": "cpu",
+    "connect_timeout_s": 60,
+    "recipe": "photos",
+    "recipe_version": 3,
+    "recipe_exchange": "update_parts",
+    "data": {"name": "gaussian-ring", "split": {"kind": "iid"}, "batch_size": 4, "validation": 0.1},
+    "model": {"name": "mlp", "latent": 2, "hidden": 4},
+    "mode": {"name": "partial_exchange"},
+    "bus": {"lease_s": LEASE_S},
+}
+RUN = {"log_every": 2, "evaluate_every": EVERY, "checkpoint_every": EVERY, "snapshot_every": 0, "keep_checkpoints": 2}
+
+
+class Screen(io.StringIO):
+    def __init__(self, host):
+        super().__init__()
+        self._host = host
+
+    def write(self, text):
+        if text.strip():
+            self._host.log(text.rstrip())
+
+
+class Machine(Host):
+    """A host that outlives the worker numbers. `outcome` is the exit code of its latest command."""
+
+    MODULES = WorkerHost.MODULES
+
+    def __init__(self, simulation):
+        super().__init__(simulation, STEP_S)
+        self.run = simulation.folder / self.name / "run"
+        self.run.parent.mkdir(parents=True)
+
+    @staticmethod
+    def install(simulation, patch):
+        def here():
+            return next(host for host in simulation.hosts if host.process is current().process)
+
+        def begin_step(workload, step, rate_share):
+            here().steps.append(step)
+
+        def next_batch(workload, next_batch=Setup.next_batch):
+            here().shard = set(workload.shard.indices)
+            sleep(STEP_S)
+            return next_batch(workload)
+
+        def measure(workload, validates):
+            step = max(here().steps, default=0)
+            return Evaluation([], Metric("fd", 100.0 + 10 * abs(step - BEST), 0.0))
+
+        patch.setattr("degan.core.runtime.connect.RedisBus", lambda **named: SimulatedBus(simulation.network, **named))
+        patch.setattr("degan.core.job.home.lock", lambda *_: io.StringIO())
+        patch.setattr("degan.core.job.describe.server_version", lambda *_: (None, None))
+        patch.setattr("degan.core.job.progress.WorkerProgress.start", lambda *_: None)
+        patch.setattr("degan.core.job.process.cores.Cores.share", lambda *_: None)
+        patch.setattr("os.fsync", lambda file: None)
+        patch.setattr(degan.settings.Experiment, "evaluates_once", True)
+        patch.setattr(Monitor, "draw", lambda *_, **__: None)
+        patch.setattr(Setup, "begin_step", begin_step)
+        patch.setattr(Setup, "next_batch", next_batch)
+        patch.setattr(Setup, "measure", measure)
+
+    def start(self, hosts, steps, *options):
+        file = self.run.with_name("experiment.yaml")
+        peers = [url_of(host.name) for host in hosts]
+        file.write_text(yaml.safe_dump(FILE | {"peers": peers, "run": RUN | {"steps": steps}}))
+        number = [str(hosts.index(self))] if self in hosts else []
+        self._argv = [*number, "--config", str(file), "--out", str(self.run), *options]
+        self.home = self.run / f"w{number[0] if number else len(hosts)}"
+        self.signals, self.steps = Signals(), []
+        self.lines.clear()
+        self.boot()
+
+    def _main(self):
+        origin = ProcessContext(signals=ThreadSignals(self.signals), stream=Screen(self))
+        self.outcome = worker_command.main(self._argv, origin)
+
+    @property
+    def newest(self):
+        return read(max(checkpoints_of(self.home).values()))
+
+    def has_said(self, text):
+        return any(text in line for line in self.lines)
+
+
+class ByHand(Simulation):
+    """Runs `story`, a function of this object."""
+
+    def __init__(self, story, seed=0):
+        super().__init__(Scenario({"name": "partial_exchange"}, (STEP_S,), [], seed))
+        self.program, self._story = Machine, story
+
+    def _direct(self):
+        self._story(self)
+
+    def machines(self, count):
+        for _ in range(count):
+            self.hosts.append(Machine(self))
+        return self.hosts[len(self.hosts) - count :]
+
+    def start(self, hosts, steps, *options):
+        for host in self.scheduler.random.sample(hosts, len(hosts)):
+            host.start(hosts, steps, *options)
+            sleep(self.scheduler.random.uniform(0, 2))
+
+    def reach(self, hosts, step):
+        self._await(lambda: all(max(host.steps, default=0) >= step for host in hosts), END_S, f"no step {step}")
+
+    def end(self, hosts):
+        self._await(lambda: not any(host.is_running for host in hosts), END_S, "no end")
+        self.check(all(host.outcome == 0 for host in hosts), "a worker has failed")
+
+    def stop(self, hosts):
+        hosts[0].signals.is_together = True
+        self.end(hosts)
+
+
+def edited(draw, run, hosts, dead):
+    """The list after the user has removed, replaced, added and moved hosts. At least two remain."""
+    kept = [run.machines(1)[0] if host is dead and draw.random() < 0.3 else host for host in hosts]
+    kept = [host for host in kept if host is not dead]
+    for host in run.machines(draw.choice([1, 2] if len(kept) < 3 else [0, 1])):
+        kept.insert(draw.choice([0, len(kept), len(kept)]), host)
+    return kept
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_run_outlives_any_change_of_its_hosts(tmp_path, seed):
+    def story(run):
+        draw, hosts = random.Random(seed), run.machines(3)
+        run.start(hosts, 100)
+        step = BEST + 1
+        for _ in range(draw.randint(1, 2)):
+            run.reach(hosts, step)
+            if dead := draw.choice([hosts[0], hosts[0], hosts[-1], None]):
+                run.kill(0, dead)
+            living = [host for host in hosts if host is not dead]
+            run.reach(living, step + 2 * EVERY)
+            run.stop(living)
+            saved = living[0].newest
+            if dead:
+                said = f"{1 / len(hosts):.0%} of the training data (the shard of worker {hosts.index(dead)} "
+                run.check(all(host.has_said(said) for host in living), "data has dropped out unnoticed")
+                run.check(said in "".join(fault_sentences(read_run(living[0].run))), "the report omits lost data")
+
+            hosts, step = edited(draw, run, hosts, dead), saved.step + EVERY
+            run.start(hosts, saved.step + 8 * EVERY, "--resume", "latest")
+            run.reach(hosts, saved.step + 1)
+            run.check(all(host.steps[0] == saved.step + 1 for host in living), "a step is lost")
+
+        run.end(hosts)
+        for host in hosts:
+            final = host.newest
+            rates = [one.agreed["optimiser.generator_lr"] for one in (final, saved)]
+            run.check(rates[0] == rates[1], "other rates")
+            run.check(final.values["history"]["identity"] == saved.values["history"]["identity"], "another history")
+            shared = [name for name in final.model if name.startswith("generator.")]
+            run.check(all(final.model[name].equal(hosts[0].newest.model[name]) for name in shared), "other weights")
+
+    ByHand(story, seed).run(tmp_path)
+
+
+def test_a_newcomer_takes_the_runs_rates_and_the_shard_of_a_lost_host(tmp_path):
+    def story(run):
+        room, hosts = ("--set", "bus.max_workers=6"), run.machines(3)
+        run.start(hosts, 100, *room)
+        run.reach(hosts, 2)
+        run.stop(hosts)
+        # The rates of four workers are not those that the run has kept.
+        hosts += run.machines(1)
+        run.start(hosts, 100, *room, "--resume", "latest")
+        run.reach(hosts, 12)
+        run.kill(0, hosts[2])
+        run._await(lambda: hosts[0].has_said("nobody draws 25%"), END_S, "no warning")
+        (newcomer,) = run.machines(1)
+        newcomer.start(hosts, 100, "--join", url_of("host0"), "--redis", url_of(newcomer.name))
+        run._await(lambda: len(newcomer.steps) > 4, END_S, "no join")
+        run.stop([newcomer, *hosts[:2], hosts[3]])
+        assert newcomer.shard == hosts[2].shard and newcomer.shard.isdisjoint(hosts[0].shard)
+        assert hosts[0].has_said("all training data is drawn again")
+        assert "Nobody drew 25% of the training data" in "".join(fault_sentences(read_run(hosts[0].run)))
+
+    ByHand(story).run(tmp_path)
+
+
+def test_a_host_that_returns_needs_no_begin_with_and_never_ends_on_an_old_result(tmp_path):
+    def story(run):
+        hosts = (*others, late) = run.machines(3)
+        run.start(hosts, 4, "--set", "bus.begin_with=2")
+        run.end(hosts)
+        for host in others:
+            host.start(hosts, 40, "--resume", "latest", "--set", "bus.begin_with=2")
+        run.reach(others, 6)
+
+        late.start(hosts, 4, "--resume", "latest", "--set", "bus.begin_with=2")
+        run._await(lambda: not late.is_running, END_S, "no end")
+        assert late.outcome == 2 and late.has_said("run.steps is 40 there")
+        late.start(hosts, 40, "--resume", "latest")
+        run.end(hosts)
+        assert late.steps[-1] == 40
+
+    ByHand(story).run(tmp_path)
+
+
+def test_hosts_with_unequal_clocks_and_a_new_one_agree_on_the_end_of_an_extension(tmp_path):
+    def story(run):
+        hosts = run.machines(2)
+        run.start(hosts, 12)
+        run.reach(hosts, 5)
+        hosts[0].signals.is_leaving = True
+        run.end(hosts)
+        hosts += run.machines(1)
+        run.start(hosts, 12, "--resume", "latest", "--minutes", "0.3")
+        run.reach(hosts, 16)
+        run.stop(hosts)
+        run.start(hosts, 12, "--resume", "latest")
+        run.end(hosts)
+        assert len({host.newest.agreed["run.minutes"] for host in hosts}) == 1
+        (last,) = {host.newest.step for host in hosts}
+        # The 18 s include two waits for joiners.
+        assert 20 < last <= 12 + 18, last
+
+    ByHand(story).run(tmp_path)
