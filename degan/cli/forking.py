@@ -199,9 +199,10 @@ def _forked_values(saved: Mapping[str, Any], step: int) -> dict[str, Any]:
     if "history" in values:
         values["history"] = values["history"] | {"identity": ""}
     values.pop(INCARNATIONS_KEY, None)
+    values.pop(choice.FINALS_KEY, None)
     # The fork has no earlier checkpoint that could be its best, and no rule has ended it.
     if (best := values.pop(choice.CHECKPOINT_KEY, {})).get("best") == step:
-        values[choice.CHECKPOINT_KEY] = best | {"stale": 0, "ended": None}
+        values[choice.CHECKPOINT_KEY] = best | {"rivals": [], "stale": 0, "ended": None}
     return values
 
 

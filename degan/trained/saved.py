@@ -134,7 +134,11 @@ class Saved:
             _check_one_owner(
                 run, stored, [number for number, worker_dir in worker_dirs.items() if (worker_dir / stored).is_dir()]
             )
-        for number, worker_dir in sorted(worker_dirs.items(), key=lambda one: -_progress(one[1], settings)):
+        in_order = sorted(worker_dirs.items(), key=lambda one: -_progress(one[1], settings))
+        if stored == "best" and settings.evaluates_once:
+            # The evaluator may have changed, and only the earlier one may have the best model.
+            in_order.sort(key=lambda one: Checkpoints(one[1] / "checkpoints", keep=1).best_loss())
+        for number, worker_dir in in_order:
             if (saved := cls._load_stored(settings.at_site(number), number, worker_dir, stored)) is not None:
                 return replace(saved, name=model, origin=run)
         raise _missing_model_error(run, settings, worker, stored)

@@ -7,7 +7,8 @@ The discriminator sees 64 pixels in both stages. So a step costs about the same 
 Each network holds both of its stages in one vector, and the stage that rests has a gradient of zero.
 
 Invariant: the stage follows from the run's progress alone, on which all workers agree. So a joiner, or a site that
-misses rounds, trains the same stage as its peers, and a checkpoint needs no further state.
+misses rounds, trains the same stage as its peers, and a checkpoint needs no further state. An extension
+resets the progress (`degan.training.run_length`), so both stages run again from the weights that they have.
 
 The upsampler learns from generated images, whose faults it can then repair; one that is trained on real pairs cannot.
 The first stage rests meanwhile: training it on gave a worse distance in the same time (benchmarks/recipes/README.md).

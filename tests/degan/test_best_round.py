@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 from types import SimpleNamespace
 
 import msgspec
@@ -15,10 +16,12 @@ from degan import user_code
 from degan.core.job.best_round import BestRound
 from degan.errors import SettingsError, UsageError
 from degan.features.verdict import records as verdict
-from degan.storage.artifacts.checkpoints import Checkpoints
+from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
 from degan.storage.runs import choice, state
 from degan.storage.runs.choice import BestRoundChoice, ValidationScore
+from degan.storage.runs.events import warnings_of
 from degan.storage.runs.folder import read_run
+from degan.trained.saved import Saved
 from degan.training.run_length import RunLength
 from tests.degan.reports.reading import text_of
 
@@ -139,7 +142,8 @@ def test_a_target_follows_the_direction_of_its_metric(better, value, ended):
 def test_a_resumed_run_remembers_its_best_round(tmp_path):
     trained(tmp_path / "run", ["2:4", "2:2"], steps=6, checkpoint_every=1, keep_checkpoints=1)
     run = trained(tmp_path / "run", ["2:4", "2:2"], resume=True, steps=9, checkpoint_every=1, keep_checkpoints=1)
-    assert Checkpoints(run.folder / "w1" / "checkpoints", 1).steps() == [2, 9] and level(run, 1, best=True) == 2
+    assert Checkpoints(run.folder / "w1" / "checkpoints", 1).steps() == [2, 6, 9] and level(run, 1, best=True) == 2
+    assert any("--best" in warning for warning in warnings_of(run.folder / "w1"))
 
 
 @pytest.mark.slow
@@ -164,7 +168,7 @@ def test_no_rule_ends_a_run_before_its_upsampler_is_trained(rule, has_two_stages
     model = {"name": "projected", "image_size": 128, "two_stages": has_two_stages}
     data = {"name": "digits", "validation": 0.1}
     settings = degan.settings.build({"name": "e", "data": data, "model": model, "run": {"steps": 20} | rule})
-    workload = SimpleNamespace(settings=settings, worker=0, found=SimpleNamespace(valid=[7]))
+    workload = SimpleNamespace(settings=settings, worker=0, found=SimpleNamespace(valid=[7], contents=None))
     mode = SimpleNamespace(bus=None, length=RunLength.at_start(settings.run))
     best = BestRound(workload, mode, tmp_path, print, lambda: False)
     for step in range(1, ended + 1):
@@ -185,6 +189,48 @@ def test_a_round_does_not_win_because_a_hard_site_is_absent():
     assert (second.best, second.stale, second.ended) == (1, 1, None)
     assert second.after(3, [], patience=2).ended == 3
     assert second.after(3, [ValidationScore(0, 0.91, 10), ValidationScore(2, 0.1, 99)], patience=2).best == 3
+
+
+def test_a_new_evaluator_of_one_dataset_must_beat_the_best_round():
+    first = BestRoundChoice(better="lower").after(20, [ValidationScore(0, 134, 15)], None, is_one_dataset=True)
+    worse = first.after(40, [ValidationScore(1, 1530, 15)], None, is_one_dataset=True)
+    better = worse.after(60, [ValidationScore(2, 133, 15)], None, is_one_dataset=True)
+    assert (worse.best, better.best, better.rivals) == (20, 60, [])
+
+
+def test_own_data_is_recognised_under_another_number():
+    easy, hard = partial(ValidationScore, cases=9, data="easy"), partial(ValidationScore, cases=9, data="hard")
+    first = BestRoundChoice().after(1, [hard(0, 0.3), easy(1, 0.9)], None)
+    assert first.after(2, [easy(0, 0.8)], None).best == 1
+    assert first.after(2, [easy(0, 0.95)], None).best == 2
+
+
+def test_a_best_round_that_cannot_be_compared_is_kept_until_one_on_its_data_beats_it(tmp_path):
+    checkpoints = Checkpoints(tmp_path, keep=1)
+    chosen = BestRoundChoice()
+    rounds = [(0, 0.9, 1, [1]), (1, 0.2, 2, [1, 2]), (0, 0.8, 2, [1, 2, 3]), (0, 0.95, 4, [2, 4])]
+    for step, (worker, value, best, kept) in enumerate(rounds, 1):
+        chosen = chosen.after(step, [ValidationScore(worker, value, 9)], None)
+        checkpoints.save(Checkpoint(step, {}, {}, {choice.CHECKPOINT_KEY: msgspec.to_builtins(chosen)}, {}))
+        assert (checkpoints.best_step(), checkpoints.steps()) == (best, kept)
+
+
+@pytest.mark.parametrize("has_validation", [True, False])
+def test_the_best_of_evaluators_that_choose_apart_is_found(has_validation, tmp_path, monkeypatch):
+    """Worker 0 has evaluated until it left; worker 1 knows only its own, worse round."""
+    blocks = {"name": "e", "peers": 2, "data": {"name": "digits"}, "model": {"name": "mlp"}}
+    settings = degan.settings.build(blocks | {"run": {"steps": 40, "metrics": ["dinov2"]}})
+    (tmp_path / "experiment.yaml").write_text(degan.settings.dump(settings))
+    for worker, step, value in [(0, 20, 134.0), (1, 40, 1530.0)]:
+        chosen = BestRoundChoice(better="lower").after(step, [ValidationScore(worker, value, 9)], None)
+        values = {choice.CHECKPOINT_KEY: msgspec.to_builtins(chosen)} if has_validation else {"score": value}
+        Checkpoints(tmp_path / f"w{worker}" / "checkpoints", 1).save(Checkpoint(step, {}, {}, values, {}))
+        choice.write(tmp_path / f"w{worker}", choice.ValidationRecord(chosen))
+
+    monkeypatch.setattr(
+        Saved, "_build", lambda settings, worker, saved: Saved(settings, worker, saved.step, None, (), 1)
+    )
+    assert Saved.load(tmp_path, None, "best").step == 20 == choice.best_of_evaluators(tmp_path)
 
 
 def test_figures_of_other_validation_cases_are_not_compared():

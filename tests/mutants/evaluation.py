@@ -78,8 +78,8 @@ MUTANTS = (
     Mutant(
         "a round wins because a hard site is absent",
         CHOICE,
-        "[one for one in group if one.worker in common]",
-        "group",
+        "weighted_mean([one for _, one in pairs])",
+        "weighted_mean(old)",
         ABSENT,
     ),
     Mutant("the patience lasts one round longer", CHOICE, "stale >= patience", "stale > patience", ABSENT),

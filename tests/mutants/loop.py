@@ -24,8 +24,8 @@ MUTANTS = (
     Mutant(
         "a resume forgets the samples since the last estimate",
         "degan/core/job/budget.py",
-        "            self._counted -= saved.spent.drawn\n",
-        "",
+        "self._counted -= saved.spent.drawn",
+        "pass",
         BUDGET + "test_a_stopped_run_keeps_its_budget_and_its_schedule_and_leaves_a_report",
     ),
     Mutant(

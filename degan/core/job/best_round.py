@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +19,7 @@ from degan import user_code
 from degan.core.job.workload import Workload
 from degan.core.runtime import final_model
 from degan.core.runtime.mode import Mode
-from degan.core.runtime.validation_board import ValidationBoard
+from degan.core.runtime.validation_board import ValidationBoard, choose
 from degan.metrics.metric import Metric
 from degan.storage.runs import choice as choices
 from degan.storage.runs.choice import BestRoundChoice, ValidationRecord, ValidationScore
@@ -27,6 +27,7 @@ from degan.storage.runs.metrics import kind_of
 from degan.storage.runs.provenance import BEST
 from degan.storage.runs.values import MAX_MAGNITUDE
 from degan.training.schedule import EARLIEST_END
+from degan.utils.content_digests import short_digest
 from peers.bus.interface import Bus
 
 
@@ -57,6 +58,15 @@ class BestRound:
         self._board = None if bus is None else ValidationBoard(bus, mode.company, self._settings, log, is_stopped)
         self._curve: dict[int, float] = {}
         self.choice = BestRoundChoice()
+        # The steps at which the run had finished before, oldest first.
+        self._finals: list[int] = []
+
+    def load(self, values: Mapping[str, Any], step: int, was_finished: bool) -> None:
+        """Take the choice of a checkpoint. If that has ended the run, an extension keeps it as a candidate."""
+        self.choice = choices.from_checkpoint(values)
+        self._finals = choices.finals(values)
+        if was_finished:
+            self._finals.append(step)
 
     def begin(self, step: int) -> None:
         """Start after `step`, with the `choice` of the loaded checkpoint. Raises BusError."""
@@ -76,7 +86,8 @@ class BestRound:
             previous = msgspec.structs.replace(previous, metric=kind.word, better=kind.better)
             if abs(metric.value) < math.sqrt(MAX_MAGNITUDE):
                 cases = sum(self._workload.found.valid)
-                score = ValidationScore(self._workload.worker, metric.value, cases, self._is_premature(step))
+                worker = self._workload.worker
+                score = ValidationScore(worker, metric.value, cases, self._is_premature(step), self._data_digest())
                 self._curve[step] = metric.value
             else:
                 user_code.warn(
@@ -89,13 +100,30 @@ class BestRound:
         if self._board is not None:
             self.choice = self._board.judge(step, previous, score)
         elif metric is not None:
-            run = self._settings.run
-            self.choice = previous.after(step, [score] if score else [], run.patience, run.target)
-        if previous.is_outdated(self.choice.figures):
+            self.choice = choose(self._settings, step, previous, [score] if score else [])
+        if any(one.step == previous.best for one in self.choice.rivals):
             unit = self._settings.unit
-            self._log(f"warning: the validation data has changed, so the best {unit} is chosen from {unit} {step:,} on")
+            self._log(
+                f"warning: the validation data has changed, so the best {unit} is chosen from {unit} {step:,} on"
+                f"{self._describe_rivals()}"
+            )
         if self.choice.step:
             self._write()
+
+    def _data_digest(self) -> str:
+        """Identifies a worker's own validation data, which may get another number. The seats of a study keep theirs."""
+        settings, contents = self._settings, self._workload.found.contents
+        is_study = bool(settings.seats) or settings.security.study is not None
+        if settings.splits_one_dataset or is_study or contents is None or "valid" not in contents.parts:
+            return ""
+        return short_digest(msgspec.json.encode(contents.parts["valid"]))
+
+    def _describe_rivals(self) -> str:
+        if not self.choice.rivals:
+            return ""
+        rivals = ", ".join(f"{one.step:,}" for one in self.choice.rivals)
+        kept = ", and its checkpoint is kept too" if self._settings.run.keep_best else ""
+        return f"; {self._settings.unit} {rivals} was the best on other data{kept}"
 
     def _is_premature(self, step: int) -> bool:
         """Whether a run that ended after this step would leave its upsampler untrained."""
@@ -108,7 +136,7 @@ class BestRound:
         """Whether `run.patience` or `run.target` ends the run after this step."""
         return self.choice.ended is not None and step >= self.choice.ended
 
-    def end(self, warn: Callable[[str], None]) -> None:
+    def end(self, step: int, warn: Callable[[str], None]) -> None:
         """Log the best round after the last step."""
         choice = self.choice
         unit = self._settings.unit
@@ -126,13 +154,25 @@ class BestRound:
         if choice.best is not None:
             suffix = f", the mean of {len(choice.figures)} workers" if len(choice.figures) > 1 else ""
             self._log(f"the best {unit} is {choice.best:,}: validation {choice.metric} {choice.value:.4g}{suffix}")
+            self._warn_of_earlier_models(step, choice.best, warn)
         elif setting := self._settings.run.early_stopping:
             self._log(f"warning: {setting} has had no effect, because no worker had a validation metric")
 
-    @property
-    def values(self) -> dict[str, Any]:
-        """The choice, as entries for `Checkpoint.values`."""
-        return {choices.CHECKPOINT_KEY: msgspec.to_builtins(self.choice)} if self.choice.step else {}
+    def _warn_of_earlier_models(self, step: int, best: int, warn: Callable[[str], None]) -> None:
+        unit = self._settings.unit
+        if self.choice.rivals:
+            warn(f"warning: {unit} {best:,} is the best only on the newest validation data{self._describe_rivals()}")
+        if self._settings.run.keep_best and any(best <= final < step for final in self._finals):
+            warn(f"warning: the extension has not improved on {unit} {best:,}; --best selects that model")
+
+    def values(self, step: int) -> dict[str, Any]:
+        """The entries for the `Checkpoint.values` of a step."""
+        values: dict[str, Any] = {}
+        if self.choice.step:
+            values[choices.CHECKPOINT_KEY] = msgspec.to_builtins(self.choice)
+        if finals := [final for final in self._finals if final < step]:
+            values[choices.FINALS_KEY] = finals[-self._settings.run.keep_checkpoints :]
+        return values
 
     def _write(self) -> None:
         with contextlib.suppress(OSError):

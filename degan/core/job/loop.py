@@ -189,6 +189,7 @@ class Loop:
             fix = f"start all workers again with {resume_option()}"
             raise IsolatedError(f"{error}, and no peer is left; {fix}") from None
         finally:
+            self._budget.close()
             self._membership.close()
             self._coverage.save()
         self._stop.end(step)
@@ -227,7 +228,7 @@ class Loop:
             # Train, and exchange with the peers.
             began_s = time.monotonic()
             is_periodic = any(every and step % every == 0 for every in periods)
-            is_sync_point = is_periodic or step in (mode.length.last, mode.length.due)
+            is_sync_point = is_periodic or step == mode.length.last or self._budget.is_sync_point(step)
             drawn = self._workload.drawn
             try:
                 with activity.doing(around_algorithm):
@@ -302,7 +303,7 @@ class Loop:
             monitor.show(step, is_chosen)
         if not self.is_outdated:
             self.saver.save(step)
-        self._best.end(self._site.console.warn_launcher)
+        self._best.end(step, self._site.console.warn_launcher)
         self._budget.end(step, self._site.console.warn_launcher)
         self._warn_if_never_asked()
         self._coverage.end()
@@ -441,7 +442,8 @@ class Loop:
 
     def _checkpoint_values(self, step: int) -> dict[str, Any]:
         self._membership.write()
-        values: dict[str, Any] = {"trained_s": self._trained_s, **self._best.values, **self._budget.values(step)}
+        values: dict[str, Any] = {"trained_s": self._trained_s, **self._best.values(step)}
+        values |= self._budget.values(step)
         if (score := self._monitor.score_at(step)) is not None:
             values["score"] = score
         if self._is_flushed:
@@ -482,8 +484,8 @@ class Loop:
         where = str(self._checkpoints.folder / f"{step:06d}")
         check_same_experiment(checkpoint, degan.settings.agreed(self._settings), where)
         self._trained_s = float(checkpoint.values.get("trained_s", 0.0))
-        self._best.choice = choice.from_checkpoint(checkpoint.values)
-        self._budget.load(checkpoint.values, step, self._trained_s)
+        self._budget.load(checkpoint, self._trained_s)
+        self._best.load(checkpoint.values, step, self._budget.was_finished)
         arrays, values = self._workload.restore(checkpoint)
         is_resized = checkpoint.agreed.get(WORKER_COUNT_KEY, self._settings.workers) != self._settings.workers
         # The number of workers sets the bounds of an all-reduce's chunks.
@@ -503,6 +505,7 @@ class Loop:
         self._membership.final_record = values.get(leader_record.KEY, "")
         is_taken = bool(self._newest_values().get("is_taken"))
         if self._hand_over.offer_again(bus, step, saved, is_taken, partial(self._fetch_result, bus)):
+            self._budget.check_extended(step, self._site.console.warn_launcher)
             self._log(f"finished after {step} {self._settings.unit}s and {self._trained_s:.1f} s")
         return step
 
@@ -527,7 +530,7 @@ class Loop:
             if self._settings.run.snapshot_every or is_site:
                 self._monitor.draw(steps, is_for_run=False)
 
-        values = self._best.values | self._budget.values(steps) | self._history_values()
+        values = self._best.values(steps) | self._budget.values(steps) | self._history_values()
         self._checkpoints.save(
             self._workload.checkpoint(steps, ({}, {}), trained_s=self._trained_s, is_taken=True, **values)
         )

@@ -6,12 +6,17 @@ finds a peer's choice for this step or a later one adopts it, so late and return
 
 A failed read is no evidence that a peer is gone: it may be choosing with this worker's metric at that moment. A peer
 whose node does not answer is awaited until the membership drops it.
+
+`decide` waits for the choice. `submit` runs the same poll on a thread, so that the worker can train meanwhile.
 """
 
 from __future__ import annotations
 
 import contextlib
+import threading
+import time
 from collections.abc import Callable
+from concurrent.futures import Future, wait
 from dataclasses import dataclass
 from typing import Generic, Protocol, TypeVar
 
@@ -22,7 +27,7 @@ from degan.settings import between_workers
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.values import Count
 from peers import activity
-from peers.board import Board, Wait
+from peers.board import MAX_POLL_S, Board, Wait
 from peers.bus.interface import Bus
 from peers.bus.parallel import ask_all
 from peers.bus.states import state_layout
@@ -34,6 +39,8 @@ from peers.types import Lease, MembershipView
 POST_TTL_S = 600.0
 # The longest wait for a silent node, in leases. On a changing graph, no worker's membership may be watching that node.
 MAX_SILENT_LEASES = 2
+# How long a worker that ends waits for the thread of an open poll.
+CLOSE_TIMEOUT_S = 2.0
 
 
 class HasStep(Protocol):
@@ -76,10 +83,10 @@ class Reply(Generic[Choice, Figure]):
 
 
 class Poll(Generic[Choice, Figure]):
-    """One worker's side of the polls of one kind. Not thread-safe.
+    """One worker's side of the polls of one kind. Not thread-safe: only `result` or `close` may follow `submit`.
 
     Args:
-        membership: returns this worker's current view of its peers.
+        membership: returns this worker's current view of its peers; with `submit`, on any thread.
         is_stopped: whether the user has asked this worker to leave.
 
     Attributes:
@@ -104,7 +111,9 @@ class Poll(Generic[Choice, Figure]):
         self._membership = membership
         self._settings = settings
         self._log = log
-        self._is_stopped = is_stopped
+        self._is_leaving = is_stopped
+        self._is_closed = False
+        self._open: Future[Choice] | None = None
         self._board = Board(bus, self.board_name, state_layout(fingerprint(between_workers(settings)), {}), kept=2)
         self._posted: PollPost[Choice, Figure] | None = None
         # The boards of an earlier run of the same name may still be there.
@@ -115,17 +124,36 @@ class Poll(Generic[Choice, Figure]):
         self._post(PollPost(step, choice, heard=frozenset([self._bus.worker])))
         self._read_all()
 
+    def newest(self, choice: Choice) -> Choice:
+        """Merge a choice with those that the peers have posted. It waits only for the members' nodes to answer."""
+        answered: set[int] = set()
+        for waited_s in Wait(MAX_SILENT_LEASES * self._settings.bus.lease_s):
+            activity.current().note_waiting(waited_s)
+            for peer, reply in self._read_all().items():
+                answered.add(peer)
+                if reply.post is not None:
+                    choice = self._merge_choices(choice, reply.post.choice)
+            if answered.issuperset(self._membership().live) or self._is_stopped():
+                break
+        return choice
+
     def decide(
-        self, step: int, choice: Choice, figure: Figure | None, choose: Callable[[Choice, list[Figure]], Choice]
+        self,
+        step: int,
+        choice: Choice,
+        figure: Figure | None,
+        choose: Callable[[Choice, list[Figure]], Choice],
+        timeout_s: float | None = None,
     ) -> Choice:
         """The choice after `step`; an earlier one if the user stops this worker meanwhile. Raises BusError.
 
         Args:
             choose: a pure function of the newest choice and of all metrics, in any order.
+            timeout_s: how long to wait for a live peer; by default it follows the calling thread's pace.
         """
         mine = PollPost(step, choice, [figure] if figure else [], frozenset([self._bus.worker]))
         replied_s = {peer: 0.0 for peers in self._bus.servers for peer in peers}
-        for waited_s in Wait(activity.current().backstop_s(self._settings.bus.stall_timeout_s)):
+        for waited_s in Wait(timeout_s or self._backstop_s()):
             activity.current().note_waiting(waited_s)
             replies = self._read_all()
             replied_s |= dict.fromkeys(replies, waited_s)
@@ -145,8 +173,53 @@ class Poll(Generic[Choice, Figure]):
         self._post(mine)
         return mine.choice
 
+    def submit(
+        self, step: int, choice: Choice, figure: Figure | None, choose: Callable[[Choice, list[Figure]], Choice]
+    ) -> None:
+        """Begin `decide` on a thread; `result` returns its choice."""
+        future = self._open = Future[Choice]()
+        timeout_s = self._backstop_s()
+
+        def run() -> None:
+            try:
+                future.set_result(self.decide(step, choice, figure, choose, timeout_s))
+            except Exception as error:  # `result` raises it.
+                future.set_exception(error)
+
+        threading.Thread(target=run, name="degan-poll", daemon=True).start()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether `result` is still to follow a `submit`."""
+        return self._open is not None
+
+    def result(self) -> Choice:
+        """Wait for the poll of `submit`, which has its own deadline. Raises BusError."""
+        future = self._open
+        assert future is not None, "a poll was submitted"
+        began_s = time.monotonic()
+        while not future.done():
+            activity.current().note_waiting(time.monotonic() - began_s)
+            activity.safe_point()
+            wait([future], MAX_POLL_S)
+        self._open = None
+        return future.result()
+
+    def close(self) -> None:
+        """Give up the poll of `submit`, if it is still open."""
+        self._is_closed = True
+        if self._open is not None:
+            wait([self._open], CLOSE_TIMEOUT_S)
+
+    def _is_stopped(self) -> bool:
+        return self._is_closed or self._is_leaving()
+
+    def _backstop_s(self) -> float:
+        return activity.current().backstop_s(self._settings.bus.stall_timeout_s)
+
     def end(self) -> None:
         """Let slower workers read the last post after this worker's end."""
+        self.close()
         if self._posted is not None:
             with contextlib.suppress(BusError):
                 self._board.keep(POST_TTL_S)

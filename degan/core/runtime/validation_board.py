@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import msgspec
 
@@ -12,6 +13,11 @@ from degan.storage.runs.choice import BestRoundChoice, ValidationScore
 from degan.storage.runs.provenance import VALIDATION
 from peers.bus.interface import Bus
 from peers.types import MembershipView
+
+
+def choose(settings: Experiment, step: int, old: BestRoundChoice, scores: list[ValidationScore]) -> BestRoundChoice:
+    """The choice after the round of `step`."""
+    return old.after(step, scores, settings.run.patience, settings.run.target, settings.splits_one_dataset)
 
 
 class ValidationBoard(Poll[BestRoundChoice, ValidationScore]):
@@ -36,8 +42,7 @@ class ValidationBoard(Poll[BestRoundChoice, ValidationScore]):
         """Update the choice with the metrics of `step`; unchanged if nobody has validation data. Raises BusError."""
         if self._posted is None and (self._settings.splits_one_dataset or not self._sees_board()):
             return choice
-        run = self._settings.run
-        return self.decide(step, choice, score, lambda old, scores: old.after(step, scores, run.patience, run.target))
+        return self.decide(step, choice, score, partial(choose, self._settings, step))
 
     def present(self) -> frozenset[int]:
         """The workers that have posted a metric in the newest round."""

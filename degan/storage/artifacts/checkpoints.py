@@ -18,6 +18,7 @@ import contextlib
 import hashlib
 import itertools
 import json
+import math
 import os
 import re
 import shutil
@@ -126,7 +127,7 @@ class Checkpoints:
     Args:
         folder: usually RUN/wN/checkpoints.
         keep: how many of the newest checkpoints to keep.
-        keeps_best: whether to keep the best checkpoint as well.
+        keeps_best: whether to keep the best checkpoint as well, and `degan.storage.runs.choice.candidates`.
         written: called with each file's path after it is written; may raise OSError, as a full disk does.
         hides_best: whether `intact_steps` omits a checkpoint that is kept only because it is the best. The other
             workers see these steps, and which one is the best depends on this worker's data.
@@ -271,14 +272,19 @@ class Checkpoints:
         best = self._best_of(steps) if self._keeps_best else None
         interim = [step for step in steps if self.is_interim(step)]
         older = [step for step in steps if step not in interim][:-keep]
-        self._remove([step for step in (*older, *interim) if step not in (best, steps[-1])])
-        if self._hides_best and best is not None and best in older:
-            with contextlib.suppress(OSError):
-                (self.path(best) / ONLY_BEST_MARKER).touch()
+        kept = [best, steps[-1], *(choice.candidates(self._unverified_values(steps[-1])) if self._keeps_best else ())]
+        self._remove([step for step in (*older, *interim) if step not in kept])
+        for step in older:
+            if self._hides_best and step in kept:
+                with contextlib.suppress(OSError):
+                    (self.path(step) / ONLY_BEST_MARKER).touch()
 
     def is_interim(self, step: int) -> bool:
+        return INTERIM_KEY in self._unverified_values(step)
+
+    def _unverified_values(self, step: int) -> dict[str, Any]:
         values = read_object(self.path(step) / MANIFEST).get("values")
-        return isinstance(values, dict) and INTERIM_KEY in values
+        return values if isinstance(values, dict) else {}
 
     def _remove(self, steps: list[int]) -> None:
         for step in steps:
@@ -348,6 +354,14 @@ class Checkpoints:
             UsageError: a file may not be read.
         """
         return self._best_of(self.steps())
+
+    def best_loss(self) -> float:
+        """The result by which `best_step` was chosen; lower is better, and infinite without one. Raises as it does."""
+        if (step := self.best_step()) is None:
+            return math.inf
+        values = self._unverified_values(step)
+        chosen = choice.from_checkpoint(values)
+        return float(values.get("score", math.inf)) if chosen.best is None else chosen.loss
 
     def _best_of(self, steps: list[int]) -> int | None:
         scores = {}

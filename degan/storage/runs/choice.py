@@ -1,7 +1,10 @@
 """The selection of a run's best round from its workers' validation metrics, and its record `wN/validation.json`.
 
-A round replaces the best one if its mean metric, weighted by cases, is better over the workers that evaluated both.
-So a round cannot win merely because a site with hard cases was absent.
+A round replaces the best one if its mean metric, weighted by cases, is better on the validation data of both,
+whoever has measured it. So a round cannot win merely because a site with hard cases was absent.
+
+A round without such common data becomes the best one too, but the earlier one stays as a rival: its checkpoint is kept,
+and later rounds with its data must beat it.
 """
 
 from __future__ import annotations
@@ -22,6 +25,8 @@ from degan.utils.structs import convert_or_none
 FILE = "validation.json"
 # The key of the `BestRoundChoice` in a checkpoint's values.
 CHECKPOINT_KEY = "choice"
+# The key of the steps at which the run had finished before it was extended.
+FINALS_KEY = "earlier_finals"
 
 
 class ValidationScore(msgspec.Struct, frozen=True, array_like=True):
@@ -30,12 +35,28 @@ class ValidationScore(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         is_premature: a stage of the model is still untrained, so this score must not end the run. Workers of 0.6.0
             neither send nor read it. It counts only if all scores have it, so that their peers choose as they do.
+        data: a digest of the cases, by which they are recognised at another worker; empty if it is not sent.
     """
 
     worker: Count
     value: Value
     cases: Annotated[int, msgspec.Meta(ge=1, le=2**53)]
     is_premature: bool = False
+    data: Annotated[str, msgspec.Meta(max_length=64)] = ""
+
+    def has_data_of(self, other: ValidationScore, is_one_dataset: bool) -> bool:
+        if self.cases != other.cases:
+            return False
+        if self.data and other.data:
+            return self.data == other.data
+        return is_one_dataset or self.worker == other.worker
+
+
+class Rival(msgspec.Struct, frozen=True, array_like=True):
+    """A round that was the best, until one with other validation data followed."""
+
+    step: Count
+    figures: list[ValidationScore]
 
 
 class BestRoundChoice(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,6 +67,7 @@ class BestRoundChoice(msgspec.Struct, frozen=True, kw_only=True):
         metric, better: the metric's name, and whether higher or lower is better.
         best: the step of the best round; None if no round has a score.
         figures: the workers' validation scores in the best round.
+        rivals: the earlier best rounds that cannot be compared with it.
         stale: the number of evaluated rounds since the best round, without the premature ones.
         ended: the step at which `run.patience` or `run.target` has ended the run; None while neither has.
     """
@@ -55,6 +77,7 @@ class BestRoundChoice(msgspec.Struct, frozen=True, kw_only=True):
     better: Better = "higher"
     best: Count | None = None
     figures: list[ValidationScore] = []
+    rivals: list[Rival] = []
     stale: Count = 0
     ended: Count | None = None
 
@@ -63,33 +86,71 @@ class BestRoundChoice(msgspec.Struct, frozen=True, kw_only=True):
         """The mean score of the best round."""
         return weighted_mean(self.figures)
 
-    def is_outdated(self, figures: list[ValidationScore]) -> bool:
-        """Whether a worker's validation case count has changed since the best round, which restarts the selection."""
-        cases = {one.worker: one.cases for one in self.figures}
-        return any(cases.get(one.worker, one.cases) != one.cases for one in figures)
+    @property
+    def loss(self) -> float:
+        """`value` with the sign at which lower is better; infinite without scores."""
+        if not self.figures:
+            return math.inf
+        return self.value if self.better == "lower" else -self.value
 
     def after(
-        self, step: int, figures: list[ValidationScore], patience: int | None, target: float | None = None
+        self,
+        step: int,
+        figures: list[ValidationScore],
+        patience: int | None,
+        target: float | None = None,
+        is_one_dataset: bool = False,
     ) -> BestRoundChoice:
-        """Return the state after one more round. A tie, or a round without metrics, does not count as progress."""
-        common = {one.worker for one in figures} & {one.worker for one in self.figures}
-        new, old = (weighted_mean([one for one in group if one.worker in common]) for group in (figures, self.figures))
+        """Return the state after one more round. A tie, or a round without metrics, does not count as progress.
+
+        Args:
+            is_one_dataset: whether all workers have the same validation data.
+        """
         mean = weighted_mean(figures)
         may_end = not all(one.is_premature for one in figures or self.figures)
         is_reached = may_end and target is not None and (mean <= target if self.better == "lower" else mean >= target)
-        if figures and (
-            is_reached
-            or not common
-            or self.is_outdated(figures)
-            or (new < old if self.better == "lower" else new > old)
-        ):
-            ordered = sorted(figures, key=lambda one: one.worker)
+
+        earlier = self.rivals if self.best is None else [*self.rivals, Rival(self.best, self.figures)]
+        wins = [self._beats(figures, one.figures, is_one_dataset) for one in earlier]
+        if figures and (is_reached or False not in wins):
             return msgspec.structs.replace(
-                self, step=step, best=step, figures=ordered, stale=0, ended=step if is_reached else self.ended
+                self,
+                step=step,
+                best=step,
+                figures=sorted(figures, key=lambda one: one.worker),
+                rivals=[one for one, win in zip(earlier, wins, strict=True) if win is None],
+                stale=0,
+                ended=step if is_reached else self.ended,
             )
         stale = self.stale + (may_end and self.best is not None)
         has_ended = patience is not None and stale >= patience
         return msgspec.structs.replace(self, step=step, stale=stale, ended=step if has_ended else None)
+
+    def _beats(self, new: list[ValidationScore], old: list[ValidationScore], is_one_dataset: bool) -> bool | None:
+        """Whether the new scores are better on the data that both have; None if they cannot be compared."""
+        pairs = _pairs(new, old, is_one_dataset)
+        if not pairs:
+            return None
+        new_mean = weighted_mean([one for one, _ in pairs])
+        old_mean = weighted_mean([one for _, one in pairs])
+        return new_mean < old_mean if self.better == "lower" else new_mean > old_mean
+
+
+def _pairs(
+    new: list[ValidationScore], old: list[ValidationScore], is_one_dataset: bool
+) -> list[tuple[ValidationScore, ValidationScore]]:
+    """Each new score with an old one of the same data; none at all if the data of a worker has changed."""
+    own = {one.worker: one for one in old}
+    pairs = []
+    for score in new:
+        before = own.get(score.worker)
+        candidates = old if before is None else [before, *old]
+        match = next((one for one in candidates if score.has_data_of(one, is_one_dataset)), None)
+        if match is not None:
+            pairs.append((score, match))
+        elif before is not None:
+            return []
+    return pairs
 
 
 class ValidationRecord(msgspec.Struct, frozen=True):
@@ -110,6 +171,15 @@ def from_checkpoint(values: Mapping[str, object]) -> BestRoundChoice:
     return convert_or_none(values.get(CHECKPOINT_KEY, {}), BestRoundChoice) or BestRoundChoice()
 
 
+def finals(values: Mapping[str, object]) -> list[int]:
+    return convert_or_none(values.get(FINALS_KEY), list[int]) or []
+
+
+def candidates(values: Mapping[str, object]) -> list[int]:
+    """By a checkpoint's values, the earlier steps that may have a better model than the best round and the last."""
+    return [*finals(values), *(one.step for one in from_checkpoint(values).rivals)]
+
+
 def write(home: Path, record: ValidationRecord) -> None:
     """Write the record into a worker's folder. Raises OSError."""
     write_atomically(home / FILE, msgspec.json.format(msgspec.json.encode(record), indent=1))
@@ -122,5 +192,14 @@ def read(home: Path) -> ValidationRecord | None:
 
 def last_step(run: Path, steps: int) -> int:
     """The step at which a run ends: `steps`, unless a worker has recorded an earlier end."""
-    records = filter(None, (read(file.parent) for file in run.glob(f"w[0-9]*/{FILE}")))
-    return max((one.choice.ended for one in records if one.choice.ended), default=steps)
+    return max((one.ended for one in _choices_in(run) if one.ended), default=steps)
+
+
+def best_of_evaluators(run: Path) -> int | None:
+    """The best round of workers that have evaluated one model on the same data in turn; None without any."""
+    return min(_choices_in(run), key=lambda one: one.loss, default=BestRoundChoice()).best
+
+
+def _choices_in(run: Path) -> list[BestRoundChoice]:
+    records = (read(file.parent) for file in sorted(run.glob(f"w[0-9]*/{FILE}")))
+    return [one.choice for one in records if one is not None]

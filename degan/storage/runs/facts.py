@@ -21,7 +21,7 @@ from operator import attrgetter
 from typing import NamedTuple, TypeVar
 
 from degan.settings import Experiment
-from degan.storage.runs import metrics
+from degan.storage.runs import choice, metrics
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import Records, SeriesPoint, Sum, WorkerRecord, as_count, as_finite
 
@@ -166,6 +166,11 @@ def best(run: Run, name: str) -> EvaluationPoint | None:
     pick = min if metrics.is_lower_better(name) else max
     if not run.best_steps:
         return pick(points, key=lambda point: point.value, default=None)
+    if run.experiment is not None and run.experiment.evaluates_once:
+        # An evaluator that has left knows nothing of the later rounds.
+        best_step = choice.best_of_evaluators(run.folder)
+        if point := next((point for point in points if point.step == best_step), None):
+            return point
     # Workers that train alone each choose their own best round, and the curve shows the worst worker.
     chosen = [summarise_metric(run, name, worker) for worker in run.best_steps]
     values = [(one.best, one.best_step) for one in chosen if one.best is not None]

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from fnmatch import fnmatchcase
 from typing import Any, get_args
 
+from degan.settings import extending
 from degan.settings.schema import models
 from degan.settings.schema.data import SITE_DATASETS
 from degan.settings.schema.experiment import Experiment
@@ -379,14 +380,14 @@ KINDS = (
     MessageKind(
         ("validation",),
         "with validation data, after each evaluation: its main metric on that data, and the number of cases",
-        "partial exchange; a graph; rounds",
+        "partial exchange; a graph; rounds; with a digest of that data if it is the worker's own, outside of studies",
         _may_share_best_round,
     ),
     MessageKind(
         ("budget",),
         "about fifteen times: how long it has trained, and how many samples it has and has drawn",
-        "with `run.minutes` or `run.epochs`",
-        lambda settings: has_peers(settings) and bool(settings.run.budget),
+        "with `run.minutes` or `run.epochs`; with `model.two_stages` alone, only the step of an extension",
+        lambda settings: has_peers(settings) and (bool(settings.run.budget) or extending.restarts_stages(settings)),
     ),
     MessageKind(
         ("best",),

@@ -6,6 +6,7 @@ import math
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
 import config
 from degan.training import schedule
@@ -16,18 +17,25 @@ def settings_with(*overrides):
     return config.load("smoke", ["run.steps=1000000", "optimiser.schedule=linear", *overrides])
 
 
-def play(settings, step_s, shards=(100,), batch=4):
-    """The final length, and each step's rate share and end time; and the number of estimates."""
+def play(settings, step_s, shards=(100,), batch=4, earlier=None, stop=math.inf):
+    """The final length, and each step's rate share and end time; and the number of estimates.
+
+    Args:
+        earlier: the result of the part of the run that is resumed.
+    """
     length = RunLength.at_start(settings.run)
     shares, times_s, estimates = [], [0.0], 0
-    while (step := len(times_s)) <= length.last:
+    if earlier:
+        length = earlier[0].resumed(settings, len(earlier[1]))
+        shares, times_s = list(earlier[1]), [0.0, *earlier[2]]
+    while (step := len(times_s)) <= min(length.last, stop):
         shares.append(length.rate_share(settings.optimiser, step))
         times_s.append(times_s[-1] + step_s(step))
-        if step == length.due:
+        if (due := length.due) and step == due + length.lag:
             # Later workers have joined later, so their clocks are behind.
-            drawn = batch * (step - length.step)
-            spent = [Spent(n, times_s[-1] / (1 + n), drawn, size) for n, size in enumerate(shards)]
-            length = length.after(step, spent, settings.optimiser.warm_up)
+            drawn = batch * (due - length.step)
+            spent = [Spent(n, times_s[due] / (1 + n), drawn, size, may_lag=True) for n, size in enumerate(shards)]
+            length = length.after(due, spent, settings.optimiser.warm_up)
             estimates += 1
     return length, shares, times_s[1:], estimates
 
@@ -84,3 +92,56 @@ def test_a_resume_keeps_the_length_unless_a_limit_changes():
     assert length.resumed(settings_with("run.minutes=3"), 60).last == 180
     assert length.resumed(settings_with("run.minutes=0.5"), 60).last == 60
     assert length.resumed(settings_with("run.steps=99"), 60).last == 99
+
+
+def test_no_estimate_lags_beside_a_worker_of_an_earlier_release():
+    length, *_ = play(settings_with("run.minutes=10"), lambda step: 0.2, stop=100)
+    lags = [length.after(length.due, [Spent(0, 50, 9, 9, True), Spent(1, 50, 9, 9, may)], 0).lag for may in (1, 0)]
+    assert lags[0] > 0 == lags[1]
+
+
+@pytest.mark.parametrize(
+    ("minutes", "more", "step_s"), [(10, 20, 0.2), (600, 10, 0.6), (600, 10, 0.05), (10, 0.01, 0.2)]
+)
+def test_an_extension_takes_its_minutes_also_on_other_machines(minutes, more, step_s):
+    first = play(settings_with(f"run.minutes={minutes}"), lambda step: 2 if step < 100 else 0.2)
+    total = first[2][-1] / 60 + more
+    _, shares, times_s, _ = play(settings_with(f"run.minutes={total}"), lambda step: step_s, earlier=first)
+    assert len(shares) > len(first[1]) and times_s[-1] - first[2][-1] == pytest.approx(60 * more, rel=0.03, abs=0.3)
+
+
+def in_two_stages(limit):
+    model = "model={name: projected, image_size: 128, two_stages: true}"
+    return settings_with(model, "optimiser.schedule=two_stages", limit)
+
+
+def second_stage(settings, length, steps):
+    return [step for step in steps if length.progress(settings.optimiser, step) >= schedule.SECOND_STAGE]
+
+
+@pytest.mark.parametrize("key", ["run.steps={}00", "run.minutes={}"])
+def test_each_extension_runs_both_stages_in_the_added_time(key):
+    # A minute has 100 steps.
+    played = play(in_two_stages(key.format(10)), lambda step: 0.6)
+    for before, total in [(1000, 30), (3000, 35)]:
+        settings = in_two_stages(key.format(total))
+        interrupted = play(settings, lambda step: 0.6, earlier=played, stop=before + 350)
+        played = length, shares, *_ = play(settings, lambda step: 0.6, earlier=interrupted)
+
+        steps = second_stage(settings, length, range(before + 1, length.last + 1))
+        assert steps[0] == pytest.approx(before + 0.6 * (100 * total - before), abs=3)
+        assert steps == list(range(steps[0], length.last + 1)) and length.last == pytest.approx(100 * total, abs=2)
+        assert shares[before] == schedule.RESTART_FACTOR and shares[before + 120] == 1
+
+
+def test_a_first_stage_that_is_not_over_only_gets_longer():
+    length, *_ = play(in_two_stages("run.steps=100"), lambda step: 1, stop=40)
+    settings = in_two_stages("run.steps=200")
+    assert second_stage(settings, length.resumed(settings, 40), range(1, 201))[0] == 121
+
+
+def test_a_limit_that_does_not_end_the_run_restarts_no_stage():
+    length, *_ = play(in_two_stages("run.minutes=1"), lambda step: 1, stop=50)
+    settings = in_two_stages("run.minutes=1")
+    settings = replace(settings, run=replace(settings.run, steps=2000000))
+    assert length.resumed(settings, 50).segments == length.segments
