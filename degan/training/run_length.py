@@ -159,6 +159,20 @@ class RunLength(msgspec.Struct, frozen=True, kw_only=True):
             return Segment(0, 0.0, self.restarted_at), Segment(self.restarted_at, 0.0, last)
         return (Segment(0, 0.0, last),)
 
+    def followed_by(self, other: RunLength, warm_up: int) -> RunLength:
+        """`other`, with this one's rates for as long as they hold. They differ if a partition has parted the workers.
+
+        A joiner uses the newest estimate at once, and must get the rates of the members, which are still in the lag.
+        """
+        if self.due is None or not self.lag:
+            return other
+        end = self.due + self.lag
+        if other.last > end and tuple(one for one in other.segments if one.after < end) == self.segments:
+            return other
+
+        progress = other._progress(min(end, other.last - 1), warm_up)
+        return replace(other, segments=(*self.segments, Segment(end, progress, max(other.last, end + 1))))
+
     def resumed(self, settings: Experiment, step: int) -> RunLength:
         """The length at a resume after `step`. Other limits stretch the whole decay, or run two stages again."""
         fresh = RunLength.at_start(settings.run)

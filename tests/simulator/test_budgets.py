@@ -23,14 +23,15 @@ MODES = {
 SETTINGS = {"run": {"minutes": 0.5}, "keep_local": ["discriminator"], "optimiser": {"schedule": "linear"}}
 
 
+@pytest.mark.parametrize("lags", [False, True])
 @pytest.mark.parametrize("mode", release_except(MODES, "gradients"))
-def test_a_short_outage_during_an_estimate_leaves_one_length(mode, monkeypatch):
+def test_a_short_outage_during_an_estimate_leaves_one_length(mode, lags, monkeypatch):
     simulation = Simulation(Scenario(MODES[mode], (0.5, 0.3), [], last_round=500, settings=SETTINGS))
     decide = BudgetPoll.decide
     arrived, lengths = [], {}
 
     def decide_apart(poll, step, *arguments):
-        if step == 1:
+        if len(arrived) < 2 and bool(arguments[0].lag) == lags:
             arrived.append(poll)
             while len(arrived) < 2:
                 sleep(0.1)
@@ -42,7 +43,7 @@ def test_a_short_outage_during_an_estimate_leaves_one_length(mode, monkeypatch):
 
     monkeypatch.setattr(BudgetPoll, "decide", decide_apart)
     one, other = simulation.run().hosts
-    assert {len(chosen) for chosen in lengths.values()} == {1}
+    assert len(arrived) == 2 and {len(chosen) for chosen in lengths.values()} == {1}
     assert one.round == other.round and not one.joins and not other.joins and simulation.scheduler.now < 36
     assert mode == "gossip" or np.array_equal(one.weights, other.weights)
 

@@ -30,6 +30,9 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--steps", type=int, help="for all contestants")
     parser.add_argument("--samples", type=int, default=512, help="that are measured")
     parser.add_argument("--real", choices=("wall-time", "useful-steps", "ddp"))
+    parser.add_argument(
+        "--machines", nargs="+", choices=real.MACHINES, default=list(real.MACHINES), help="of --real useful-steps"
+    )
     parser.add_argument("--seconds", type=float, default=60, help="of each real run")
     parser.add_argument("--plot", type=Path, help="needs matplotlib")
     parser.add_argument("--out", type=Path, default=Path("runs/gan-speed"), help="for samples and the steps' times")
@@ -44,7 +47,7 @@ def arguments() -> argparse.Namespace:
 def real_rows(options: argparse.Namespace) -> Iterator[results.Row]:
     refuse_unless_possible()
     if options.real == "useful-steps":
-        yield from real.useful_steps(options.seconds)
+        yield from real.useful_steps(options.seconds, options.machines)
     elif options.real == "ddp":
         yield from real.ddp(options.data, options.steps or 10)
     else:

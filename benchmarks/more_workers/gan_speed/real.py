@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import json
-import math
 import os
 import sys
 import time
@@ -95,16 +94,17 @@ def wall_time(data: Path, seed: int, seconds: float, judge: Judge, out: Path) ->
             yield row | judge.measure(sample, out / f"{data.name}-{name}-{seed}.png")
 
 
-def useful_steps(seconds: float) -> Iterator[Row]:
-    """The share of their possible steps that four workers take, with an exchange in every step and with the plan's."""
-    recipe = ONLY_TRAINING | recipes.EXCHANGES["update_parts"]
-    for name, steps_s in MACHINES.items():
+def useful_steps(seconds: float, machines: Sequence[str]) -> Iterator[Row]:
+    """The share of their possible steps that four workers take, with an exchange in every step and with the plan's.
+
+    The clock ends each run, as in a file of `degan new`.
+    """
+    recipe = ONLY_TRAINING | recipes.EXCHANGES["update_parts"] | {"run.minutes": seconds / 60}
+    for name in machines:
+        steps_s = MACHINES[name]
         plan = links.for_recipe(_sleeping(recipe).mode, [timeline.HOME], GENERATOR_VALUES, steps_s).mode
         for changes in [{}, plan] if plan["local_time_s"] else [{}]:
             values = recipe | {f"mode.{key}": value for key, value in changes.items()}
-            values["run.steps"] = math.ceil(
-                seconds / changes.get("local_time_s", max(*steps_s, timeline.HOME.round_trip_s))
-            )
             wrappers = [["env", f"STEP_S={step_s}"] for step_s in steps_s]
             with _trained(_sleeping(values), wrappers, "--code", sleeping_gan.__file__) as (run, _):
                 taken, possible = np.sum([_steps_per_s(_stats(run, worker)) for worker in range(len(steps_s))], axis=0)

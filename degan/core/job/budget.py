@@ -36,6 +36,9 @@ class BudgetPoll(Poll[RunLength, Spent]):
         # After a partition, each side of a graph has its own estimate. The side that is due first adopts the other's.
         return choice.step >= step or (choice.last >= step if choice.due is None else choice.due > step)
 
+    def _succeed(self, before: RunLength, chosen: RunLength) -> RunLength:
+        return before.followed_by(chosen, self._settings.optimiser.warm_up)
+
     def _merge_choices(self, own: RunLength, other: RunLength) -> RunLength:
         return other if (other.step, other.restarted_at) > (own.step, own.restarted_at) else own
 

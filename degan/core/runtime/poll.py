@@ -170,6 +170,7 @@ class Poll(Generic[Choice, Figure]):
 
         if not self._settles(mine.choice, step) and not (missing and self._is_stopped()):
             mine = msgspec.structs.replace(mine, choice=choose(mine.choice, mine.figures))
+        mine = msgspec.structs.replace(mine, choice=self._succeed(choice, mine.choice))
         self._post(mine)
         return mine.choice
 
@@ -262,6 +263,10 @@ class Poll(Generic[Choice, Figure]):
     def _settles(self, choice: Choice, step: int) -> bool:
         """Whether a worker with this choice needs no poll after `step`."""
         return choice.step >= step
+
+    def _succeed(self, before: Choice, chosen: Choice) -> Choice:
+        """What this worker posts and uses, if a poll that it began with `before` has ended with `chosen`."""
+        return chosen
 
     def _merge_choices(self, own: Choice, other: Choice) -> Choice:
         return other if other.step > own.step else own

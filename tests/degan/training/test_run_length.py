@@ -145,3 +145,16 @@ def test_a_limit_that_does_not_end_the_run_restarts_no_stage():
     settings = in_two_stages("run.minutes=1")
     settings = replace(settings, run=replace(settings.run, steps=2000000))
     assert length.resumed(settings, 50).segments == length.segments
+
+
+def test_the_estimate_of_another_side_keeps_the_rates_of_the_lag():
+    settings = settings_with("run.minutes=10")
+    own, *_ = play(settings, lambda step: 0.2, stop=100)
+    other, *_ = play(settings, lambda step: 0.5, stop=400)
+    adopted = own.followed_by(other, 0)
+    steps = range(1, own.due + own.lag + 1)
+    assert own.lag and adopted.last == other.last != own.last
+    assert [adopted.rate_share(settings.optimiser, step) for step in steps] == [
+        own.rate_share(settings.optimiser, step) for step in steps
+    ]
+    assert own.followed_by(adopted, 0) == adopted
