@@ -7,8 +7,9 @@ import json
 import pytest
 
 import degan.settings
+from degan.compat import recipe_lengths
 from degan.errors import UsageError
-from degan.settings import recipes, yaml_text
+from degan.settings import yaml_text
 from degan.settings.dotted import with_values
 from degan.settings.schema.run import UNLIMITED_STEPS
 from degan.storage.runs import extension, next_command
@@ -97,7 +98,7 @@ def test_either_length_of_a_plan_raises_the_limit_by_its_factor(raised, given, l
     run.edit(raised)
     for _ in range(2):
         settings = run.resume()
-        assert settings.run.limits == limits and "6,000" in recipes.length_warning(settings)
+        assert settings.run.limits == limits and "6,000" in recipe_lengths.length_warning(settings)
 
 
 @pytest.mark.parametrize(

@@ -67,6 +67,7 @@ def test_a_resumed_run_goes_on_with_time_images_and_lines(live):
         "mode": {"sent": 414},
         "trained_s": 39.5,
         "score": 97.0,
+        "earlier_finals": [6],
     }
     assert one.begun_steps == [7, 8, 9, 10]
 
