@@ -31,8 +31,8 @@ MUTANTS = (
     Mutant(
         "D's labels are swapped",
         GAN_LOSSES,
-        "gan.score_real(), gan.score_fake())",
-        "gan.score_fake(), gan.score_real())",
+        "= gan.score_real(), gan.score_fake()",
+        "= gan.score_fake(), gan.score_real()",
         STEP,
     ),
     Mutant("D is not frozen in G's pass", FLAT, "        self.freeze(True)\n", "", STEP),
@@ -46,8 +46,8 @@ MUTANTS = (
     Mutant(
         "a custom loss's step begins again at a resume",
         ADVERSARIAL,
-        "warm_start or self.settings.loss == OWN",
-        "warm_start",
+        "fades_after or self.settings.loss == OWN",
+        "fades_after",
         f"{CONTRACT}a_loss_with_state_and_a_lazy_term_resumes_bitwise",
     ),
     Mutant(
@@ -176,8 +176,8 @@ MUTANTS = (
     Mutant(
         "optimisers that are made anew forget the schedule",
         NETWORKS,
-        "group.shapes, self._lr_factor * self._rates",
-        "group.shapes, self._rates",
+        "rate = self._lr_factor * self._rates",
+        "rate = self._rates",
         "tests/degan/training/test_step.py::test_optimisers_that_are_made_anew_keep_the_share_of_the_schedule",
     ),
     Mutant(
