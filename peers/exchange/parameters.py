@@ -30,6 +30,7 @@ preserves the mean. A lossy codec then encodes the difference from the initial w
 from __future__ import annotations
 
 from collections.abc import Iterable
+from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -49,6 +50,7 @@ from peers.rules.weights import Sent, WeightRule
 from peers.types import Buffer, PeerMessage, Slice
 from peers.vectors.buffers import BufferPool
 from peers.vectors.divergence import DivergenceWatch, Measure
+from peers.vectors.pool import POOL
 from peers.vectors.reduce import Reduce, add_to, distance, is_finite, mean, norm, subtract
 from peers.vectors.update_filter import UpdateFilter
 from peers.wire.encode import decode_own_entries, encode_vector
@@ -104,7 +106,9 @@ class ParameterRule(ExchangeRule):
         self._origin = initial.astype(np.float32, copy=True) if has_origin else None
         # A stream weights its mean, and clipping of raw weights needs the shared ones of the moment.
         reduces_as_sent = weights is None and not (measures_norms and layout.codec.is_exact)
-        self._early = EarlySums(reduce, (lag or 0) if reduces_as_sent else 0)
+        self._early = EarlySums(reduce, (lag or 0) if reduces_as_sent else 0, worker)
+        # The pool's job that adds the latest mean to the shared weights.
+        self._moving: Future[None] | None = None
         self._outgoing = PublishedRounds(backlog if lag is None else None)
         # For each in-flight round: the corrections made to its slice since publishing, to the weights and the
         # reference.
@@ -125,7 +129,10 @@ class ParameterRule(ExchangeRule):
         self._joined_after = 0
 
     def offer(self, round: int, part: Slice, values: np.ndarray | Remote) -> OutgoingPart:
+        self._await_shared()
         self._newest = round
+        # Then the part's reference does not change before this round is applied, so the sender thread may read it.
+        is_reference_fixed = not self._is_in_flight(part)
         if self._lag is not None:
             self._in_flight_slices[round] = part
         is_whole = self._is_flushing
@@ -137,14 +144,16 @@ class ParameterRule(ExchangeRule):
         owner = Owner.RULE if is_whole and self._lag is not None else self._owner
         buffer = self._buffers.take(part.size)
         extras = dict[str, float]()
+        if isinstance(values, Gathered) and reference is not None and is_reference_fixed:
+            subtract_later = partial(_fill_outgoing, buffer, extras, values.gather(part, buffer), reference)
+            return OutgoingPart(round, part, buffer, extras, is_whole, owner, subtract_later)
         if isinstance(values, np.ndarray | Gathered):
             weights = values[part.start : part.stop] if isinstance(values, np.ndarray) else values.gather(part, buffer)
             _fill_outgoing(buffer, extras, weights, reference)
             return OutgoingPart(round, part, buffer, extras, is_whole, owner)
 
         fetch = values.read(part)
-        if reference is not None:
-            # Copy the reference now: it belongs to the main thread, so the sender thread must not read it.
+        if reference is not None and not is_reference_fixed:
             buffer[:], reference = reference, buffer
         return OutgoingPart(
             round,
@@ -155,6 +164,15 @@ class ParameterRule(ExchangeRule):
             owner,
             lambda: _fill_outgoing(buffer, extras, fetch(), reference),
         )
+
+    def _is_in_flight(self, part: Slice) -> bool:
+        return any(_overlap(part, other) for other in self._in_flight_slices.values())
+
+    def _await_shared(self) -> None:
+        """Call it before any use of the shared weights."""
+        job, self._moving = self._moving, None
+        if job is not None:
+            job.result()
 
     def encode(self, leaving: OutgoingPart, extras: dict[str, float]) -> Iterable[tuple[bytes, Buffer]]:
         """Encode a part, and keep a copy of it as the others decode it."""
@@ -174,12 +192,13 @@ class ParameterRule(ExchangeRule):
         )
         decoded = leaving.values
         decode_later = None
+        is_early = self._early.accepts(leaving.part.size)
         if codec.is_exact and leaving.owner is not Owner.RULE:
             # The array goes back to its owner after it has been published.
             decoded = decoded.copy()
         elif not codec.is_exact:
             entries = encoded = list(entries)
-            if self._lag is not None and leaving.part.size > MAX_DECODED_VALUES:
+            if self._lag is not None and leaving.part.size > MAX_DECODED_VALUES and not is_early:
                 decode_later = partial(self._decode, encoded, leaving.part)
                 self._decode(encoded, leaving.part, out=decoded)
             else:
@@ -190,7 +209,8 @@ class ParameterRule(ExchangeRule):
         own_message.norm = norm(decoded)
         if decode_later is not None:
             own_message.values = np.empty(0, np.float32)
-        self._early.add(own_message)
+        if is_early:
+            self._early.add(own_message)
         self._outgoing.add(own_message, decode_later)
         return entries
 
@@ -222,8 +242,10 @@ class ParameterRule(ExchangeRule):
         return out
 
     def prepare(self, received: PeerMessage) -> None:
-        self._early.add(received)
-        self._shrink(received)
+        if self._early.accepts(received.slice.size):
+            self._early.add(received)
+        else:
+            self._shrink(received)
 
     def _shrink(self, received: PeerMessage) -> None:
         """Store a large part in 16 bits again, as bytes, if it came in them; only these codecs repeat exactly."""
@@ -266,6 +288,7 @@ class ParameterRule(ExchangeRule):
     def _apply(
         self, round: int, values: np.ndarray | Remote, mine: PeerMessage | None, items: list[PeerMessage]
     ) -> None:
+        self._await_shared()
         due = self._in_flight_slices.pop(round, None)
         by_worker = {item.sender: item for item in self._without_diverged(round, mine, items)}
         is_idle = mine is None
@@ -317,11 +340,15 @@ class ParameterRule(ExchangeRule):
             return
         if are_weights and reference is not None:
             self._realigned_in_round[part] = self._newest
+        sent = Sent.WEIGHTS if are_weights else Sent.DIFFERENCES
+        change = self._early.take_change(average)
         if is_fresh or (are_weights and is_non_finite):
             self._shifts.pop(round, None)
             self.weights.apply(values, part, Sent.WEIGHTS, average, None)
         elif is_idle:
-            self._follow(round, part, values, Sent.WEIGHTS if are_weights else Sent.DIFFERENCES, average)
+            self._follow(round, part, values, sent, average)
+        elif change is not None and not is_non_finite and round not in self._shifts and not self._is_in_flight(part):
+            self._apply_change(part, values, sent, average, change)
         elif are_weights:
             # The sender thread may still read this worker's own array.
             self._correct(round, part, values, Sent.WEIGHTS, average, mine.values.copy())
@@ -331,6 +358,16 @@ class ParameterRule(ExchangeRule):
         else:
             own = self.weights.difference(part, mine.values) if mine.is_whole else mine.values
             self._correct(round, part, values, Sent.DIFFERENCES, average, own)
+
+    def _apply_change(
+        self, part: Slice, values: np.ndarray | Remote, sent: Sent, average: np.ndarray, change: np.ndarray
+    ) -> None:
+        """Bitwise like `_correct`, for a round that the pool has prepared, and that no other round depends on."""
+        remote.add(values, part, change)
+        move = partial(self.weights.move_shared, part, sent, average)
+        self._moving = POOL.start(move)
+        if self._moving is None:
+            move()
 
     def _note_senders(self, round: int, senders: list[int]) -> bool:
         """Returns whether the round is skipped."""
@@ -415,6 +452,7 @@ class ParameterRule(ExchangeRule):
 
     def state(self) -> tuple[State, dict[str, Any]]:
         """Return the reference and the state of the update filter."""
+        self._await_shared()
         arrays, offences = self.screen.state(self._schedule, self._layout.parts)
         arrays |= self.weights.vectors()
         if self._origin is not None:

@@ -114,15 +114,21 @@ class WeightRule:
                 own -= made[0]
             remote.add(weights, span, own)
 
-        shared = mean if self.shared is None else self.shared_in(span)
+        if sent is Sent.DIFFERENCES and made is not None:
+            mean -= made[1]
+        self.move_shared(span, sent, mean)
+        if own is None:
+            remote.write(weights, span, mean if self.shared is None else self.shared_in(span))
+
+    def move_shared(self, span: Slice, sent: Sent, mean: np.ndarray) -> None:
+        """The part of `apply` that changes the shared weights, after any outer step."""
+        if self.shared is None:
+            return
+        shared = self.shared_in(span)
         if sent is Sent.DIFFERENCES:
-            if made is not None:
-                mean -= made[1]
             shared += mean
         else:
             shared[:] = mean
-        if own is None:
-            remote.write(weights, span, shared)
 
     def apply_in_blocks(
         self, weights: np.ndarray | Remote, span: Slice, sent: Sent, mean: np.ndarray, own: np.ndarray | None

@@ -35,6 +35,9 @@ def jobs(monkeypatch):
         ("int8", {"exchange": "gradients", "own": "lookahead", "slack": 1}),
         ("raw", {"exchange": "gradients", "own": "delayed", "slack": 3}),
         ("sign", {"exchange": "parameters", "slack": 2}),
+        ("sign", {"exchange": "parameters", "slack": 1}),
+        ("float16", {"exchange": "parameters", "slack": 1}),
+        ("raw", {"exchange": "parameters", "slack": 1}),
     ],
 )
 def test_the_results_are_the_same_also_if_a_part_is_rejected(monkeypatch, pooled, jobs, codec, options, reduce):
@@ -63,7 +66,9 @@ def test_the_results_are_the_same_also_if_a_part_is_rejected(monkeypatch, pooled
     monkeypatch.setattr(EarlySums, "take", spy)
     inline = run(1)
     assert not jobs and inline[1][0]["gated"]
-    assert run(3) == inline and any(taken)
+    # Clipping of raw weights needs the shared ones of the moment.
+    is_early = (codec, options["exchange"], reduce) != ("raw", "parameters", "clipped_mean")
+    assert run(3) == inline and any(taken) == is_early
 
 
 @pytest.mark.parametrize("size", [MIN_ROUND_VALUES // 2 - 1, MIN_ROUND_VALUES // 2])
