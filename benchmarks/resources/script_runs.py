@@ -75,6 +75,7 @@ def run(
     peers: Sequence[Sequence[str]] = (),
     mode: str = "",
     pass_s: float = 0.0,
+    source: str = SCRIPT,
 ) -> list[dict[str, Any]]:
     """Run the script to its end; returns what each process has measured.
 
@@ -82,9 +83,10 @@ def run(
         folder: an empty folder.
         peers: for each worker, the URLs at which it reaches all nodes; none for the plain script.
         pass_s: the least duration of a pass.
+        source: another script with the same arguments.
     """
     script = folder / "train.py"
-    script.write_text(SCRIPT, encoding="utf-8")
+    script.write_text(source, encoding="utf-8")
     arguments = [str(script), *map(str, (folder, width_of(options), options.passes, pass_s, options.dtype))]
     commands = [] if peers else [[sys.executable, *arguments]]
     for worker, urls in enumerate(peers):

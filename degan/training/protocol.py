@@ -97,6 +97,7 @@ class Learner:
         summed: the part of the network that is computed from sums over the data.
         frozen: the parameters that its checkpoints leave out.
         carried: what a joiner takes besides the vectors.
+        has_quick_passes: whether its passes are too quick to read all weights after each.
     """
 
     size: int
@@ -113,6 +114,7 @@ class Learner:
     summed: Summed | None = None
     frozen: Frozen | None = None
     carried: Carried | None = None
+    has_quick_passes = False
 
     def wrap(self, wrapper: Callable[[Any], None]) -> None:
         wrapper(self)
@@ -138,6 +140,15 @@ class Learner:
     def buffers(self) -> dict[str, Place]:
         """The buffers in `statistics`, by their names in a checkpoint."""
         return {}
+
+    @property
+    def averages(self) -> Sequence[Sequence[slice]]:
+        """The spans in `statistics` of the EMAs that user code updates, in groups."""
+        return ()
+
+    def untrained_averages(self) -> int:
+        """A mask with a bit for each group of `averages` that this worker has never updated."""
+        return 0
 
     @property
     def shapes(self) -> list[tuple[int, ...]]:

@@ -12,7 +12,7 @@ Every other copy is here:
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -26,6 +26,11 @@ BLOCK_VALUES = 4096
 def has_streams(device: torch.device) -> bool:
     """Whether a device overlaps copies with computation. MPS shares memory with the host."""
     return device.type not in ("cpu", "mps")
+
+
+def uses_default_stream(device: torch.device) -> bool:
+    """Whether this thread's kernels on the device are ordered with those of a new thread."""
+    return device.type != "cuda" or torch.cuda.current_stream(device) == torch.cuda.default_stream(device)
 
 
 @functools.cache
@@ -82,6 +87,17 @@ def copy_into(target: torch.Tensor, source: torch.Tensor) -> None:
     if source.data_ptr() != target.data_ptr():
         # Memory that is not pinned has been read when the call returns.
         assign(target, source, is_async=has_streams(target.device))
+
+
+def fetch_scalars(scalars: Sequence[Any]) -> list[Any]:
+    """Numbers and 0-dimensional tensors of one type as numbers. The host waits once for each device."""
+    numbers = list(scalars)
+    for device in {one.device for one in scalars if torch.is_tensor(one)}:
+        indices = [index for index, one in enumerate(scalars) if torch.is_tensor(one) and one.device == device]
+        values = torch.stack([scalars[index] for index in indices]).cpu().tolist()
+        for index, value in zip(indices, values, strict=True):
+            numbers[index] = value
+    return numbers
 
 
 def any_nonzero(values: np.ndarray) -> bool:

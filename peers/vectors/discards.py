@@ -35,6 +35,9 @@ class DiscardWatch:
         weights: its averaged parameters, in order.
         averaged: gives all tensors that the means reach.
         remedy, warn: the end of the warning, and what receives it, once.
+
+    Attributes:
+        pause: how many passes it skips after a mean, once it has watched that many. They count as one long pass.
     """
 
     # A process may have several workers.
@@ -55,7 +58,7 @@ class DiscardWatch:
         # The samples at the beginnings and ends of the latest passes, in turn.
         self._path = [self._sample(self._weight)] if weights else []
         self._suspects: list[tuple[weakref.ref[Any], np.ndarray]] = []
-        self._suspicious_passes = 0
+        self._suspicious_passes = self.pause = self._paused = 0
         self._all[id(self)] = self
 
     def _sample(self, tensor: Any) -> np.ndarray:
@@ -64,19 +67,24 @@ class DiscardWatch:
         return np.array(values.cpu().double().numpy())
 
     def end_pass(self) -> None:
-        if self._passes_left and len(self._path) % 2:
+        if self._passes_left and not self._paused and len(self._path) % 2:
             self._path = [*self._path[-3:], self._sample(self._weight)]
 
     def begin_pass(self) -> None:
         if not self._passes_left:
             return
         self._passes_left -= 1
+        if self._paused:
+            self._paused -= 1
+            return
         sample = self._sample(self._weight)
         if self._path and np.array_equal(sample, self._path[-1]) and not len(self._path) % 2:
             # The mean was of another part, so the pass continues.
             self._path.pop()
             return
         self._path = [sample] if len(self._path) % 2 else [*self._path, sample]
+        if WATCHED_PASSES - self._passes_left >= self.pause:
+            self._paused = self.pause
         with np.errstate(all="ignore"):
             if len(self._path) >= 5 and self._has_copy():
                 self._passes_left = 0

@@ -174,6 +174,7 @@ RUNS = (
     Run("resources.overlap --millions 0.01 --passes 6 --pass-s 0.05 --transfer-s 0.05"),
     Run("resources.read_archives --images 100 --forms folder parquet", keeps=("different samples",)),
     Run("resources.saving --sizes 0.1 --setups streaming", ("checkpoints read",)),
+    Run("resources.step_wait --millions 0.01 --passes 54 --step-s 0 --devices simulated"),
     Run("resources.startup --workers 2 --only default --readings 1"),
     Run(
         "streaming.goodput --systems streaming --seeds 1 --seconds 8 --weights 60000",

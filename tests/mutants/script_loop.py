@@ -64,6 +64,35 @@ MUTANTS = (
         SCRIPT + "test_schedules.py::test_the_rates_are_those_of_a_site_that_was_always_there",
     ),
     Mutant(
+        "a script's EMA is copied back after each step",
+        "degan/features/script/learner.py",
+        "elif checks or not self._split.is_plain:",
+        "elif self.fetch(will_change=True) or checks:",
+        SCRIPT
+        + "test_single_steps.py::test_a_step_on_a_device_moves_only_its_part_and_ends_with_the_weights_of_the_cpu",
+    ),
+    Mutant(
+        "a rate of 0 counts as no training",
+        "degan/features/script/idle.py",
+        " or not mark.fits(tensors[name])",
+        "",
+        SCRIPT + "test_idle.py::test_honest_training_is_left_alone",
+    ),
+    Mutant(
+        "a round dilutes an EMA that one worker updates",
+        "degan/core/runtime/trained_averages.py",
+        " / np.float32(share)",
+        "",
+        SCRIPT + "test_single_steps.py::test_an_ema_that_only_one_worker_updates_is_that_workers",
+    ),
+    Mutant(
+        "a joiner ignores its helper's schedules",
+        "degan/features/script/schedules.py",
+        "if not is_known and theirs.position is not None",
+        "if False and theirs.position is not None",
+        SCRIPT + "test_schedules.py::test_an_uneven_schedule_goes_to_the_helpers_position",
+    ),
+    Mutant(
         "sites do not compare their labels",
         "degan/features/script/workload.py",
         " | script.labels",

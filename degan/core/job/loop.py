@@ -98,7 +98,7 @@ class Loop:
         self._coverage = Coverage(workload, mode, site.home, site.console)
         self._hand_over = plan.hand_over(site, mode, plan.deployment, checkpoints, self._best, self._membership)
         self.saver = Saver(site, mode, checkpoints, self._stop, self._checkpoint_values)
-        self._cores = Cores(log, pool_threads=workload.settings.bus.threads)
+        self._cores = Cores(log, pool_threads=workload.pool_threads)
         # Time in steps and synchronisations, over all incarnations; without evaluations and saves.
         self._trained_s = 0.0
         self._has_trained = False
@@ -238,6 +238,8 @@ class Loop:
                 step -= 1
                 continue
             self.saver.step = step
+            if mode.bus is not None:
+                self._workload.end_step(step, mode.bus)
             membership = mode.company()
             has_trained = bool(losses) or self._workload.drawn != drawn
             self._has_trained |= has_trained

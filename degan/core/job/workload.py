@@ -23,6 +23,7 @@ from degan.storage.artifacts.checkpoints import Checkpoint
 from degan.storage.runs.outgoing import Outgoing
 from degan.training.device import name_of
 from degan.training.protocol import Learner
+from peers.bus.interface import Bus
 
 # A mode's arrays and values in a checkpoint.
 ModeState = tuple[Arrays, dict[str, Any]]
@@ -92,6 +93,11 @@ class Workload(ABC):
         return False
 
     @property
+    def pool_threads(self) -> int | None:
+        """The size of the thread pool; None if the worker's share of the cores decides it."""
+        return self.settings.bus.threads
+
+    @property
     def device_name(self) -> str:
         """Where the networks are, for the log and the report."""
         return name_of(self.learner.device)
@@ -125,6 +131,9 @@ class Workload(ABC):
     def use_part(self, number: int) -> None:
         """Draw the next batches from this one of `parts`."""
         raise NotImplementedError
+
+    def end_step(self, step: int, bus: Bus) -> None:  # noqa: B027
+        """Called after each step of a mode with a bus."""
 
     def next_batch(self) -> Batch:
         """The next samples; the runtime draws none for a learner with an `own_pass`."""

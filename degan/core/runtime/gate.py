@@ -170,8 +170,8 @@ class Gate:
             return "offer" if mode.traits.evolves else "asked" if is_asked else "model"
         if board in KIND_BOARDS or board == "finished":
             return board
-        if board.partition(".")[0] == "replica":
-            return "replica"
+        if (prefix := board.partition(".")[0]) in ("replica", outgoing_fields.UPDATES):
+            return prefix
         if board.partition(".")[0] == "sums":
             # A site's own contribution to the sum is on the board `sums.NUMBER`.
             return "total" if board == "sums" and "total" in self._allowed else "sums"
@@ -193,7 +193,9 @@ class Gate:
         if kind in PROTOCOL_FIELDS:
             own = [name for name in header.x if name not in PROTOCOL_FIELDS[kind] and not PLAIN_SPANS.fullmatch(name)]
             losses = {name: header.x[name] for name in own}
-            return [("work", losses.pop(outgoing_fields.WORK, None)), ("losses", losses)]
+            work = losses.pop(outgoing_fields.WORK, None)
+            untrained = losses.pop(outgoing_fields.UNTRAINED, None)
+            return [("work", work), (outgoing_fields.UPDATES, untrained), ("losses", losses)]
         if kind in ("summary", "bundle") and header.k == METADATA_KIND:
             return outgoing_fields.classify_bundle(msgpack.unpackb(payload))
         return []

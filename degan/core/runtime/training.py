@@ -145,7 +145,8 @@ class Training:
 
     def begin(self, next_batch: Callable[[], Batch] | None) -> None:
         """Begin a step of the algorithm; without a function for the next batch it has no data."""
-        if self._tables is not None:
+        # Before the first step, the networks may still be replaced by a peer's.
+        if self._tables is not None and next_batch is not None:
             self._tables.begin_step()
         self._next_batch = with_accumulation(next_batch, self._accumulate, not self.sample_shape)
         self._batch = None

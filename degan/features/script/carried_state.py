@@ -1,4 +1,4 @@
-"""The state that a script names in `carry=`: a part of `keep` that a joiner takes from its helper.
+"""The part of `keep` that a joiner takes from its helper: the schedules, and what a script names in `carry=`.
 
     helper:  `note` after each pass -> `pack`, while the script waits
     joiner:  `receive` -> `load`, before its next pass
@@ -10,10 +10,12 @@ a step count. The learning rate and the other hyperparameters stay the site's.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import msgspec
 import numpy as np
 import safetensors.torch
 import torch
@@ -22,6 +24,8 @@ from torch.optim import LBFGS, Optimizer
 from degan.errors import UsageError
 from degan.features.script.accountants import is_accountant
 from degan.features.script.kept_state import Kept, Variables
+from degan.features.script.peer_schedules import PeerSchedules
+from degan.features.script.schedules import Schedules, unwrap_scheduler
 from degan.features.script.tensors import ScriptTensors, Tensors
 from degan.storage.artifacts.tensor_file import file_blocks
 from degan.training import state_tree
@@ -30,6 +34,8 @@ from degan.training import state_tree
 MAX_COPIES, SPARE_BYTES = 4, 2**24
 # Beyond this limit a joiner could not tell in which chunks its state comes; see `peers.bus.states.state_layout`.
 MAX_BYTES = 2**34
+# The tensor with the schedules, as JSON, and the most that it may have.
+SCHEDULES, MAX_SCHEDULE_BYTES = "schedules", 2**18
 
 
 def carried_objects(carry: Sequence[Any], kept: Sequence[Any]) -> list[int]:
@@ -56,9 +62,10 @@ class CarriedState:
     Args:
         carry, kept: as for `carried_objects`.
         restored: returns each rank's state from a checkpoint, if the script has not loaded it yet.
+        schedules, done: the script's schedules, and what returns their iterations, also those of that checkpoint.
 
     Attributes:
-        received: a helper's state, until the script has loaded it.
+        received, received_schedules: a helper's state, until the script has loaded it.
 
     Raises:
         UsageError: the objects cannot be carried.
@@ -70,7 +77,10 @@ class CarriedState:
         kept: Sequence[Any],
         tensors: ScriptTensors,
         restored: Callable[[], list[Kept] | None],
+        schedules: Schedules | None = None,
+        done: Callable[[], int] = int,
     ):
+        self._kept, self._schedules, self._done = kept, schedules, done
         self._objects = {index: kept[index] for index in carried_objects(carry, kept)}
         self._variables = sorted({one for one in carry if isinstance(one, str)})
         self._restored = restored
@@ -79,6 +89,8 @@ class CarriedState:
         self._has_local = bool(tensors.local)
         self._shared = {id(one) for one in shared}
         self.max_bytes = SPARE_BYTES + MAX_COPIES * sum(one.numel() * max(4, one.element_size()) for one in shared)
+        if not carry:
+            self.max_bytes = 2 * MAX_SCHEDULE_BYTES
         if self.max_bytes > MAX_BYTES:
             raise UsageError("carry: works for up to a billion shared weights; leave it out, or share fewer")
 
@@ -92,7 +104,8 @@ class CarriedState:
             raise UsageError("carry: an optimiser has no state apart from that of keep_local; name it only in keep")
         kinds = [type(obj).__name__ for obj in self._objects.values()]
         digest = hashlib.sha256(repr((shapes, self._variables)).encode()).hexdigest()[:12]
-        self.facts = {"model (carry)": f"{', '.join(kinds)} ({digest})"}
+        self.facts = {"model (carry)": f"{', '.join(kinds)} ({digest})"} if carry else {}
+        self.received_schedules = ""
         self._noted: Tensors = {}
         self.received: list[Any] | None = None
 
@@ -138,6 +151,8 @@ class CarriedState:
         if states is None and (restored := self._restored()):
             states = [self._select(index, state_tree.unflatten(restored[0][index])[1]) for index in self._objects]
         tensors = self._noted if states is None else state_tree.flatten(states, copies=False)
+        if text := self._describe_schedules():
+            tensors = tensors | {SCHEDULES: torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8)}
 
         odd_bytes = sum(one.numel() * one.element_size() for one in tensors.values()) % 4
         data = bytearray()
@@ -145,9 +160,32 @@ class CarriedState:
             data += block
         return np.frombuffer(data, np.float32)
 
+    def _describe_schedules(self) -> str:
+        if self._schedules is None or self.received is not None:
+            return self.received_schedules
+        restored = self._restored()
+
+        def state_of(obj: Any) -> Any:
+            if not restored:
+                return obj.state_dict()
+            found = (one for kept, one in zip(self._kept, restored[0], strict=False) if unwrap_scheduler(kept) is obj)
+            return next((state_tree.unflatten(one)[1] for one in found), None)
+
+        data = msgspec.json.encode(self._schedules.describe(self._done(), state_of))
+        return data.decode() if len(data) <= MAX_SCHEDULE_BYTES else ""
+
+    def load_schedules(self, text: str) -> None:
+        """Give the schedules `received_schedules` of rank 0."""
+        self.received_schedules = ""
+        if text and self._schedules is not None:
+            with contextlib.suppress(msgspec.DecodeError):
+                self._schedules.adopt(msgspec.json.decode(text, type=PeerSchedules))
+
     def receive(self, packed: np.ndarray) -> None:
         try:
-            self.received = list(state_tree.unflatten(safetensors.torch.load(packed.tobytes())))
+            tensors = safetensors.torch.load(packed.tobytes())
+            self.received = list(state_tree.unflatten(tensors))
+            self.received_schedules = tensors[SCHEDULES].numpy().tobytes().decode() if SCHEDULES in tensors else ""
         except (safetensors.SafetensorError, RuntimeError) as error:
             raise ValueError(f"invalid carried state: {error}") from None
 

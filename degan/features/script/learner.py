@@ -4,8 +4,9 @@
 
 The runtime sees only the vectors. All networks together are one vector, named `classifier` like a task's network.
 The parameters are the pieces of that vector themselves (`SplitVector`), which the runtime changes between two passes.
-Buffers, and a model with float64 or complex parameters, are copied into the script's tensors before a pass and after
-the last one, and out of them after a pass. Either way a parameter keeps its memory.
+Buffers and EMAs are copied out of the script's tensors only when the runtime reads them, and back only if it has
+changed them. Tensors of float64 or complex numbers are copied after and before each pass. Either way a parameter keeps
+its memory. During a pass the script's buffers are never read, so the runtime gets their latest copy.
 """
 
 from __future__ import annotations
@@ -20,15 +21,18 @@ import torch
 from torch import nn
 
 from degan.errors import UsageError
+from degan.features.script.average_updates import AverageUpdates
 from degan.features.script.split_vector import DTYPES, SplitVector
 from degan.features.script.tensors import Layout, ScriptTensors, SharedTensor, Tensors
 from degan.training.buffers import places_of
 from degan.training.names import BUFFERS, CLASSIFIER
-from degan.training.protocol import Counters, Learner, OwnPass, Place, Section, State, Vectors
-from degan.training.transfers import assign
+from degan.training.protocol import Counters, Learner, LeftError, OwnPass, Place, Section, State, Vectors
+from degan.training.transfers import assign, fetch_scalars
 from peers.types import Slice
 
 STATISTICS = f"{CLASSIFIER}.{BUFFERS}"
+# On a CPU, so many weights are checked in a fraction of a millisecond.
+MAX_CHEAP_VALUES = 2**20
 
 
 class SharedWeights(Learner):
@@ -67,6 +71,9 @@ class SharedWeights(Learner):
         if self._split is None:
             yield from zip(self.layout.trained, self._own_parts(CLASSIFIER), strict=True)
         yield from zip(self.layout.statistics, self._own_parts(STATISTICS), strict=True)
+
+    def fetch(self, will_change: bool = False) -> None:
+        """Bring the statistics and the counters up to date, before any use of them."""
 
     @property
     def facts(self) -> dict[str, Any]:
@@ -110,28 +117,34 @@ class SharedWeights(Learner):
         return self._split
 
     def statistics(self) -> np.ndarray:
+        self.fetch()
         return self._vectors[STATISTICS].copy()
 
     def load_statistics(self, values: np.ndarray | torch.Tensor) -> None:
+        self.fetch(will_change=True)
         self._vectors[STATISTICS][:] = values
 
     def view(self, name: str) -> np.ndarray:
-        return self.parameters((0, self.size)) if name == CLASSIFIER else self._vectors[name]
+        if name == CLASSIFIER:
+            return self.parameters((0, self.size))
+        self.fetch()
+        return self._vectors[name]
 
     def read(self, name: str, out: np.ndarray) -> None:
         if name == CLASSIFIER and self._split is not None:
             self._split.gather(Slice(0, self.size), out)
         else:
-            out[:] = self._vectors[name]
+            out[:] = self.view(name)
 
     def all_counters(self) -> Counters:
+        self.fetch()
         return dict(self._counts)
 
     def state(self, names: Iterable[str] | None = None) -> tuple[Vectors, Counters]:
         vectors = {name: np.empty(self.sizes[name], np.float32) for name in (self.sizes if names is None else names)}
         for name, vector in vectors.items():
             self.read(name, vector)
-        return vectors, dict(self._counts) if vectors else {}
+        return vectors, self.all_counters() if vectors else {}
 
     def load(self, vectors: Mapping[str, np.ndarray], counters: Counters) -> None:
         for name, values in vectors.items():
@@ -144,10 +157,13 @@ class SharedWeights(Learner):
                 self.load_parameters((0, self.size), values)
             else:
                 self.load_statistics(values)
+        if counters:
+            self.fetch(will_change=True)
         self._counts |= {name: int(count) for name, count in counters.items()}
 
     def live_tensors(self, but: Iterable[str] = ()) -> State:
         """The shared tensors by name, in their own types."""
+        self.fetch()
         state: State = {}
         pieces = () if self._split is None else zip(self.layout.trained, self._split.tensors(), strict=True)
         for entry, part in (*pieces, *self._parts()):
@@ -161,7 +177,7 @@ class SharedWeights(Learner):
         """Other weights by name, with the running statistics that follow them, or else with this learner's."""
         other = SharedWeights(self.layout)
         statistics = model[self.size :] if model.size > self.size else self.statistics()
-        other.load({CLASSIFIER: model[: self.size], STATISTICS: statistics}, self._counts)
+        other.load({CLASSIFIER: model[: self.size], STATISTICS: statistics}, self.all_counters())
         return other.live_tensors()
 
 
@@ -177,6 +193,8 @@ class ScriptLearner(SharedWeights):
     Attributes:
         keep_initial: receives the shared tensors with which the run has begun.
         has_diverged: whether the script's optimisers must be reset before its next pass.
+        failure: what `fetch` has raised since the latest pass.
+        average_updates: which EMAs the script has updated.
 
     Raises:
         UsageError: a shared value is not finite.
@@ -187,7 +205,13 @@ class ScriptLearner(SharedWeights):
         self.tensors, self.samples, self.own_pass, self._is_alone = tensors, samples, own_pass, is_alone
         self.keep_initial: Callable[[State], None] = lambda tensors: None
         self.has_diverged = False
+        self.failure: LeftError | None = None
+        # The script's tensors, if their statistics are newer than the copy, and may be read.
+        self._unfetched: Tensors | None = None
+        self._is_changed = self._is_checked = False
+        self.average_updates = AverageUpdates(tensors)
         self.pull()
+        self.fetch()
 
     @property
     def facts(self) -> dict[str, Any]:
@@ -203,6 +227,15 @@ class ScriptLearner(SharedWeights):
         sources = self.tensors.networks.sources
         return {name: one for name, one in places.items() if places.keys() & sources.get(name, [name])}
 
+    @property
+    def averages(self) -> Sequence[Sequence[slice]]:
+        return self.average_updates.spans
+
+    def untrained_averages(self) -> int:
+        if self.average_updates.untrained:
+            self.fetch()
+        return self.average_updates.untrained
+
     def note_diverged(self) -> None:
         self.has_diverged = True
 
@@ -214,35 +247,74 @@ class ScriptLearner(SharedWeights):
     def modules(self) -> dict[str, nn.Module]:
         return self.tensors.networks
 
-    @torch.no_grad()
-    def pull(self) -> None:
-        """Let the vectors have the values of the script's tensors. Raises UsageError: they cannot be shared."""
+    @property
+    def is_costly_to_read(self) -> bool:
+        """Whether a step would notice if all shared tensors were read."""
+        return self._is_on_device or sum(self.sizes.values()) > MAX_CHEAP_VALUES
+
+    def pull(self, checks: bool = True) -> None:
+        """Let the vectors stand for the script's tensors, until `push`. Raises UsageError: they cannot be shared.
+
+        Args:
+            checks: False leaves the search for NaN to `fetch`, unless the previous exchange has seen one.
+        """
         tensors = self.tensors.now()
         weights = [tensors[entry.names[0]] for entry in self.layout.trained]
+        checks |= self.failure is not None or (self._split is not None and self._split.has_seen_nan)
+        self.failure = None
         self._split = SplitVector(weights) if weights and all(one.dtype in DTYPES for one in weights) else None
-        sizes = [] if self._split is None else list(zip(self.layout.trained, self._split.norms(), strict=True))
-        for entry, part in self._parts():
-            assign(part, _as_real(tensors[entry.names[0]]))
-            sizes += [(entry, float(bound)) for bound in part.aminmax()] if part.numel() else []
-        self._counts = {str(number): int(tensors[name]) for number, name in enumerate(self.layout.counters)}
+        self._is_on_device = not all(one.is_cpu for one in weights)
+        self._unfetched, self._is_changed, self._is_checked = tensors, False, False
 
-        for entry, size in sizes:
-            if not math.isfinite(size):
-                raise UsageError(
-                    f"{entry.names[0]} has NaN or infinite values, which are not sent; check the data and the "
-                    "learning rate"
-                )
+        if self._split is None or any(tensors[one.names[0]].dtype not in DTYPES for one in self.layout.statistics):
+            # Each round rounds such tensors to float32.
+            self.fetch(will_change=True)
+        elif checks or not self._split.is_plain:
+            self._check_weights()
+            statistics = SplitVector([tensors[entry.names[0]] for entry in self.layout.statistics])
+            _require_finite(zip(self.layout.statistics, statistics.norms(), strict=True))
+            self._is_checked = True
+
+    def _check_weights(self) -> None:
+        if self._split is not None:
+            _require_finite(zip(self.layout.trained, self._split.norms(), strict=True))
+
+    def _check_copies(self) -> None:
+        parts = [(entry, part) for entry, part in self._parts() if part.numel()]
+        try:
+            self._check_weights()
+            _require_finite((entry, float(bound)) for entry, part in parts for bound in part.aminmax())
+        except UsageError as error:
+            # The worker says goodbye, as after an error in the script's own thread.
+            self.failure = LeftError(str(error))
+            raise self.failure from None
+
+    @torch.no_grad()
+    def fetch(self, will_change: bool = False) -> None:
+        """Raises LeftError: a shared value is not finite. So no checkpoint, joiner or final model gets one."""
+        if (tensors := self._unfetched) is not None:
+            for entry, part in self._parts():
+                assign(part, _as_real(tensors[entry.names[0]]))
+            counts = fetch_scalars([tensors[name].reshape(()).long() for name in self.layout.counters])
+            self._counts = {str(number): count for number, count in enumerate(counts)}
+            if not self._is_checked:
+                self._check_copies()
+            self.average_updates.note(tensors)
+            self._unfetched = None
+        self._is_changed |= will_change
 
     def weight_norm(self) -> float | None:
         return None if self._split is None else math.hypot(*self._split.norms())
 
     def stage(self) -> None:
         """Let the next `push` write all tensors that do not change in place."""
+        self.fetch(will_change=True)
         if self._split is not None:
             self._split.stage()
 
     def detach(self) -> None:
         """Copy the weights into memory of their own, before the script may change its parameters for good."""
+        self.fetch(will_change=True)
         if self._split is not None:
             self._split.gather(Slice(0, self.size), self._vectors[CLASSIFIER])
             self._split = None
@@ -250,20 +322,34 @@ class ScriptLearner(SharedWeights):
     @contextlib.contextmanager
     def restoring(self, names: Iterable[str]) -> Iterator[None]:
         # On a copy, because the script may be in a forward pass.
-        before = self._vectors, self._counts, self._split
+        self.fetch()
+        before = self._vectors, self._counts, self._split, self._is_changed
         self._vectors, self._counts = self.state()
         self._split = None
         try:
             yield
         finally:
-            self._vectors, self._counts, self._split = before
+            self._vectors, self._counts, self._split, self._is_changed = before
 
     @torch.no_grad()
     def push(self) -> None:
-        """Copy the vectors into the script's tensors. Raises UsageError: their shapes have changed."""
-        tensors = self.tensors.now()
+        """Copy what has changed into the script's tensors. Raises UsageError: their shapes have changed."""
+        self._unfetched = None
         if self._split is not None:
             self._split.flush()
+        is_written = self._is_changed or self._split is None
+        if not is_written and self.average_updates.has_baseline and not self.tensors.mirrors:
+            return
+        tensors = self.tensors.now()
+        if is_written:
+            self._write_copies(tensors)
+        if is_written or not self.average_updates.has_baseline:
+            self.average_updates.set_baseline(tensors, self._vectors[STATISTICS])
+        if not self._is_alone:
+            for name, source in self.tensors.mirrors.items():
+                assign(tensors[name], tensors[source])
+
+    def _write_copies(self, tensors: Tensors) -> None:
         for entry, part in self._parts():
             tensor = _as_real(tensors[entry.names[0]])
             if not self.tensors.is_constant(entry.names[0], tensor, part) and not self._has_more_precision(
@@ -272,9 +358,6 @@ class ScriptLearner(SharedWeights):
                 assign(tensor, part)
         for name, count in zip(self.layout.counters, self._counts.values(), strict=True):
             tensors[name].fill_(count)
-        if not self._is_alone:
-            for name, source in self.tensors.mirrors.items():
-                assign(tensors[name], tensors[source])
 
     def _has_more_precision(self, tensor: torch.Tensor, part: torch.Tensor) -> bool:
         """Whether this is the only worker, and the tensor equals its slice of the vector at a higher precision."""
@@ -298,8 +381,10 @@ class ScriptLearner(SharedWeights):
 
     def load_tensors(self, saved: Tensors) -> None:
         """The inverse of `model_tensors`. Raises UsageError: the tensors belong to different networks."""
+        self.average_updates.forget_baseline()
         copy_into(self.tensors.now(), saved, optional=self.tensors.frozen)
         self.pull()
+        self.fetch()
 
 
 @torch.no_grad()
@@ -317,6 +402,14 @@ def copy_into(tensors: Tensors, saved: Tensors, optional: Sequence[str] = ()) ->
             )
     for name, values in saved.items():
         assign(tensors[name], values)
+
+
+def _require_finite(sizes: Iterable[tuple[SharedTensor, float]]) -> None:
+    for entry, size in sizes:
+        if not math.isfinite(size):
+            raise UsageError(
+                f"{entry.names[0]} has NaN or infinite values, which are not sent; check the data and the learning rate"
+            )
 
 
 def _as_real(tensor: torch.Tensor) -> torch.Tensor:

@@ -6,12 +6,19 @@ from dataclasses import replace
 
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import RoundSettings
-from degan.storage.runs.outgoing import MessageKind, OutgoingPolicy, Terms
+from degan.storage.runs.outgoing import MessageKind, OutgoingPolicy, Terms, WithNoise
+from degan.storage.runs.outgoing_fields import UPDATES
 from degan.storage.runs.outgoing_kinds import BY_NAME, describe_networks, describe_update, has_peers, in_modes
 
 
 def _describe_final(settings: Experiment, terms: Terms) -> list[str]:
     return [f"the final model ({terms.networks}) with the names and shapes of its tensors, for the organiser"]
+
+
+def _compares_updates(settings: Experiment) -> bool:
+    is_site = settings.security.study is not None or bool(settings.seats)
+    is_private = settings.has_noise or settings.privacy.has_secure_sum
+    return has_peers(settings) and not is_site and not is_private
 
 
 class ScriptPolicy(OutgoingPolicy):
@@ -23,6 +30,14 @@ class ScriptPolicy(OutgoingPolicy):
             "its script's initial weights, or those received from a peer, for the other workers",
             "a script",
             has_peers,
+        ),
+        MessageKind(
+            (UPDATES,),
+            "checksums of its weights after its first passes, to notice equal seeds; which EMAs it never updates, and "
+            "an EMA that only some workers update",
+            "a script; not in a study, or with noise or a secure sum",
+            _compares_updates,
+            WithNoise.WITHHELD,
         ),
     )
 

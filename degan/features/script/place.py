@@ -8,12 +8,13 @@ import sys
 import traceback
 from collections.abc import Mapping
 from types import FrameType, TracebackType
+from typing import Any
 
 from torch import nn
 
 from degan.core.runtime.driver import innermost_user_line, is_user_code
 from degan.errors import UsageError
-from degan.features.script.tensors import unwrap
+from degan.features.script.holders import as_network
 
 
 def error_at_line(frames: traceback.StackSummary, text: str, script: str = "") -> UsageError:
@@ -72,18 +73,21 @@ class RoundsCall:
         self._model = model
         self.frame = _user_frame()
 
-        self._networks = [_as_network(one) for one in (model.values() if isinstance(model, Mapping) else [model])]
+        self._networks = [as_network(one) for one in (model.values() if isinstance(model, Mapping) else [model])]
         self._holders = {
             name: one for name, one in self._variables().items() if one is not None and one in self._networks
         }
         self._initial_entries = self._entries()
 
+    def variables(self) -> dict[str, Any]:
+        """The caller's, as they are now."""
+        return {**self.frame.f_globals, **self.frame.f_locals} if self.frame else {}
+
     def _variables(self) -> dict[str, nn.Module | None]:
-        variables = {**self.frame.f_globals, **self.frame.f_locals} if self.frame else {}
-        return {name: _as_network(one) for name, one in variables.items()}
+        return {name: as_network(one) for name, one in self.variables().items()}
 
     def _entries(self) -> dict[str, nn.Module | None]:
-        return {name: _as_network(one) for name, one in self._model.items()} if isinstance(self._model, Mapping) else {}
+        return {name: as_network(one) for name, one in self._model.items()} if isinstance(self._model, Mapping) else {}
 
     def check_not_replaced(self, is_idle: bool) -> None:
         """Refuse a network that the script has replaced: degan would send the old one.
@@ -120,8 +124,3 @@ class RoundsCall:
     def refusal(self, error: UsageError) -> UsageError:
         """Add the source line of this call to an error."""
         return error_at_line(self._frames, str(error))
-
-
-def _as_network(value: object) -> nn.Module | None:
-    # Not `isinstance`, which asks a lazy proxy among the variables for its class.
-    return unwrap(value) if issubclass(type(value), nn.Module) and isinstance(value, nn.Module) else None

@@ -11,12 +11,14 @@ from __future__ import annotations
 
 import os
 import secrets
+import time
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 
+from degan.core.runtime.trained_averages import uses_trained_averages
 from degan.errors import UsageError
 from degan.features.script import environment, ranks, site
 from degan.features.script.accountants import Accountants, is_accountant
@@ -25,27 +27,28 @@ from degan.features.script.carried_state import CarriedState, carried_objects
 from degan.features.script.clock import Clock
 from degan.features.script.declared_rates import DeclaredRates
 from degan.features.script.files import guard
+from degan.features.script.idle import PASSES_PER_CHECK, IdleWatch
 from degan.features.script.iterations import Iterations, check_count
 from degan.features.script.kept_state import Kept, KeptState, as_list, with_variables
 from degan.features.script.labels import describe_difference, label_facts
+from degan.features.script.learner import STATISTICS
 from degan.features.script.lone_ranks import LoneRounds
 from degan.features.script.loop import Rounds, exit_with_error
 from degan.features.script.place import RoundsCall
 from degan.features.script.samplers import reseed_samplers
 from degan.features.script.schedules import Schedules
 from degan.features.script.site import LoopState, ScriptSite, StopScript
-from degan.features.script.tensors import WEIGHT_COPIES, Networks, ScriptTensors, Tensors, bit_checksum
-from degan.features.script.turns import Finished, Train, Trained
+from degan.features.script.tensors import WEIGHT_COPIES, Networks, ScriptTensors, Tensors
+from degan.features.script.turns import Finished, ToScript, Train, Trained
+from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.training.transfers import assign
 from peers.vectors.discards import DiscardWatch
 
 TRAIN, FINISH, STOP, GATHER = "train", "finish", "stop", "gather"
-# How many initial passes may leave the model unchanged, as with a learning rate that starts at 0.
-MAX_IDLE_PASSES = 2
-# More short passes may be idle: those of one step, or by the clock.
-MAX_IDLE_SHORT_PASSES = 32
-# So often all frozen parameters are read. Short passes check nothing in between, and others a sample.
-PASSES_PER_CHECK = 32
+# After a longer pass, an interim checkpoint may need the buffers and EMAs while the script trains.
+LONG_PASS_S = 1.0
+# Any EMA is updated within so many passes.
+ENOUGH_PASSES = 1000
 REMEDY = "give degan.rounds weight_copies=masters, or weight_copies=lambda p: optimiser.state[p][KEY] (an EMA: ema=)"
 
 
@@ -91,13 +94,16 @@ class WorkerRounds(Rounds):
         total, keep_local = self._ranks.tell(agreed)
         seconds = self._ranks.tell(self.site.agree_on_seconds(iterations.seconds) if self.site else None)
         self.clock = None if seconds is None else Clock(seconds, self._ranks)
-        self._has_short_passes = self.clock is not None
-        if iterations.steps == 1:
-            self.use_single_steps()
         self._is_secure = self._ranks.tell(self.site is not None and self.site.settings.privacy.has_secure_sum)
         super().__init__(networks, total)
         self.iterations = iterations
         self._tensors = ScriptTensors(networks, keep_local)
+        self._idle = IdleWatch(self._tensors, call, total, self._warn, self._announce)
+        self._idle.are_short = self.clock is not None
+        if iterations.steps == 1:
+            self.use_single_steps()
+        self._pass_began_s = 0.0
+        self._passes = 0
         tensors = self._tensors.now()
         self._mutable_names = sorted(tensors.keys() - set(self._tensors.frozen))
         device = next(one.device for name, one in tensors.items() if name in networks.trained)
@@ -113,10 +119,8 @@ class WorkerRounds(Rounds):
         self._before_pass: tuple[Tensors, Kept] | None = None
         self._accountants = Accountants(self._kept.objects, self.site.home if self.site else None)
         self._carried = self._carried_state(arguments.carry)
-        self._checksums: list[int] = []
-        self._watches = [self._watch(name) for name in networks if self.site and name != WEIGHT_COPIES]
-        # How many passes have changed nothing since the start; None once one has.
-        self._idle_passes: int | None = 0
+        has_peers = self.site is not None and self.site.settings.max_workers > 1
+        self._watches = [self._watch(name) for name in networks if has_peers and name != WEIGHT_COPIES]
         if (files := guard.current()) is not None:
             pid = os.getpid()
             # A forked data loader must not touch a GPU.
@@ -129,6 +133,7 @@ class WorkerRounds(Rounds):
         if self.site is not None:
             self.site.gather_kept = self._gather_kept
             self.site.labels = arguments.labels
+            self.site.first_updates = self._idle.first_updates
             self.site.loop_state = self._loop_state()
             self.site.prepare(self._tensors, arguments.samples, call.refusal)
             self.site.learner.carried = self._carried
@@ -139,7 +144,7 @@ class WorkerRounds(Rounds):
                 )
 
     def use_single_steps(self) -> None:
-        self._has_short_passes = True
+        self._idle.are_short = self._idle.are_single_steps = True
         if self.site is not None:
             self.site.use_single_steps()
 
@@ -161,11 +166,20 @@ class WorkerRounds(Rounds):
 
     def _carried_state(self, carry: list[Any]) -> CarriedState | None:
         """Raises UsageError: this run must not carry state, or not this one."""
-        if not carry:
-            return None
-        if self.site is not None and (why := self.site.settings.why_no_carry):
+        site = self.site
+        why = self._ranks.tell(site.settings.why_no_carry if site else None)
+        if carry and why and site is not None:
             raise UsageError(f"carry: {why}; leave it out")
-        return CarriedState(carry, self._kept.objects, self._tensors, lambda: self.site.restored if self.site else None)
+        if not carry and (why or not self.schedules.has_scheduler):
+            return None
+        return CarriedState(
+            carry,
+            self._kept.objects,
+            self._tensors,
+            restored=lambda: site.restored if site else None,
+            schedules=self.schedules,
+            done=lambda: site.loop_state.done if site else 0,
+        )
 
     def _loop_state(self) -> LoopState:
         labels = self.site.labels if self.site else None
@@ -175,6 +189,10 @@ class WorkerRounds(Rounds):
     def _warn(self, line: str) -> None:
         if self.site is not None:
             self.site.console.warn(line)
+
+    def _announce(self, line: str) -> None:
+        if self.site is not None:
+            self.site.console.announce(line)
 
     def _advance(self, has_trained: bool) -> None:
         if self.site is not None:
@@ -187,7 +205,7 @@ class WorkerRounds(Rounds):
             for watch in self._watches:
                 watch.end_pass()
             self.networks.weight_copies.forget_stand_ins()
-            is_on_demand = self._has_short_passes and self._ranks.count == 1 and self._idle_passes is None
+            is_on_demand = self._idle.are_short and self._ranks.count == 1 and self._idle.has_ever_changed
             self._waiting_state = None if is_on_demand else self._kept.saved()
             if self._carried is not None:
                 self._carried.note()
@@ -215,6 +233,7 @@ class WorkerRounds(Rounds):
                 )
             if self._carried is not None and (received := self._ranks.tell(self._carried.received)) is not None:
                 self._carried.load(received)
+                self._carried.load_schedules(self._ranks.tell(self._carried.received_schedules))
             # After `keep`, which may hold this site's own EMA.
             if self.site is not None:
                 self.site.learner.has_diverged = False
@@ -235,7 +254,9 @@ class WorkerRounds(Rounds):
             watch.begin_pass()
         self._is_ready = kind == TRAIN
         self.is_finished = kind == FINISH
-        self._checksums = self._compute_checksums()
+        self._pass_began_s = time.monotonic()
+        if self.site is not None:
+            self._idle.begin_pass(self.site.step)
         if self._is_ready:
             self._begin_schedules()
             if self.site is not None:
@@ -304,23 +325,20 @@ class WorkerRounds(Rounds):
             What to broadcast to all ranks: the next action, the pass index, and any restored state.
         """
         if not has_trained:
-            # The script may have loaded weights since it called `rounds`.
-            self._tensors.check_frozen(is_thorough=True)
-            site.learner.pull()
-            message = site.start()
+            message = self._start_worker(site)
         else:
-            is_check_due = site.step in (1, self._total) or site.step % PASSES_PER_CHECK == 0
-            if not self._has_short_passes or is_check_due:
-                self._tensors.check_frozen(is_thorough=is_check_due)
-            site.learner.pull()
-            self._check_trained(site)
+            self._check_pass(site)
             self._accountants.save()
             site.loop_state = self._loop_state()
             metrics = self._metrics
             self._metrics = {}
             message = site.answer(Trained(metrics, max(1, self.clock.work) if self.clock else 1))
         if not isinstance(message, Train | Finished):
+            if site.learner.failure is not None:
+                raise site.learner.failure
             return STOP, 0, None
+        if isinstance(message, Finished):
+            self._report_untrained_averages(site)
         if self.clock is not None and isinstance(message, Train):
             self.clock.start(self.clock.seconds if message.seconds is None else message.seconds, message.overtime)
 
@@ -329,38 +347,44 @@ class WorkerRounds(Rounds):
 
     def _has_trained(self) -> bool:
         """Whether this process has taken a step. At a rate of 0 only the loop shows that."""
-        return self._idle_passes != 0 or self.fraction > 0 or (bool(self._checksums) and self.has_changed())
+        return self.fraction > 0 or self._idle.has_trained()
 
     def has_changed(self) -> bool:
-        if not self._checksums:
-            return True
-        tensors = self._tensors.now()
-        pairs = zip(self._mutable_names, self._checksums, strict=True)
-        return any(bit_checksum(tensors[name]) != before for name, before in pairs)
+        return self._idle.has_changed()
 
-    def _compute_checksums(self) -> list[int]:
-        """Checksums that show whether a pass has changed the model. Short passes stop once one has."""
-        if self.site is None or (self._has_short_passes and self._idle_passes is None):
-            return []
-        tensors = self._tensors.now()
-        return [bit_checksum(tensors[name]) for name in self._mutable_names]
+    def _start_worker(self, site: ScriptSite) -> ToScript:
+        # The script may have loaded weights since it called `rounds`.
+        self._tensors.check_frozen(is_thorough=True)
+        site.learner.pull()
+        is_in_parts = isinstance(site.settings.mode, PartialExchange)
+        if self._idle.are_single_steps and is_in_parts and site.learner.is_costly_to_read:
+            site.learner.has_quick_passes = True
+            for watch in self._watches:
+                watch.pause = PASSES_PER_CHECK - 1
+        return site.start()
 
-    def _check_trained(self, site: ScriptSite) -> None:
-        """Refuse a loop that trains a model other than the shared one. Raises UsageError."""
-        is_idle = not self.has_changed()
-        self._call.check_not_replaced(is_idle)
-        if not is_idle:
-            self._idle_passes = None
+    def _check_pass(self, site: ScriptSite) -> None:
+        """Give the learner the result of a pass. Raises UsageError: it cannot be shared."""
+        is_check_due = site.step in (1, self._total) or site.step % PASSES_PER_CHECK == 0
+        if not self._idle.are_short or is_check_due:
+            self._tensors.check_frozen(is_thorough=is_check_due)
+        site.learner.pull(checks=is_check_due or not site.learner.has_quick_passes)
+        if not self._idle.are_single_steps and time.monotonic() - self._pass_began_s > LONG_PASS_S:
+            site.learner.fetch()
+        self._idle.end_pass(site.step)
+        self._passes += 1
+
+    def _report_untrained_averages(self, site: ScriptSite) -> None:
+        """After the last round. A worker that has come late may just have missed the updates."""
+        learner = site.learner
+        if not learner.untrained_averages() or self._passes < min(self._total / 2, ENOUGH_PASSES):
             return
-
-        fix = "train the model that degan.rounds was given, and no copy of it"
-        if self._idle_passes is not None:
-            self._idle_passes += 1
-            limit = MAX_IDLE_SHORT_PASSES if self._has_short_passes else MAX_IDLE_PASSES
-            if self._idle_passes > limit or self._idle_passes == self._total:
-                raise UsageError(f"no pass of the loop has changed the model; {fix}")
-        if not self._has_short_passes:
-            site.console.warn(f"pass {site.step} has not changed the model; {fix}")
+        if uses_trained_averages(site.settings, site.outgoing):
+            result = "the joint model has the EMA of the workers that do"
+        else:
+            result = "this run averages it with these untrained copies; update it at every worker"
+        for name in learner.average_updates.trained_elsewhere(learner.view(STATISTICS)):
+            self._warn(f"warning: this worker never updates the EMA in {name!r}, so {result}")
 
 
 class _Process:

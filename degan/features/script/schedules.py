@@ -2,16 +2,19 @@
 
 A schedule is a learning rate scheduler in `keep`, or the update count of an EMA. Its right position is the one that it
 would have if this site had trained in every round: the missed iterations times its steps per iteration. That pace
-differs between sites, and only the script knows it, so it is counted in each pass. Nothing is sent.
+differs between sites, and only the script knows it, so it is counted in each pass.
 
-A site without any pass has no count. It assumes one step per iteration, and `is_misplaced` says after its first pass
-whether that was wrong. The loop then repeats that pass, from the right position.
+A site without any pass has no count, and that of an uneven schedule says little. It then goes to its helper's position
+(`adopt`), or without a helper assumes one step per iteration. After a site's first pass, `is_misplaced` says whether
+its own pace is another. The loop then repeats that pass, from the right position.
 
-Passes by the clock have no pace. Their schedulers stay where they are, and the script reads the run's progress instead.
+Passes by the clock have no pace, and neither has a scheduler that follows a metric. A site without any pass takes these
+from its helper; otherwise they stay where they are.
 """
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import math
 import sys
@@ -25,6 +28,15 @@ from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 
 from degan.features.script.averages import UpdateCount
 from degan.features.script.iterations import Iterations
+from degan.features.script.peer_schedules import (
+    PeerSchedule,
+    PeerSchedules,
+    describe_whole,
+    groups_of,
+    position_in,
+    rates_of,
+    take_whole,
+)
 
 
 class _Schedule:
@@ -35,6 +47,7 @@ class _Schedule:
         is_uneven: whether its pace has changed, or its count has not followed its steps.
         declared: its steps per iteration, if the caller knows them.
         is_assumed: whether a pass with more steps refutes `declared`.
+        borrowed: for the missed iterations, the pace that leads to the helper's position.
     """
 
     def __init__(self, obj: Any):
@@ -42,6 +55,7 @@ class _Schedule:
         self.steps = self.iterations = 0
         self.is_uneven = self.is_assumed = False
         self.declared: Fraction | None = None
+        self.borrowed: Fraction | None = None
 
     @property
     def pace(self) -> Fraction | None:
@@ -173,6 +187,36 @@ class Schedules:
         # The state at the top of the pass, and before a move at an assumed pace.
         self._top: _Snapshot | None = None
         self._before_guess: _Snapshot | None = None
+        self._uncounted = [*self.unplaced, *self._unknown, *self._stateless]
+        self._first_rates = {id(obj): rates_of(groups_of(obj)) for obj in self._uncounted}
+        # The helper's side of these, by their ids, until the end of the first pass.
+        self._of_peer: dict[int, PeerSchedule] = {}
+
+    @property
+    def has_scheduler(self) -> bool:
+        return bool(self._uncounted) or any(isinstance(one, _Scheduler) for one in self._counted)
+
+    def describe(self, done: int, state_of: Callable[[Any], Any]) -> PeerSchedules:
+        """For a joiner. `state_of` gives the `state_dict` of an object after `done` iterations, or None."""
+        found = [PeerSchedule(type(one.obj).__name__, position_in(state_of(one.obj))) for one in self._counted]
+        for obj in self._uncounted:
+            if isinstance(obj, LRScheduler) and any(obj is one for one in self.unplaced):
+                found.append(PeerSchedule(type(obj).__name__, position_in(state_of(obj))))
+            else:
+                found.append(describe_whole(obj, self._first_rates[id(obj)], state_of))
+        return PeerSchedules(done, tuple(found))
+
+    def adopt(self, peer: PeerSchedules) -> None:
+        """Let the next `begin` follow a helper's schedules, where this site knows no better."""
+        objects = [*(one.obj for one in self._counted), *self._uncounted]
+        if peer.done <= self.done or [type(obj).__name__ for obj in objects] != [one.kind for one in peer.schedules]:
+            return
+        for schedule, theirs in zip(self._counted, peer.schedules, strict=False):
+            is_known = schedule.declared is not None or (schedule.pace and not schedule.is_uneven)
+            if not is_known and theirs.position is not None and theirs.position >= schedule.position:
+                schedule.borrowed = Fraction(theirs.position - schedule.position, peer.done - self.done)
+        if not self.done:
+            self._of_peer = dict(zip(map(id, self._uncounted), peer.schedules[len(self._counted) :], strict=True))
 
     def expect(self, scheduler: Any, steps: int | Fraction, is_assumed: bool = False) -> None:
         """Declare how often a scheduler of `keep` steps in an iteration. Call it before the first pass."""
@@ -210,10 +254,19 @@ class Schedules:
 
     def is_misplaced(self) -> bool:
         """After the training of a pass: whether a scheduler has begun it at a wrong position."""
-        return self._before_guess is not None and any(
-            one.pace is None and steps != len(self._pass) and (steps > 0 or isinstance(one, _Scheduler))
-            for one, steps in self._steps_taken()
-        )
+        return self._before_guess is not None and any(self._refutes(*one) for one in self._steps_taken())
+
+    def _refutes(self, schedule: _Schedule, steps: int) -> bool:
+        """Whether so many steps in a site's first pass show that its pace is not the assumed one."""
+        if schedule.pace is not None:
+            return False
+        if schedule.borrowed is None:
+            return steps != len(self._pass) and (steps > 0 or isinstance(schedule, _Scheduler))
+        difference = abs(steps - schedule.borrowed * len(self._pass))
+        if self._iterations.steps is not None:
+            # A pass may happen to have one more or one fewer end of an epoch.
+            return difference > 1
+        return steps > 0 and difference >= 1
 
     def rewind(self, undo: Callable[[], None] = lambda: None) -> None:
         """After `is_misplaced`: move the schedules to the right position at the top of that pass.
@@ -223,6 +276,8 @@ class Schedules:
         """
         assert self._before_guess is not None, "the pace was assumed"
         for schedule, steps in self._steps_taken():
+            if self._refutes(schedule, steps):
+                schedule.borrowed = None
             schedule.count(steps, len(self._pass))
         undo()
         self._before_guess.restore()
@@ -247,6 +302,9 @@ class Schedules:
                 schedule.count(steps, len(self._pass))
         self._before_guess = None
         self.done = self._pass.stop
+        self._of_peer = {}
+        for schedule in self._counted:
+            schedule.borrowed = None
 
     def _steps_taken(self) -> list[tuple[_Schedule, int]]:
         assert self._top is not None, "a pass has begun"
@@ -261,6 +319,7 @@ class Schedules:
     def _catch_up(self) -> None:
         missed = self._missed
         paces = {one: Fraction(1) if one.pace is None else one.pace for one in self._counted}
+        paces |= {one: one.borrowed for one in self._counted if one.borrowed is not None}
         for schedule in [one for one in paces if not isinstance(one, _Scheduler)]:
             pace = paces.pop(schedule)
             schedule.advance(int(pace * missed.stop) - int(pace * missed.start))
@@ -281,6 +340,7 @@ class Schedules:
         for schedule, position in expected.items():
             schedule.is_uneven |= schedule.position != position
 
+        taken = {id(obj) for obj in self._uncounted if self._take_from_peer(obj)}
         for scheduler in [one for one in self.unplaced if isinstance(one, LambdaLR)]:
             # It may have read the progress before the missed rounds.
             groups = scheduler.optimizer.param_groups
@@ -293,21 +353,31 @@ class Schedules:
                 scheduler.step(number)
             elif not scheduler.t_in_epochs and self._iterations.steps is not None:
                 scheduler.step_update(number)
-            else:
+            elif id(scheduler) not in taken:
                 self._warn(f"your {type(scheduler).__name__} has an old rate until the script steps that scheduler")
-        self._warn_of_unknown_positions()
+        self._warn_of_unknown_positions(taken)
 
-    def _warn_of_unknown_positions(self) -> None:
-        for obj in self._unknown:
+    def _take_from_peer(self, scheduler: Any) -> bool:
+        """Returns whether the scheduler is now where the helper's is."""
+        if (peer := self._of_peer.get(id(scheduler))) is None:
+            return False
+        if peer.position is None:
+            return take_whole(scheduler, self._first_rates[id(scheduler)], peer)
+        with contextlib.suppress(ValueError, TypeError):
+            step_quietly(scheduler, peer.position - int(position_of(scheduler) or 0))
+        return position_of(scheduler) == peer.position
+
+    def _warn_of_unknown_positions(self, taken: set[int]) -> None:
+        for obj in [one for one in self._unknown if id(one) not in taken]:
             self._warn(f"degan cannot advance the scheduler {type(obj).__name__}, so it continues where it was")
         for one in self._counted:
-            if isinstance(one, _Scheduler) and one.declared is None and (one.is_uneven or one.pace == 0):
+            is_counted = one.declared is None and one.borrowed is None
+            if isinstance(one, _Scheduler) and is_counted and (one.is_uneven or one.pace == 0):
                 self._warn(
                     f"the scheduler {type(one.obj).__name__} does not step evenly, so its position is an estimate"
                 )
-        uncounted = self._unknown or self._stateless or self.unplaced
-        has_scheduler = uncounted or any(isinstance(one, _Scheduler) for one in self._counted)
-        if not has_scheduler and any("initial_lr" in group for one in self._optimisers for group in one.param_groups):
+        is_scheduled = any("initial_lr" in group for one in self._optimisers for group in one.param_groups)
+        if is_scheduled and not self.has_scheduler:
             self._warn("its optimiser has a scheduler that is not in keep; add it there, so that degan advances it")
 
     def _warn(self, text: str) -> None:

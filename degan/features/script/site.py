@@ -101,6 +101,7 @@ class ScriptSite:
         before_pass: called on the worker's thread, before the script gets its turn for a pass.
         is_in_pass: whether the script has got that turn, and has not finished the pass.
         labels: the metadata of the script's labels; set before the worker starts.
+        first_updates: as in `IdleWatch`.
         work: that of all passes of the script, including any before a resume; without a clock, their number.
         note_progress: tells the watch for hangs that the script advances.
         next_step: the step that the worker has begun.
@@ -127,6 +128,7 @@ class ScriptSite:
         self.is_in_pass = self._is_training = False
         self._learner_lock = threading.Lock()
         self.labels: dict[str, str] = {}
+        self.first_updates: Sequence[int] = ()
         self.test: list[Metric] = []
         self.foreign_files: list[str] = []
         self.failure: UsageError | None = None
@@ -263,7 +265,10 @@ class ScriptSite:
         return result
 
     def warn_of_reads(self) -> None:
-        """Warn of the other workers' files that the script has read so far."""
+        """Warn of the other workers' files that the script, or a program of it, has read so far."""
+        if (line := summary.of_programs(self.home)) not in self._read_warnings:
+            self._read_warnings.add(line)
+            self.console.warn(line)
         for is_late in (False, True):
             if (line := summary.of_reads(self.home, is_late)) not in self._read_warnings:
                 self._read_warnings.add(line)

@@ -33,6 +33,7 @@ from degan.errors import SettingsError, UsageError
 from degan.training.frozen import digest_of
 from degan.training.keep_local import LAST_LAYER, local_tensors
 from degan.training.names import CLASSIFIER
+from degan.training.transfers import fetch_scalars
 
 Tensors = dict[str, torch.Tensor]
 
@@ -478,6 +479,15 @@ def _glance(tensor: torch.Tensor) -> tuple[int, int]:
 
 def bit_checksum(tensor: torch.Tensor) -> int:
     """The sum of a tensor's bits, as integers. It is computed where the tensor is, and detects nearly any change."""
+    return int(_bit_sum(tensor))
+
+
+def bit_checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
+    """As `bit_checksum`; the host waits only once for a device."""
+    return fetch_scalars([_bit_sum(one) for one in tensors])
+
+
+def _bit_sum(tensor: torch.Tensor) -> torch.Tensor | int:
     flat = tensor.detach().reshape(-1)
     # In words of 8 bytes the sum converts nothing, and runs at the speed of memory.
     is_aligned = flat.stride() == (1,) and flat.storage_offset() * flat.element_size() % 8 == 0
@@ -486,4 +496,4 @@ def bit_checksum(tensor: torch.Tensor) -> int:
     total = bits[:end].view(torch.int64).sum() if end else 0
     for index in range(end, bits.numel()):
         total = total + bits[index].long() * 256 ** (index - end)
-    return int(total)
+    return total

@@ -17,7 +17,8 @@ from degan.core.runtime.rounds.shared_vectors import OWN_NETWORKS_PREFIX
 from degan.data import contents
 from degan.data.dataset_summary import UNLABELLED, DatasetSummary
 from degan.errors import UsageError
-from degan.features.script import gpus, site
+from degan.features.script import gpus, site, twins
+from degan.features.script.idle import FIRST_UPDATES
 from degan.features.script.learner import ScriptLearner
 from degan.features.script.tensors import is_copy
 from degan.metrics.metric import Metric
@@ -25,10 +26,13 @@ from degan.settings import Experiment
 from degan.settings.schema.modes.optional import optional_settings
 from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, Checkpoint
 from degan.storage.artifacts.learner_state import strip_prefix
+from degan.storage.runs.environment import usable_cores
 from degan.storage.runs.folder import FORKED_KEY
 from degan.storage.runs.outgoing import Outgoing
+from degan.storage.runs.outgoing_fields import UPDATES
 from degan.training.device import name_of
 from degan.training.names import CLASSIFIER
+from peers.bus.interface import Bus
 
 KEEP_PREFIX, EXACT_PREFIX, MODE_PREFIX = "keep.", "exact.", "mode."
 # The tensors that only this worker has.
@@ -37,6 +41,8 @@ OWN_PREFIXES = KEEP_PREFIX, f"{MODE_PREFIX}{OWN_NETWORKS_PREFIX}."
 DATA_DIGEST = "script"
 # In a checkpoint's values: the numbers of ranks and of their kept objects; zeros if it has only the shared tensors.
 KEPT_KEY = "kept"
+# In a checkpoint's values, unless it is 0: `Learner.untrained_averages`.
+UNTRAINED_KEY = "untrained"
 
 
 class ScriptData(DatasetSummary, frozen=True):
@@ -75,7 +81,7 @@ class ScriptWorkload(Workload):
             digest=DATA_DIGEST,
             contents=contents.of_folder(Path(root).expanduser()) if root else None,
         )
-        self._has_begun = False
+        self._has_begun = self._has_compared = False
 
     @property
     def samples(self) -> int:
@@ -85,6 +91,13 @@ class ScriptWorkload(Workload):
     def drawn(self) -> int:
         is_by_clock = optional_settings(self.settings.mode).local_time_s is not None
         return self.script.work * (1 if is_by_clock else self.samples)
+
+    @property
+    def pool_threads(self) -> int | None:
+        if self.settings.bus.threads is None and self.learner.has_quick_passes:
+            # One thread prepares the next mean while the script trains.
+            return min(2, usable_cores())
+        return self.settings.bus.threads
 
     @property
     def device_name(self) -> str:
@@ -120,6 +133,7 @@ class ScriptWorkload(Workload):
         return Checkpoint(step, tensors, optimiser, all_values, degan.settings.agreed(self.settings))
 
     def _common_values(self, mode_values: dict[str, Any]) -> dict[str, Any]:
+        untrained = self.learner.untrained_averages()
         return {
             "code": user_code.code_metadata(),
             "data_digest": DATA_DIGEST,
@@ -127,6 +141,7 @@ class ScriptWorkload(Workload):
             "sample_shape": [],
             "classes": 1,
             FROZEN_DIGEST_KEY: self.learner.layout.frozen,
+            **({UNTRAINED_KEY: untrained} if untrained else {}),
         }
 
     def checkpoint(self, step: int, mode_state: ModeState, **values: Any) -> Checkpoint:
@@ -182,6 +197,7 @@ class ScriptWorkload(Workload):
             rank, index, name = key.split(".")
             parts[int(rank), int(index)][name] = tensor
         self.script.restored = [[parts[rank, index] for index in range(count)] for rank in range(ranks)]
+        learner.average_updates.untrained &= values.get(UNTRAINED_KEY, 0)
         self.script.is_forked = FORKED_KEY in values
         self.script.work = values["passes"]
         self.script.loop_state = site.LoopState.of_checkpoint(values)
@@ -194,6 +210,14 @@ class ScriptWorkload(Workload):
             self.learner.note_initial()
         self._has_begun = True
         self.script.next_step = step
+
+    def end_step(self, step: int, bus: Bus) -> None:
+        checksums = self.script.first_updates
+        is_complete = len(checksums) == FIRST_UPDATES or (bool(checksums) and step == self.settings.run.steps)
+        if is_complete and not self._has_compared and self.outgoing.sends(UPDATES):
+            self._has_compared = True
+            if workers := twins.find_twins(bus, checksums):
+                self.script.console.announce(twins.twin_warning([self.worker, *workers]))
 
     def watch(self, record: Callable[[int, list[Metric]], None]) -> None:
         self.script.write_metrics = record

@@ -55,7 +55,8 @@ class Bus(Settings, frozen=True):
     rejected contribution is a violation; 20 accepted contributions cancel one."""
     threads: Private[Positive | None] = None
     """Threads that decode and apply the peers' vectors; results do not depend on it. Without a value: one more than
-    the worker's cores that PyTorch leaves spare, at least half of its cores, and at most 4."""
+    the worker's cores that PyTorch leaves spare, at least half of its cores, and at most 4. A script has 1, or
+    2 if it exchanges a large model in every step."""
     share: Private[Weight | tuple[Weight, ...]] = 1.0
     """With `mode.route: all_reduce`: how many chunks this worker averages, relative to the others, or a list with a
     share for each worker. See [thin links and closed ports](all_reduce.md#thin-links-and-closed-ports)."""

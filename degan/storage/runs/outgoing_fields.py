@@ -23,6 +23,10 @@ from degan.storage.runs.outgoing import Parts
 
 # With `weighting: work`, the extra of an answer that has `Training.work`. A loss may be called `work`.
 WORK = "(work)"
+# The kind, and the prefix of the boards, by which the workers of a script compare what they train.
+UPDATES = "updates"
+# The extra of an answer, or the counter of a joiner's state, that has `Learner.untrained_averages`.
+UNTRAINED = "(untrained)"
 # --- metrics --------------------------------------------------------------------------------------------
 
 # Scalars in a statistics record are sent under any name, because the user names the losses. Of the other values, only

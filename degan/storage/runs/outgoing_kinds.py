@@ -228,7 +228,7 @@ def _describe_announcements(settings: Experiment, terms: Terms) -> list[str]:
 def _describe_carried(settings: Experiment) -> list[str]:
     """What a joiner may take because the user has named it; the settings do not show a script's `carry=`."""
     if settings.is_script and not settings.why_no_carry:
-        return ["the state that the script names in carry=, if any"]
+        return ["the state of its schedulers, and any that the script names in carry="]
     is_carried = isinstance(settings.mode, Federated) and settings.mode.optimiser_state == "carry"
     return ["its optimiser state"] if is_carried and not settings.why_no_carry else []
 
@@ -336,10 +336,10 @@ KINDS = (
     ),
     MessageKind(
         ("joiner",),
-        "the networks and their optimiser state, for a worker that joins; of a script, the networks and what it names "
-        "in `carry`",
-        "partial exchange; a graph; cellular; `route: all_reduce`; with a leader only for `carry`, which is refused in "
-        "a study, and with noise or a secure sum",
+        "the networks and their optimiser state, for a worker that joins; of a script, the networks, its "
+        "schedulers and what it names in `carry`",
+        "partial exchange; a graph; cellular; `route: all_reduce`; with a leader only for schedulers and `carry`, "
+        "which are not sent in a study, or with noise or a secure sum",
         _may_serve_joiners,
         WithNoise.DERIVED,
         details=_describe_joiner_state,

@@ -59,3 +59,21 @@ def test_only_a_copy_that_undoes_the_mean_is_warned_of(name, rate):
         one, other = map(next, sites)
         other.copy_(one.lerp_(other, 0.5))
     assert len(warnings) in ((1, 2) if name in COPYING else (0,))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_masters", [False, True])
+def test_a_watch_that_pauses_still_tells_master_weights_from_ordinary_training(has_masters):
+    weights, warnings = [torch.nn.Parameter(torch.linspace(1, 2, 8)) for _ in range(2)], []
+    trained = [one.detach().clone() if has_masters else one.data for one in weights]
+    watch = DiscardWatch(weights[:1], lambda: weights, "", warnings.append)
+    watch.pause = 31
+    for step in range(300):
+        watch.begin_pass()
+        for weight, master, target in zip(weights, trained, (3.0, 0.0), strict=True):
+            # The training begins when the watch has begun to pause.
+            master.lerp_(torch.tensor(target), 0.01 if step > 40 else 0.0)
+            weight.data.copy_(master)
+        watch.end_pass()
+        weights[1].data.copy_(weights[0].data.lerp_(weights[1].data, 0.5))
+    assert len(warnings) == has_masters

@@ -30,6 +30,7 @@ from degan.core.runtime.peer_runner import PeerRunner, connect
 from degan.core.runtime.program import Program
 from degan.core.runtime.rehearsal import Rehearsal
 from degan.core.runtime.requirements import Requirements
+from degan.core.runtime.trained_averages import BarrierAverages, keep_trained, uses_trained_averages
 from degan.core.runtime.training import Training
 from degan.data.base import Batch
 from degan.errors import UsageError
@@ -37,8 +38,9 @@ from degan.settings.loading import default_lease_s
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import AnyOwn
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.training.names import BATCHES, CUSTOM_STATE, is_moment
-from degan.training.protocol import Learner, Vectors
+from degan.storage.runs.outgoing_fields import UNTRAINED
+from degan.training.names import BATCHES, BUFFERS, CLASSIFIER, CUSTOM_STATE, is_moment
+from degan.training.protocol import Counters, Learner, Vectors
 from peers.bus.interface import Bus
 from peers.codecs.base import AGREED
 from peers.errors import BusError
@@ -107,6 +109,7 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"]):
         # The mean statistics of the newest sync point, and this worker's statistics while the learner holds the mean.
         self._mean_statistics = np.zeros(self._layout.state_size, np.float32)
         self._own: np.ndarray | None = None
+        self._has_own_averages = bool(learner.averages) and uses_trained_averages(settings, context.outgoing)
         self._replicas = self._buffers = None
         if context.outgoing.sends(replicas.KIND):
             self._replicas = replicas.Replicas(bus, settings, learner, self._training.layers)
@@ -241,7 +244,8 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"]):
 
     def _is_inspection_due(self, step: int) -> bool:
         """An accelerator must wait for the weights' norm, so between single steps it computes that only at times."""
-        if self._options.outer is not None or self._learner.device_tensors() is None:
+        is_cheap = self._options.outer is not None or self._learner.device_tensors() is None
+        if is_cheap and not self._learner.has_quick_passes:
             return True
         return step % INSPECT_EVERY == 0 or self.meeting.history.health.has_jumped or bool(self.company().returning)
 
@@ -252,8 +256,15 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"]):
 
     def _joiner_state(self) -> tuple[Vectors, dict[str, Any]]:
         vectors, counters = self.carry.add_to(*self._learner.state())
+        if self._has_own_averages and (mask := self._learner.untrained_averages()):
+            counters[UNTRAINED] = mask
         local = self._learner.local_state()[1] if self._settings.has_discriminator else {}
         return vectors, counters | {name: count for name, count in local.items() if name == BATCHES}
+
+    def take_over(self, vectors: Vectors, counters: Counters) -> None:
+        if self._has_own_averages and UNTRAINED in counters:
+            keep_trained(self._learner, vectors[f"{CLASSIFIER}.{BUFFERS}"], int(counters[UNTRAINED]))
+        super().take_over(vectors, counters)
 
     # --- sync points and the end --------------------------------------------------------------
 
@@ -264,11 +275,14 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"]):
         own = self._learner.statistics() if self._own is None else self._own
         if self._buffers:
             self._buffers.post(step, own)
+        averages = BarrierAverages(self.bus, self._learner, step) if self._has_own_averages else None
         mean = self._exchange.average(own)
         # A statistic that no live worker has ever updated, such as that of a dead worker's class, keeps its last mean.
         self._mean_statistics = np.where(mean == 0, self._mean_statistics, mean)
         if self._buffers:
             self._buffers.mend(self._exchange.roster, step, own, self._mean_statistics)
+        if averages is not None:
+            averages.mend(replicas.incarnations(self._exchange.roster, step), own, self._mean_statistics)
         self._learner.load_statistics(self._mean_statistics)
         self._own = own if own.size and step < self.length.last else None
         return True

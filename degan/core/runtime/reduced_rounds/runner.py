@@ -30,6 +30,7 @@ from degan.core.runtime.reduced_rounds.shared_vectors import ReducedVectors
 from degan.core.runtime.requirements import Requirements
 from degan.core.runtime.rounds.member import attacked
 from degan.core.runtime.rounds.runner import stragglers
+from degan.core.runtime.trained_averages import uses_trained_averages
 from degan.core.runtime.training import Training
 from degan.data.base import Batch
 from degan.settings.schema.modes.federated import Federated
@@ -75,6 +76,7 @@ class ReducedRoundsRunner(PeerRunner[Group]):
         self._shared = ReducedVectors(program, self._training, log)
         self._weight = float(max(1, context.peer_info.get("samples", 1))) if mode.weighting == "size" else 1.0
         self._needs_a_peer = settings.bus.waits_when_alone(settings.workers)
+        self._sends_untrained = uses_trained_averages(settings, context.outgoing)
         self._averages = names.ema_vectors(learner.sizes)
         # Requesting any vector of a network also returns its counters.
         self._statistics = [name for name in learner.sizes if name.endswith(names.BUFFERS)]
@@ -170,7 +172,10 @@ class ReducedRoundsRunner(PeerRunner[Group]):
         return float(max(1, self._training.work)) if self._mode.weighting == "work" else self._weight
 
     def _counters_after_answer(self) -> tuple[int, ...]:
-        return tuple(self._learner.state(self._statistics)[1].values())
+        """They are followed by the mask of the untrained EMAs, unless that is 0."""
+        counters = tuple(self._learner.state(self._statistics)[1].values())
+        mask = self._learner.untrained_averages() if self._sends_untrained else 0
+        return (*counters, mask) if mask else counters
 
     def _merge(self, step: int, result: Result, is_sync_point: bool) -> None:
         self._asked, self._answered = len(result.votes), len(result.weights)
@@ -181,12 +186,15 @@ class ReducedRoundsRunner(PeerRunner[Group]):
             return
 
         self.driver.set_cohort(list(result.votes))
+        if self._sends_untrained:
+            count = len(self._learner.all_counters())
+            self._shared.untrained = {one: sum(vote.note[count:]) for one, vote in result.votes.items()}
         self._shared.merge_means(self.driver, result)
         self._steps += self._mode.local_steps
         counters, first = self._learner.state(self._statistics)[1], next(iter(result.votes.values()))
-        if is_sync_point and len(first.note) == len(counters):
+        if is_sync_point and len(first.note) >= len(counters):
             # What is evaluated or saved is the same at all workers, including BatchNorm's counts of batches.
-            self._learner.load({}, dict(zip(counters, first.note, strict=True)))
+            self._learner.load({}, dict(zip(counters, first.note, strict=False)))
         self._shared.hold()
         self._learner.average((0, self._learner.size), self._mode.local_steps)
 

@@ -96,8 +96,11 @@ class ReducedVectors(HeldVectors):
         weights = {worker: weight / total for worker, weight in result.weights.items()}
         means = names.split(result.values, found.answer, found.answer)
         result.values = None
+        averages = self._round_averages(weights)
         merged = driver.merge(self.by_name(), Means(self._settings, weights, means, driver.needs_only_means))
         self._store(merged)
+        if averages is not None:
+            averages.correct(self._statistics_in(self.model))
 
     def _store(self, merged: Vectors) -> None:
         given = self._found.given

@@ -11,8 +11,9 @@ from degan.core.runtime.mode import DesertedError
 from degan.core.runtime.peer_runner import weight_magnitude
 from degan.core.runtime.rounds.aggregator import Aggregation, Aggregator
 from degan.core.runtime.rounds.member import UNREAD, Member, RoundParts
-from degan.core.runtime.rounds.peer_fields import mean_losses
+from degan.core.runtime.rounds.peer_fields import mean_losses, untrained_of
 from degan.core.runtime.rounds.reminders import DECLINE
+from degan.core.runtime.trained_averages import uses_trained_averages
 from degan.data.base import Batch
 from degan.errors import UsageError
 from degan.settings.schema.modes.federated import Federated
@@ -322,6 +323,10 @@ class Leader:
         if has_result:
             if set(self._rounds.roster.live()) <= gathered.messages.keys():
                 self._shared.trim()
+            if uses_trained_averages(self._link.settings, self._link.outgoing):
+                extras = {one: answer.extras for one, answer in gathered.messages.items()}
+                extras[self._me] = self._member.work()
+                self._shared.untrained = {one: untrained_of(values) for one, values in extras.items()}
             merged = self._shared.merge(self._driver, aggregator)
             self._shared.adopt(merged, (self._state.term, step), self._shared.steps + self._mode.local_steps)
         else:

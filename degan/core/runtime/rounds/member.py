@@ -18,8 +18,9 @@ from degan.core.runtime.rounds.recovery import FETCH_ERRORS
 from degan.core.runtime.rounds.selection import Cohort
 from degan.core.runtime.rounds.shared_vectors import SharedVectors
 from degan.core.runtime.rounds.swaps import Swaps
+from degan.core.runtime.trained_averages import uses_trained_averages
 from degan.data.base import Batch
-from degan.storage.runs.outgoing_fields import WORK
+from degan.storage.runs.outgoing_fields import UNTRAINED, WORK
 from peers.chaos.attacks import Attack
 from peers.errors import LeaseExpiredError
 from peers.rounds.rounds import KEPT_VECTORS
@@ -60,6 +61,7 @@ class Member:
         self._shared, self._swaps, self._state = parts.shared, parts.swaps, parts.state
         self._rounds, self._me, self._log = link.rounds, link.me, link.log
         self._sends_losses = link.outgoing.sends("losses")
+        self._sends_untrained = uses_trained_averages(link.settings, link.outgoing)
         self._attack, self._joiners = parts.attack, parts.joiners
 
     def follow(self, sender: int, received: PeerMessage, next_batch: Callable[[], Batch] | None) -> dict[str, float]:
@@ -115,7 +117,10 @@ class Member:
 
     def work(self) -> dict[str, float]:
         """The extras by which the newest answer is weighted."""
-        return {WORK: float(self._training.work)} if self._link.mode.weighting == "work" else {}
+        extras = {WORK: float(self._training.work)} if self._link.mode.weighting == "work" else {}
+        if self._sends_untrained and (mask := self._training.learner.untrained_averages()):
+            extras[UNTRAINED] = float(mask)
+        return extras
 
     def answer(self, asked: Vectors) -> tuple[np.ndarray, dict[str, float]]:
         """Compute this worker's answer; returns it as one vector, with the mean losses of its local steps."""

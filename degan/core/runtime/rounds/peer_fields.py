@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable, Sequence
 from typing import Any, TypeGuard
 
-from degan.storage.runs.outgoing_fields import WORK
+from degan.storage.runs.outgoing_fields import UNTRAINED, WORK
 from peers.errors import MessageError
 from peers.rounds.rounds import term_of
 from peers.types import PeerMessage
@@ -68,6 +68,12 @@ def work_of(answer: PeerMessage) -> int:
     """The work that an answer reports; the least possible if it is missing or impossible."""
     work = answer.extras.get(WORK, 1.0)
     return int(work) if 1 <= work < MAX_COUNT else 1
+
+
+def untrained_of(extras: dict[str, float]) -> int:
+    """The mask of the EMAs that an answer reports as untrained; 0 if it is missing or impossible."""
+    mask = extras.get(UNTRAINED, 0.0)
+    return int(mask) if 0 <= mask < MAX_COUNT else 0
 
 
 def is_count(value: object) -> TypeGuard[int]:

@@ -39,6 +39,7 @@ from degan.core.runtime.rounds.link import Link
 from degan.core.runtime.rounds.peer_fields import read_count, read_counters
 from degan.core.runtime.rounds.receipts import Receipts
 from degan.core.runtime.rounds.recovery import FETCH_ERRORS, GIVEN, ModelRecovery, Version, digest_of, version_of
+from degan.core.runtime.trained_averages import RoundAverages
 from degan.core.runtime.training import Training
 from degan.errors import UsageError
 from degan.settings.schema.modes import as_round_settings
@@ -75,6 +76,7 @@ class HeldVectors:
         receipts: which answers were merged into them.
         is_separate: whether the cohort gets the vectors of `ask` instead of the shared vectors.
         trains_in_place: whether the leader's networks have the result of `merge` already.
+        untrained: each worker's `Learner.untrained_averages`; set it before a merge.
     """
 
     def __init__(self, program: Program, found: Rehearsal, training: Training):
@@ -97,6 +99,7 @@ class HeldVectors:
         keeps_own = training.copies and not found.leader_trains
         self._own_names = model_names if keeps_own else []
         self._own: Vectors = {}
+        self.untrained: dict[int, int] = {}
 
     def new_encoding(self, program: Program) -> RoundEncoding:
         """Create the object that rounds the shared vectors, and encodes questions and answers."""
@@ -246,14 +249,26 @@ class HeldVectors:
         except ValueError:
             answer.values[:] = np.nan
 
+    def _statistics_in(self, vectors: np.ndarray) -> np.ndarray:
+        return names.split(vectors, self._found.given, self._found.given)[MODEL][self._learner.size :]
+
+    def _round_averages(self, weights: Mapping[int, float]) -> RoundAverages | None:
+        """Before a merge with these weights; None if all EMAs are trained."""
+        if not any(self.untrained.values()) or self.whole_model() is None:
+            return None
+        return RoundAverages(self._learner, self._statistics_in(self.model), weights, self.untrained)
+
     def merge(self, driver: Driver, aggregator: Aggregator) -> np.ndarray:
         """Merge a round's answers; returns the next shared vectors, concatenated."""
         received = aggregator.result()
         shared = self.by_name()
         given = dict(shared)
+        averages = self._round_averages(received.weights)
         returned = driver.merge(shared, received)
         is_in_place = not self._training.copies and _are_same_arrays(returned, given)
         merged = self.model if is_in_place else self.joined("merge", returned, self._found.given)
+        if averages is not None:
+            averages.correct(self._statistics_in(merged))
         merged = self.encoding.round_shared(merged, self.model, driver.algorithm.t)
         self.receipts.note_merge(driver.algorithm.t, aggregator.counted)
         reference = weakref.ref(received)

@@ -21,7 +21,7 @@ from typing import Any
 
 from degan.compat import working_folders
 from degan.features.script import environment
-from degan.features.script.files import patches
+from degan.features.script.files import patches, programs
 from degan.features.script.files.patches import Access
 from degan.features.script.files.pruning import Pruning
 from degan.features.script.files.view import Entry, FileView, is_file
@@ -80,6 +80,7 @@ class Guard:
         patches.wrap(Path, "mkdir", self._make_with_parents)
         patches.wrap(fcntl, "flock", self._lock)
         patches.wrap(fcntl, "lockf", self._lock)
+        programs.watch(self.view, self.paused)
         _Process.guard = self
 
     @contextlib.contextmanager

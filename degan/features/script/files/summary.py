@@ -133,6 +133,16 @@ def of_reads(home: Path, is_late: bool) -> str:
     return f"warning: {home.name} {harm}: it has read {files}, written by {writers}; {ADVICE}"
 
 
+def of_programs(home: Path) -> str:
+    """The warning on the paths that lead another program past a worker's own versions; else ""."""
+    if not (found := notes(home, "handed")):
+        return ""
+    return (
+        f"warning: {home.name} has handed {_listed(note.place for note in found)} to another program, which finds "
+        f"another worker's version there; {ADVICE}"
+    )
+
+
 def of_pruning(home: Path) -> str:
     """The warning that a worker has deleted its newest checkpoint; else ""."""
     if not (found := notes(home, "pruned")):

@@ -147,3 +147,55 @@ def test_a_scheduler_that_takes_its_position_as_an_argument_gets_the_scripts_num
     scheduler = LikeTimm()
     Schedules([scheduler], Iterations(range(1, 20), steps)).begin(range(8, 9))
     assert scheduler.position == expected
+
+
+def joining(site, helper):
+    site.schedules.adopt(helper.schedules.describe(helper.schedules.done, lambda obj: obj.state_dict()))
+    return site
+
+
+class EveryThirdPass(Site):
+    def step(self, epoch):
+        if epoch % 3 == 2:
+            super().step(epoch)
+
+
+@pytest.mark.parametrize("name", ["step", "chained", "two"])
+@pytest.mark.parametrize(("before", "joined"), [(0, 2), (0, 7), (0, 8), (2, 9), (4, 10)])
+def test_an_uneven_schedule_goes_to_the_helpers_position(name, before, joined):
+    helper, site = EveryThirdPass(SCHEDULERS[name]), EveryThirdPass(SCHEDULERS[name])
+    for one in (helper, site):
+        one.schedules = Schedules([one.optimiser, *one.kept], Iterations(steps=1), one.warnings.append)
+    helper.train(range(joined))
+    site.train(range(before))
+    rates = joining(site, helper).train(range(joined, EPOCHS))
+    expected = helper.train(range(joined, EPOCHS))
+    assert rates == {epoch: expected[epoch] for epoch in rates}
+    assert site.passes == len(rates) and not site.warnings
+
+
+@pytest.mark.parametrize(("per_epoch", "passes"), [(5, 1), (4, 2), (1, 2)])
+def test_a_site_with_another_pace_than_its_helper_keeps_its_own(per_epoch, passes):
+    helper, site = Site(SCHEDULERS["cosine"], 5), Site(SCHEDULERS["cosine"], per_epoch)
+    helper.train(range(8))
+    assert joining(site, helper).train([8])[8] == Site(SCHEDULERS["cosine"], per_epoch).train(range(9))[8]
+    assert site.passes == passes and not site.warnings
+
+
+def test_a_scheduler_that_follows_a_metric_takes_the_helpers_state_and_scales_its_own_rate():
+    class Plateau(Site):
+        def step(self, epoch):
+            self.kept[0].step(1.0)
+
+    def make(factor):
+        def with_rate(optimiser, total):
+            optimiser.param_groups[0]["lr"] *= factor
+            return [schedulers.ReduceLROnPlateau(optimiser, factor=0.5, patience=1)]
+
+        return with_rate
+
+    helper, site = Plateau(make(1)), Plateau(make(2))
+    helper.train(range(6))
+    rates, expected = joining(site, helper).train([6, 7]), helper.train([6, 7])
+    assert [rates[epoch][0][0] for epoch in (6, 7)] == [2 * expected[epoch][0][0] for epoch in (6, 7)] == [0.5, 0.25]
+    assert not site.warnings

@@ -522,3 +522,20 @@ def test_outside_a_run_the_folder_for_results_is_the_default(tmp_path, monkeypat
     write(tmp_path / "file", "")
     with pytest.raises(degan.UsageError, match="file"):
         degan.out(tmp_path / "file")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("call", "named"),
+    [
+        ("subprocess.run(['true', '--images=' + os.path.abspath('samples')])", "samples"),
+        ("os.system('true < samples/0.txt')", "samples/0.txt"),
+        ("subprocess.run(['true', '0.txt'], cwd='samples')", "samples/0.txt"),
+        ("subprocess.run(['true', '.', 'train.py', f'samples/only{W}.txt', 'a \" b'])", ""),
+    ],
+)
+def test_a_path_that_leads_another_program_to_another_workers_file_is_warned_of(project, call, named):
+    saves = "for name in ('0', f'only{W}'): Path(f'samples/{name}.txt').write_text('a')"
+    project.train(f"os.makedirs('samples', exist_ok=True)\n{saves}\n{call}")
+    first, second = (summary.of_programs(project.run / f"w{worker}") for worker in (0, 1))
+    assert not first and (f"has handed {named} to" in second if named else not second)
