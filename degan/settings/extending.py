@@ -51,7 +51,7 @@ def check_option(settings: Experiment, minutes: float | None, is_resumed: bool) 
 
 def extended(settings: Experiment, trained_s: float, minutes: float) -> Experiment:
     """The settings of a run that has trained for so long, and now ends after so many more minutes."""
-    trained = math.ceil(100 * trained_s / 60) / 100
+    trained = math.ceil(round(100 * trained_s / 60, 6)) / 100
     run = replace(settings.run, extended_from=file_limits(settings))
     return _with_minutes(replace(settings, run=run), float(f"{trained + minutes:.10g}"))
 

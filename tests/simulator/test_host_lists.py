@@ -259,3 +259,23 @@ def test_hosts_with_unequal_clocks_and_a_new_one_agree_on_the_end_of_an_extensio
         assert 20 < last <= 12 + 18, last
 
     ByHand(story).run(tmp_path)
+
+
+def test_a_new_host_does_not_take_the_result_that_it_is_to_extend(tmp_path):
+    def story(run):
+        options = "--set", "run.minutes=0.2", "--set", "run.steps=null", "--set", "bus.begin_with=2"
+        hosts = run.machines(2)
+        run.start(hosts, 1, *options)
+        run.end(hosts)
+        finished = hosts[0].newest.step
+
+        # Without a checkpoint, its total is the limit of the finished run.
+        options += "--resume", "latest", "--minutes", "0.2"
+        (hosts[1],) = run.machines(1)
+        hosts[1].start(hosts, 1, *options)
+        sleep(5)
+        hosts[0].start(hosts, 1, *options)
+        run.end(hosts)
+        assert hosts[0].newest.step == hosts[1].newest.step > finished
+
+    ByHand(story).run(tmp_path)

@@ -140,6 +140,9 @@ class Loop:
                 is_dynamic or not self._site.is_first or final_model.is_taken(results, self._settings)
             ):
                 return self._offer_result(results, newest)
+            if self._settings.run.extended_from and self._site.is_first and not self._resume_from:
+                # It does not know the extension's total yet, and its own may be that of the result which is extended.
+                may_be_late = False
             if not has_finished and (may_be_late or self._resume_from) and (last := self._fetch_result(results)):
                 return last
 

@@ -11,6 +11,7 @@ from degan.settings import Experiment, extending
 from degan.storage.runs import choice
 from degan.storage.runs.folder import RUINED_KEY
 from degan.storage.runs.lines import read_object
+from degan.storage.runs.records import PLANNED_STEPS
 
 
 def extend(
@@ -50,7 +51,16 @@ def _trained_s(values: dict[str, Any]) -> float:
     """A run of counted steps has no clock, so the time in its steps counts."""
     match values:
         case {"budget": {"spent": [_, float(seconds) | int(seconds), *_]}}:
-            return seconds
+            return max(seconds, _spent_limit_s(values))
         case {"trained_s": float(seconds) | int(seconds)}:
             return seconds
+    return 0.0
+
+
+def _spent_limit_s(values: dict[str, Any]) -> float:
+    """`run.minutes` if it has ended the run, perhaps a moment early; else 0. The new total must exceed it."""
+    match values["budget"]:
+        case {"step": int(step), "length": {"limits": [int(steps), float(minutes) | int(minutes), None]}}:
+            if values.get(PLANNED_STEPS) == step and step < steps:
+                return 60 * minutes
     return 0.0

@@ -77,6 +77,14 @@ def test_minutes_count_from_the_newest_checkpoint_and_a_plain_resume_keeps_them(
     assert on_hosts.extended(print).experiment.run.minutes == 16
 
 
+@pytest.mark.parametrize(("last", "total"), [(2000, 10.05), (2001, 9.95)])
+def test_a_clock_that_has_ended_the_run_a_moment_early_counts_whole(last, total, tmp_path):
+    run = Run(tmp_path, FILES["minutes"])
+    budget = {"step": 2000, "length": {"limits": [UNLIMITED_STEPS, 10.0, None]}, "spent": [0, 594.0, 0, 9]}
+    run.save(2000, 9.9, budget=budget, planned_steps=last)
+    assert run.resume(0.05).run.minutes == total
+
+
 def test_a_limit_that_is_raised_after_an_extension_is_the_new_total(tmp_path):
     run = Run(tmp_path, RECIPE)
     run.save(2000, 10)

@@ -218,3 +218,11 @@ def test_workers_change_the_stage_together_also_across_a_resume(tmp_path, monkey
         ours, theirs = saved(10), load_file(run / "w1/checkpoints/000010/model.safetensors")
         assert torch.equal(ours["generator.upsampler.last_weight"], theirs["generator.upsampler.last_weight"])
         assert (ours["generator.last.weight"] - eighth["generator.last.weight"]).norm() < 0.01 * moved[0]
+
+        # An extension trains the first stage again, and keeps the earlier final model.
+        longer = {"run.steps": 16, "run.keep_checkpoints": 2}
+        live(config.build(dotted.with_values(blocks, RUNS[name] | longer)), run, resumes=True)
+        ours, other = saved(16), load_file(run / "w1/checkpoints/000016/model.safetensors")
+        assert torch.equal(ours["generator.last.weight"], other["generator.last.weight"])
+        assert (ours["generator.last.weight"] - theirs["generator.last.weight"]).norm() > 0.1 * moved[0]
+        assert sorted(path.name for path in run.glob("w1/checkpoints/*")) == ["000010", "000014", "000016"]

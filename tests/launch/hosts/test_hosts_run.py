@@ -159,6 +159,13 @@ def test_a_run_that_is_stopped_goes_on_with_the_project_as_it_is_then(launch):
     assert launch.left == []
 
 
+@pytest.mark.release
+def test_minutes_extend_a_run_on_its_hosts(launch):
+    assert launch.run("stop")[0] == 130
+    code, text = launch.run("end", "smoke", "--resume", "--minutes", "7")
+    assert code == 0 and config.load(launch.folder / "run" / "experiment.yaml").run.minutes == 7, text
+
+
 def test_a_refused_resume_leaves_the_run_with_its_settings(launch):
     assert launch.run("stop")[0] == 130
     code, text = launch.run("fail", "run", "--resume", "--set", "data.root=other")
