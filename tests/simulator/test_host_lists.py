@@ -21,6 +21,7 @@ from degan.core.job.workload import Evaluation
 from degan.metrics.metric import Metric
 from degan.reports.sections.faults import fault_sentences
 from degan.storage.artifacts.checkpoints import read
+from degan.storage.runs import choice
 from degan.storage.runs.folder import read_run
 from launch.placement import checkpoints_of
 from tests.simulator.host import Host
@@ -194,6 +195,12 @@ def test_a_run_outlives_any_change_of_its_hosts(tmp_path, seed):
             run.check(final.values["history"]["identity"] == saved.values["history"]["identity"], "another history")
             shared = [name for name in final.model if name.startswith("generator.")]
             run.check(all(final.model[name].equal(hosts[0].newest.model[name]) for name in shared), "other weights")
+            run.check(choice.from_checkpoint(final.values).best == BEST, "the best round is lost")
+        run.check(all(BEST in checkpoints_of(host.home) for host in hosts), "the best checkpoint is lost")
+        best = [read(checkpoints_of(host.home)[BEST]).model[shared[0]] for host in hosts]
+        # Between two exchanges of a part, the replicas are only close.
+        run.check(all(one.allclose(best[0], atol=0.01) for one in best), "another best model")
+        run.check(not any(one.equal(final.model[shared[0]]) for one in best), "the final model as the best")
 
     ByHand(story, seed).run(tmp_path)
 

@@ -30,8 +30,14 @@ from degan.storage.runs import attendance
 from degan.storage.runs.provenance import BEST, RESULT, STOPPED, Model, read_marks
 from degan.training import build
 from degan.training.protocol import Learner
+from peers import activity
+from peers.board import Wait
 from peers.bus.interface import Bus
 from peers.errors import BusError, OtherValuesError
+from peers.membership.lease import live_leases
+
+# How long a worker that lacks the best round's model waits for a peer to publish it.
+BEST_TIMEOUT_S = 20.0
 
 
 class HandOver:
@@ -99,12 +105,17 @@ class HandOver:
         if bus is None or not self._mode.ends_alike or best is None or (learner := self._best_learner(step)) is None:
             return
         with self._logging_bus_errors("the others will not get the best model from this worker"):
-            holders = self._best.holders()
+            holders = frozenset() if self._may_have_other_hosts else self._best.holders()
             is_publisher = not self._mode.is_shared or len(bus.servers) > 1 or bus.worker == min(holders, default=-1)
             if best != step and (is_needed or is_publisher or not holders):
                 self._publish(bus, learner, {}, BEST)
             if best_models := final_model.models_of(self._settings, learner, {}, best, BEST):
                 self._mark(bus, self._model_digests(step, {}) | best_models, is_taken)
+
+    @property
+    def _may_have_other_hosts(self) -> bool:
+        """Whether a worker's number may have passed to a host that lacks its earlier checkpoints."""
+        return self._deployment.reuses_names and len(self._site.history.incarnations) > self._settings.workers
 
     def _agree_on_average(self, step: int) -> None:
         bus, learner = self._mode.bus, self._workload.learner
@@ -277,6 +288,28 @@ class HandOver:
         learner = self._learner_at(last_step)
         if learner is not None and self._deployment.take(bus, learner, self._workload.facts, board=BEST):
             self._checkpoints.save(self._workload.with_learner(learner).checkpoint(best, ({}, {}), is_taken=True))
+
+    def await_best(self, last_step: int) -> None:
+        """After the last step, fetch the best round's model if that round was before this host joined."""
+        bus, best = self._mode.bus, self._best.choice.best
+        if bus is None or best is None or not (self._deployment.reuses_names and self._settings.run.keep_best):
+            return
+        if not (self._mode.ends_alike and self._workload.outgoing.sends(BEST)):
+            return
+
+        with self._logging_bus_errors("this worker lacks the best model"):
+            for _ in Wait(BEST_TIMEOUT_S, final_model.POLL_S):
+                if best in self._checkpoints.steps():
+                    return
+                activity.current().note_waiting()
+                # A peer publishes before it releases its lease.
+                is_last_try = not live_leases(bus)
+                if final_model.vote(self.own_results(bus), self._settings, BEST).step == best:
+                    self.fetch_best(self.own_results(bus), last_step)
+                if is_last_try:
+                    break
+        if best not in self._checkpoints.steps():
+            self._log(f"the checkpoint of the best {self._settings.unit}, {best:,}, is only on the hosts that saved it")
 
     def mark_fetched(self, bus: Bus, step: int) -> None:
         """Write the finish mark, after the fetched models have been saved."""

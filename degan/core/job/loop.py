@@ -319,6 +319,7 @@ class Loop:
             raise IsolatedError(difference)
         if turn is not None:
             turn.ensure(partial(monitor.evaluate_final, step, True), lambda: self._stop.is_requested, self._log)
+        self._hand_over.await_best(step)
         # So that the log also warns of symptoms in the last evaluation.
         monitor.note_step(step, {}, mode.company())
         self._log(f"finished after {step} {self._settings.unit}s and {self._trained_s:.1f} s")
