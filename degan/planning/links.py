@@ -52,6 +52,8 @@ MIN_SHARE = {"gradients": 0.5, "parameters": GOOD_SHARE}
 PASS_MARGIN, PASS_PARTS, PASS_SLACK = 1.2, 2, 1
 # Four workers were better than one with passes of 10 steps, and worse with 25 (docs/results.md).
 MAX_PASS_STEPS = 12
+# Passes this short cost no quality (docs/results.md), so a smaller loss to unequal hosts is reason enough for them.
+SHORT_PASS_STEPS, GOOD_SHARE_OF_HOSTS = 2, 0.9
 
 
 class Advice(NamedTuple):
@@ -125,16 +127,18 @@ def for_recipe(mode: PartialExchange, links: Collection[Link], values: int, step
         counted = replace(mode, parts=choice[0], slack=choice[1], local_time_s=None)
         return useful_share(counted, links, values, steps_s) or 0.0
 
-    parts, slack = choice = max(IN_EVERY_STEP[mode.exchange], key=lambda one: min(GOOD_SHARE, share_with(one)))
-    are_alike = _share_at_one_pace(steps_s) >= GOOD_SHARE
-    if are_alike and share_with(choice) >= MIN_SHARE[mode.exchange]:
-        reason = f"an exchange in every step fits these hosts, in {parts} parts with a slack of {slack}"
-        return Advice({"parts": parts, "slack": slack, "local_time_s": None}, reason)
-
     part_bytes = round_bytes(replace(mode, parts=PASS_PARTS), values)
     part_s = transfer_s(worst(links), len(steps_s), part_bytes, mode.traits.all_reduces)
     pass_s = float(f"{PASS_MARGIN * max(part_s, *steps_s):.2g}")
     pass_steps = round(pass_s / min(steps_s))
+    are_passes_as_good = mode.exchange == "parameters" and pass_steps <= SHORT_PASS_STEPS
+
+    parts, slack = choice = max(IN_EVERY_STEP[mode.exchange], key=lambda one: min(GOOD_SHARE, share_with(one)))
+    are_alike = _share_at_one_pace(steps_s) >= (GOOD_SHARE_OF_HOSTS if are_passes_as_good else GOOD_SHARE)
+    if are_alike and share_with(choice) >= MIN_SHARE[mode.exchange]:
+        reason = f"an exchange in every step fits these hosts, in {parts} parts with a slack of {slack}"
+        return Advice({"parts": parts, "slack": slack, "local_time_s": None}, reason)
+
     reason = (
         f"with an exchange in every step, {'the links' if are_alike else 'the slowest host'} would leave "
         f"{share_with(choice):.0%} of the possible steps, so workers exchange every {pass_s:g} s, "

@@ -122,6 +122,21 @@ def test_gradients_get_the_shortest_delay_that_keeps_workers_busy(link, steps_s,
     assert tuple(for_recipe(mode, [link], 400_000, steps_s).mode.values()) == expected
 
 
+@pytest.mark.parametrize(
+    ("exchange", "round_trip_s", "slowest_s", "pass_s"),
+    [
+        ("parameters", 0.1, 0.11, None),
+        ("parameters", 0.1, 0.12, 0.14),
+        # These would have longer passes, or another rule.
+        ("parameters", 0.22, 0.12, None),
+        ("gradients", 0.1, 0.12, None),
+    ],
+)
+def test_slightly_unequal_hosts_get_passes_where_these_cost_no_quality(exchange, round_trip_s, slowest_s, pass_s):
+    mode, link = PartialExchange(exchange=exchange, codec="sign"), FAR._replace(round_trip_s=round_trip_s)
+    assert for_recipe(mode, [link], 400_000, [0.1, 0.1, 0.1, slowest_s]).mode["local_time_s"] == pass_s
+
+
 @given(
     link=st.builds(Link, powers(-3, -0.5), powers(5, 9)),
     steps_s=st.lists(powers(-2.5, 0), min_size=2, max_size=8),

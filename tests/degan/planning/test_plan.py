@@ -232,7 +232,7 @@ def test_parts_and_slack_follow_the_step_and_the_link(link, expected):
     ("speeds", "expected"),
     [
         ((), (4, 2, None)),
-        ((1, 0.9, 1.1, 1), (4, 2, None)),
+        ((1, 0.95, 1.05, 1), (4, 2, None)),
         ((1, 1, 1 / 2, 1 / 3), (2, 1, 0.36)),
         ((0.2, 0.2, 0.2, 0.2), (4, 2, None)),
         # A part of 26 kB from each of three peers takes 0.16 s.
