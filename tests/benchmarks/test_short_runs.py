@@ -127,6 +127,7 @@ RUNS = (
         weights=(RESNET, DINOV2),
         needs_root=True,
     ),
+    Run("more_workers.script_gan --steps 2 --seeds 1 --results new.jsonl"),
     Run("more_workers.speed_up --data {given.mnist} --trial 2"),
     Run("more_workers.speed_up --plot speed-up.png"),
     Run(

@@ -10,11 +10,14 @@ import pytest
 
 from benchmarks import ROOT
 from benchmarks.algorithms import cellular, one_shot, unequal_sites
+from benchmarks.more_workers import script_gan
 from benchmarks.more_workers.speed_up import cells, real, tables, tuning
 from benchmarks.more_workers.speed_up.runs import TASKS, Store, steps_to
 from benchmarks.privacy import gossip_noise
 from benchmarks.recipes import few_samples
 from benchmarks.support import by_seed
+from benchmarks.support.results import Results
+from peers.codecs.registry import CODECS
 
 SPEED_UP = ROOT / "benchmarks" / "more_workers"
 
@@ -44,6 +47,25 @@ def test_the_table_of_the_modes_matches_the_stored_runs():
     lines = (ROOT / "benchmarks" / "algorithms" / "results" / "together.jsonl").read_text().splitlines()
     table = unequal_sites.table([json.loads(line) for line in lines], "blood")
     assert table in (ROOT / "docs" / "results.md").read_text(encoding="utf-8")
+
+
+def test_the_manuals_gan_script_was_measured_with_its_settings_and_four_workers_beat_one():
+    manual = (ROOT / "docs" / "own-loop.md").read_text(encoding="utf-8")
+    results = Results(script_gan.STORED, {"steps": script_gan.STEPS})
+    assert script_gan.table(results, script_gan.SEEDS) in manual
+    command = manual.partition("--script examples/gan_steps.py")[2].partition("```")[0]
+    assert tuple(word for word in command.split() if "=" in word) == script_gan.EXCHANGE
+
+    alone, four = (results.of(label, script_gan.SEEDS) for label in ("one worker", "four, shared discriminator"))
+    assert [team["distance"] < one["distance"] for one, team in zip(alone, four, strict=True)] == [True] * 3
+
+
+@pytest.mark.parametrize("millions", [1, 5, 25, 100])
+def test_the_manual_has_the_link_that_a_model_needs(millions):
+    peers, parts = 3, 4
+    step_mbit = peers * 8 * CODECS["sign"].encoded_bytes(millions * 10**6 // parts) / 1e6
+    rates = " | ".join(f"{step_mbit / step_s:,.0f}" for step_s in (0.05, 0.2, 1))
+    assert f"| {millions} million | {rates} |" in (ROOT / "docs" / "own-loop.md").read_text(encoding="utf-8")
 
 
 def test_the_speed_up_tables_match_the_stored_runs():

@@ -95,15 +95,14 @@ def test_own_networks_and_data_from_the_command_line(ran, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_gan_script_exchanges_its_generator_in_every_step(tmp_path, redis_url):
-    mode = "mode.name=partial_exchange", "mode.codec=sign", "keep_local=[discriminator]"
-    run = Sites(tmp_path, redis_url, 2, *mode, "run.steps=20")
-    text = (EXAMPLES / "gan_steps.py").read_text()
-    run.script.write_text(text.replace('"digits.png"', repr(str(tmp_path / "digits.png"))))
+def test_a_gan_script_exchanges_both_networks_in_every_step(tmp_path, redis_url):
+    run = Sites(tmp_path, redis_url, 2, "mode.name=partial_exchange", "mode.codec=sign", "run.steps=20")
+    run.script.write_text((EXAMPLES / "gan_steps.py").read_text())
     with contextlib.closing(run):
         assert run.train() == [0, 0]
     one, other = map(load_file, run.run.glob("w*/checkpoints/*/model.safetensors"))
-    assert all(one[name].equal(other[name]) == name.startswith("generator") for name in one)
+    assert {name.partition(".")[0] for name in one} == {"generator", "discriminator", "ema"}
+    assert all(one[name].equal(other[name]) for name in one) and (run.run / "w0/out/digits.png").is_file()
 
 
 def test_the_value_of_two_intervals_is_that_of_samples():
