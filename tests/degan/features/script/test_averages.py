@@ -3,12 +3,14 @@
 import copy
 import itertools
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
 from torch.optim.swa_utils import AveragedModel
 
 import degan
+from degan.core.runtime.trained_averages import keep_trained
 from degan.errors import UsageError
 from degan.features.script import evidence, rounds
 from degan.features.script.averages import declare
@@ -185,3 +187,15 @@ def test_a_test_of_the_final_ema_counts(how):
         assert (loop.evidence.test, loop.evidence.why_no_test) == (None, evidence.SCORED_COPY)
     else:
         assert loop.evidence.test.values == values
+
+
+@pytest.mark.parametrize("has_updated", [True, False])
+def test_a_joiner_keeps_its_ema_only_if_it_is_trained_and_its_helpers_is_not(has_updated):
+    model = network()
+    learner = learner_of(model, ema=(ema := frozen_copy(model)))
+    learner.push()
+    ema[1].bias.data += has_updated
+    learner.pull()
+    for helper_mask in (0, 1):
+        keep_trained(learner, statistics := np.zeros(13, np.float32), helper_mask)
+        assert np.array_equal(statistics, learner.statistics()) == bool(has_updated and helper_mask)

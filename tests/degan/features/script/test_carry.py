@@ -10,7 +10,9 @@ from torch import nn
 
 from degan.errors import UsageError
 from degan.features.script.carried_state import CarriedState
+from degan.features.script.iterations import Iterations
 from degan.features.script.kept_state import KeptState, Variables
+from degan.features.script.schedules import Schedules, step_quietly
 from degan.features.script.tensors import ScriptTensors, networks_of
 from degan.training import state_tree
 from tests.degan.features.script.scripts import assert_equal
@@ -190,3 +192,25 @@ def test_a_script_that_carries_is_refused_with_a_secure_sum(sites):  # noqa: F81
     run = sites(3, "privacy.secure_sum=3", arguments="rounds=2, carry=[optimiser]")
     assert run.start(0).end() == 2
     assert f"{run.line_of('carry=')}: carry: " in run.started[0].text.splitlines()[-1]
+
+
+def test_a_helper_that_resumes_gives_the_schedule_of_its_checkpoint():
+    def site(restored=None, done=0):
+        model = nn.Linear(2, 2)
+        optimiser = torch.optim.SGD(model.parameters(), lr=1.0)
+        kept = [optimiser, torch.optim.lr_scheduler.ExponentialLR(optimiser, 0.5)]
+        schedules = Schedules(kept, Iterations(steps=1))
+        tensors = ScriptTensors(networks_of(model))
+        carried = CarriedState([], kept, tensors, lambda: restored, schedules, lambda: done)
+        carried.note()
+        return kept, schedules, carried
+
+    earlier, _, _ = site()
+    step_quietly(earlier[1], 3)
+    _, _, helper = site([KeptState(earlier, torch.device("cpu")).saved()], done=70)
+    (optimiser, _), schedules, joiner = site()
+    joiner.receive(helper.pack())
+    joiner.load(joiner.received)
+    joiner.load_schedules(joiner.received_schedules)
+    schedules.begin(range(70, 71))
+    assert optimiser.param_groups[0]["lr"] == 0.5**3 and not joiner.facts
