@@ -17,6 +17,7 @@ def new_loop(setup, mode, out, checkpoints, steps, log, *callbacks, signals=None
         out,
         SimpleNamespace(
             log=log,
+            warn=log,
             warn_launcher=log,
             announce=lambda text: log(f"to the launcher: {text}"),
             record_weights=lambda fields: None,
