@@ -286,3 +286,26 @@ def test_a_new_host_does_not_take_the_result_that_it_is_to_extend(tmp_path):
         assert hosts[0].newest.step == hosts[1].newest.step > finished
 
     ByHand(story).run(tmp_path)
+
+
+def test_a_new_host_needs_no_initial_weights_and_nobody_begins_again_beside_checkpoints(tmp_path):
+    def story(run):
+        (earlier,), hosts = run.machines(1), run.machines(2)
+        run.start([earlier], 2)
+        run.end([earlier])
+        run.start(hosts, 2, "--set", f"init_from={earlier.run}")
+        run.end(hosts)
+        hosts += run.machines(1)
+        run.start(hosts, 8, "--resume", "latest")
+        run.end(hosts)
+        assert hosts[2].has_said("model (init_from) is") and hosts[2].steps[0] > 2
+
+        # The list is unchanged, so nothing shows whose folders these are.
+        for host in hosts:
+            host.home.rename(host.run / "w7")
+        run.start(hosts, 12, "--resume", "latest", "--set", f"init_from={earlier.run}")
+        run._await(lambda: not any(host.is_running for host in hosts), END_S, "no end")
+        refused = [one for one in hosts if one.outcome == 2 and not one.steps and one.has_said("rename that folder")]
+        run.check(refused == hosts, "a new start beside checkpoints")
+
+    ByHand(story).run(tmp_path)

@@ -54,6 +54,14 @@ def only(lines):
     return lines[0]
 
 
+def test_a_removed_host_finds_the_workers_that_have_new_numbers(nodes, start, run):
+    a, b, c = nodes
+    start(run, 0, [b, c], "training")
+    assert not start(run, 1, [b, c], "training").misplaced()
+    assert not start(run, 2, [b, c, b.replace("127.0.0.1", "localhost")]).misplaced()
+    assert {lease.worker for lease in start(run, 0, [a, b, c]).misplaced()} == {0, 1, 2}
+
+
 @pytest.mark.parametrize("run_key", [None, bytes(32)], ids=["plain", "with MACs"])
 def test_another_order_is_seen_on_each_ones_own_node(nodes, start, run, run_key):
     a, b, _ = nodes

@@ -1,0 +1,51 @@
+"""Mutants of a run whose hosts change: the values that a new host takes, folders, shards and old results."""
+
+from tests.mutants.mutant import Mutant
+
+LISTS = "tests/simulator/test_host_lists.py::"
+DRAWN = LISTS + "test_a_run_outlives_any_change_of_its_hosts"
+
+MUTANTS = (
+    Mutant(
+        "a new host keeps the rates of its own fit",
+        "degan/core/runtime/run_values.py",
+        "keys += settings.fitted or ()",
+        "pass",
+        DRAWN,
+    ),
+    Mutant(
+        "each host keeps its own end of an extension",
+        "degan/core/runtime/run_values.py",
+        "keys += extending.LIMITS",
+        "pass",
+        LISTS + "test_hosts_with_unequal_clocks_and_a_new_one_agree_on_the_end_of_an_extension",
+    ),
+    Mutant(
+        "a renumbered host leaves its folder behind",
+        "degan/worker/renumbering.py",
+        "return nodes.index(node)",
+        "return self.number",
+        "tests/degan/worker/test_renumbering.py",
+    ),
+    Mutant(
+        "a resume begins again beside checkpoints",
+        "degan/core/job/loop.py",
+        "        self._check_new_start(step)\n",
+        "",
+        LISTS + "test_a_new_host_needs_no_initial_weights_and_nobody_begins_again_beside_checkpoints",
+    ),
+    Mutant(
+        "a newcomer only claims to draw the missing shard",
+        "degan/core/job/coverage.py",
+        "self._workload.use_part(shard)",
+        "pass",
+        LISTS + "test_a_newcomer_takes_the_runs_rates_and_the_shard_of_a_lost_host",
+    ),
+    Mutant(
+        "a restarted worker that has finished is listed as dead",
+        "launch/local/fleet.py",
+        "self.was_restarted = True",
+        "pass",
+        "tests/launch/status/test_progress.py::test_a_restarted_worker_has_the_state_of_its_last_process",
+    ),
+)
