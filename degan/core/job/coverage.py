@@ -96,8 +96,9 @@ class Coverage:
     def _present(self, view: MembershipView) -> set[int]:
         """The workers that are not known to be absent."""
         present = {self._workload.worker, *view.live, *view.returning, *self._unseen}
-        if self._settings.mode.traits.gossips:
-            # On a changing graph, the neighbours of other rounds are no members either.
+        traits = self._settings.mode.traits
+        if traits.gossips or traits.evolves:
+            # On a graph only the neighbours of this round are members, also where the bus follows other workers.
             present |= set(range(self._shards)) - set(view.lost)
         return present
 

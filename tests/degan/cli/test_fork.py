@@ -42,6 +42,7 @@ def test_a_fork_without_changes_trains_as_a_resume_from_that_step(tmp_path, name
     assert {line["step"] for line in read_lines(new / "w0/stats.jsonl")} == {2, 4}
     found = train(new)
     assert files(run) == before
+    assert not list(new.glob("w*/undrawn.json")), "no worker was absent"
 
     for last in run.glob("w*/checkpoints/000008"):
         shutil.rmtree(last)
