@@ -157,7 +157,7 @@ SEVERAL_WORKERS: dict[Kind, Values] = {
 
 # The noise of the updates adds up in the weights as a random walk, so the rates fall with the square root of the steps.
 BY_STEP: dict[Kind, Values] = {
-    "drawings": {"optimiser.decay_after": 200},
+    "drawings": {"optimiser.decay_after": 200, "optimiser.schedule": "late_linear"},
     "photos": {"optimiser.decay_after": 1000},
 }
 # From so many workers on, with SOAP. Their rates begin higher.
@@ -168,12 +168,14 @@ UNTUNED_DECAY: Values = {"optimiser.decay_after": 1000}
 LATE_REFRESH: Values = {"optimiser.refresh_delay": 5}
 # The EMA spans 4% of the steps so far, from 100 to 2,000.
 RAMPED_EMA: Values = {"optimiser.ema_decay": 0.9995, "optimiser.ema_ramp": 0.04}
+# Random shards need no calibration by class, and it spoils the drawings of a long run.
+RANDOM_SHARDS: Values = {"class_statistics": False}
 # Only for the recipe's networks. The reconstruction blurs the samples of a long run.
 FADING_RECONSTRUCTION: Values = {"regularisation.reconstruction_fades_after": 400}
 # A high class gain speeds up the first steps, but in a long run each class collapses.
 FADING_CLASS_GAIN: Values = {"model.class_gain_fades_after": 300}
-# Only for the recipe's networks for photos.
-ADAPTIVE_AUGMENTATION: Values = {"regularisation.augment": ["translation"], "regularisation.augment_target": 0.8}
+# Only for the recipe's networks for photos. A lead of 0.8 comes long before the discriminator has memorised anything.
+ADAPTIVE_AUGMENTATION: Values = {"regularisation.augment": ["translation"], "regularisation.augment_target": 0.9}
 
 LENGTH_KEYS = ("run.minutes", "run.steps")
 _FAMILIES = TRAINING, NETWORKS, WITH_CLASSES, ONE_STAGE, UNTUNED, UNTUNED_WITH_CLASSES, EXCHANGES, SEVERAL_WORKERS
@@ -244,6 +246,8 @@ def _by_step(kind: Kind, settings: Experiment, given: Blocks, initial: Values) -
 
     if final("regularisation.reconstruction"):
         values |= FADING_RECONSTRUCTION
+    if "class_statistics" in initial and isinstance(settings.data.split, Iid):
+        values |= RANDOM_SHARDS
     if "model.class_gain" in initial:
         values |= FADING_CLASS_GAIN
     if kind == "photos" and final("loss") != "own" and value_of(given, "regularisation.augment") is MISSING:
