@@ -29,7 +29,7 @@ from degan.storage.artifacts.description import Description, TrainingOrigin
 from degan.storage.artifacts.learner_state import strip_prefix
 from degan.storage.artifacts.rebuilding import load_export, load_settings, load_student, rebuild, run_generator
 from degan.storage.artifacts.steps import read_step
-from degan.storage.runs import choice, model_names, named_classes, polled
+from degan.storage.runs import choice, model_names, named_classes, polled, strays
 from degan.storage.runs.folder import DATA, RUINED_KEY
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.model_names import Name
@@ -120,8 +120,11 @@ class Saved:
             check_no_model_options(run, worker, model, step)
             return cls._from_export(run)
         settings = load_settings(run)
+        ignored = strays.stray_workers(run) if worker is None else []
+        for number in ignored:
+            warn(f"{run / f'w{number}'} holds another run of this name, and is left out; --worker {number} selects it")
         if step is not None:
-            number, checkpoint = read_step(run, worker, step)
+            number, checkpoint = read_step(run, worker, step, ignored)
             return replace(cls._build(settings.at_site(number), number, checkpoint), origin=run)
 
         stored = cls.stored_name(run, model)
@@ -129,7 +132,7 @@ class Saved:
             return replace(cls._from_mixture(run, Mixture.load(run, worker)), name=model, origin=run)
 
         workers = range(settings.max_places) if worker is None else (worker,)
-        worker_dirs = {number: run / f"w{number}" for number in workers}
+        worker_dirs = {number: run / f"w{number}" for number in workers if number not in ignored}
         if stored in model_names.PER_WORKER and worker is None:
             _check_one_owner(
                 run, stored, [number for number, worker_dir in worker_dirs.items() if (worker_dir / stored).is_dir()]

@@ -106,6 +106,8 @@ def renumber(run: Path, settings: Experiment, worker: int, log: Callable[[str], 
         moves = {old: new for old, new in numbers.items() if old != new}
         if moves:
             _check_may_move(run, settings, moves)
+            if worker not in {*numbers.values(), *current} and not _is_shared(saved, nodes, homes):
+                raise _wrong_number_error(run, worker, moves)
             _move(run, moves, log)
         for one in saved:
             if one.number in numbers:
@@ -127,6 +129,21 @@ def _recorded_nodes(home: Path) -> list[DatabaseAddress]:
     with contextlib.suppress(KeyError, TypeError, ValueError, AttributeError, PeersError):
         return [RedisUrl.of(url).place for url in read_object(home / ENVIRONMENT)["redis"]["urls"]]
     return []
+
+
+def _is_shared(saved: Sequence[Saved], nodes: Nodes, present: Collection[int]) -> bool:
+    """Whether all workers that stay in the run use this run folder, so that a new one may use it too."""
+    before = saved[0].nodes
+    staying = {number for number, node in enumerate(before) if node in nodes}
+    return len(present) > 1 and staying <= set(present)
+
+
+def _wrong_number_error(run: Path, worker: int, moves: Mapping[int, int]) -> UsageError:
+    old = worker if worker in moves else min(moves)
+    return UsageError(
+        f"peers: this host was worker {old} of {run}, and is worker {moves[old]} in the new list; start it with the "
+        f"number {moves[old]}, not {worker} (a further worker on this host can start after it)"
+    )
 
 
 def _check_may_move(run: Path, settings: Experiment, moves: Mapping[int, int]) -> None:

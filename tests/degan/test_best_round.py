@@ -198,6 +198,28 @@ def test_a_new_evaluator_of_one_dataset_must_beat_the_best_round():
     assert (worse.best, better.best, better.rivals) == (20, 60, [])
 
 
+@pytest.mark.parametrize("digest", ["", "same"])
+@pytest.mark.parametrize(
+    ("old", "new", "workers", "best"),
+    [
+        ({1: 31.85, 2: 29.76}, {0: 30.95, 1: 30.95, 2: 30.95}, 3, 1),
+        ({1: 29.76, 2: 31.85}, {0: 30.7, 1: 30.7, 2: 30.7}, 3, 2),
+        # A host was removed, and the others have new numbers.
+        ({0: 30, 1: 30, 2: 40}, {0: 29, 1: 35}, 2, 2),
+        ({0: 40, 1: 30, 2: 20}, {0: 32, 1: 32}, 2, 1),
+        # Worker 2 is only absent.
+        ({0: 30, 1: 30, 2: 40}, {0: 29, 1: 35}, 3, 1),
+        ({0: 30, 1: 30, 2: 40}, {0: 29, 1: 30}, 3, 2),
+    ],
+)
+def test_rounds_on_the_same_data_compare_by_their_whole_means(old, new, workers, best, digest):
+    chosen = BestRoundChoice(better="lower")
+    for step, values in enumerate([old, new], 1):
+        scores = [ValidationScore(worker, value, 143, data=digest) for worker, value in values.items()]
+        chosen = chosen.after(step, scores, None, is_one_dataset=not digest, workers=workers)
+    assert (chosen.best, chosen.rivals) == (best, [])
+
+
 def test_own_data_is_recognised_under_another_number():
     easy, hard = partial(ValidationScore, cases=9, data="easy"), partial(ValidationScore, cases=9, data="hard")
     first = BestRoundChoice().after(1, [hard(0, 0.3), easy(1, 0.9)], None)
@@ -231,6 +253,23 @@ def test_the_best_of_evaluators_that_choose_apart_is_found(has_validation, tmp_p
         Saved, "_build", lambda settings, worker, saved: Saved(settings, worker, saved.step, None, (), 1)
     )
     assert Saved.load(tmp_path, None, "best").step == 20 == choice.best_of_evaluators(tmp_path)
+
+
+def test_the_folder_of_a_stray_start_gives_no_model_unless_it_is_named(tmp_path, monkeypatch):
+    blocks = {"name": "e", "peers": 3, "data": {"name": "digits"}, "model": {"name": "mlp"}, "run": {"steps": 40}}
+    (tmp_path / "experiment.yaml").write_text(degan.settings.dump(degan.settings.build(blocks)))
+    for worker, identity, work in [(0, "stray", 40), (1, "run", 100), (2, "run", 110)]:
+        values = {"score": 1.0, "history": {"identity": identity, "work": work}}
+        Checkpoints(tmp_path / f"w{worker}" / "checkpoints", 1).save(Checkpoint(40, {}, {}, values, {}))
+
+    warnings = []
+    monkeypatch.setattr("degan.trained.saved.warn", warnings.append)
+    monkeypatch.setattr(
+        Saved, "_build", lambda settings, worker, saved: Saved(settings, worker, saved.step, None, (), 1)
+    )
+    assert Saved.load(tmp_path, 0).worker == 0 and not warnings
+    assert [Saved.load(tmp_path, None, *how).worker for how in [(), ("best",), (None, 40)]] == [1, 1, 1]
+    assert "--worker 0" in warnings[0]
 
 
 def test_figures_of_other_validation_cases_are_not_compared():

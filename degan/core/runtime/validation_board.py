@@ -17,7 +17,8 @@ from peers.types import MembershipView
 
 def choose(settings: Experiment, step: int, old: BestRoundChoice, scores: list[ValidationScore]) -> BestRoundChoice:
     """The choice after the round of `step`."""
-    return old.after(step, scores, settings.run.patience, settings.run.target, settings.splits_one_dataset)
+    run = settings.run
+    return old.after(step, scores, run.patience, run.target, settings.splits_one_dataset, settings.workers)
 
 
 class ValidationBoard(Poll[BestRoundChoice, ValidationScore]):

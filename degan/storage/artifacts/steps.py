@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from degan.errors import DamagedError, UsageError
@@ -15,13 +15,13 @@ from degan.storage.runs.snapshots import snapshots_of
 MAX_LISTED = 60
 
 
-def read_step(run: Path, worker: int | None, step: int) -> tuple[int, Checkpoint]:
-    """The first worker that has an intact model of a step, and that model.
+def read_step(run: Path, worker: int | None, step: int, ignored: Collection[int] = ()) -> tuple[int, Checkpoint]:
+    """The first worker that has an intact model of a step, and that model. `ignored` workers do not count.
 
     Raises:
         UsageError: there is none; the message lists the steps.
     """
-    homes = worker_folders(run)
+    homes = {number: home for number, home in worker_folders(run).items() if number not in ignored}
     chosen = {number: home for number, home in homes.items() if worker in (None, number)}
     damage = None
     for number, home in chosen.items():

@@ -1,7 +1,8 @@
 """The selection of a run's best round from its workers' validation metrics, and its record `wN/validation.json`.
 
 A round replaces the best one if its mean metric, weighted by cases, is better on the validation data of both,
-whoever has measured it. So a round cannot win merely because a site with hard cases was absent.
+whoever has measured it. So a round cannot win merely because a site with hard cases was absent. If all scores of both
+rounds are of the same data, their whole means are compared, because the workers may have other numbers by now.
 
 A round without such common data becomes the best one too, but the earlier one stays as a rival: its checkpoint is kept,
 and later rounds with its data must beat it.
@@ -100,18 +101,20 @@ class BestRoundChoice(msgspec.Struct, frozen=True, kw_only=True):
         patience: int | None,
         target: float | None = None,
         is_one_dataset: bool = False,
+        workers: int = 0,
     ) -> BestRoundChoice:
         """Return the state after one more round. A tie, or a round without metrics, does not count as progress.
 
         Args:
             is_one_dataset: whether all workers have the same validation data.
+            workers: how many the run has now. An earlier score with a higher number is that of no absent worker.
         """
         mean = weighted_mean(figures)
         may_end = not all(one.is_premature for one in figures or self.figures)
         is_reached = may_end and target is not None and (mean <= target if self.better == "lower" else mean >= target)
 
         earlier = self.rivals if self.best is None else [*self.rivals, Rival(self.best, self.figures)]
-        wins = [self._beats(figures, one.figures, is_one_dataset) for one in earlier]
+        wins = [self._beats(figures, one.figures, is_one_dataset, workers) for one in earlier]
         if figures and (is_reached or False not in wins):
             return msgspec.structs.replace(
                 self,
@@ -126,14 +129,25 @@ class BestRoundChoice(msgspec.Struct, frozen=True, kw_only=True):
         has_ended = patience is not None and stale >= patience
         return msgspec.structs.replace(self, step=step, stale=stale, ended=step if has_ended else None)
 
-    def _beats(self, new: list[ValidationScore], old: list[ValidationScore], is_one_dataset: bool) -> bool | None:
+    def _beats(
+        self, new: list[ValidationScore], old: list[ValidationScore], is_one_dataset: bool, workers: int
+    ) -> bool | None:
         """Whether the new scores are better on the data that both have; None if they cannot be compared."""
         pairs = _pairs(new, old, is_one_dataset)
         if not pairs:
             return None
-        new_mean = weighted_mean([one for one, _ in pairs])
-        old_mean = weighted_mean([one for _, one in pairs])
-        return new_mean < old_mean if self.better == "lower" else new_mean > old_mean
+        wins_pairs = self._is_better(weighted_mean([one for one, _ in pairs]), weighted_mean([one for _, one in pairs]))
+        if not all(one.has_data_of(new[0], is_one_dataset) for one in (*new, *old)):
+            return wins_pairs
+
+        # Workers may have models of their own, so the absence of a weak one must not decide either.
+        is_reduced = {one.worker for one in new} < {one.worker for one in old} <= set(range(workers))
+        if is_reduced and not wins_pairs:
+            return False
+        return self._is_better(weighted_mean(new), weighted_mean(old))
+
+    def _is_better(self, new: float, old: float) -> bool:
+        return new < old if self.better == "lower" else new > old
 
 
 def _pairs(

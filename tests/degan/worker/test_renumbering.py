@@ -61,6 +61,18 @@ def test_a_host_keeps_its_state_under_its_new_number(tmp_path, before, here, aft
     assert not any("secret" in path.read_text() for path in tmp_path.rglob("*.json"))
 
 
+@pytest.mark.parametrize(
+    ("before", "here", "after", "worker", "right"),
+    [("abc", [1], "bcd", 1, 0), ("abc", [1], "bcd", 2, 0), ("ab", [1], "bc", 1, 0), ("abcd", [2, 3], "bcd", 0, 1)],
+)
+def test_a_wrong_number_is_refused_before_anything_moves(tmp_path, before, here, after, worker, right):
+    save(tmp_path, before, here)
+    with pytest.raises(UsageError, match=f"the number {right}, not {worker}"):
+        resume(tmp_path, after, [worker])
+    assert resume(tmp_path, after, []) == {number: number for number in here}
+    assert resume(tmp_path, after, [right, worker])[right] == here[0]
+
+
 def test_a_worker_with_a_place_in_a_graph_is_refused_another_number(tmp_path):
     save(tmp_path, "abc", [1])
     with pytest.raises(UsageError, match="keep the order of `peers`"):
