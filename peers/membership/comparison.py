@@ -37,13 +37,17 @@ class Standing(NamedTuple):
 
     is_training: bool
     newest_step: int
+    precedence: float
     has_taken_values: bool
     minus_worker: int
 
     @classmethod
     def of(cls, worker: int, is_training: bool, hello: Mapping[str, Any]) -> Standing:
         newest_step = max(map(int, hello["checkpoints"]), default=0)
-        return cls(is_training, newest_step, "has_taken_values" in hello, -worker)
+        precedence = hello.get("precedence")
+        if not isinstance(precedence, int | float):
+            precedence = 0.0
+        return cls(is_training, newest_step, precedence, "has_taken_values" in hello, -worker)
 
     @property
     def has_begun(self) -> bool:

@@ -120,6 +120,7 @@ class Policy:
         samples: a digest of the samples that all workers must have, and the platform that has computed them.
         open_keys: the agreed values that this worker takes from a run that has begun; see `OtherValuesError`.
         has_taken_values: whether it has done so.
+        precedence: among workers with the same newest step, the open values of the one with the highest hold.
     """
 
     peer_info: dict[str, Any] | None = None
@@ -140,6 +141,7 @@ class Policy:
     samples: tuple[str, str] | None = None
     open_keys: Collection[str] = ()
     has_taken_values: bool = False
+    precedence: float = 0.0
 
 
 class Rendezvous:
@@ -224,6 +226,8 @@ class Rendezvous:
             hello["open"] = list(self._policy.open_keys)
         if self._policy.has_taken_values:
             hello["has_taken_values"] = True
+        if self._policy.precedence:
+            hello["precedence"] = self._policy.precedence
         self._comparison.hello = hello
         self.lease.claim(msgpack.packb(hello), checkpoints or [0])
         self._arrival.replays_until = time.monotonic() + (

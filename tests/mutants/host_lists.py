@@ -42,6 +42,20 @@ MUTANTS = (
         LISTS + "test_a_newcomer_takes_the_runs_rates_and_the_shard_of_a_lost_host",
     ),
     Mutant(
+        "the shortest clock sets the end of an extension",
+        "degan/core/runtime/run_values.py",
+        "return settings.run.minutes or 0.0",
+        "return 0.0",
+        LISTS + "test_an_extension_counts_from_the_longest_clock_and_needs_resume_on_every_host",
+    ),
+    Mutant(
+        "the downloads of new hosts use up the minutes",
+        "degan/core/job/budget.py",
+        "self._began_s += wait_s - self._start_wait_s",
+        "pass",
+        LISTS + "test_the_downloads_of_new_hosts_use_up_no_minutes",
+    ),
+    Mutant(
         "a restarted worker that has finished is listed as dead",
         "launch/local/fleet.py",
         "self.was_restarted = True",

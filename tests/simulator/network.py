@@ -238,7 +238,12 @@ class SimulatedBus:
 
     def finished(self):
         nodes = [self._network.node(host) for host in self._hosts if self._network.is_open(host)]
-        return {worker: mark for node in nodes for worker, mark in node.marks.items() if mark}
+        marks = {worker: mark for node in nodes for worker, mark in node.marks.items() if mark}
+        # After a renumbering, another node may hold an earlier mark of the same number.
+        for worker, host in enumerate(self._hosts):
+            if self._network.is_open(host) and (mark := self._network.node(host).marks.get(worker)):
+                marks[worker] = mark
+        return marks
 
     def gather(self, round, wanted, entry_bytes, wait_s, check):
         """All requests are in flight at once, so only the last one for each board costs a delay."""

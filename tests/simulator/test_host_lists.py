@@ -21,7 +21,7 @@ from degan.core.job.workload import Evaluation
 from degan.metrics.metric import Metric
 from degan.reports.sections.faults import fault_sentences
 from degan.storage.artifacts.checkpoints import read
-from degan.storage.runs import choice
+from degan.storage.runs import choice, events
 from degan.storage.runs.folder import read_run
 from launch.placement import checkpoints_of
 from tests.simulator.host import Host
@@ -180,6 +180,7 @@ def test_a_run_outlives_any_change_of_its_hosts(tmp_path, seed):
             if dead:
                 said = f"{1 / len(hosts):.0%} of the training data (the shard of worker {hosts.index(dead)} "
                 run.check(all(host.has_said(said) for host in living), "data has dropped out unnoticed")
+                run.check(said in "".join(events.warnings_of(living[0].home)), "the summary omits lost data")
                 run.check(said in "".join(fault_sentences(read_run(living[0].run))), "the report omits lost data")
 
             hosts, step = edited(draw, run, hosts, dead), saved.step + EVERY
@@ -223,6 +224,7 @@ def test_a_newcomer_takes_the_runs_rates_and_the_shard_of_a_lost_host(tmp_path):
         run.stop([newcomer, *hosts[:2], hosts[3]])
         assert newcomer.shard == hosts[2].shard and newcomer.shard.isdisjoint(hosts[0].shard)
         assert hosts[0].has_said("all training data is drawn again")
+        assert "25%" not in "".join(events.warnings_of(hosts[0].home))
         assert "Nobody drew 25% of the training data" in "".join(fault_sentences(read_run(hosts[0].run)))
 
     ByHand(story).run(tmp_path)
@@ -262,8 +264,55 @@ def test_hosts_with_unequal_clocks_and_a_new_one_agree_on_the_end_of_an_extensio
         run.end(hosts)
         assert len({host.newest.agreed["run.minutes"] for host in hosts}) == 1
         (last,) = {host.newest.step for host in hosts}
-        # The 18 s include two waits for joiners.
+        # The 18 s include the exchange.
         assert 20 < last <= 12 + 18, last
+
+    ByHand(story).run(tmp_path)
+
+
+def test_an_extension_counts_from_the_longest_clock_and_needs_resume_on_every_host(tmp_path):
+    def story(run):
+        hosts = run.machines(2)
+        run.start(hosts, 16)
+        run.end(hosts)
+        hosts += run.machines(1)
+        run.start(hosts, 20, "--resume", "latest")
+        run.end(hosts)
+
+        # The newcomer has trained for a few seconds only, and becomes worker 0.
+        hosts.insert(0, hosts.pop())
+        longest_s = max(host.newest.values["trained_s"] for host in hosts)
+        for host in hosts:
+            host.start(hosts, 20, "--resume", "latest", "--minutes", "0.1")
+            sleep(2)
+        run.end(hosts)
+        for host in hosts:
+            assert host.newest.step > 22
+            assert 60 * host.newest.agreed["run.minutes"] == pytest.approx(longest_s + 6, abs=0.6)
+
+        hosts[0].run = hosts[0].run.with_name("empty")
+        hosts[0].start(hosts, 20)
+        for host in hosts[1:]:
+            host.start(hosts, 40, "--resume", "latest")
+        run._await(lambda: not any(host.is_running for host in hosts), END_S, "no end")
+        run.check(all(host.outcome == 2 and host.has_said("every worker --resume") for host in hosts), "no remedy")
+
+    ByHand(story).run(tmp_path)
+
+
+@pytest.mark.parametrize("staying", [1, 2])
+def test_the_downloads_of_new_hosts_use_up_no_minutes(tmp_path, staying):
+    def story(run):
+        hosts = run.machines(2)
+        run.start(hosts, 4)
+        run.end(hosts)
+        hosts = [*hosts[:staying], *run.machines(2)]
+        for host, download_s in zip(hosts[staying:], (10, 30), strict=True):
+            run.network.late_states[host.name] = iter([download_s])
+        run.start(hosts, 4, "--resume", "latest", "--minutes", "0.3")
+        run.end(hosts)
+        assert not any(map(list, run.network.late_states.values()))
+        assert 4 + 13 <= hosts[0].newest.step <= 4 + 20, hosts[0].newest.step
 
     ByHand(story).run(tmp_path)
 

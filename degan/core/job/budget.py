@@ -6,8 +6,9 @@ unless an extension has begun the two stages of a generator again.
 
 from __future__ import annotations
 
+import contextlib
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -15,6 +16,7 @@ import msgspec
 
 from degan.core.job.workload import Workload
 from degan.core.runtime.mode import Mode
+from degan.core.runtime.peer_runner import PeerRunner
 from degan.core.runtime.poll import Poll, PollPost
 from degan.settings import extending
 from degan.settings.schema.modes.partial_exchange import PartialExchange
@@ -82,6 +84,8 @@ class Budget:
         self._seconds = 0.0
         # This worker's report for the estimate that is open.
         self._report: Spent | None = None
+        # The time waited for peers so far; None once those that have resumed with this worker have the model.
+        self._start_wait_s: float | None = None
 
     def last_step_of(self, values: Mapping[str, Any]) -> int:
         """The run's last step by a checkpoint's values, under the present limits."""
@@ -128,6 +132,25 @@ class Budget:
         while (due := self._mode.length.due) is not None and due <= step and not self._is_stopped():
             self._adopt(self._decide(due, step))
 
+    @contextlib.contextmanager
+    def starting(self, step: int) -> Iterator[None]:
+        """Wrap the admission of joiners after `step`. Neither it nor the later wait for their downloads counts."""
+        paused_at_s = self._now()
+        yield
+        self._began_s += self._now() - paused_at_s
+        if step and self._poll is not None:
+            self._start_wait_s = self._waited_s()
+
+    def _discount_start(self) -> None:
+        if self._start_wait_s is None:
+            return
+        wait_s = self._waited_s()
+        self._began_s += wait_s - self._start_wait_s
+        self._start_wait_s = wait_s if self._mode.company().returning else None
+
+    def _waited_s(self) -> float:
+        return self._mode.meeting.pattern.roster.wait_s if isinstance(self._mode, PeerRunner) else 0.0
+
     def _restore(self, saved: SavedBudget) -> None:
         length = self._mode.length = saved.length.resumed(self._settings, saved.step)
         self._seconds = saved.spent.seconds
@@ -153,7 +176,8 @@ class Budget:
 
     def update(self, step: int) -> None:
         """After a step and its synchronisation, report or use an estimate if that is due. Raises BusError."""
-        self._seconds = self._now() - self._began_s
+        self._discount_start()
+        self._seconds = max(self._seconds, self._now() - self._began_s)
         length = self._mode.length
         if length.due is not None and step >= length.due:
             self._advance_estimate(length, length.due, step)

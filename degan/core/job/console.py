@@ -181,9 +181,17 @@ class Console(Log):
 
     def announce(self, text: str) -> None:
         """Like `warn_launcher`, and a launcher also shows it at once."""
+        self._record_notice(text)
+        self.warn_launcher(text)
+
+    def announce_for_now(self, text: str) -> None:
+        """Like `announce`, for a state that may pass: it is not repeated at the end of the run."""
+        self._record_notice(text)
+        super().write("warning", with_seat_names(text, self._seats))
+
+    def _record_notice(self, text: str) -> None:
         self._notices.append(with_seat_names(text, self._seats))
         self._append_event("activity", {"notice": self._notices[-1]})
-        self.warn_launcher(text)
 
     def record_warning(self, text: str, is_urgent: bool = False) -> None:
         """Record a warning for a launcher or a service to show; an urgent one comes first."""

@@ -90,7 +90,8 @@ class Coverage:
         """At a stop or the end, repeat which data is still missing."""
         if self._missing:
             gap = self._gaps[-1]
-            self._console.warn(f"warning: nobody has drawn {gap.what} since {self._settings.unit} {gap.first:,}")
+            since = f"since {self._settings.unit} {gap.first:,}"
+            self._console.warn_launcher(f"warning: nobody has drawn {gap.what} {since}")
             self._write()
 
     def _present(self, view: MembershipView) -> set[int]:
@@ -118,7 +119,7 @@ class Coverage:
             if self._gaps and self._gaps[-1].continues_in(gap):
                 gap = replace(self._gaps.pop(), last=step)
             self._gaps.append(gap)
-            self._console.announce(
+            self._console.announce_for_now(
                 f"warning: since {unit} {gap.first:,}, nobody draws {gap.what}; {_remedy(self._settings)}"
             )
         elif had_gap:

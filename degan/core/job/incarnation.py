@@ -27,7 +27,8 @@ from peers.errors import AwayError, BusError, LeaseExpiredError, OtherValuesErro
 from peers.membership.lifecycle import can_heal, heal
 from peers.membership.sides import History
 
-# Peers that disagree with each other could make a worker change its values for ever.
+# Peers that disagree with each other could make a worker change its values for ever. Each may also have a longer
+# clock, which this limit does not count.
 MAX_TAKEN = 8
 
 
@@ -75,7 +76,7 @@ class Incarnation:
 
     def with_values(self, error: OtherValuesError) -> Incarnation:
         """The same attempt, with the run's values. Raises UsageError."""
-        if len(self.taken) >= MAX_TAKEN:
+        if len(self.taken) >= MAX_TAKEN + self.settings.workers:
             raise UsageError(f"the other workers have different experiments ({error}); give all hosts the same file")
         settings = run_values.settings_with(self.settings, error).of_run(self.folder).at_site(self.worker)
         self.console.log(f"this worker takes the run's values: {error}")
@@ -183,7 +184,7 @@ class Incarnation:
             self.console.record("stopped")
             return 0
         except SetupError as error:
-            raise UsageError(str(error)) from None
+            raise UsageError(run_values.explain(error, self.settings)) from None
         except OtherValuesError:
             self.signals.has_begun = False
             raise

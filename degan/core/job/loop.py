@@ -212,7 +212,8 @@ class Loop:
         if step == 0:
             monitor.show(step)
         self._begin_budget(step)
-        self._membership.admit_joiners(step, lambda: stop.is_requested)
+        with self._budget.starting(step):
+            self._membership.admit_joiners(step, lambda: stop.is_requested)
         monitor.begin_stats(step, self._trained_s)
         if stop.is_agreed:
             # The run that this worker has joined stops at exactly this step.

@@ -9,7 +9,7 @@ from degan.core.runtime.connect import directory_of, fingerprint, node_addresses
 from degan.core.runtime.context import Context
 from degan.core.runtime.final_model import FinishWatch
 from degan.core.runtime.first_weights import InitialWeights
-from degan.core.runtime.run_values import open_keys
+from degan.core.runtime.run_values import open_keys, precedence
 from degan.core.runtime.sums import SumOverSites
 from degan.settings.resuming import sole_leaders
 from degan.settings.schema.modes.federated import Federated
@@ -128,6 +128,7 @@ class Meeting(Lifecycle[Pattern]):
             samples=context.samples if context.samples and context.outgoing.sends("digest") else None,
             open_keys=open_keys(settings, context.is_resumed),
             has_taken_values=context.has_taken_values,
+            precedence=precedence(settings, context.is_resumed),
         )
         super().__init__(bus, digested(agreed), options, context.log, policy)
         self._may_be_joined = settings.max_workers > 1

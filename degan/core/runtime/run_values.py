@@ -4,7 +4,7 @@
 | --- | --- | --- |
 | what the recipe has fitted | a worker without a checkpoint | the run keeps the fit of its first start |
 | `bus.begin_with`, the digest of `init_from` | any worker | they only decide how a run starts |
-| the length | a worker that `--minutes` has extended | each adds them to its own clock |
+| the length | a worker that `--minutes` has extended | each adds them to its own clock, and the longest holds |
 
 `peers.membership.comparison` decides whose values hold. A worker takes them by beginning another incarnation.
 """
@@ -21,7 +21,7 @@ from degan.settings import extending
 from degan.settings.dotted import MISSING
 from degan.settings.loading import with_settings
 from degan.settings.schema.experiment import Experiment
-from peers.errors import OtherValuesError
+from peers.errors import DisagreementError, OtherValuesError, SetupError
 
 BEGIN_WITH = "bus.begin_with"
 INITIAL_WEIGHTS = "model (init_from)"
@@ -38,6 +38,21 @@ def open_keys(settings: Experiment, is_resumed: bool) -> list[str]:
     if settings.run.extended_from is not None:
         keys += extending.LIMITS
     return list(dict.fromkeys(keys))
+
+
+def precedence(settings: Experiment, is_resumed: bool) -> float:
+    """The total of an extension. A worker that has joined a run of counted steps knows only its own time."""
+    if is_resumed and "run.minutes" in open_keys(settings, is_resumed):
+        return settings.run.minutes or 0.0
+    return 0.0
+
+
+def explain(error: SetupError, settings: Experiment) -> str:
+    """The error's line, with the fix if the workers differ in the length of a run that can be extended."""
+    is_of_length = isinstance(error, DisagreementError) and not error.ours.keys().isdisjoint(extending.LIMITS)
+    if not is_of_length or extending.why_fixed(settings):
+        return str(error)
+    return f"{error}; to extend a run, give every worker --resume latest, and the same length or --minutes"
 
 
 def settings_with(settings: Experiment, error: OtherValuesError) -> Experiment:

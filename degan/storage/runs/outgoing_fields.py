@@ -138,7 +138,7 @@ def classify_bundle(facts: Mapping[str, Any]) -> Parts:
 # --- hello ----------------------------------------------------------------------------------------------
 
 HELLO_FIELDS = (
-    *("agreed", "also_agreed", "open", "has_taken_values"),
+    *("agreed", "also_agreed", "open", "has_taken_values", "precedence"),
     *("checkpoints", "is_interim", "takes_newest", "samples", "peer_info"),
 )
 # The message kind of each field. `noise` is a random name.
