@@ -11,7 +11,9 @@ augmented images. The steps are counted, so a run repeats bitwise on one kind of
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -108,7 +110,9 @@ def settings_of(options: argparse.Namespace) -> Experiment:
     size = options.size or (32 if options.mnist else 64)
     asked = Options(name="long", data=data, kind=kind, workers=options.workers, size=size, minutes=2)
     counted = {"run.steps": options.steps, "recipe_steps": options.steps, "recipe_exchange": EXCHANGES[kind]}
-    blocks = with_values(survey(asked, has_data=True).blocks, counted)
+    # The scan prints its progress.
+    with contextlib.redirect_stdout(sys.stderr):
+        blocks = with_values(survey(asked, has_data=True).blocks, counted)
     return degan.settings.build(with_values(blocks, of_photos.values_of(options.set)))
 
 

@@ -170,7 +170,7 @@ LATE_REFRESH: Values = {"optimiser.refresh_delay": 5}
 RAMPED_EMA: Values = {"optimiser.ema_decay": 0.9995, "optimiser.ema_ramp": 0.04}
 # Random shards need no calibration by class, and it spoils the drawings of a long run.
 RANDOM_SHARDS: Values = {"class_statistics": False}
-# Only for the recipe's networks. The reconstruction blurs the samples of a long run.
+# Only for the recipe's networks. The reconstruction blurs the photos of a long run; drawings get worse without it.
 FADING_RECONSTRUCTION: Values = {"regularisation.reconstruction_fades_after": 400}
 # A high class gain speeds up the first steps, but in a long run each class collapses.
 FADING_CLASS_GAIN: Values = {"model.class_gain_fades_after": 300}
@@ -244,7 +244,7 @@ def _by_step(kind: Kind, settings: Experiment, given: Blocks, initial: Values) -
     if not _has_recipes_networks(kind, settings):
         return values
 
-    if final("regularisation.reconstruction"):
+    if kind == "photos" and final("regularisation.reconstruction"):
         values |= FADING_RECONSTRUCTION
     if "class_statistics" in initial and isinstance(settings.data.split, Iid):
         values |= RANDOM_SHARDS

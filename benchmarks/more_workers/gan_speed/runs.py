@@ -102,9 +102,10 @@ def planned(data: Path) -> Blocks:
     """The blocks of `degan new --root DATA --kind photos --size 64 --workers 4 --minutes 2`."""
     source = {"name": "folder", "root": str(data)}
     options = Options(name="race", data=source, kind="photos", size=PIXELS, workers=WORKERS, minutes=MINUTES)
-    # The rates follow the planned steps, which must not depend on this machine. For few images the plan would choose an
-    # exchange that shares the discriminator, for which the contestants are not defined.
-    return survey(options, has_data=True).blocks | {"recipe_steps": STEPS, "recipe_exchange": "update_parts"}
+    # The stored races have version 3, whose rates follow the planned steps; these must not depend on this machine. For
+    # few images the plan would share the discriminator, for which the contestants are not defined.
+    pinned = {"recipe_version": 3, "recipe_steps": STEPS, "recipe_exchange": "update_parts"}
+    return survey(options, has_data=True).blocks | pinned
 
 
 def settings_of(data: Path, values: Values) -> Experiment:

@@ -197,6 +197,16 @@ def test_rates_that_begin_higher_fall_sooner(tmp_path, overrides, steps):
     assert config.load(write(tmp_path), overrides).optimiser.decay_after == steps
 
 
+@pytest.mark.parametrize(("version", "split", "is_calibrated"), [(4, "iid", False), (4, "own", True), (3, "iid", True)])
+def test_drawings_keep_their_reconstruction_and_are_calibrated_only_at_unequal_sites(
+    tmp_path, version, split, is_calibrated
+):
+    overrides = [f"recipe_version={version}", f"data.split={{kind: {split}}}"]
+    settings = config.load(write(tmp_path, "drawings"), overrides)
+    assert settings.class_statistics == is_calibrated
+    assert settings.regularisation.reconstruction and not settings.regularisation.reconstruction_fades_after
+
+
 def test_an_ema_or_an_augmentation_that_the_user_gives_stays_constant(tmp_path):
     plain = config.load(write(tmp_path))
     assert plain.optimiser.ema_ramp and plain.regularisation.augment_target and plain.regularisation.augment
