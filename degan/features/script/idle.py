@@ -6,7 +6,7 @@ of 0, accumulated gradients and a converged model are not idle.
 | evidence | then |
 | --- | --- |
 | no pass at the start has changed any tensor | refuse |
-| a network stays idle, while the one that has replaced it in the script trains | refuse; at the end of the run, warn |
+| a network stays idle, while one that has replaced it trains | see `Replacements` |
 | all trained tensors stay idle | warn |
 | only local tensors have trained, for the second half of the run | warn |
 
@@ -17,15 +17,14 @@ start, and after a pass that seemed idle.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import NamedTuple
 
 import torch
-from torch import nn
 
 from degan.errors import UsageError
-from degan.features.script.holders import Holder, find_holders
 from degan.features.script.place import RoundsCall
+from degan.features.script.replacements import Replacements
 from degan.features.script.tensors import ScriptTensors, Tensors, bit_checksums, is_copy
 
 # So often single steps are checked.
@@ -64,20 +63,6 @@ def _version(tensor: torch.Tensor) -> int:
     return 0 if tensor.is_inference() else tensor._version
 
 
-class _Replacement:
-    """A network that has taken the place of a shared one, whose trained tensors have these names."""
-
-    def __init__(self, network: nn.Module, names: set[str], step: int):
-        self.network, self.names, self.step = network, names, step
-        self._checksums = self._compute_checksums()
-
-    def _compute_checksums(self) -> list[int]:
-        return bit_checksums([one for one in self.network.parameters() if not one.is_meta])
-
-    def has_trained(self) -> bool:
-        return self._checksums != self._compute_checksums()
-
-
 class IdleWatch:
     """Watches the passes of one script. Call `begin_pass` after each exchange, and `end_pass` before the next.
 
@@ -106,8 +91,7 @@ class IdleWatch:
         self._mutable = sorted(tensors.now().keys() - set(tensors.frozen))
         self._trained = {name for name in self._mutable if name in tensors.networks.trained or is_copy(name)}
         self._shared = self._trained - tensors.local
-        self._holders = find_holders(call.variables(), list(tensors.networks.values()))
-        self._replacements: dict[Holder, _Replacement] = {}
+        self._replacements = Replacements(tensors, call.variables, total)
         # At the top of the open pass; empty if it is not checked that closely.
         self._checksums: dict[str, int] = {}
         self._marks: dict[str, _Mark] = {}
@@ -135,7 +119,7 @@ class IdleWatch:
 
     def begin_pass(self, step: int) -> None:
         is_due = not self.are_single_steps or step % PASSES_PER_CHECK == 0 or step > self._total - 2 * WARN_FINAL
-        reads_values = not self.are_short or not self.has_ever_changed or bool(self._replacements)
+        reads_values = not self.are_short or not self.has_ever_changed or self._replacements.are_pending
         reads_values |= len(self.first_updates) < FIRST_UPDATES and step <= PASSES_PER_CHECK
         if self._shared_idle_from is not None:
             reads_values |= is_due or step - self._shared_idle_from <= WARN_SHORT
@@ -157,10 +141,11 @@ class IdleWatch:
             is_unchanged = bool(checksums) and not changed
             if changed & self._shared and len(self.first_updates) < FIRST_UPDATES:
                 self.first_updates.append(hash(tuple(checksums[name] for name in sorted(self._shared))))
-            self._judge_replacements(step, touched)
             self._judge_idle(step, touched, is_unchanged)
+            self._judge_replacements(step, touched | changed)
+        else:
+            self._judge_replacements(step, set())
         self._check_unchanged(step, is_unchanged)
-        self._find_replacements(step)
 
     def _check_unchanged(self, step: int, is_unchanged: bool) -> None:
         self._call.check_not_replaced(is_unchanged and not (self.are_short and self.has_ever_changed))
@@ -202,47 +187,11 @@ class IdleWatch:
             f"nothing; {FIX}"
         )
 
-    def _find_replacements(self, step: int) -> None:
-        variables = self._call.variables() if self._holders else {}
-        for holder in self._holders:
-            network = holder.find(variables)
-            if network is holder.network or type(network) is not type(holder.network):
-                self._replacements.pop(holder, None)
-                continue
-            assert network is not None, "it has the type of a network"
-            known = self._replacements.get(holder)
-            if known is None or known.network is not network:
-                self._replacements[holder] = _Replacement(network, self._names_of(holder.network.parameters()), step)
-
-        # A name that holds another shared network, or a network that was never trained, replaces nothing.
-        for holder, replacement in list(self._replacements.items()):
-            if replacement.step == step and (not replacement.names or self._names_of(replacement.network.parameters())):
-                self._forget(holder)
-
-    def _names_of(self, parameters: Iterable[torch.Tensor]) -> set[str]:
-        ids = set(map(id, parameters))
-        return {name for name, one in self._tensors.now().items() if id(one) in ids and name in self._shared}
-
-    def _forget(self, holder: Holder) -> None:
-        self._holders.remove(holder)
-        del self._replacements[holder]
-
     def _judge_replacements(self, step: int, touched: set[str]) -> None:
-        needed = MAX_IDLE_SHORT_PASSES if self.are_short else WARN_LONG
-        for holder, replacement in list(self._replacements.items()):
-            passes = step - replacement.step
-            if touched & replacement.names:
-                # The holder has a copy, such as that of the best model.
-                self._forget(holder)
-            elif step == self._total or passes % needed == 0:
-                if not replacement.has_trained():
-                    continue
-                problem = (
-                    f"{holder.label} is replaced in pass {replacement.step}, and the training since then is not "
-                    "shared; keep the network that degan.rounds was given, and restore it by load_state_dict"
-                )
-                if step < self._total:
-                    raise UsageError(problem)
-                self._has_warned = True
-                self._announce(f"warning: {problem}")
-                return
+        patience = MAX_IDLE_SHORT_PASSES if self.are_short else WARN_LONG
+        warning = self._replacements.end_pass(step, touched, patience)
+        if warning and not self._has_warned:
+            self._announce(warning)
+        if step == self._total - (WARN_FINAL if self.are_short else 1):
+            # A long pass may have trained the network before it has replaced it.
+            self._replacements.find_strays(step, touched if self.are_short else set())

@@ -111,7 +111,7 @@ class Shadow(nn.Module):
     """A network's tensors, of which an EMA replaces some. It cannot be called.
 
     Args:
-        owner: the EMA: a list or dict of tensors, or an object with `shadow_params`.
+        owner: the EMA: a list or dict of tensors, or an object with `shadow_params`; also an attribute.
         source: the network; also an attribute.
         replaced: the tensors of the network for which the EMA has one, in the EMA's order.
     """
@@ -122,7 +122,7 @@ class Shadow(nn.Module):
         super().__init__()
         # Not as a submodule, whose parameters would count as this one's.
         vars(self)["source"] = source
-        self._owner = owner
+        self.owner = owner
         index_of = {id(one): index for index, one in enumerate(replaced)}
         self._indices = {name: index_of.get(id(one)) for name, _, one in _walk(source, "")}
 
@@ -138,13 +138,13 @@ class Shadow(nn.Module):
 
     def pairs(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
         """Each tensor of the network for which the EMA has one, with the EMA's."""
-        shadows = self.tensors_in(self._owner)
+        shadows = self.tensors_in(self.owner)
         indices = ((tensor, self._indices.get(name)) for name, _, tensor in _walk(self.source, ""))
         return list({index: (tensor, shadows[index]) for tensor, index in indices if index is not None}.values())
 
     def walk(self, prefix: str) -> Iterator[tuple[str, str, torch.Tensor]]:
         """As `_walk`."""
-        shadows = self.tensors_in(self._owner)
+        shadows = self.tensors_in(self.owner)
         for name, path, tensor in _walk(self.source, ""):
             yield prefix + name, path, tensor if (index := self._indices.get(name)) is None else shadows[index]
 
