@@ -79,6 +79,13 @@ MUTANTS = (
         SCRIPT + "test_idle.py::test_honest_training_is_left_alone",
     ),
     Mutant(
+        "a refreshed best copy counts as a trained replacement",
+        "degan/features/script/replacements.py",
+        "self._has_gradients and ",
+        "",
+        SCRIPT + "test_idle.py::test_honest_training_is_left_alone",
+    ),
+    Mutant(
         "a round dilutes an EMA that one worker updates",
         "degan/core/runtime/trained_averages.py",
         " / np.float32(share)",

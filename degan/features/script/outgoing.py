@@ -33,8 +33,8 @@ class ScriptPolicy(OutgoingPolicy):
         ),
         MessageKind(
             (UPDATES,),
-            "checksums of its weights after its first passes, to notice equal seeds; which EMAs it never updates, and "
-            "an EMA that only some workers update",
+            "checksums of its weights after its first passes, to notice equal seeds, and of its constant buffers "
+            "outside `keep_local`; which EMAs it never updates, and an EMA that only some workers update",
             "a script; not in a study, or with noise or a secure sum",
             _compares_updates,
             WithNoise.WITHHELD,

@@ -257,6 +257,9 @@ class WorkerRounds(Rounds):
         self._pass_began_s = time.monotonic()
         if self.site is not None:
             self._idle.begin_pass(self.site.step)
+            # After a resume, a buffer that changes rarely would seem constant.
+            if not self._passes and not restored:
+                self.site.constants.begin_first_pass()
         if self._is_ready:
             self._begin_schedules()
             if self.site is not None:
@@ -372,6 +375,8 @@ class WorkerRounds(Rounds):
         if not self._idle.are_single_steps and time.monotonic() - self._pass_began_s > LONG_PASS_S:
             site.learner.fetch()
         self._idle.end_pass(site.step)
+        if not self._passes:
+            site.constants.end_first_pass()
         self._passes += 1
 
     def _report_untrained_averages(self, site: ScriptSite) -> None:

@@ -21,6 +21,7 @@ from degan import user_code
 from degan.core.job.incarnation import Incarnation
 from degan.errors import DamagedError, UsageError
 from degan.features.script import refusals
+from degan.features.script.constants import ConstantBuffers
 from degan.features.script.files import summary
 from degan.features.script.files.layout import Note, add_note
 from degan.features.script.kept_state import Kept
@@ -92,7 +93,7 @@ class ScriptSite:
         home, deployment: the worker's folder, and its rules for meeting the peers.
         folder, began_s: where the script was started, and when (seconds since 1970).
         step: the step of the current pass, or of the final model.
-        learner: set by `prepare`.
+        learner, constants: set by `prepare`.
         failure: the usage error that has ended the script's loop.
         gather_kept: returns the state of each rank after the latest pass; call it only while the script waits.
         restored: the state of each rank from a checkpoint, until the script has loaded it.
@@ -111,6 +112,7 @@ class ScriptSite:
     """
 
     learner: ScriptLearner
+    constants: ConstantBuffers
 
     def __init__(self, first: Incarnation, command: Sequence[str], startup_lock: StartupLock, is_dry: bool = False):
         self.settings, self.worker, self.console, self.home = first.settings, first.worker, first.console, first.folder
@@ -186,6 +188,7 @@ class ScriptSite:
         """Make the learner; `at_call` adds the user's line to an error. Raises UsageError: the tensors are unusable."""
         self._locate_error = at_call
         self.learner = ScriptLearner(tensors, samples, self._run_pass, is_alone=self.settings.max_workers == 1)
+        self.constants = ConstantBuffers(tensors)
         self.learner.keep_initial = self._keep_initial
         user_code.register_classes(vars(sys.modules["__main__"]))
         mode = self.settings.mode

@@ -1,4 +1,4 @@
-"""Notices workers that compute the same updates, so that one of them adds nothing.
+"""Compares checksums with the peers, to notice workers that compute the same updates, so that one adds nothing.
 
 Each worker posts the checksums of its weights after its first passes, and then reads its peers' posts once. Of any two
 workers, the later one thus sees the other's, and nobody waits. Equal norms would not suffice: clipping gives them too.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Sequence
+from typing import Any
 
 from degan.storage.runs.outgoing_fields import UPDATES
 from peers.board import Board
@@ -19,15 +20,15 @@ from peers.membership.lease import live_leases
 from peers.wording import names
 
 
-def find_twins(bus: Bus, checksums: Sequence[int]) -> list[int]:
-    """Post this worker's checksums; returns the peers that have posted the same ones."""
+def exchange_checksums(bus: Bus, fields: dict[str, Any]) -> dict[int, dict[str, Any]]:
+    """Post this worker's checksums; returns those that the peers have posted so far, unvalidated."""
     board = Board(bus, f"{UPDATES}.first", state_layout(bytes(8), {}))
     with contextlib.suppress(BusError):
-        board.post({"checksums": list(checksums)})
+        board.post(fields)
         peers = {peer: lease.incarnation for peer, lease in live_leases(bus).items() if peer != bus.worker}
         posts = zip(peers, ask_all(lambda holder: board.read(*holder), peers.items()), strict=True)
-        return sorted(peer for peer, post in posts if post and post.fields.get("checksums") == list(checksums))
-    return []
+        return {peer: post.fields for peer, post in posts if post}
+    return {}
 
 
 def twin_warning(workers: Sequence[int]) -> str:

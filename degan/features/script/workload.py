@@ -216,8 +216,15 @@ class ScriptWorkload(Workload):
         is_complete = len(checksums) == FIRST_UPDATES or (bool(checksums) and step == self.settings.run.steps)
         if is_complete and not self._has_compared and self.outgoing.sends(UPDATES):
             self._has_compared = True
-            if workers := twins.find_twins(bus, checksums):
-                self.script.console.announce(twins.twin_warning([self.worker, *workers]))
+            self._compare_with_peers(bus, list(checksums))
+
+    def _compare_with_peers(self, bus: Bus, checksums: list[int]) -> None:
+        constants = self.script.constants
+        posts = twins.exchange_checksums(bus, {"checksums": checksums, "constants": constants.digests})
+        if workers := sorted(peer for peer, post in posts.items() if post.get("checksums") == checksums):
+            self.script.console.announce(twins.twin_warning([self.worker, *workers]))
+        if warning := constants.warning({peer: post.get("constants") for peer, post in posts.items()}):
+            self.script.console.announce(warning)
 
     def watch(self, record: Callable[[int, list[Metric]], None]) -> None:
         self.script.write_metrics = record

@@ -116,6 +116,19 @@ def test_workers_with_identical_updates_are_named(sites, mode):  # noqa: F811
     assert warnings_of(run) and all("workers 0, 2 compute identical updates" in one for one in warnings_of(run))
 
 
+def test_a_constant_buffer_that_is_not_shared_is_named_if_it_differs(sites):  # noqa: F811
+    run = stepping(sites, *IN_PARTS, inside="model.position.add_(1)")
+    buffers = """\
+model.register_buffer("position", torch.tensor(W))
+model.register_buffer("equal", torch.arange(8))
+model.register_buffer("order", torch.randperm(8))
+model.to(device)
+"""
+    run.script.write_text(run.script.read_text().replace("model.to(device)\n", buffers))
+    assert run.train() == [0, 0]
+    assert warnings_of(run) and all("classifier.order is not shared, and differs" in one for one in warnings_of(run))
+
+
 def test_a_joiner_without_a_checkpoint_takes_its_helpers_epoch(sites):  # noqa: F811
     before = """\
 import time

@@ -1,0 +1,59 @@
+"""Notices constant buffers that are never sent, such as a random permutation, and differ between workers.
+
+A site may have its own on purpose, such as its class counts, so degan neither shares nor refuses them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from degan.features.script.tensors import ScriptTensors
+from degan.training.frozen import digest_of
+from peers.wording import names
+
+# The digests must fit a header, so several buffers may have one together.
+MAX_GROUPS = 64
+
+
+class ConstantBuffers:
+    """The saved buffers that are neither shared nor named in `keep_local`.
+
+    Attributes:
+        digests: one for each group of buffers; "" if the first pass has changed the group.
+    """
+
+    def __init__(self, tensors: ScriptTensors):
+        self._tensors = tensors
+        layout = tensors.layout
+        shared = {name for one in (*layout.trained, *layout.statistics) for name in one.names}
+        others = {*shared, *layout.counters, *tensors.frozen, *tensors.local}
+        buffers = [name for name, one in tensors.now().items() if name not in others and not one.is_quantized]
+        self._groups = [buffers[index::MAX_GROUPS] for index in range(min(len(buffers), MAX_GROUPS))]
+        self.digests: list[str] = []
+
+    def _compute_digests(self) -> list[str]:
+        tensors = self._tensors.now()
+        return [digest_of({name: tensors[name] for name in group}) for group in self._groups]
+
+    def begin_first_pass(self) -> None:
+        self.digests = self._compute_digests()
+
+    def end_first_pass(self) -> None:
+        if not self.digests:
+            return
+        pairs = zip(self.digests, self._compute_digests(), strict=True)
+        self.digests = [before if before == after else "" for before, after in pairs]
+
+    def warning(self, peers: Mapping[int, Any]) -> str | None:
+        """Compare the `digests` that the peers have sent."""
+        valid = {peer: one for peer, one in peers.items() if isinstance(one, list) and len(one) == len(self.digests)}
+        for index, own in enumerate(self.digests):
+            different = sorted(peer for peer, one in valid.items() if own and one[index] not in ("", own))
+            if different:
+                return (
+                    f"warning: the buffer {' or '.join(self._groups[index])} is not shared, and differs from that of "
+                    f"worker {names(different)}, so the workers have different models; build it from the same seed "
+                    "at all workers, or name it in keep_local if each site needs its own"
+                )
+        return None
