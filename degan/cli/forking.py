@@ -19,7 +19,6 @@ from typing import Any
 
 import degan.settings
 from degan.data import history
-from degan.data.folder import outputs
 from degan.errors import UsageError, os_errors
 from degan.features.script import accountants
 from degan.features.script.site import INITIAL
@@ -60,7 +59,7 @@ WORKER_FILES = (
     *(DATA, CODE, MACHINE, history.FILE, total.FILE, content_digests.FILE, attendance.FILE, undrawn.FILE),
     *(FROZEN_FILE.format("*"), INITIAL, initial_weights.COPY),
 )
-RUN_FILES = (SHARDS, REALS, outputs.GENERATED, *(f"w[0-9]*/{name}" for name in WORKER_FILES))
+RUN_FILES = (SHARDS, REALS, *(f"w[0-9]*/{name}" for name in WORKER_FILES))
 
 
 def fork(run: str, out: str, step: int | None, overrides: Sequence[str], log: Log) -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from degan.data import history, npz_arrays, train_test
+from degan.data import generated, history, npz_arrays, train_test
 from degan.data.base import ImageSource, Source, sha256_of
 from degan.data.data_set import DIGEST_DIGITS, DataSet
 from degan.data.dataset_summary import LeftOut
@@ -51,8 +51,11 @@ def find(root: Path) -> Path | None:
         return root if root.suffix.lower() == ".npz" and root.is_file() else None
     archives = []
     try:
+        samples = generated.whole_entries(root)
         with os.scandir(root) as entries:
             for entry in entries:
+                if entry.name in samples:
+                    continue
                 if entry.name.lower().endswith(".npz") and not entry.name.startswith("."):
                     archives.append(entry.name)
                 elif not _SIDECAR_FILES.fullmatch(entry.name):

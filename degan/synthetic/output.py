@@ -8,8 +8,8 @@ from pathlib import Path
 
 import torch
 
+from degan.data import generated
 from degan.data.base import Batch
-from degan.data.folder import outputs
 from degan.data.names import few
 from degan.errors import UsageError
 from degan.features.privacy import cards, run_units
@@ -112,7 +112,10 @@ def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[
         _write_dataset(request.path, stream, card)
     else:
         _WRITERS[request.kind](request.path, stream)
-    outputs.note_generated(request.run, sampler.settings.data, _written(request, stream))
+    try:
+        generated.record(request.data or sampler.settings.data, _written(request, stream))
+    except OSError as error:
+        note(f"a run may train on the samples, as data.root cannot record them ({error.strerror}); move them out of it")
 
     for text in _notes(request, stream, card, given_up):
         note(text)
@@ -123,7 +126,10 @@ def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[
 
 
 def _written(request: SampleRequest, stream: SampleStream) -> Iterator[Path]:
-    """The new files and folders. A folder of samples may also hold the user's own files."""
+    """The new files. A folder of samples may also hold the user's own files."""
+    if request.kind == "dataset":
+        yield from filter(Path.is_file, request.path.rglob("*"))
+        return
     if request.kind != "folder":
         yield request.path
         return

@@ -51,7 +51,9 @@ STYLEGAN_FILE = "dataset.json"
 # Stands for the path of a list, for the columns of Parquet files and WebDataset shards.
 _SHARDS = "the shards"
 _ABSOLUTE = re.compile("(?:[A-Za-z]:|~)?/")
-_LIST_OF_LABELS = re.compile(r"\[.+,.+\]")
+_LIST_OF_LABELS = re.compile(r"\[.+,.+\]|.+\|.+")
+# These separators also occur in the name of one class, such as ImageNet's "tench, Tinca tinca".
+_WEAK_SEPARATOR = re.compile(r"\s*[,;]\s*")
 _NOT_USED = "a list is not used, although it may name patients or parts (list it in data.exclude to silence this)"
 # For each role of a column: its setting, and the normalised headers that are recognised without it.
 _SETTING_KEYS = {"labels": "label_column", "patients": "group_by", "split": "part_column"}
@@ -354,7 +356,7 @@ class LabelLists(Lists):
             self._guesses.warn(
                 f"{several} ({few(table.overlong)}), and all but the first are dropped; give each image one label"
             )
-        if listed := sorted(value for value in table.values(column) if _LIST_OF_LABELS.fullmatch(value)):
+        if listed := _combinations(set(table.values(column))):
             self._guesses.warn(
                 f"{several} ({shown(listed[0])}), and each combination is a class; give each image one label"
             )
@@ -609,6 +611,16 @@ def parse_stylegan(text: str, where: str) -> list[tuple[str, Any]] | None:
     except (ValueError, TypeError) as error:  # msgspec's errors are ValueErrors
         raise DataError(f"{where} is not a label list ({shown(str(error))}); correct it, or move it away") from None
     return pairs if all(isinstance(label, int | str) for _, label in pairs) else []
+
+
+def _combinations(labels: set[str]) -> list[str]:
+    """The labels that join several: by their form, or because one of their parts is also a label alone."""
+    combined = []
+    for label in sorted(labels):
+        parts = _WEAK_SEPARATOR.split(label)
+        if _LIST_OF_LABELS.fullmatch(label) or (len(parts) > 1 and not labels.isdisjoint(parts)):
+            combined.append(label)
+    return combined
 
 
 def _has_several_labels(text: str) -> bool:

@@ -14,6 +14,7 @@ from degan.data.folder.layout import LABEL_TABLE, ONLY_OTHER_FILES, UNUSED_PART,
 from degan.data.folder.packed import NESTED_ARCHIVE
 from degan.data.folder.parts import AssignedSamples
 from degan.data.folder.tree import BROKEN_LINK, Folder, ImageFile, heic_fix
+from degan.data.generated import GENERATED
 from degan.data.guesses import line
 from degan.data.history import Rules
 from degan.data.names import few, shown
@@ -103,6 +104,12 @@ def skipped_warnings(left_out: LeftOut, rules: Rules) -> Iterator[str]:
     if skipped:
         fix = heic_fix(left_out, rules)
         yield f"files are left out: {few(skipped)}{fix}; if that is intended, add them to data.exclude"
+    if GENERATED in left_out:
+        count, example = left_out[GENERATED]
+        yield (
+            f"the files that degan generate has written into data.root are left out ({count:,}, such as {example}); "
+            "to train on them, move or rename them; to silence this, add them to data.exclude"
+        )
 
 
 def is_shard_folder(folder: Folder) -> bool:

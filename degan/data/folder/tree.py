@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from PIL import Image
 
+from degan.data import generated
 from degan.data.archives.member import Member, on_disk
 from degan.data.dataset_summary import LeftOut
 from degan.data.extras import HEIC_SUFFIXES, enable_heic
@@ -218,7 +219,11 @@ def read_tree(
     folder = Folder(root, path, os.path.basename(path))
     entries, folder_id = _list_entries(folder)
     ancestor_ids |= {folder_id}
-    is_run = outputs is not None and outputs.is_run(root / path, [entry.name for entry in entries])
+    names = [entry.name for entry in entries]
+    if outputs is not None and generated.RECORD in names:
+        outputs = outputs.with_record(root, path)
+        del entries[names.index(generated.RECORD)]
+    is_run = outputs is not None and outputs.is_run(root / path, names)
     folder.has_outputs = is_run
 
     def add(entry: os.DirEntry[str], entry_path: str) -> None:
@@ -227,9 +232,9 @@ def read_tree(
             left_out.add(EXCLUDED, entry_path)
         elif is_hidden(entry.name):
             left_out.add(HIDDEN, entry_path)
-        elif outputs is not None and outputs.has(entry_path, is_run):
+        elif outputs is not None and (reason := outputs.reason(entry_path, is_run)):
             folder.has_outputs = True
-            left_out.add(OUTPUT, entry_path)
+            left_out.add(reason, entry_path)
         elif (status := _stat(entry)) is None:
             folder.broken.append(entry_path)
             left_out.add(BROKEN_LINK, entry_path)

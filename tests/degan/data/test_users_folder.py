@@ -12,7 +12,7 @@ from PIL import Image, ImageCms
 
 import degan.settings
 from degan.assemble import build_setup
-from degan.data.folder import outputs
+from degan.data import generated
 from degan.data.history import Rules
 from degan.datasets import dataset
 from degan.errors import SettingsError
@@ -68,14 +68,58 @@ def test_a_stored_run_keeps_the_grids_of_another_that_it_has_trained_on(root):
     assert digest(of_run(root, run)) == before != found_in(root).digest
 
 
-def test_only_the_run_that_generated_samples_skips_them(root, tmp_path):
-    data = of_run(make(root, *FLAT), tmp_path / "run")
-    before = store(tmp_path / "run", data)
-    for name in ("grid.png", "samples/000000.png"):
-        outputs.note_generated(tmp_path / "run", data, [save(root / name, np.eye(4, dtype=np.uint8))])
-    assert digest(data) == before
-    (root / "samples/000000.png").unlink()
-    assert found_in(root).digest != before
+def generate(root, data, *names):
+    """Write samples as `degan generate` does, with a label list beside the last one."""
+    files = [save(root / name, np.full((4, 4), number, np.uint8)) for number, name in enumerate(names)]
+    labels = files[-1].with_name("metadata.csv")
+    labels.write_text(f"file_name,label,class_index\n{files[-1].name},a,0\n")
+    generated.record(data, [*files, labels])
+
+
+@pytest.mark.parametrize("images", [FLAT, CLASSES])
+@pytest.mark.parametrize("names", [["000000.png"], ["gen/000000.png"], ["a/grid.png", "b/x/000000.png"]])
+def test_no_run_takes_generated_samples_for_its_data(root, tmp_path, images, names):
+    data = of_run(make(root, *images), tmp_path / "run")
+    before = found_in(root)
+    store(tmp_path / "run", data, version=Rules.WITH_HEIC)
+    generate(root, data, *names)
+    for found in (found_in(root), dataset(data).record("folder")):
+        assert (found.digest, found.classes) == (before.digest, before.classes)
+        (warning,) = set(found.warnings) - set(before.warnings)
+        assert "degan generate" in warning and f"({len(names) + 1}, " in warning
+
+
+def test_generated_samples_are_data_if_the_user_makes_them_so(root):
+    data = RunData("folder", str(make(root, *CLASSES)))
+    generate(root, data, "a/grid.png", "a/mine.png", *(f"gen/{number}.png" for number in range(6)))
+    assert sum(found_in(root / "gen", label_column="none").train) > 0
+
+    (root / "a/grid.png").rename(root / "b/grid.png")
+    save(root / "a/mine.png", np.random.default_rng(0).integers(0, 256, (8, 8), np.uint8))
+    found = found_in(root)
+    assert sum(found.train) + sum(found.test) == len(CLASSES) + 2
+
+
+def test_generated_samples_are_known_in_a_linked_class_and_from_a_parent_folder(root, tmp_path):
+    make(root, *CLASSES)
+    (root / "a").rename(tmp_path / "elsewhere")
+    (root / "a").symlink_to(tmp_path / "elsewhere")
+    before = found_in(root).digest
+    generate(root, RunData("folder", str(root)), "a/grid.png")
+    assert found_in(root).digest == before
+    (tmp_path / "parent").mkdir()
+    root.rename(tmp_path / "parent/train")
+    assert found_in(tmp_path / "parent").left_out[generated.GENERATED][0] == 2
+
+
+def test_generated_samples_do_not_replace_the_npz_file_of_a_folder(root):
+    root.mkdir()
+    np.savez(root / "mine.npz", images=np.random.default_rng(0).integers(0, 256, (20, 4, 4), np.uint8))
+    before, data = found_in(root).digest, RunData("folder", str(root))
+    generate(root, data, "gen/000000.png")
+    np.savez(root / "samples.npz", images=np.zeros((4, 4, 4), np.uint8))
+    generated.record(data, [root / "samples.npz"])
+    assert found_in(root).digest == before
 
 
 def swapped_profile():
@@ -145,9 +189,11 @@ def test_cmyk_loses_no_channel(root):
         ("dataset.json", json.dumps({"labels": [[name, [1, 0, 1]] for name in FLAT]})),
         ("labels.csv", "file_name,label\n" + "".join(f"{name},cat,dog\n" for name in FLAT)),
         ("labels.csv", "file_name,label,label_2\n" + "".join(f"{name},cat,{name[0]}\n" for name in FLAT)),
+        ("labels.csv", "file_name,label\n" + "".join(f"{name},{('cat', 'cat|dog')[len(name) % 2]}\n" for name in FLAT)),
+        ("labels.csv", "file_name,label\n" + "".join(f"{name},{('a', 'a; b')[len(name) % 2]}\n" for name in FLAT)),
         ("metadata.jsonl", "\n".join(json.dumps({"file_name": name, "label": ["cat", "dog"]}) for name in FLAT)),
     ],
-    ids=["vectors", "long rows", "columns", "lists"],
+    ids=["vectors", "long rows", "columns", "bars", "semicolons", "lists"],
 )
 def test_several_labels_of_an_image_are_reported(root, name, text):
     (make(root, *FLAT) / name).write_text(text)
