@@ -23,6 +23,9 @@ log = logging.getLogger(__name__)
 LIMITS = "run.steps", "run.minutes", "run.epochs"
 EXTENDED_FROM = "run.extended_from"
 NO_EFFECT = "%s: has no effect, because %s ends this run; raise that, or resume with --minutes N"
+TOO_SHORT = "%s: %s has no effect, because %s; to extend the run, raise it above %s, or resume with --minutes N"
+# Factors that differ by less than this count as equal, because the user rounds the lengths.
+FACTOR_TOLERANCE = 0.005
 
 
 def why_fixed(settings: Experiment) -> str:
@@ -76,12 +79,16 @@ def keep_extension(data: Blocks, stored: Experiment, build: Build) -> Blocks:
         return data
     if _format_limits(build(data, False)) != stored.run.extended_from:
         return data
+    return _with_stored_limits(data, stored)
+
+
+def _with_stored_limits(data: Blocks, stored: Experiment) -> Blocks:
     limits = dict(zip(LIMITS, stored.run.limits, strict=True))
     return with_values(data, limits | {EXTENDED_FROM: stored.run.extended_from})
 
 
 def follow_plan(data: Blocks, stored: Experiment, build: Build) -> tuple[Blocks, Values]:
-    """Let a raised `recipe_minutes` or `recipe_steps` raise the limit by its factor, whichever of them ends the run.
+    """Let a raised `recipe_minutes` or `recipe_steps` raise the limit by its factor, or the larger of both factors.
 
     Returns:
         The blocks from which the recipe takes the limit, and the values to restore afterwards: those of the stored
@@ -90,35 +97,92 @@ def follow_plan(data: Blocks, stored: Experiment, build: Build) -> tuple[Blocks,
     plan = {"recipe_minutes": stored.recipe_minutes, "recipe_steps": stored.recipe_steps}
     planned = {key: value for key, value in plan.items() if value and isinstance(data.get(key), int | float)}
     factors = {key: data[key] / value for key, value in planned.items()}
-    raised = [key for key, factor in factors.items() if 1 < factor < math.inf]
+    raised = {key: factor for key, factor in factors.items() if 1 < factor < math.inf}
     if not raised:
         return data, {}
     if own := _own_limits(data, stored):
-        log.warning(NO_EFFECT, raised[0], own[0])
+        for key in raised:
+            log.warning(NO_EFFECT, key, _with_value(own[0], stored))
         return data, planned
 
     given = [key for key in (*LIMITS, EXTENDED_FROM) if value_of(data, key, None)]
     data = with_values(data, dict.fromkeys(given, MISSING))
-    factor = max(factors.values())
-    if factors.get("recipe_minutes") == 1:
-        data["recipe_minutes"] = float(f"{factor * planned['recipe_minutes']:.6g}")
-    elif factors.get("recipe_steps") == 1:
-        data["recipe_steps"] = round(factor * planned["recipe_steps"])
-    else:
-        deciding = "recipe_minutes" if build(data, False).run.minutes else "recipe_steps"
-        if factors.get(deciding, factor) < factor:
-            log.warning(NO_EFFECT, max(factors, key=factors.__getitem__), deciding)
+    factor = max(raised.values())
+    data |= {key: _scaled(key, value, factor) for key, value in planned.items()}
+    settings = build(data, False)
+    is_unchanged = _format_limits(settings) == (stored.run.extended_from or _format_limits(stored))
+    reached = factor * _length_ratio(stored, settings)
+
+    for key in _without_effect(raised, reached, is_unchanged):
+        if factor > reached and not is_unchanged:
+            why = f"{max(raised, key=raised.__getitem__)} is raised by more"
+        else:
+            why = f"the run already has {_format_limits(stored)}"
+        needed = _scaled(key, planned[key], max(factor, reached))
+        log.warning(TOO_SHORT, key, f"{_scaled(key, planned[key], raised[key]):.10g}", why, f"{needed:.10g}")
+
+    if stored.run.extended_from and factor <= reached:
+        data = _with_stored_limits(data, stored)
     return data, planned
+
+
+def _scaled(key: str, planned: float, factor: float) -> float:
+    if key == "recipe_steps":
+        return round(factor * planned)
+    return float(f"{factor * planned:.6g}")
+
+
+def _length_ratio(stored: Experiment, settings: Experiment) -> float:
+    """The stored limit divided by that of these settings; 0 if one counts minutes, and the other steps."""
+    if stored.run.minutes and settings.run.minutes:
+        return stored.run.minutes / settings.run.minutes
+    if stored.run.budget or settings.run.budget:
+        return 0.0
+    return stored.run.steps / settings.run.steps
+
+
+def _without_effect(raised: dict[str, float], reached: float, is_unchanged: bool) -> list[str]:
+    """The raised lengths that add nothing to the run.
+
+    Args:
+        raised: the factor of each.
+        reached: the factor that the run has already; 0 if it is unknown.
+        is_unchanged: whether the file gave the same limit before. One of the lengths then explains that limit.
+    """
+    largest = max(raised.values())
+    smaller = [key for key, factor in raised.items() if factor < (1 - FACTOR_TOLERANCE) * largest]
+    if is_unchanged:
+        # Of two equal factors, either may be new.
+        return smaller or [key for key in raised if len(raised) > 1]
+    if largest <= reached:
+        return [key for key in raised if key not in smaller]
+    # A length that the run has reached was probably raised for an earlier resume.
+    return [key for key in smaller if raised[key] > reached]
+
+
+def _with_value(key: str, stored: Experiment) -> str:
+    """A limit's name, with the value that a raised one must exceed."""
+    value = stored.run.limits[LIMITS.index(key)]
+    return key if value in (None, UNLIMITED_STEPS) else f"{key} ({value:.10g})"
 
 
 def check_plan(data: Blocks) -> None:
     """Warn if `recipe_minutes` was raised in a run's stored settings, in which it has become `run.minutes`."""
     planned, minutes = data.get("recipe_minutes"), value_of(data, "run.minutes", None)
     fitted = data.get("fitted")
-    if not isinstance(fitted, list) or "run.minutes" not in fitted or value_of(data, EXTENDED_FROM, None):
+    if not isinstance(fitted, list) or "run.minutes" not in fitted:
         return
-    if isinstance(planned, int | float) and isinstance(minutes, int | float) and planned > minutes:
-        log.warning(NO_EFFECT, "recipe_minutes", "run.minutes")
+    if not isinstance(planned, int | float) or not isinstance(minutes, int | float):
+        return
+
+    from_plan = minutes
+    if extended_from := value_of(data, EXTENDED_FROM, None):
+        try:
+            from_plan = float(str(extended_from).removeprefix("run.minutes="))
+        except ValueError:
+            return  # The plan gave steps.
+    if planned > from_plan:
+        log.warning(NO_EFFECT, "recipe_minutes", f"run.minutes ({minutes:.10g})")
 
 
 def _own_limits(data: Blocks, stored: Experiment) -> list[str]:

@@ -359,6 +359,8 @@ def check_same_settings(
         fix = f"resume with the run's own settings, or {instead}"
         if is_limit:
             fix = "it may be raised, not lowered"
+            if key in (now.fitted or ()):
+                fix = f"this limit follows from the file's recipe_minutes and recipe_steps, and {fix}"
         elif key == "run.target":
             fix = "a run keeps its target, so start a new one from its model with init_from"
         if may_fork_change(key) and not why_no_fork(before):

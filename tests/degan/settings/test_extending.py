@@ -85,13 +85,13 @@ def test_a_clock_that_has_ended_the_run_a_moment_early_counts_whole(last, total,
     assert run.resume(0.05).run.minutes == total
 
 
-def test_a_limit_that_is_raised_after_an_extension_is_the_new_total(tmp_path):
+def test_a_limit_that_is_raised_after_an_extension_is_the_new_total(tmp_path, caplog):
     run = Run(tmp_path, RECIPE)
     run.save(2000, 10)
     run.resume(20)
     run.edit({"recipe_minutes": 20})
-    with pytest.raises(UsageError, match="^run.minutes: 20"):
-        run.resume()
+    assert run.resume().run.minutes == 30
+    assert caplog.messages[-1].startswith("recipe_minutes: 20 ") and "above 30," in caplog.messages[-1]
     run.edit({"recipe_minutes": 40})
     assert run.resume().run.minutes == 40
     assert run.resume(None, "recipe_minutes=50", file=run.folder).run.minutes == 50
@@ -113,18 +113,39 @@ def test_either_length_of_a_plan_raises_the_limit_by_its_factor(raised, given, l
     ("given", "raised", "ignored"),
     [
         ({"run": {"steps": 50}}, {"recipe_minutes": 30}, "recipe_minutes"),
-        ({}, {"recipe_minutes": 11, "recipe_steps": 9000}, "recipe_steps"),
+        ({}, {"recipe_minutes": 11, "recipe_steps": 9000}, "recipe_minutes"),
     ],
 )
 def test_a_raised_length_without_effect_is_named(given, raised, ignored, tmp_path, caplog):
     run = Run(tmp_path, RECIPE | given)
     run.edit(raised)
     run.resume()
-    assert f"{ignored}: has no effect" in caplog.text
+    assert [line.split(":")[0] for line in caplog.messages if "has no effect" in line] == [ignored]
 
 
-def test_recipe_minutes_in_the_stored_settings_is_named(tmp_path, caplog):
+@pytest.mark.parametrize("first", [{}, {"recipe_minutes": 20}])
+@pytest.mark.parametrize("steps", [2500, 4000, 8000, 10000])
+def test_steps_that_do_not_outlast_an_extension_are_named_with_those_that_do(first, steps, tmp_path, caplog):
     run = Run(tmp_path, RECIPE)
+    run.edit(first)
+    run.resume()
+    run.save(2000, 20)
+    run.resume(30)
+    assert run.resume().run.minutes == 50 and "has no effect" not in caplog.text
+
+    run.edit(first | {"recipe_steps": steps})
+    assert run.resume().run.minutes == 50
+    assert any(line.startswith(f"recipe_steps: {steps} ") and "above 10000," in line for line in caplog.messages)
+    caplog.clear()
+    run.edit(first | {"recipe_steps": 10200})
+    assert run.resume().run.minutes == 51 and "has no effect" not in caplog.text
+
+
+@pytest.mark.parametrize("minutes", [None, 50])
+def test_recipe_minutes_in_the_stored_settings_is_named(minutes, tmp_path, caplog):
+    run = Run(tmp_path, RECIPE)
+    run.save(2000, 10)
+    run.resume(minutes)
     run.resume(file=run.folder)
     assert "has no effect" not in caplog.text
     file = run.folder / "experiment.yaml"
