@@ -289,7 +289,9 @@ def remarks(rows: Sequence[WorkerRow]) -> list[str]:
 def likeness_of(rows: Sequence[WorkerRow]) -> list[str]:
     """The DINOv2 metrics of the worst worker, and in what they are far from real images."""
     figures = likeness.of_run(rows[0].records) if rows else None
-    return [f"{figures.text}.", *filter(None, [likeness.age_note(rows[0].records), figures.warning])] if figures else []
+    if figures is None:
+        return []
+    return [f"{figures.text}.", *filter(None, [likeness.age_note(rows[0].records), figures.warning, figures.caveat])]
 
 
 def symptoms_of(rows: Sequence[WorkerRow]) -> list[symptoms.Symptom]:

@@ -8,9 +8,6 @@ from degan.settings.schema.data import POINT_DATASETS
 from degan.storage.runs import facts, likeness, metrics, symptoms
 from degan.storage.runs.folder import Run
 
-# With fewer samples in a comparison, the sampling error is most of the real images' distance.
-FEW_SAMPLES = 256
-
 
 def section(run: Run) -> list[Block]:
     return [*_likeness(run), _copies(run), _blind_spot(run)]
@@ -26,11 +23,8 @@ def _likeness(run: Run) -> list[Block]:
     aside = "" if figures.proximity is None else f"{metrics.PROXIMITY.note} "
     aside += "The distance is better when lower; precision and recall (variety) when higher. "
     aside += "Shapeless samples can have a high precision. "
-    compared = facts.newest_value(run, metrics.COMPARED)
-    if compared is not None and compared < FEW_SAMPLES:
-        aside += (
-            f"In sets of only {count(compared)}, real images have a large distance too, which hides part of the gap. "
-        )
+    if figures.caveat:
+        aside += f"{figures.caveat} "
     aside += "From the newest evaluation, and of several models the one with the greatest distance."
 
     rows = [["samples", *values], ["real images", *reals]]

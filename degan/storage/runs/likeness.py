@@ -10,17 +10,26 @@ from degan.storage.runs import facts, metrics, symptoms
 from degan.storage.runs.records import Records, as_finite
 
 # Samples are far from real images above this multiple of their distance, or below this fraction of their proximity,
-# precision or recall. Other real images stay well within both.
+# precision or recall. Other real images stay well within both. See `far_multiple` for small sets.
 FAR_DISTANCE, FAR_SHARE = 1.5, 0.5
+# With fewer samples in a comparison, the sampling bias is most of the real images' distance.
+FEW_SAMPLES = 256
+# The distances of two sets of n real images differ by less than this / sqrt(n) of theirs: three standard deviations.
+CHANCE = 2.0
 MISSING = "-"
 
 
 class Figure(NamedTuple):
-    """A value of the samples, and those of real images without and with faint noise; NaN if it is missing."""
+    """A value of the samples, and those of real images without and with faint noise; NaN if it is missing.
+
+    Attributes:
+        size: the number of images in each compared set.
+    """
 
     value: float
     real: float
     noisy: float
+    size: float = metrics.LIKENESS_SAMPLES
 
 
 class Likeness(NamedTuple):
@@ -39,14 +48,14 @@ class Likeness(NamedTuple):
 
     @property
     def sentences(self) -> list[str]:
-        """The metrics, and `sentence` if there is one."""
-        return [f"{self.text}.", *filter(None, [self.sentence])]
+        """The metrics, and `sentence` and `caveat` if there are any."""
+        return [f"{self.text}.", *filter(None, [self.sentence, self.caveat])]
 
     @property
     def rows(self) -> list[tuple[str, ...]]:
         """Each measured metric's name and its three values as text."""
         return [
-            (name, *(_text(value, spec) for value in one))
+            (name, *(_text(value, spec) for value in (one.value, one.real, one.noisy)))
             for name, one, spec in zip(self._fields, self, (".2f", ",.1f", ".2f", ".2f"), strict=True)
             if one is not None
         ]
@@ -58,8 +67,11 @@ class Likeness(NamedTuple):
         reasons = []
         if proximity is not None and proximity.value < FAR_SHARE * proximity.real:
             reasons.append("most are nearer to other samples than to any real image (proximity)")
-        if distance.value > FAR_DISTANCE * distance.real > 0:
-            reasons.append(f"their distance is {distance.value / distance.real:,.1f} times that of real images")
+        if distance.value > far_multiple(distance.size) * distance.real > 0:
+            if distance.size < FEW_SAMPLES:
+                reasons.append(f"their distance exceeds that of real images by {distance.value - distance.real:,.1f}")
+            else:
+                reasons.append(f"their distance is {distance.value / distance.real:,.1f} times that of real images")
         if precision.value < FAR_SHARE * precision.real:
             reasons.append("most lie outside the real images' neighbourhoods (precision)")
         if recall.value < FAR_SHARE * recall.real:
@@ -76,9 +88,29 @@ class Likeness(NamedTuple):
         return f"The samples are far from real images: {'; '.join(self.failures)}." if self.failures else ""
 
     @property
+    def caveat(self) -> str:
+        """What sets of this size cannot show; "" if they are large enough."""
+        if self.distance.size >= FEW_SAMPLES or math.isnan(self.distance.real):
+            return ""
+        return (
+            f"In sets of only {self.distance.size:,.0f}, real images have a large distance too, so a similar one does "
+            "not show that the samples look real."
+        )
+
+    @property
     def warning(self) -> str:
         """`sentence`, with advice for whoever trains the model."""
         return f"{self.sentence} Try a longer run." if self.failures else self.sentence
+
+
+def far_multiple(size: float) -> float:
+    """The multiple of the real images' distance above which samples are far from them, in sets of this size.
+
+    The real images' distance is sampling bias, which adds to the samples' distance too, and falls about as 1 / size.
+    So the allowed excess is the same at all sizes up to the default, unless chance alone can exceed it.
+    """
+    excess = (FAR_DISTANCE - 1) * size / metrics.LIKENESS_SAMPLES
+    return min(FAR_DISTANCE, 1 + max(excess, CHANCE / math.sqrt(size)))
 
 
 def references(real: str, noisy: str) -> str:
@@ -93,10 +125,11 @@ def of_values(values: Mapping[str, float | None]) -> Likeness | None:
         return None
     finite = {name: value for name, value in values.items() if value is not None}
     suffixes = "", metrics.FLOOR, metrics.NOISY_FLOOR
+    size = finite.get(metrics.COMPARED) or metrics.parse(names[metrics.DISTANCE]).samples or metrics.LIKENESS_SAMPLES
 
     def figure(kind: metrics.MetricKind) -> Figure:
         value, real, noisy = (finite.get(names[kind] + suffix, math.nan) for suffix in suffixes)
-        return Figure(value, real, noisy)
+        return Figure(value, real, noisy, size)
 
     proximity = figure(metrics.PROXIMITY) if metrics.PROXIMITY in names else None
     return Likeness(proximity, figure(metrics.DISTANCE), figure(metrics.PRECISION), figure(metrics.RECALL))

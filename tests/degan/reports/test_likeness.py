@@ -247,6 +247,34 @@ def test_a_run_near_real_images_without_a_leak_has_no_sentence(tmp_path):
     assert "samples 40.0" in top and "far from" not in top and "leaks" not in top
 
 
+def small_sets(distance, real, size):
+    values = {"compared_dinov2_fast": size}
+    for family, pair in {"fd": (distance, real), "precision": (0.8, 0.8), "recall": (0.6, 0.8)}.items():
+        values |= dict(zip((f"{family}512_dinov2_fast", f"{family}512_dinov2_fast_floor"), pair, strict=True))
+    return values
+
+
+@pytest.mark.parametrize(
+    ("distance", "real", "size", "is_far"),
+    # One model on blood cells at two sizes, and the worst of many sets of other real images.
+    [(131, 31, 512, True), (257, 184, 64, True), (212, 184, 64, False), (467, 380, 16, False), (45, 31, 1024, False)],
+)
+def test_small_sets_pass_no_poor_model_and_fail_no_real_images(distance, real, size, is_far):
+    figures = likeness.of_values(small_sets(distance, real, size))
+    assert bool(figures.failures) == is_far and ("In sets of only" in figures.sentences[-1]) == (size < 256)
+
+
+def test_the_terminal_and_the_report_say_that_the_sets_are_small(tmp_path):
+    folder = make_run(tmp_path / "run")
+    with (folder / "metrics.jsonl").open("a") as file:
+        for name, value in small_sets(257, 184, 64).items():
+            print(json.dumps({"step": 1000, "worker": 0, "metric": name, "value": value}), file=file)
+    run = read_run(folder)
+    rows = [WorkerRow(worker, 1000, run, "finished", settings=run.experiment) for worker in run.workers.values()]
+    for text in (Page(run_page(run)).text, " ".join(table.format_table(rows).split())):
+        assert "exceeds that of real images by 73.0" in text and "In sets of only 64" in text
+
+
 def test_real_images_with_noise_stand_beside_the_real_ones_and_are_no_metric(tmp_path):
     before = with_figures(tmp_path / "run")
     assert "with noise" not in Page(run_page(before)).text
