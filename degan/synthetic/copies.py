@@ -11,6 +11,9 @@ A generator that has memorised a class also makes poor copies, which score just 
 would collect exactly these. So in a class whose samples are mostly copies the threshold rises to the lower quartile of
 the held-out images: most new images still pass, and poor copies do not.
 
+A flat sample is far nearer to the flattest training image than to any other, but shows nothing of it. So a sample
+whose contrast is far below that distance is no copy.
+
 About one new sample in a hundred is flagged too. So near-copies are a finding only if they are more than that explains,
 or if one of them is certain.
 """
@@ -27,7 +30,7 @@ from degan.data.base import Batch
 from degan.errors import UsageError
 from degan.storage.runs import false_alarms
 from degan.synthetic.drawing import StoredGenerator
-from degan.synthetic.nearest import CANDIDATES, NearestIndex
+from degan.synthetic.nearest import CANDIDATES, NearestIndex, small
 from degan.synthetic.reals import RealImages
 from degan.utils.seeds import spawn_seed
 
@@ -42,6 +45,9 @@ MIN_THRESHOLD = 0.4
 _MAX_MEDIAN_FRACTION = 0.8
 # Images closer than this (under three grey levels) count as duplicates.
 _SAME_DISTANCE = 0.02
+# A sample is flat if its standard deviation is below this fraction of its distance from the nearest image. A copy is
+# flat only if it has lost two thirds of its contrast.
+_FLAT_FRACTION = 0.5
 
 # A class is given up if less than this fraction of its replacements passes, after at least this many tries.
 MIN_PASS_RATE, MIN_TRIES = 0.01, 512
@@ -99,7 +105,10 @@ class CopyCheck:
 
     def flag(self, batch: Batch) -> torch.Tensor:
         """Check and count samples, and return which are near-copies, bool (batch,)."""
-        scores, labels = self._scores(self._distances(batch.samples)), batch.labels.tolist()
+        distances, labels = self._distances(batch.samples), batch.labels.tolist()
+        nearest = distances[:, 0]
+        is_flat = small(batch.samples).flatten(1).std(dim=1) < _FLAT_FRACTION * nearest
+        scores = self._scores(distances).masked_fill(is_flat & (nearest > _SAME_DISTANCE), torch.inf)
         self.checked.update(labels)
         self.certain += int((scores < MIN_THRESHOLD).sum())
         for label, count in Counter(batch.labels[scores < self.threshold].tolist()).items():

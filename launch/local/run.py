@@ -170,7 +170,7 @@ def log_start(log: Log, settings: Experiment, resume: bool, folder: Path) -> Non
         log.log(exchange_wording.describe(settings))
         warn_of_length(log, settings)
     if resume and settings.init_from:
-        log.log("init_from does not replace the run's own checkpoints; a warm start needs a new --out and no --resume")
+        log.log("the run continues from its own checkpoints; init_from gave only its initial weights")
     verb = "resume" if resume else "start"
     log.log(f"1 worker {verb}s in {folder}" if workers == 1 else f"{workers} workers {verb} in {folder}")
     log.log(next_command.to_watch(folder))

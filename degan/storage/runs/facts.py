@@ -21,7 +21,7 @@ from operator import attrgetter
 from typing import NamedTuple, TypeVar
 
 from degan.settings import Experiment
-from degan.storage.runs import choice, metrics
+from degan.storage.runs import choice, final_weights, metrics
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import Records, SeriesPoint, Sum, WorkerRecord, as_count, as_finite
 
@@ -448,9 +448,20 @@ class PeerLoss:
     back: int | None
 
 
+def _earlier_ends(run: Run, worker: WorkerRecord) -> set[int]:
+    """The steps at which the run had finished before it was extended."""
+    common = set(worker.ends)
+    for other in run.workers.values():
+        common = {step for step in common if step in other.ends or not other.lines or other.lines[0]["step"] > step}
+    finals = final_weights.steps(run.folder / f"w{worker.number}")
+    return (common | finals) - {worker.step or 0}
+
+
 def lost_peers(run: Run, worker: WorkerRecord) -> PeerLoss | None:
     """The first time that a worker saw fewer live peers than expected, unless they had merely finished earlier."""
-    seen = [(step, int(value)) for step, _, value in worker.series("live_peers") if value is not None]
+    ends = _earlier_ends(run, worker)
+    points = [point for point in worker.series("live_peers") if point.step not in ends]
+    seen = [(step, int(value)) for step, _, value in points if value is not None]
     expected = max((value for _, value in seen), default=0)
     if has_rounds(run) or run.joined:
         # Such a run begins without absent workers, so only a peer that has been seen can be lost.
@@ -506,7 +517,8 @@ def _peer_changes(run: Run, worker: WorkerRecord) -> Iterator[WorkerEvent]:
     # The live count also drops when peers finish, which is not a fault.
     if lost_peers(run, worker) is None:
         return
-    for before, line in itertools.pairwise(worker.lines):
+    ends = _earlier_ends(run, worker)
+    for before, line in itertools.pairwise(one for one in worker.lines if one["step"] not in ends):
         previous, current = as_count(before.get("live_peers")), as_count(line.get("live_peers"))
         if (
             previous is None

@@ -32,6 +32,14 @@ def read(home: Path) -> FinalWeights | None:
     return None
 
 
+def steps(home: Path) -> set[int]:
+    """The steps of all of a worker's records; an extended run has several."""
+    with contextlib.suppress(OSError, msgspec.ValidationError):
+        lines = [line for line in read_lines(home / EVENTS) if line.get("event") == EVENT]
+        return {msgspec.convert(line, FinalWeights).step for line in lines}
+    return set()
+
+
 def disagreement(run: Path) -> str:
     """Which workers have finished the run's last step with which weights; empty if all have the same."""
     finals = {worker: final for worker, home in worker_folders(run).items() if (final := read(home))}

@@ -72,6 +72,7 @@ class WorkerRecord:
         dropped: the number of dropped messages by reason, over the whole run.
         restarts: (from step, to step).
         incarnation: the index in `lines` at which the worker's current incarnation begins.
+        ends: the last logged step of each earlier process, as far as the reset of its traffic shows it.
         growths: the increases of each counter in `FAULT_COUNTERS`.
         foreseen: all restarts of the file, if known in advance; lines that they discard are not thinned.
         is_exact: false after a restart has discarded thinned lines; the file must be read again, with `foreseen`.
@@ -82,6 +83,7 @@ class WorkerRecord:
     dropped: dict[str, float] = field(default_factory=dict)
     restarts: list[tuple[int, int]] = field(default_factory=list)
     incarnation: int = 0
+    ends: set[int] = field(default_factory=set)
     growths: dict[str, list[CounterIncrease]] = field(default_factory=lambda: {key: [] for key in FAULT_COUNTERS})
     foreseen: list[tuple[int, int]] = field(default_factory=list, compare=False)
     is_exact: bool = True
@@ -188,6 +190,7 @@ class WorkerRecord:
         counts, base, before = self._counts, self._base, self.line
         alone_before = counts.get("alone_steps", 0)
         clock_base = base.get("time_s")
+        sent_base = base.get("sent_bytes")
         for key in COUNTERS:
             if key in line:
                 value = line[key] = as_finite(line[key])
@@ -196,6 +199,8 @@ class WorkerRecord:
         if base.get("time_s") != clock_base:
             # The worker's clock has restarted.
             self.incarnation = len(self.lines)
+        if before and base.get("sent_bytes") != sent_base:
+            self.ends.add(before["step"])
 
         dropped_before = sum(self.dropped.values())
         if line.get("dropped"):

@@ -355,6 +355,24 @@ def test_workers_that_were_missed(tmp_path, live, text):
     assert faults_of(write_run(tmp_path / "run", lines={0: lines})) == text
 
 
+@pytest.mark.parametrize("sent", [(10, 20, 5, 15), (10, 20, 30, 40)], ids=["traffic", "final weights"])
+def test_a_peer_that_finished_first_before_an_extension_is_not_missed(tmp_path, sent):
+    lines = {
+        worker: [
+            line_of(worker, step, live_peers=int((worker, step) != (0, 20)), sent_bytes=count)
+            for step, count in zip(STEPS, sent, strict=True)
+        ]
+        for worker in (0, 1)
+    }
+    folder = write_run(tmp_path / "run", lines=lines)
+    if sent[2] > sent[1]:
+        assert "saw 0 of 1" in faults_of(folder)
+        with (folder / "w0/events.jsonl").open("a") as file:
+            for step in (20, 40):
+                print(json.dumps({"event": "weights", "step": step, "digest": "a", "work": 1.0}), file=file)
+    assert faults_of(folder).startswith("None")
+
+
 # --- small things ---------------------------------------------------------------------------------
 
 

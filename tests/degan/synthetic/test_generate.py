@@ -369,6 +369,14 @@ def test_noisy_copies_are_found_in_classes_of_four_images():
     assert check.flag(training._replace(samples=training.samples + 0.03 * noise(16, 2).samples)).all()
 
 
+def test_flat_samples_do_not_copy_the_flattest_image():
+    training = noise(20, 0, (1, 16, 16))
+    training.samples[0] *= 0.2
+    check = CopyCheck(RealImages(training, noise(20, 1, (1, 16, 16)), 0, True))
+    assert not check.flag(Batch(0.01 * noise(10, 2, (1, 16, 16)).samples, torch.zeros(10))).any()
+    assert not check.is_finding and check.flag(training).all()
+
+
 def test_poor_copies_are_flagged_in_a_class_that_is_mostly_copied():
     training = noise(20, 0, (1, 16, 16))
     check = CopyCheck(RealImages(training, noise(20, 1, (1, 16, 16)), 0, True))
