@@ -188,7 +188,7 @@ class ReducedRoundsRunner(PeerRunner[Group]):
         self.driver.set_cohort(list(result.votes))
         if self._sends_untrained:
             count = len(self._learner.all_counters())
-            self._shared.untrained = {one: sum(vote.note[count:]) for one, vote in result.votes.items()}
+            self._shared.note_untrained({one: sum(vote.note[count:]) for one, vote in result.votes.items()})
         self._shared.merge_means(self.driver, result)
         self._steps += self._mode.local_steps
         counters, first = self._learner.state(self._statistics)[1], next(iter(result.votes.values()))

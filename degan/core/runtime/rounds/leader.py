@@ -326,7 +326,7 @@ class Leader:
             if uses_trained_averages(self._link.settings, self._link.outgoing):
                 extras = {one: answer.extras for one, answer in gathered.messages.items()}
                 extras[self._me] = self._member.work()
-                self._shared.untrained = {one: untrained_of(values) for one, values in extras.items()}
+                self._shared.note_untrained({one: untrained_of(values) for one, values in extras.items()})
             merged = self._shared.merge(self._driver, aggregator)
             self._shared.adopt(merged, (self._state.term, step), self._shared.steps + self._mode.local_steps)
         else:

@@ -76,7 +76,6 @@ class HeldVectors:
         receipts: which answers were merged into them.
         is_separate: whether the cohort gets the vectors of `ask` instead of the shared vectors.
         trains_in_place: whether the leader's networks have the result of `merge` already.
-        untrained: each worker's `Learner.untrained_averages`; set it before a merge.
     """
 
     def __init__(self, program: Program, found: Rehearsal, training: Training):
@@ -99,7 +98,7 @@ class HeldVectors:
         keeps_own = training.copies and not found.leader_trains
         self._own_names = model_names if keeps_own else []
         self._own: Vectors = {}
-        self.untrained: dict[int, int] = {}
+        self._untrained: dict[int, int] = {}
 
     def new_encoding(self, program: Program) -> RoundEncoding:
         """Create the object that rounds the shared vectors, and encodes questions and answers."""
@@ -249,14 +248,18 @@ class HeldVectors:
         except ValueError:
             answer.values[:] = np.nan
 
+    def note_untrained(self, masks: dict[int, int]) -> None:
+        """Before a merge, take each worker's `Learner.untrained_averages`."""
+        self._untrained = masks
+
     def _statistics_in(self, vectors: np.ndarray) -> np.ndarray:
         return names.split(vectors, self._found.given, self._found.given)[MODEL][self._learner.size :]
 
     def _round_averages(self, weights: Mapping[int, float]) -> RoundAverages | None:
         """Before a merge with these weights; None if all EMAs are trained."""
-        if not any(self.untrained.values()) or self.whole_model() is None:
+        if not any(self._untrained.values()) or self.whole_model() is None:
             return None
-        return RoundAverages(self._learner, self._statistics_in(self.model), weights, self.untrained)
+        return RoundAverages(self._learner, self._statistics_in(self.model), weights, self._untrained)
 
     def merge(self, driver: Driver, aggregator: Aggregator) -> np.ndarray:
         """Merge a round's answers; returns the next shared vectors, concatenated."""

@@ -353,7 +353,10 @@ def test_who_was_away_at_the_end_takes_the_model_of_others_only_where_all_end_al
     monkeypatch.setattr(final_average, "has_shared_generator", lambda *given: False)
     one = live(resume_from=(6,))
     one.mode.ends_alike, one.setup.facts = ends_alike, {}
-    one.mode.bus = MemoryHub().bus(0, (1, 2))
+    hub = MemoryHub()
+    one.mode.bus = hub.bus(0, (1, 2))
+    # A result is looked for only once a worker has marked itself as finished.
+    final_model.mark(hub.bus(1, (0, 2)), one.setup.settings, ttl_s=60)
     assert one.run() == 10 == one.checkpoints.steps()[-1]
     assert ("step 7" in one.mode.calls) == (not ends_alike)
     assert any("the final model from worker 1" in line for line in one.logged) == ends_alike
