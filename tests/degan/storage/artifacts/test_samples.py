@@ -250,7 +250,7 @@ def test_a_path_of_no_known_output_is_refused_before_anything_is_read(tmp_path, 
         return
     assert code == 2 and line.count("\n") == 1
     assert line.startswith(
-        f"degan generate: --out {out}: expected FILE.png for one grid, FILE.npz for one array, or a "
+        f"degan generate: --out {out}: expected FILE.png for one grid, FILE.npz for one array, FILE.gif "
     )
 
 
