@@ -157,22 +157,25 @@ SEVERAL_WORKERS: dict[Kind, Values] = {
 
 # The noise of the updates adds up in the weights as a random walk, so the rates fall with the square root of the steps.
 BY_STEP: dict[Kind, Values] = {
-    "drawings": {"optimiser.decay_after": 200, "optimiser.schedule": "late_linear"},
+    "drawings": {"optimiser.decay_after": 200},
     "photos": {"optimiser.decay_after": 1000},
 }
 # From so many workers on, with SOAP. Their rates begin higher.
 SOAP_DECAY: dict[int, Values] = {1: {}, 2: {"optimiser.decay_after": 700}, 4: {"optimiser.decay_after": 500}}
 # The rates of `UNTUNED` begin lower.
 UNTUNED_DECAY: Values = {"optimiser.decay_after": 1000}
+# Photos have it among their initial values.
+FINAL_DECAY: Values = {"optimiser.schedule": "late_linear"}
 # SOAP computes its eigenvectors beside the next steps, so that a GPU does not wait for them.
 LATE_REFRESH: Values = {"optimiser.refresh_delay": 5}
 # The EMA spans 4% of the steps so far, from 100 to 2,000.
 RAMPED_EMA: Values = {"optimiser.ema_decay": 0.9995, "optimiser.ema_ramp": 0.04}
-# Random shards need no calibration by class, and it spoils the drawings of a long run.
-RANDOM_SHARDS: Values = {"class_statistics": False}
+# With classes. Random shards need no calibration by class, which spoils the drawings of a long run. They gain little
+# from a high class gain, and its first steps set a long run of photos back.
+RANDOM_SHARDS: dict[Kind, Values] = {"drawings": {"class_statistics": False}, "photos": {"model.class_gain": 1}}
 # Only for the recipe's networks. The reconstruction blurs the photos of a long run; drawings get worse without it.
 FADING_RECONSTRUCTION: Values = {"regularisation.reconstruction_fades_after": 400}
-# A high class gain speeds up the first steps, but in a long run each class collapses.
+# For unequal sites, or the user's gain. A high one speeds up the first steps, but collapses the classes later.
 FADING_CLASS_GAIN: Values = {"model.class_gain_fades_after": 300}
 # Only for the recipe's networks for photos. A lead of 0.8 comes long before the discriminator has memorised anything.
 ADAPTIVE_AUGMENTATION: Values = {"regularisation.augment": ["translation"], "regularisation.augment_target": 0.9}
@@ -237,6 +240,8 @@ def _by_step(kind: Kind, settings: Experiment, given: Blocks, initial: Values) -
         values |= BY_STEP[kind] if is_tuned(settings) else UNTUNED_DECAY
         if has_exchange(settings) and initial.get("optimiser.algorithm") == "soap":
             values |= _for_workers(SOAP_DECAY, settings.workers)
+    if kind == "drawings" and is_tuned(settings):
+        values |= FINAL_DECAY
     if final("optimiser.algorithm") == "soap":
         values |= LATE_REFRESH
     if value_of(given, "optimiser.ema_decay") is MISSING:
@@ -246,8 +251,8 @@ def _by_step(kind: Kind, settings: Experiment, given: Blocks, initial: Values) -
 
     if kind == "photos" and final("regularisation.reconstruction"):
         values |= FADING_RECONSTRUCTION
-    if "class_statistics" in initial and isinstance(settings.data.split, Iid):
-        values |= RANDOM_SHARDS
+    if settings.conditional and isinstance(settings.data.split, Iid):
+        values |= RANDOM_SHARDS[kind]
     if "model.class_gain" in initial:
         values |= FADING_CLASS_GAIN
     if kind == "photos" and final("loss") != "own" and value_of(given, "regularisation.augment") is MISSING:

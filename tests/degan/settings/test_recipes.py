@@ -207,6 +207,12 @@ def test_drawings_keep_their_reconstruction_and_are_calibrated_only_at_unequal_s
     assert settings.regularisation.reconstruction and not settings.regularisation.reconstruction_fades_after
 
 
+@pytest.mark.parametrize(("split", "gain"), [("iid", 1), ("own", 10)])
+def test_only_unequal_sites_get_a_high_class_gain_and_it_fades(tmp_path, split, gain):
+    model = config.load(write(tmp_path), [f"data.split={{kind: {split}}}"]).model
+    assert model.class_gain == gain and model.class_gain_fades_after
+
+
 def test_an_ema_or_an_augmentation_that_the_user_gives_stays_constant(tmp_path):
     plain = config.load(write(tmp_path))
     assert plain.optimiser.ema_ramp and plain.regularisation.augment_target and plain.regularisation.augment

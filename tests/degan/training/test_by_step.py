@@ -27,7 +27,7 @@ RECIPE = {
     "recipe": "photos",
     "recipe_version": 4,
     "conditional": True,
-    "model": PROJECTED | {"class_gain_fades_after": 1},
+    "model": PROJECTED | {"class_gain": 10, "class_gain_fades_after": 1},
     "optimiser.decay_after": 2,
     "regularisation": {"reconstruction_fades_after": 2, "warm_start": 1, "augment_target": 0.001},
     "run": {"evaluate_every": 0, "snapshot_every": 0},
