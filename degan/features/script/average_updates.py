@@ -46,7 +46,7 @@ class AverageUpdates:
             start += entry.size
         self._groups = [one for one in groups.values() if (one.network, True) in groups][:MAX_GROUPS]
         self.spans = [one.spans for one in self._groups]
-        self.untrained = 2 ** len(self._groups) - 1
+        self.untrained: int = 2 ** len(self._groups) - 1
         self._checksums: dict[int, list[int]] | None = None
         self._first_samples: list[np.ndarray] = []
 

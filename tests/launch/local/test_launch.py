@@ -214,7 +214,8 @@ def test_a_run_from_start_to_end(launch, tmp_path):
     assert run.text.count("finished") == 2, "only the table has a worker's results"
     summary = next(line for line in run.text.splitlines() if line.startswith("w0") and line.endswith("3.5"))
     assert " ".join(summary.split()) == "w0 finished 20/20 2 3.15 MB 1.54 kB 42 42 3.5"
-    assert run.text.splitlines()[-1] == "report: run/report.html"
+    report, longer = run.text.splitlines()[-2:]
+    assert report == "report: run/report.html" and longer.endswith("--resume --minutes 10")
 
     folder = tmp_path / "run"
     assert not any(sockets.exists() for sockets in socket_folders(tmp_path))
@@ -386,7 +387,7 @@ def test_a_failing_report_is_reported_and_changes_no_exit_code(launch, tmp_path)
 def test_quiet_leaves_stages_and_progress_to_the_logs(launch, tmp_path):
     run = launch("--quiet")
     assert run.end() == 0 and run.text.startswith("2 workers start in run\n") and "w0 training" not in run.text
-    assert run.text.endswith("report: run/report.html\n")
+    assert run.text.splitlines()[-2] == "report: run/report.html"
     assert "data is there" in (tmp_path / "run" / "log.txt").read_text()
 
 
