@@ -329,7 +329,7 @@ def test_a_run_that_the_clock_has_ended_is_extended_by_steps(here, capsys):
     steps = read_run(here / "runs/mine").planned_steps + 5
     assert main(["local", "runs/mine", "--resume", "--set", f"run.steps={steps}"]) == 0
     said = capsys.readouterr().out
-    assert f"{steps}/{steps}" in said and "generator's gradient" in said
+    assert f"{steps}/{steps}" in said and "a worker sends 1/2 of its gradient" in said
     assert "generator_lr" not in said and "generator_lr" in (here / "runs/mine/log.txt").read_text()
 
 

@@ -379,7 +379,7 @@ def test_the_exit_code_of_a_worker_that_ended_alone_is_passed_on(launch):
 def test_a_failing_report_is_reported_and_changes_no_exit_code(launch, tmp_path):
     run = launch(todo={"report": "fails"})
     assert run.end() == 0
-    assert run.text.endswith("cannot write the report: ZeroDivisionError: division by zero\n")
+    assert run.text.splitlines()[-2] == "cannot write the report: ZeroDivisionError: division by zero"
     assert "Traceback" not in run.text and "Traceback" in (tmp_path / "run" / "log.txt").read_text()
 
 

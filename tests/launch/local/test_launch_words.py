@@ -53,11 +53,11 @@ def test_the_words_of_a_local_run(monkeypatch):
     assert call(*words) == 9 and ran == [("the plan", ["degan", *words])]
     rest = {"file": "a.yaml", "out": "o"}
     asked = {"workers": 4, "overrides": ["a=1", "b=2"], "bus": "fake", "one_server": True, "port": 7000, "resume": True}
-    asked |= {"isolated": True, "per_process": 3, "code": "c.py"}
+    asked |= {"isolated": True, "per_process": 3, "code": "c.py", "minutes": None}
     assert made.pop() == asked | rest
     call("local", "a.yaml", "--out", "o")
     asked = {"workers": None, "overrides": [], "bus": "auto", "one_server": False, "port": None, "resume": False}
-    asked |= {"isolated": False, "per_process": None, "code": None}
+    asked |= {"isolated": False, "per_process": None, "code": None, "minutes": None}
     assert made.pop() == asked | rest
 
 
@@ -208,6 +208,7 @@ def test_a_run_is_started_in_order(tmp_path, resume, verb):
         "redis 7.0.15 at A, B, C",
         "data is there",
         f"3 workers {verb} in {tmp_path}/run",
+        f"to watch in a browser: degan dashboard {tmp_path}/run",
         "workers start",
     ]
     # The settings are there before the data is prepared, with the servers' addresses.
