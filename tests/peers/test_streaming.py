@@ -131,13 +131,13 @@ class Fleet:
 
         def slow_download(*arguments):
             """The vectors arrive only after the others have trained beside all joiners for longer than the slack."""
-            if holds_back and joining.SECOND in arguments[6:7]:
+            if holds_back and joining.SECOND in arguments[7:8]:
                 began_s = time.monotonic()
                 with self.lock:
                     self.followed.append(max(self.rounds) + 2 * self.slack + 4)
                 while len(self.followed) < victims or max(self.rounds) < self.followed[-1]:
                     assert time.monotonic() - began_s < HANG_S / 2, "the others wait for the download"
-                    arguments[7]()
+                    arguments[8]()
                     time.sleep(0.001)
             return download(*arguments)
 

@@ -20,6 +20,7 @@ import torch
 from PIL import Image
 
 from degan import user_code
+from degan.data.folder.reading import WITHOUT_PROFILES
 from degan.data.history import Rules
 from degan.datasets import dataset, load
 from degan.errors import UsageError
@@ -227,8 +228,11 @@ def _numbers(source) -> list[int]:
 
 
 def _as_pinned(history):
-    """Later rules only find other files, so they must give the pinned history, apart from their own number."""
-    return history and msgspec.structs.replace(history, version=min(history.version, Rules.CHECKED))
+    """Later rules only find or decode other files, so they must give the pinned history, apart from their numbers."""
+    if history is None:
+        return None
+    version, reading = min(history.version, Rules.CHECKED), min(history.reading, WITHOUT_PROFILES)
+    return msgspec.structs.replace(history, version=version, reading=reading)
 
 
 def _digest(value) -> str:
