@@ -171,7 +171,7 @@ LATE_REFRESH: Values = {"optimiser.refresh_delay": 5}
 # The EMA spans 4% of the steps so far, from 100 to 2,000.
 RAMPED_EMA: Values = {"optimiser.ema_decay": 0.9995, "optimiser.ema_ramp": 0.04}
 # With classes. Random shards need no calibration by class, which spoils the drawings of a long run. They gain little
-# from a high class gain, and its first steps set a long run of photos back.
+# from a high class gain, which on everyday photos even slowed the training down.
 RANDOM_SHARDS: dict[Kind, Values] = {"drawings": {"class_statistics": False}, "photos": {"model.class_gain": 1}}
 # Only for the recipe's networks. The reconstruction blurs the photos of a long run; drawings get worse without it.
 FADING_RECONSTRUCTION: Values = {"regularisation.reconstruction_fades_after": 400}
