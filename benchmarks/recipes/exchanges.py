@@ -16,7 +16,7 @@ import torch
 import degan.settings
 from benchmarks.more_workers.gan_speed import runs as of_photos
 from benchmarks.more_workers.gan_speed.team import Team
-from benchmarks.more_workers.speed_up import runs as of_digits
+from benchmarks.support import digits as of_digits
 from degan.datasets import load
 from degan.planning.inputs import Machine, Options
 from degan.planning.plan import plan

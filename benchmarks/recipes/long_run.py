@@ -24,7 +24,7 @@ import torch.nn.functional as F
 import degan.settings
 from benchmarks.more_workers.gan_speed import runs as of_photos
 from benchmarks.more_workers.gan_speed.team import Team
-from benchmarks.more_workers.speed_up import runs as of_digits
+from benchmarks.support import digits as of_digits
 from degan.data.base import Source
 from degan.data.sharding import split
 from degan.datasets import load

@@ -128,8 +128,6 @@ RUNS = (
         needs_root=True,
     ),
     Run("more_workers.script_gan --steps 2 --seeds 1 --results new.jsonl"),
-    Run("more_workers.speed_up --data {given.mnist} --trial 2"),
-    Run("more_workers.speed_up --plot speed-up.png"),
     Run(
         "partial_exchange.byzantine --rules median --attacks scale --byzantine 1 --steps 2 --samples 100",
         check=no_cell_has_failed,
@@ -157,20 +155,11 @@ RUNS = (
     ),
     Run("privacy.secure_sum --sites 3 --values 1000 --turns 1"),
     Run("recipes.bad_samples --data {given.two_cells} --samples 8", weights=(DINOV2,)),
-    Run(
-        "recipes.few_photos dcgan projected --data {given.cells} --classes basophil platelet --images 16 --samples 8 "
-        "--minutes 1e-6",
-        weights=(RESNET, DINOV2),
-    ),
-    Run("recipes.few_samples --data {given.mnist} --rows 'federated, both' --set run.steps=1 --set model.width=4"),
     Run("recipes.long_run --data {given.two_cells} --steps 1 --points 1 --samples 8", weights=(RESNET, DINOV2)),
     Run("recipes.replacement --data {given.two_cells} --steps 1 --after 1 --samples 8", weights=(RESNET, DINOV2)),
     Run("recipes.exchanges photos --data {given.two_cells} --steps 1 --samples 8 --seeds 1", weights=(RESNET, DINOV2)),
     Run("recipes.lean_step --data {given.two_cells} --steps 1", weights=(RESNET,)),
     Run("recipes.shapes shapes"),
-    Run(
-        "recipes.variety images --data {given.two_cells} --samples 8 --minutes 1e-6 --seeds 1", weights=(RESNET, DINOV2)
-    ),
     Run("resources.memory --millions 0.01 --passes 2 --modes streaming_diloco"),
     Run("resources.overlap --millions 0.01 --passes 6 --pass-s 0.05 --transfer-s 0.05"),
     Run("resources.read_archives --images 100 --forms folder parquet", keeps=("different samples",)),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 from pathlib import Path
 
@@ -11,15 +10,10 @@ import pytest
 from benchmarks import ROOT
 from benchmarks.algorithms import cellular, one_shot, unequal_sites
 from benchmarks.more_workers import script_gan
-from benchmarks.more_workers.speed_up import cells, real, tables, tuning
-from benchmarks.more_workers.speed_up.runs import TASKS, Store, steps_to
 from benchmarks.privacy import gossip_noise
-from benchmarks.recipes import few_samples
 from benchmarks.support import by_seed
 from benchmarks.support.results import Results
 from peers.codecs.registry import CODECS
-
-SPEED_UP = ROOT / "benchmarks" / "more_workers"
 
 
 @pytest.mark.slow
@@ -29,9 +23,8 @@ SPEED_UP = ROOT / "benchmarks" / "more_workers"
         (gossip_noise, "gossip", []),
         (cellular, "cells", ["--steps", "15"]),
         (one_shot, "one-shot", []),
-        (few_samples, "few-samples", []),
     ],
-    ids=["noise", "cells", "one-shot", "few samples"],
+    ids=["noise", "cells", "one-shot"],
 )
 def test_a_table_of_the_docs_matches_its_stored_runs(module, stored, words, tmp_path, monkeypatch):
     for user in (gossip_noise, by_seed):
@@ -66,27 +59,3 @@ def test_the_manual_has_the_link_that_a_model_needs(millions):
     step_mbit = peers * 8 * CODECS["sign"].encoded_bytes(millions * 10**6 // parts) / 1e6
     rates = " | ".join(f"{step_mbit / step_s:,.0f}" for step_s in (0.05, 0.2, 1))
     assert f"| {millions} million | {rates} |" in (ROOT / "docs" / "own-loop.md").read_text(encoding="utf-8")
-
-
-def test_the_speed_up_tables_match_the_stored_runs():
-    store = Store(SPEED_UP / "results" / "speed-up.jsonl")
-    for name in TASKS:
-        assert tables.grid(store, name) in (SPEED_UP / "README.md").read_text(encoding="utf-8")
-    for table in (tables.final_quality, tables.rule, tables.ablations):
-        assert table(store) in (SPEED_UP / "README.md").read_text(encoding="utf-8")
-    assert tables.shares(store, list(TASKS)) in (ROOT / "benchmarks/more_workers/README.md").read_text(encoding="utf-8")
-
-
-def test_the_stored_speed_up_runs_are_complete_and_the_stored_real_runs_match_them_and_the_docs():
-    store = Store(SPEED_UP / "results" / "speed-up.jsonl")
-    for task, series, workers in itertools.product(TASKS, cells.SERIES, cells.WORKERS):
-        assert len(cells.steps_of(store, task, series, workers)) == len(cells.SEEDS)
-        assert not set(cells.SEEDS) & set(tuning.TUNING_SEEDS[task])
-    rows = Store(SPEED_UP / "results" / "speed-up-real.jsonl").rows
-    assert all(row["curve"][0][1] == row["simulated"] for row in rows)
-    assert real.table(rows) in (SPEED_UP / "README.md").read_text(encoding="utf-8")
-
-
-def test_the_steps_to_a_target_are_interpolated_at_the_first_crossing():
-    curve = [[10, 30.0], [20, 14.0], [30, 6.0], [40, 12.0], [50, 5.0]]
-    assert [steps_to(curve, target) for target in (40, 12, 6, 4)] == [10, 22.5, 30, float("inf")]

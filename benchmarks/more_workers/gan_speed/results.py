@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from benchmarks.more_workers.speed_up.tables import markdown
+from benchmarks.support.table import markdown
 
 FILE = Path(__file__).parents[1] / "results" / "gan-speed.jsonl"
 DISTANCE, RECALL, COPIES = (f"{name}_dinov2_fast" for name in ("fd", "recall", "copies"))
@@ -56,7 +56,8 @@ def _curves(rows: list[Row], data: str, series: Series) -> list[list[Row]]:
 
 def table(rows: list[Row], all_series: dict[str, Series]) -> str:
     """The distance of each seed, and the means of the other columns."""
-    lines = [["images", "training", "seconds", "distance", "recall", "utility", "most copies"]]
+    columns = "images", "training", "seconds", "distance", "recall", "utility", "most copies"
+    lines = []
     for data in sorted({row["data"] for row in rows}):
         for title, series in all_series.items():
             if ends := [points[-1] for points in _curves(rows, data, series)]:
@@ -65,7 +66,7 @@ def table(rows: list[Row], all_series: dict[str, Series]) -> str:
                 means = [f"{np.mean([end[name] for end in ends]):.2f}" for name in (RECALL, "utility")]
                 copies = max(end[COPIES] for end in ends)
                 lines.append([data.replace("-", " "), title, f"{seconds:.0f}", distances, *means, f"{copies:.1%}"])
-    return markdown(lines)
+    return markdown([dict(zip(columns, line, strict=True)) for line in lines])
 
 
 def plot(rows: list[Row], file: Path) -> None:

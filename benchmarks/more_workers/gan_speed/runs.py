@@ -19,8 +19,9 @@ import torch
 import degan.settings
 from benchmarks.more_workers.gan_speed import timeline
 from benchmarks.more_workers.gan_speed.team import Team
-from benchmarks.recipes.variety import UTILITY_SAMPLES, utility_of
+from degan.data.base import Source
 from degan.datasets import load
+from degan.metrics import utility
 from degan.metrics.dinov2 import FAST_INPUT_SIDE, Dinov2
 from degan.metrics.dinov2_metrics import Likeness
 from degan.planning import links
@@ -34,6 +35,7 @@ from degan.training import schedule
 PIXELS, MINUTES, WORKERS, STEPS, TURNS = 64, 2, 4, 350, 60
 # The lone worker's step after its warm start, on the core for which all times are given.
 REFERENCE_STEP_S = 0.115
+UTILITY_SAMPLES = 2000
 
 
 class Contestant(NamedTuple):
@@ -115,6 +117,11 @@ def settings_of(data: Path, values: Values) -> Experiment:
 def values_of(assignments: list[str]) -> Values:
     """The values of the options `--set`."""
     return {key: degan.settings.parse(value) for key, value in (one.split("=", 1) for one in assignments)}
+
+
+def utility_of(samples: torch.Tensor, labels: utility.Labels, test: Source) -> float:
+    network = utility.train(samples, labels, len(test.classes))
+    return round(float((utility.predict(network, test.take(np.arange(len(test)))) == test.labels).mean()), 3)
 
 
 class Judge:

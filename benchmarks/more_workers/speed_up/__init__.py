@@ -1,1 +1,0 @@
-"""Do more workers train a GAN sooner? See `__main__`."""
