@@ -325,7 +325,7 @@ class Averaging:
             start = self._meet(self._saved_rounds, self._options)
 
         is_resumed = self._stream is not None and start.kind == "together" and self.round > 0
-        self._outdated_marks = list(digests.decode_marks(self._bus.finished()).values()) if is_resumed else []
+        self._outdated_marks = list(digests.decode_marks(self._bus.get_finish_marks()).values()) if is_resumed else []
         if start.kind == "together" and self._saved_rounds and self.round < self._saved_rounds[-1]:
             self._log(f"resumes after round {self.round}, the newest of which all workers have a checkpoint")
         self._saved_rounds = [round for round in self._saved_rounds if round <= self.round]
@@ -455,7 +455,7 @@ class Averaging:
 
     def _read_marks(self) -> dict[int, digests.Mark]:
         """Those of the workers that have finished this history since it was resumed."""
-        marks = digests.decode_marks(self._bus.finished())
+        marks = digests.decode_marks(self._bus.get_finish_marks())
         return {
             worker: one
             for worker, one in marks.items()
@@ -646,5 +646,5 @@ class Averaging:
         if self._streaming is not None and (side := self._history.at_end(self._life.pattern.roster.side())) is not None:
             digest, is_ruined = digests.digest_of([self.values]), self._history.health.is_ruined
             ours = digests.Mark.of(self._bus.incarnation, side, self.round, digest, is_ruined)
-            self._bus.mark_finished(msgspec.msgpack.encode(ours), KEY_TTL_S)
+            self._bus.put_finish_mark(msgspec.msgpack.encode(ours), KEY_TTL_S)
             self.joint_with = digests.compare(self._bus, side, ours, self._read_marks, self._options.lease_s, self._log)

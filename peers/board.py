@@ -70,8 +70,8 @@ class Board:
             self.keep(keep_s)
 
     def keep(self, seconds: float) -> None:
-        """Keep this worker's board readable for so long after its exit. Raises as `Bus.keep`."""
-        self._bus.keep(self._name, seconds)
+        """Keep this worker's board readable for so long after its exit. Raises as `Bus.retain_board`."""
+        self._bus.retain_board(self._name, seconds)
 
     def fetch(self, peer: int, incarnation: str) -> Post | None:
         """The newest post of a peer's incarnation, if it has one. Raises BusError, MessageError."""
@@ -88,7 +88,7 @@ class Board:
     def read_latest(self, peer: int) -> Post | None:
         """`read` for a peer's latest incarnation, which may have exited, or belong to an earlier run."""
         with contextlib.suppress(BusError, MessageError):
-            if incarnation := self._bus.last(peer):
+            if incarnation := self._bus.latest_incarnation(peer):
                 return self.fetch(peer, incarnation)
         return None
 

@@ -71,10 +71,10 @@ class Carry:
         return {NAME: [bus.worker, bus.incarnation, octets.size]}
 
     def withdraw(self, bus: Bus) -> None:
-        """Free this worker's Redis, once no joiner needs the state. Raises as `Bus.clear`."""
+        """Free this worker's Redis, once no joiner needs the state. Raises as `Bus.delete_board`."""
         if self._board is not None:
             self._board = None
-            bus.clear(NAME)
+            bus.delete_board(NAME)
 
     def take(self, bus: Bus, facts: Mapping[str, Any]) -> None:
         """Fetch a helper's state, and load it in place.

@@ -31,7 +31,7 @@ def take(bus: Bus, workload: Workload, prepare: Callable[[], object] | None) -> 
     incarnations = {}
     for peer in set(range(workload.settings.workers)) - {bus.worker}:
         with contextlib.suppress(BusError):
-            incarnations[peer] = bus.last(peer)
+            incarnations[peer] = bus.latest_incarnation(peer)
     publishers = {peer: incarnation for peer, incarnation in sorted(incarnations.items()) if incarnation}
     return final_model.take_from(
         bus, workload.settings, publishers, fingerprint(_legacy_agreed_values(workload)), workload.learner, prepare

@@ -50,12 +50,12 @@ class ChunkBoards:
     def clear(self) -> None:
         """Discard the queued chunks, and delete the written ones."""
         for kind in self._discard():
-            self._submit(partial(self._bus.clear, board_of(kind, self.operation)))
+            self._submit(partial(self._bus.delete_board, board_of(kind, self.operation)))
 
     def abandon(self) -> None:
-        """Like `clear`, for a worker whose sender thread is about to stop. Raises as `Bus.clear`."""
+        """Like `clear`, for a worker whose sender thread is about to stop. Raises as `Bus.delete_board`."""
         for kind in self._discard():
-            self._bus.clear(board_of(kind, self.operation))
+            self._bus.delete_board(board_of(kind, self.operation))
 
     def _discard(self) -> list[str]:
         used, self._unwritten = self._unwritten, {}
@@ -69,5 +69,5 @@ class ChunkBoards:
                 (number, encode_chunk(self._layout, kind, round, chunk.span, chunk.codec, payload, extras), payload)
                 for number, chunk, payload, extras in batch
             ]
-            with self._bus.read_by(readers):
+            with self._bus.count_readers(readers):
                 self._bus.put_chunks(round, entries, board_of(kind, self.operation))

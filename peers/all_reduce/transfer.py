@@ -246,7 +246,7 @@ class Transfer:
         round, terms_board = self._operation.round, board_of(TERM, self._operation)
         while wanted:
             missing: list[ChunkQuery] = []
-            entries = self.wire.bus.gather(round, wanted, self._plan.chunk_bytes, WAIT_S, lambda: self.check(False))
+            entries = self.wire.bus.get_chunks(round, wanted, self._plan.chunk_bytes, WAIT_S, lambda: self.check(False))
             with contextlib.closing(entries):
                 for position, (query, entry) in enumerate(entries):
                     kind = TERM if query.board == terms_board else MEAN

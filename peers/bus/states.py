@@ -140,7 +140,7 @@ class Download:
 
     def _read(self, on_entry: Callable[[], None]) -> tuple[Vectors, dict[str, Any]] | None:
         after = self.entries if self.entries or self._is_awaited else None
-        for round, entry in self._bus.stream(self._peer, self._query, after):
+        for round, entry in self._bus.stream_round(self._peer, self._query, after):
             if entry is None:
                 return self._state.result()
             self._state.feed(round, entry)

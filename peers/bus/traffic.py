@@ -49,7 +49,7 @@ class Traffic:
         self._lock = threading.Lock()
 
     @contextlib.contextmanager
-    def read_by(self, readers: int) -> Iterator[None]:
+    def count_readers(self, readers: int) -> Iterator[None]:
         """Count what this thread writes in the block as read by so many peers."""
         before, self._readers.count = self._readers.count, max(1, readers)
         try:

@@ -193,13 +193,13 @@ class DirectoryKeeper:
             self._thread.join(1.0)
 
     def _serve(self) -> None:
-        while not self._closing.wait(POLL_S * max(1.0, (len(self._bus.servers) - len(self._bus.vacant)) / 8)):
+        while not self._closing.wait(POLL_S * max(1.0, (len(self._bus.servers) - len(self._bus.unlocated_peers)) / 8)):
             self._refresh()
 
     def _refresh(self) -> None:
         # The heartbeat reports a failure of this worker's node.
         with contextlib.suppress(PeersError):
-            claims = self._bus.claims(range(len(self.directory.planned), self.directory.seats))
+            claims = self._bus.get_claims(range(len(self.directory.planned), self.directory.seats))
             listings = ask_all(self._read_listing, (leases := live_leases(self._bus)).values())
             listed = [(lease, listing) for lease, listing in zip(leases.values(), listings, strict=True) if listing]
             if own := self.directory.newcomers.get(self._bus.worker):
@@ -225,7 +225,7 @@ class DirectoryKeeper:
         for lease, listing in listed:
             if own not in listing.newcomers and not self._is_displaced:
                 with contextlib.suppress(PeersError):
-                    self._bus.repeat_claim(lease.worker, msgspec.msgpack.encode(replace(own, is_held=True)))
+                    self._bus.put_claim(lease.worker, msgspec.msgpack.encode(replace(own, is_held=True)))
 
     def _add(self, newcomers: list[Newcomer], absent: list[int]) -> None:
         if added := self.directory.add(newcomers, absent):
@@ -233,7 +233,7 @@ class DirectoryKeeper:
         # The thread of the previous incarnation may have added one after this bus was opened.
         for number in self.directory.newcomers:
             if self._located.get(number) != (entry := self.directory.newcomers[number]):
-                self._bus.locate(number, self.directory.url(number))
+                self._bus.set_peer_url(number, self.directory.url(number))
                 self._located[number] = entry
         for number in added:
             what = "has moved" if self.directory.newcomers[number].moves else "is new"
@@ -242,7 +242,7 @@ class DirectoryKeeper:
     def _probe(self) -> None:
         def probe(server: int) -> None:
             with contextlib.suppress(PeersError):
-                self._reached.update(self._bus.leases(server))
+                self._reached.update(self._bus.get_leases(server))
 
         unreached = self.directory.newcomers.keys() - self._reached
         ask_all(probe, [server for server, peers in enumerate(self._bus.servers) if unreached.intersection(peers)])

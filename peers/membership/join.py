@@ -330,5 +330,5 @@ class JoinStates:
             if not is_needed:
                 # The heartbeat and the sender thread report a failure of this worker's node.
                 with contextlib.suppress(PeersError):
-                    self._bus.clear(incarnation)
+                    self._bus.delete_board(incarnation)
                 return

@@ -106,7 +106,7 @@ class LeaseKeeper:
                 self._lease = self._next_lease(self.side())
                 # The incarnation is a fencing token: the peers follow only the one in the lease.
                 may_replace = (lambda old: True) if self._bus.may_take_over else is_dead
-                self.replaced = self._bus.claim(self._lease, self._lease_s, may_replace)
+                self.replaced = self._bus.acquire_lease(self._lease, self._lease_s, may_replace)
                 self._renewed_at, self._renewed_at_wall = self._now(), time.time()
                 break
             except DuplicateError as error:
@@ -229,7 +229,7 @@ class LeaseKeeper:
             with contextlib.suppress(PeersError):
                 last = self._next_lease(self.side())
                 last = msgspec.structs.replace(last, phase=next_phase(last.phase, OwnEvent.HANGS))
-                self._bus.renew(last, min(self._lease_s, HUNG_LEASE_S), may_restore=False)
+                self._bus.renew_lease(last, min(self._lease_s, HUNG_LEASE_S), may_restore=False)
         self._fail(error)
 
     def close(self) -> None:
@@ -238,7 +238,7 @@ class LeaseKeeper:
         if self._heartbeat_thread.is_alive():
             self._heartbeat_thread.join(5.0)
         with self._write_lock:
-            self._bus.release()
+            self._bus.release_lease()
 
     # --- the heartbeat ------------------------------------------------------------------------
 
@@ -252,7 +252,7 @@ class LeaseKeeper:
                     lease = self._lease = self._next_lease(side)
                 # The monotonic clock stands still while the machine is suspended.
                 may_restore = max(self._now() - self._renewed_at, time.time() - self._renewed_at_wall) <= self._lease_s
-                state = self._bus.renew(lease, self._lease_s, may_restore)
+                state = self._bus.renew_lease(lease, self._lease_s, may_restore)
                 if state == "taken" and self._reclaim(lease):
                     state = "held"
             if state == "restored":
@@ -280,7 +280,7 @@ class LeaseKeeper:
         if replaced is None or not self._bus.may_take_over:
             return False
         try:
-            self._bus.claim(lease, self._lease_s, lambda old: old.incarnation == replaced.incarnation)
+            self._bus.acquire_lease(lease, self._lease_s, lambda old: old.incarnation == replaced.incarnation)
         except DuplicateError:
             return False
         return True
@@ -323,10 +323,10 @@ def poll_leases(bus: Bus, peers: Collection[int] | None = None) -> dict[int, Lea
 
     def read(server: int) -> Mapping[int, Lease | None]:
         with contextlib.suppress(BusError):
-            return bus.leases(server, watched[server])
+            return bus.get_leases(server, watched[server])
         return {}
 
     watched = [[peer for peer in group if peers is None or peer in peers] for group in bus.servers]
-    vacant: dict[int, Lease | None] = {peer: None for group in watched for peer in group if peer in bus.vacant}
+    vacant: dict[int, Lease | None] = {peer: None for group in watched for peer in group if peer in bus.unlocated_peers}
     answers = ask_all(read, [server for server, group in enumerate(watched) if group and group[0] not in vacant])
     return vacant | {peer: lease for leases in answers for peer, lease in leases.items()}

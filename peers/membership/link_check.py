@@ -37,7 +37,7 @@ def check_link(bus: Bus, start: Start, part_bytes: int, pass_s: float, share: fl
             return 0
         activity.current().note_waiting()
         sent_s = time.monotonic()
-        bus.echo(helper, blocks * BLOCK_BYTES)
+        bus.ping(helper, blocks * BLOCK_BYTES)
         is_fast_enough = 2 * blocks * BLOCK_BYTES * pass_s > (time.monotonic() - sent_s) * round_bytes
         return 2 * blocks * BLOCK_BYTES
 

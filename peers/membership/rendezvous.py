@@ -325,7 +325,7 @@ class Rendezvous:
                     agreeing[peer] = (lease.incarnation, common)
             present = {peer: lease for peer, lease in leases.items() if lease is not None and peer in agreeing}
             is_timed_out = time.monotonic() >= deadline or self._are_all_others_absent(leases)
-            comparison.check_run_keys(self._bus.strangers(), 1 + len(present), is_timed_out)
+            comparison.check_run_keys(self._bus.unauthenticated_workers(), 1 + len(present), is_timed_out)
             sound = [peer for peer, lease in present.items() if not lease.is_ruined]
             if any(peer not in self._unplanned or any(agreeing[peer][1]) or present[peer].step for peer in sound):
                 self.member_seen_at = time.monotonic()
@@ -657,7 +657,7 @@ class Rendezvous:
             )
             hints = [f"{who} at a different address than the one in this worker's {term('urls')}"]
         else:
-            hints = self._bus.sightings(missing)
+            hints = self._bus.misplacement_warnings(missing)
         # Remember the hints: the other worker times out at about the same time, and its traces disappear.
         self._last_hints = hints or self._last_hints
         return self._last_hints
@@ -750,7 +750,7 @@ class Rendezvous:
         return all(
             peer in training_peers and followed.get(peer, ("",))[0] == training_peers[peer].incarnation
             for peer in self._peers
-        ) and all(ask_all(lambda peer: self._bus.holds(peer, *followed[peer]), self._peers))
+        ) and all(ask_all(lambda peer: self._bus.retains(peer, *followed[peer]), self._peers))
 
 
 def _with_joiners(start: Start, present: Mapping[int, str]) -> Start:

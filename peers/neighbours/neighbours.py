@@ -210,7 +210,7 @@ class Neighbours:
         readers = self._count_readers(round) if to < 0 else 1
 
         def write(vectors: Mapping[str, np.ndarray]) -> None:
-            with self._bus.read_by(readers):
+            with self._bus.count_readers(readers):
                 self._bus.post(round, encode_state(self._layout, round, vectors, scalars), self.kept_rounds, board)
 
         # With slack 0 this thread waits for the neighbours next anyway, so it can write the state itself.
@@ -237,7 +237,7 @@ class Neighbours:
         readers = self._count_readers(self._round + 1) if is_for_all else 1
 
         def write() -> None:
-            with self._bus.read_by(readers):
+            with self._bus.count_readers(readers):
                 job()
 
         self._session.submit(write)

@@ -70,12 +70,12 @@ class NeighbourReader(ServerReader):
         peers = sorted({*self._acquaintances, *self._states.followed(self._server_peers)})
         if peers:
             self._idle_since = None
-            return self._bus.leases(self._server, peers)
+            return self._bus.get_leases(self._server, peers)
         now_s = time.monotonic()
         if self._idle_since is None:
             self._idle_since = now_s
         elif self._idle_since < now_s - IDLE_TIMEOUT_S:
-            self._bus.rest(self._server)
+            self._bus.disconnect(self._server)
             self._idle_since = math.inf
         return {}
 
@@ -117,7 +117,9 @@ class NeighbourReader(ServerReader):
         if not queries:
             return False
         is_short = len(self._server_peers) > 1 and any(one.high != one.low for one in queries.values())
-        rounds = self._bus.look(queries, min(timeout_s, SHORT_READ_TIMEOUT_S if is_short else LONG_READ_TIMEOUT_S))
+        rounds = self._bus.poll_rounds(
+            queries, min(timeout_s, SHORT_READ_TIMEOUT_S if is_short else LONG_READ_TIMEOUT_S)
+        )
         self._roster.sent_at.update(dict.fromkeys(rounds, busy_since() - self._round_trip_s))
         large = []
         for peer, posted in rounds.items():
@@ -150,7 +152,7 @@ class NeighbourReader(ServerReader):
         """Drop a peer whose lease is gone, after checking its board for a goodbye if the server responds."""
         record = self._roster.peers[peer]
         if not self._outage.is_on and record.takes_part:
-            posted = self._bus.look(
+            posted = self._bus.poll_rounds(
                 {peer: RoundQuery(record.incarnation, record.clock + 1, None, self._states.board)}, 0.0
             )
             if peer in posted and _is_goodbye(posted[peer]):

@@ -184,7 +184,7 @@ class LeaderRounds:
         """
 
         def write() -> None:
-            with self._bus.read_by(readers):
+            with self._bus.count_readers(readers):
                 self._bus.post(
                     round, encode_state(self._layout.board_layout, round, vectors, extras or {}), kept, board
                 )
@@ -215,7 +215,7 @@ class LeaderRounds:
     def clear(self, board: str) -> None:
         """Empty a board, so that a round can be posted there again, once no joining worker is reading a state."""
         self._await_joiners(before=math.inf)
-        self.session.submit(lambda: self._bus.clear(board))
+        self.session.submit(lambda: self._bus.delete_board(board))
 
     def recycle(self, vectors: Iterable[np.ndarray]) -> None:
         """Return these vectors to the buffer pool once everything submitted so far has been published."""
@@ -243,7 +243,7 @@ class LeaderRounds:
             return
         # Any failure recurs in `look_up`, which reports it.
         with contextlib.suppress(BusError):
-            self._bus.expect({announcement.sender: RoundQuery(announcement.incarnation, round, round, board)})
+            self._bus.prefetch_rounds({announcement.sender: RoundQuery(announcement.incarnation, round, round, board)})
 
     def look_up(
         self, announcement: PeerMessage, board: str, round: int, names: Collection[str]
@@ -305,7 +305,9 @@ class LeaderRounds:
                 try:
                     if download is None:
                         # Short reads let this worker log and report a slow transfer, or time it out.
-                        rounds = self._bus.look({sender: query}, 0.0 if is_last else READ_TIMEOUT_S, reads_on=False)
+                        rounds = self._bus.poll_rounds(
+                            {sender: query}, 0.0 if is_last else READ_TIMEOUT_S, reads_on=False
+                        )
                         posted = rounds.get(sender)
                     elif (state := download.resume(on_entry)) is not None:
                         return state

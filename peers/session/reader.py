@@ -74,7 +74,7 @@ class ServerReader:
         self._processes: dict[int, tuple[str, int, str]] = {}
         # By stream: the latest entry that was reread.
         self._reread: dict[tuple[int, bool], tuple[str, int]] = {}
-        self.poll_s = min(max(1.0, (len(bus.servers) - len(bus.vacant)) / MAX_FULL_RATE_SERVERS), lease_s / 4)
+        self.poll_s = min(max(1.0, (len(bus.servers) - len(bus.unlocated_peers)) / MAX_FULL_RATE_SERVERS), lease_s / 4)
         self._next_poll = self._grace_until = 0.0
         self.last_answer = time.monotonic()
         # The shortest poll of the leases, and the estimated time at which the latest reply's entries were sent.
@@ -88,7 +88,7 @@ class ServerReader:
     @property
     def is_vacant(self) -> bool:
         """Whether nothing depends on this reader yet, because its server has no address."""
-        return self._bus.servers[self._server][0] in self._bus.vacant
+        return self._bus.servers[self._server][0] in self._bus.unlocated_peers
 
     def serve(self, timeout_s: float) -> bool:
         """Run one iteration: poll the leases if that is due, and then read.
@@ -139,13 +139,13 @@ class ServerReader:
     def stop(self) -> None:
         """Interrupt the thread that is in `serve`. Later failures are not reported as outages."""
         self._is_stopped = True
-        self._bus.rest(self._server)
+        self._bus.disconnect(self._server)
 
     # --- reading ------------------------------------------------------------------------------
 
     def _read_leases(self) -> Mapping[int, Lease | None]:
         """Return the leases of the peers on the server. Raises BusError."""
-        return self._bus.leases(self._server)
+        return self._bus.get_leases(self._server)
 
     def _follow(self, peer: int, incarnation: str) -> None:
         """From now on read this incarnation of a peer, from its beginning."""
@@ -176,7 +176,7 @@ class ServerReader:
                 # Reread the stream from the corrupted entry, or its round would be missing forever.
                 self._mailbox.count("damaged")
                 self._reread[stream] = entry.incarnation, entry.sequence
-                self._bus.read_again(entry)
+                self._bus.rewind(entry)
                 rewound.add(stream)
 
     def _decode_entry(self, entry: StreamEntry) -> bool:

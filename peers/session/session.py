@@ -210,7 +210,7 @@ class Session:
             "received_bytes": self._bus.received_bytes,
             "live_peers": len(self._roster.company(0).live),
             "dropped": total(
-                *dropped, self.divergence.counts, self._mailbox.counts(), screen.counts, self._bus.refused()
+                *dropped, self.divergence.counts, self._mailbox.counts(), screen.counts, self._bus.rejection_counts()
             ),
             **screen.stats(),
             "retries": self._bus.retries,

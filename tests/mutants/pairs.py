@@ -73,8 +73,8 @@ MUTANTS = (
     Mutant(
         "a lease lasts twice as long",
         "peers/membership/lease.py",
-        "renew(lease, self._lease_s,",
-        "renew(lease, 2 * self._lease_s,",
+        "renew_lease(lease, self._lease_s,",
+        "renew_lease(lease, 2 * self._lease_s,",
         P4,
     ),
     Mutant(

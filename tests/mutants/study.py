@@ -57,7 +57,7 @@ MUTANTS = (
     Mutant(
         "a site that is asked to stop goes on waiting for bundles",
         "degan/features/study/site/deployment.py",
-        "if is_leaving or bus.is_asked_to_stop",
+        "if is_leaving or bus.is_stop_requested",
         "if is_leaving",
         "tests/degan/modes/test_on_end.py::test_a_site_that_is_stopped_before_the_bundles_come_has_not_finished",
     ),

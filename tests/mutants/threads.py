@@ -33,8 +33,8 @@ MUTANTS = (
     Mutant(
         "the heartbeat is not awaited at the end",
         LEASE,
-        "            self._heartbeat_thread.join(5.0)\n        with self._write_lock:\n            self._bus.release()",
-        "            pass\n        self._bus.release()",
+        "self._heartbeat_thread.join(5.0)\n        with self._write_lock:\n            self._bus.release_lease()",
+        "pass\n        self._bus.release_lease()",
         f"{OF_LEASES}test_a_lease_is_given_back_after_the_last_renewal_and_its_thread",
     ),
     Mutant(

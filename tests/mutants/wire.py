@@ -28,7 +28,7 @@ MUTANTS = (
     Mutant(
         "a given state never goes",
         "peers/membership/join.py",
-        "self._bus.clear(incarnation)",
+        "self._bus.delete_board(incarnation)",
         "pass",
         "tests/peers/membership/test_joining.py::test_a_state_stays_for_as_long_as_its_joiner_needs_it",
     ),
@@ -127,7 +127,7 @@ MUTANTS = (
     Mutant(
         "a fetched round may have any size",
         "peers/bus/redis/bus.py",
-        "if most_bytes < 0:",
+        "if max_bytes < 0:",
         "if False:",
         f"{BOARDS}test_a_fetched_round_has_at_most_as_many_bytes_as_the_reader_allows",
     ),

@@ -218,8 +218,8 @@ MUTANTS = (
     Mutant(
         "the gate passes the status unfiltered",
         "degan/core/runtime/gate.py",
-        "self._bus.tell(status)",
-        "self._bus.tell(self._status)",
+        "self._bus.set_status(status)",
+        "self._bus.set_status(self._status)",
         "tests/degan/core/runtime/test_outgoing_fields.py::test_of_the_newest_records_only_listed_fields_leave",
     ),
     Mutant(

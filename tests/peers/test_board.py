@@ -23,7 +23,7 @@ def buses(open_buses):  # noqa: F811
 
 
 def claim(bus):
-    bus.claim(Lease(bus.worker, bus.incarnation, "host", 1, ""), 60, lambda old: True)
+    bus.acquire_lease(Lease(bus.worker, bus.incarnation, "host", 1, ""), 60, lambda old: True)
 
 
 def test_a_post_arrives_bitwise_on_its_own_board_only(buses):
@@ -88,7 +88,7 @@ def test_only_peers_that_hold_a_lease_are_live(buses):
     reader, *others = buses(5)
     for bus in (reader, *others[:3]):
         claim(bus)
-    others[1].release()
+    others[1].release_lease()
     assert {peer: lease.incarnation for peer, lease in live_leases(reader).items()} == {1: "a1", 3: "a3"}
     assert live_leases(reader, {2, 3, 4}).keys() == {3} and live_leases(reader, ()) == {}
 
@@ -98,7 +98,7 @@ def test_a_node_that_does_not_answer_has_no_post_and_no_lease():
         raise BusError("no answer")
 
     bus = MemoryHub().bus(0, (1,))
-    bus.stream = bus.leases = bus.last = fail
+    bus.stream_round = bus.get_leases = bus.latest_incarnation = fail
     board = Board(bus, "one", PLAIN)
     assert board.read(1, "1") is board.read_latest(1) is None and live_leases(bus) == {}
     with pytest.raises(BusError):

@@ -80,7 +80,7 @@ def test_neighbours_on_one_relay_are_averaged_in_worker_order(redis_url, pooled)
 def reader_of_two_senders(feed):
     """A reader whose next reply has three chunks of each of two senders, and a decoder that calls `feed`."""
     notes = Notes()
-    notes.leases, notes.feed = lambda server: {}, feed
+    notes.get_leases, notes.feed = lambda server: {}, feed
     chunks = list(encode_vector(make_layout(SIZE), "part", 1, Slice(0, SIZE), drawn(0, 0)))
     notes.entries = [
         [StreamEntry(sender, "a", k, True, *chunk) for sender in (1, 2) for k, chunk in enumerate(chunks, 1)]

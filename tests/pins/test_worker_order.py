@@ -47,11 +47,11 @@ class Sites:
         patch.setenv("DEGAN_LEDGER", str(root / "home/ledger"))
         patch.setattr(connect, "RedisBus", lambda worker, peers, incarnation, **_: hub.bus(worker, peers, incarnation))
 
-        def last(bus, peer):
+        def latest_incarnation(bus, peer):
             """As at a Redis, the incarnation that has posted last, also after its lease."""
             return next((name for worker, name, _ in reversed(list(bus._hub.boards)) if worker == peer), "")
 
-        patch.setattr(MemoryBus, "last", last)
+        patch.setattr(MemoryBus, "latest_incarnation", latest_incarnation)
 
     def settings(self, count=2, is_study=True, run=(), **blocks):
         values = {

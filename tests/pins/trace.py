@@ -19,6 +19,16 @@ import pytest
 from peers.wire.header import decode_header
 from tests.support.memory_bus import MemoryBus
 
+# The traced methods of the bus, and what the golden files call them.
+BUS_STEPS = {
+    "acquire_lease": "claim",
+    "release_lease": "release",
+    "close": "close",
+    "put_finish_mark": "mark_finished",
+    "put_mark": "leave_mark",
+    "put_notice": "leave_notice",
+}
+
 _WORKER: contextvars.ContextVar[int | None] = contextvars.ContextVar("worker", default=None)
 EVENTS = "events.jsonl"
 # Any thread may be the first to write these.
@@ -56,14 +66,14 @@ class Trace:
         before(os, "open", lambda path, flags, *_, **__: flags & os.O_CREAT and self._opened(path))
         before(os, "replace", lambda source, target: self._wrote(target))
 
-        for name in ("claim", "release", "close", "mark_finished", "leave_mark", "leave_notice"):
-            before(MemoryBus, name, lambda *_, name=name, **__: self.note(f"bus {name}"))
+        for name, step in BUS_STEPS.items():
+            before(MemoryBus, name, lambda *_, step=step, **__: self.note(f"bus {step}"))
         before(MemoryBus, "__init__", lambda *_: self.note("bus open"))
         before(MemoryBus, "put_state", lambda bus, fields: self._once(f"state {min(fields).partition(':')[0]}"))
         before(MemoryBus, "publish", lambda bus, entries: self._sent(entries))
         before(MemoryBus, "send", lambda bus, peer, entries: self._sent(entries))
         before(MemoryBus, "post", lambda bus, round, entries, kept, board="": self._once(f"post {board}".strip()))
-        before(MemoryBus, "leave_report", lambda bus, report, *_: self._reported(json.loads(report)))
+        before(MemoryBus, "put_report", lambda bus, report, *_: self._reported(json.loads(report)))
 
     def begin(self, worker: int) -> None:
         """Record the calling thread as this worker."""

@@ -91,7 +91,17 @@ class Network:
 class SimulatedBus:
     """Stands in for `RedisBus`: one `MemoryBus` for each node, behind its link."""
 
-    WRITES = ("publish", "trim", "send", "post", "put_chunks", "clear", "put_state", "delete_state", "mark_finished")
+    WRITES = (
+        "publish",
+        "trim",
+        "send",
+        "post",
+        "put_chunks",
+        "delete_board",
+        "put_state",
+        "delete_state",
+        "put_finish_mark",
+    )
 
     def __init__(
         self,
@@ -145,30 +155,30 @@ class SimulatedBus:
         if self._written_in not in (None, self._network.node(self._home).restarts):
             raise LeaseExpiredError("the node has lost entries that this worker had published")
 
-    def claim(self, *arguments):
+    def acquire_lease(self, *arguments):
         self._network.await_node(self._home, self._patience_s, BusError)
-        return self._own.claim(*arguments)
+        return self._own.acquire_lease(*arguments)
 
-    def renew(self, *arguments, **named):
+    def renew_lease(self, *arguments, **named):
         self._network.reach(self._home)
         self._check_retained()
-        return self._own.renew(*arguments, **named)
+        return self._own.renew_lease(*arguments, **named)
 
-    def release(self):
+    def release_lease(self):
         if self._network.is_open(self._home):
-            self._own.release()
+            self._own.release_lease()
 
-    def claims(self, numbers):
+    def get_claims(self, numbers):
         return {number: one for number, one in self._network.reach(self._home).claims.items() if number in numbers}
 
-    def repeat_claim(self, peer, claim):
+    def put_claim(self, peer, claim):
         self._network.reach(self._hosts[peer]).claims[self.worker] = claim
 
     @property
-    def vacant(self):
+    def unlocated_peers(self):
         return [peer for group in self.servers for peer in group if self._hosts[peer] is None]
 
-    def locate(self, peer, url):
+    def set_peer_url(self, peer, url):
         if peer in self._views and peer != self.worker:
             self._hosts[peer] = urlsplit(url).hostname
             self._views[peer]._hub = self._network.node(self._hosts[peer])
@@ -188,11 +198,11 @@ class SimulatedBus:
     def follow(self, peer, *arguments):
         self._views[peer].follow(peer, *arguments)
 
-    def rest(self, server):
-        self._views[self.servers[server][0]].rest(0)
+    def disconnect(self, server):
+        self._views[self.servers[server][0]].disconnect(0)
 
-    def leases(self, server, peers=None):
-        leases = self._read(self.servers[server][0], lambda view: view.leases(0, peers))
+    def get_leases(self, server, peers=None):
+        leases = self._read(self.servers[server][0], lambda view: view.get_leases(0, peers))
         if peers is None and not all(leases.values()):
             sleep(self._network.starved.pop(current().process.name, 0))
         return leases
@@ -200,30 +210,30 @@ class SimulatedBus:
     def receive(self, server, timeout_s):
         return self._read(self.servers[server][0], lambda view: view.receive(0, timeout_s))
 
-    def look(self, sought, *arguments, **_):
-        return self._read(min(sought), lambda view: view.look(sought, *arguments))
+    def poll_rounds(self, queries, *arguments, **_):
+        return self._read(min(queries), lambda view: view.poll_rounds(queries, *arguments))
 
     def get_state(self, peer, *arguments):
         return self._read(peer, lambda view: view.get_state(peer, *arguments))
 
-    def holds(self, peer, *arguments):
-        return self._read(peer, lambda view: view.holds(peer, *arguments))
+    def retains(self, peer, *arguments):
+        return self._read(peer, lambda view: view.retains(peer, *arguments))
 
-    def last(self, peer):
+    def latest_incarnation(self, peer):
         self._views.setdefault(peer, self._network.node(self._hosts[peer]).bus(self.worker, (), self.incarnation))
-        return self._read(peer, lambda view: view.last(peer))
+        return self._read(peer, lambda view: view.latest_incarnation(peer))
 
-    def newest(self, peer, *arguments):
-        return self._read(peer, lambda view: view.newest(peer, *arguments))
+    def latest_sequence(self, peer, *arguments):
+        return self._read(peer, lambda view: view.latest_sequence(peer, *arguments))
 
-    def echo(self, peer, size_bytes):
+    def ping(self, peer, size_bytes):
         self._network.reach(self._hosts[peer])
         self._network.carry(self._hosts[peer], 2 * size_bytes)
 
-    def fetch(self, peer, *arguments):
-        return self._read(peer, lambda view: view.fetch(peer, *arguments))
+    def fetch_round(self, peer, *arguments):
+        return self._read(peer, lambda view: view.fetch_round(peer, *arguments))
 
-    def stream(self, peer, *arguments):
+    def stream_round(self, peer, *arguments):
         for query in (one for one in arguments if getattr(one, "board", None) == self.incarnation):
             if (peer, query) not in self._visible_at_s:
                 delay_s = next(self._network.late_states.get(current().process.name, iter(())), 0)
@@ -234,9 +244,9 @@ class SimulatedBus:
                 return
         # A worker also reads the final model of one that it does not follow.
         self._views.setdefault(peer, self._network.node(self._hosts[peer]).bus(self.worker, (), self.incarnation))
-        yield from self._read(peer, lambda view: list(view.stream(peer, *arguments)))
+        yield from self._read(peer, lambda view: list(view.stream_round(peer, *arguments)))
 
-    def finished(self):
+    def get_finish_marks(self):
         nodes = [self._network.node(host) for host in self._hosts if self._network.is_open(host)]
         marks = {worker: mark for node in nodes for worker, mark in node.marks.items() if mark}
         # After a renumbering, another node may hold an earlier mark of the same number.
@@ -245,7 +255,7 @@ class SimulatedBus:
                 marks[worker] = mark
         return marks
 
-    def gather(self, round, wanted, entry_bytes, wait_s, check):
+    def get_chunks(self, round, wanted, entry_bytes, wait_s, check):
         """All requests are in flight at once, so only the last one for each board costs a delay."""
         last = {query.board: query for query in wanted}
         for query in wanted:
@@ -254,7 +264,7 @@ class SimulatedBus:
                 sleep(RETRY_S)
                 yield query, None
                 continue
-            (answer,) = view.gather(round, [query], entry_bytes, wait_s, check, RETRY_S)
+            (answer,) = view.get_chunks(round, [query], entry_bytes, wait_s, check, RETRY_S)
             if query == last[query.board]:
                 self._network.carry(host, entry_bytes)
             yield answer

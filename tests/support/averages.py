@@ -111,7 +111,7 @@ class Member:
 
     def die(self) -> None:
         """End as a killed process does: no goodbye, and the lease stays until it expires."""
-        self.bus.release = lambda: None
+        self.bus.release_lease = lambda: None
         self.close()
 
     def close(self) -> None:

@@ -125,7 +125,7 @@ class Lockstep:
         self.hub, graph = MemoryHub(), build("complete", workers)
         self.buses = [self.hub.bus(worker, graph.neighbours(worker), f"life-{worker}") for worker in range(workers)]
         for bus in self.buses:
-            bus.claim(Lease(bus.worker, bus.incarnation, "host", 1, ""), 600.0, lambda old: True)
+            bus.acquire_lease(Lease(bus.worker, bus.incarnation, "host", 1, ""), 600.0, lambda old: True)
         initial = np.zeros(size, np.float32) if initial is None else initial
         self.exchanges = [Exchange(bus, layout, initial, rules, self.lines.append) for bus in self.buses]
         first = range(workers) if first is None else first

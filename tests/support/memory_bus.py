@@ -52,12 +52,12 @@ class MemoryBus:
 
     def __init__(self, hub: MemoryHub, worker: int, peers: tuple[int, ...], incarnation: str):
         self.worker, self.incarnation, self.may_take_over = worker, incarnation, False
-        self.vacant = ()
+        self.unlocated_peers = ()
         self.servers = (tuple(peers),) if peers else ()
         self.received_bytes = self.retries = 0
         self._traffic = Traffic()
-        self.read_by = self._traffic.read_by
-        self.is_asked_to_stop = False
+        self.count_readers = self._traffic.count_readers
+        self.is_stop_requested = False
         self.publish_busy_s = self.read_busy_s = self.slow_read_s = 0.0
         self._hub = hub
         self._peers = tuple(peers)
@@ -68,7 +68,7 @@ class MemoryBus:
         self._rests = 0
 
     @property
-    def here(self) -> Collection[int]:
+    def local_peers(self) -> Collection[int]:
         leases = {worker: lease.host for worker, (lease, _) in self._hub.leases.copy().items()}
         return [peer for peer in self._peers if peer in leases and leases[peer] == leases.get(self.worker)]
 
@@ -91,7 +91,7 @@ class MemoryBus:
         self._max_entries = max_entries
 
     def publish(self, entries: Iterable[tuple[bytes, Buffer]]) -> None:
-        with self.read_by(sum(peer in self._hub.leases for peer in self._peers)):
+        with self.count_readers(sum(peer in self._hub.leases for peer in self._peers)):
             self._append(TO_ALL, entries)
 
     def trim(self, sequence: int) -> None:
@@ -141,7 +141,9 @@ class MemoryBus:
                 self._traffic.add(len(header) + len(payload))
             self._hub.changed.notify_all()
 
-    def gather(self, round: int, wanted: Sequence[ChunkQuery], entry_bytes: int, wait_s: float, check, check_s=0.02):
+    def get_chunks(
+        self, round: int, wanted: Sequence[ChunkQuery], entry_bytes: int, wait_s: float, check, check_s=0.02
+    ):
         for query in wanted:
 
             def find(query=query):
@@ -161,36 +163,38 @@ class MemoryBus:
                     break
             yield query, found and StreamEntry(query.peer, query.incarnation, query.chunk, True, *found)
 
-    def keep(self, board: str, seconds: float) -> None:
+    def retain_board(self, board: str, seconds: float) -> None:
         self._hub.kept[self.worker, self.incarnation, board] = seconds
 
-    def mark_finished(self, note: bytes, seconds: float) -> None:
+    def put_finish_mark(self, note: bytes, seconds: float) -> None:
         self._hub.marks[self.worker] = note
 
-    def leave_report(self, report: bytes, seconds: float, may_replace: bool = True) -> None:
+    def put_report(self, report: bytes, seconds: float, may_replace: bool = True) -> None:
         pass  # Nobody looks into a process from outside.
 
-    def leave_mark(self, name: str, content: bytes, seconds: float) -> None:
+    def put_mark(self, name: str, content: bytes, seconds: float) -> None:
         self._hub.named_marks.setdefault(name, {})[self.worker] = content
 
-    def read_marks(self, name: str, of_all_runs: bool = False) -> dict[tuple[str, int], bytes]:
+    def get_marks(self, name: str, of_all_runs: bool = False) -> dict[tuple[str, int], bytes]:
         return {("run", worker): mark for worker, mark in self._hub.named_marks.get(name, {}).copy().items() if mark}
 
-    def finished(self) -> dict[int, bytes]:
+    def get_finish_marks(self) -> dict[int, bytes]:
         return {worker: note for worker, note in self._hub.marks.copy().items() if note}
 
-    def last(self, peer: int) -> str:
+    def latest_incarnation(self, peer: int) -> str:
         with self._hub.changed:
             lease = self._hub.leases.get(peer)
             return lease[0].incarnation if lease else self._hub.released.get(peer, "")
 
-    def look(self, sought: Mapping[int, RoundQuery], timeout_s: float, reads_on: bool = True) -> dict[int, PostedRound]:
+    def poll_rounds(
+        self, queries: Mapping[int, RoundQuery], timeout_s: float, reads_on: bool = True
+    ) -> dict[int, PostedRound]:
         with self._hub.changed:
             found: dict[int, PostedRound] = {}
             rests = self._rests
 
             def see() -> bool:
-                found.update((peer, one) for peer in sought if (one := self._newest(peer, sought[peer])) is not None)
+                found.update((peer, one) for peer in queries if (one := self._newest(peer, queries[peer])) is not None)
                 return bool(found) or self._is_closed or self._rests > rests
 
             self._hub.changed.wait_for(see, timeout_s)
@@ -198,18 +202,18 @@ class MemoryBus:
                 raise BusError("the bus is closed")
             return found
 
-    def expect(self, sought: Mapping[int, RoundQuery]) -> None:
+    def prefetch_rounds(self, queries: Mapping[int, RoundQuery]) -> None:
         pass
 
-    def stream(self, peer: int, sought: RoundQuery, after: int | None = None) -> Iterator[RoundEntry]:
+    def stream_round(self, peer: int, query: RoundQuery, after: int | None = None) -> Iterator[RoundEntry]:
         with self._hub.changed:
             if self._is_closed:
                 raise BusError("the bus is closed")
-            high = sought.high if after is None else sought.low
-            round = max((one for one in self._later(peer, sought) if high is None or one <= high), default=None)
+            high = query.high if after is None else query.low
+            round = max((one for one in self._later(peer, query) if high is None or one <= high), default=None)
         number = after or 0
         # The board may be cleared or trimmed between two entries.
-        while round is not None and (entries := self._later(peer, sought).get(round)) is not None:
+        while round is not None and (entries := self._later(peer, query).get(round)) is not None:
             if number == len(entries):
                 yield RoundEntry(round, None)
                 return
@@ -218,19 +222,19 @@ class MemoryBus:
             # A call within `+=` could switch to another reader's thread.
             size_bytes = len(header) + len(payload)
             self.received_bytes += size_bytes
-            yield RoundEntry(round, StreamEntry(peer, sought.incarnation, number, True, header, payload))
+            yield RoundEntry(round, StreamEntry(peer, query.incarnation, number, True, header, payload))
 
-    def fetch(self, peer: int, sought: RoundQuery, most_bytes: int) -> PostedRound | None:
+    def fetch_round(self, peer: int, query: RoundQuery, max_bytes: int) -> PostedRound | None:
         with self._hub.changed:
             if self._is_closed:
                 raise BusError("the bus is closed")
-            posted = self._newest(peer, sought)
+            posted = self._newest(peer, query)
         if posted is None or posted.entries is None:
             return None
         round_bytes = sum(len(entry.header) + len(entry.payload) for entry in posted.entries)
-        return posted if round_bytes <= most_bytes else PostedRound(posted.round, [])
+        return posted if round_bytes <= max_bytes else PostedRound(posted.round, [])
 
-    def clear(self, board: str = "") -> None:
+    def delete_board(self, board: str = "") -> None:
         with self._hub.changed:
             self._hub.boards.pop((self.worker, self.incarnation, board), None)
             self._hub.chunks.pop((self.worker, self.incarnation, board), None)
@@ -257,14 +261,14 @@ class MemoryBus:
             self._cursors[peer] = (incarnation, {TO_ALL: after, self.worker: 0})
             self._hub.changed.notify_all()
 
-    def holds(self, peer: int, incarnation: str, after: int) -> bool:
+    def retains(self, peer: int, incarnation: str, after: int) -> bool:
         with self._hub.changed:
             stream = self._hub.streams.get((peer, incarnation, TO_ALL))
             if stream is None:
                 return False
             return stream.last == after or (bool(stream.entries) and stream.entries[0][0] <= after + 1 <= stream.last)
 
-    def newest(self, peer: int, incarnation: str) -> int:
+    def latest_sequence(self, peer: int, incarnation: str) -> int:
         with self._hub.changed:
             stream = self._hub.streams.get((peer, incarnation, TO_ALL))
             return stream.last if stream else 0
@@ -300,13 +304,13 @@ class MemoryBus:
                     self.received_bytes += len(header) + len(payload)
         return read
 
-    def read_again(self, entry: StreamEntry) -> None:
+    def rewind(self, entry: StreamEntry) -> None:
         with self._hub.changed:
             incarnation, cursors = self._cursors.get(entry.sender, ("", {}))
             if incarnation == entry.incarnation:
                 cursors[self.worker if entry.is_direct else TO_ALL] = entry.sequence - 1
 
-    def claim(self, lease: Lease, ttl_s: float, may_replace: Callable[[Lease], bool]) -> Lease | None:
+    def acquire_lease(self, lease: Lease, ttl_s: float, may_replace: Callable[[Lease], bool]) -> Lease | None:
         with self._hub.changed:
             old = self._lease(self.worker)
             if old is not None and old.incarnation != self.incarnation and not may_replace(old):
@@ -314,7 +318,7 @@ class MemoryBus:
             self._hub.leases[self.worker] = (lease, self._hub.clock() + ttl_s)
             return old
 
-    def renew(self, lease: Lease, ttl_s: float, may_restore: bool = True) -> str:
+    def renew_lease(self, lease: Lease, ttl_s: float, may_restore: bool = True) -> str:
         with self._hub.changed:
             old = self._lease(self.worker)
             if old is not None and old.incarnation != self.incarnation:
@@ -324,19 +328,19 @@ class MemoryBus:
             self._hub.leases[self.worker] = (lease, self._hub.clock() + ttl_s)
             return "restored" if old is None else "held"
 
-    def tell(self, news: bytes) -> None:
+    def set_status(self, status: bytes) -> None:
         pass  # Nobody looks into a process from outside.
 
-    def with_notice(self) -> Mapping[int, str]:
+    def get_notices(self) -> Mapping[int, str]:
         return {}
 
-    def withdraw_notice(self) -> None:
+    def delete_notice(self) -> None:
         pass
 
-    def leave_notice(self, line: str, seconds: int | None = None) -> None:
+    def put_notice(self, line: str, seconds: int | None = None) -> None:
         pass  # This bus has no log.
 
-    def release(self) -> None:
+    def release_lease(self) -> None:
         with self._hub.changed:
             old = self._lease(self.worker)
             if old is not None and old.incarnation == self.incarnation:
@@ -347,11 +351,11 @@ class MemoryBus:
         lease, expires = self._hub.leases.get(worker, (None, 0.0))
         return lease if self._hub.clock() < expires else None
 
-    def leases(self, server: int, peers: Collection[int] | None = None) -> Mapping[int, Lease | None]:
+    def get_leases(self, server: int, peers: Collection[int] | None = None) -> Mapping[int, Lease | None]:
         with self._hub.changed:
             return {peer: self._lease(peer) for peer in (self.servers[server] if peers is None else peers)}
 
-    def rest(self, server: int) -> None:
+    def disconnect(self, server: int) -> None:
         with self._hub.changed:
             self._rests += 1
             self._hub.changed.notify_all()
@@ -374,19 +378,19 @@ class MemoryBus:
             self.received_bytes += state_bytes(found)
             return found
 
-    def echo(self, peer: int, size_bytes: int) -> None:
+    def ping(self, peer: int, size_bytes: int) -> None:
         pass
 
-    def refused(self) -> dict[str, int]:
+    def rejection_counts(self) -> dict[str, int]:
         return {}
 
-    def strangers(self) -> dict[int, str]:
+    def unauthenticated_workers(self) -> dict[int, str]:
         return {}
 
-    def misplaced(self) -> list[Lease]:
+    def misplaced_leases(self) -> list[Lease]:
         return []
 
-    def sightings(self, missing: Collection[int]) -> list[str]:
+    def misplacement_warnings(self, missing: Collection[int]) -> list[str]:
         return []
 
     def close(self) -> None:

@@ -74,12 +74,12 @@ def _setup() -> Setup:
 
 
 class _Bus(MemoryBus):
-    def leave_report(self, report, seconds, may_replace=True):
+    def put_report(self, report, seconds, may_replace=True):
         if may_replace or self.worker not in self._hub.reports:
             self._hub.reports[self.worker] = json.loads(report)
 
-    def tell(self, news):
-        self._hub.news[self.worker] = json.loads(news)
+    def set_status(self, status):
+        self._hub.news[self.worker] = json.loads(status)
 
 
 class Study:
@@ -111,7 +111,7 @@ class Study:
         peers = tuple(number for number in range(settings.workers) if number != worker)
         bus = _Bus(self.hub, worker, peers, f"life{self.lives}")
         # A worker asks only for the slots of its own list of seats.
-        bus.finished = lambda: {k: note for k, note in self.hub.marks.items() if note and k < settings.workers}
+        bus.get_finish_marks = lambda: {k: note for k, note in self.hub.marks.items() if note and k < settings.workers}
         return contextlib.closing(open_gate(bus, settings))
 
     def restart(self) -> None:
@@ -310,10 +310,10 @@ class Site:
 
     def _train(self, bus, training: int, step: int) -> None:
         lease = Lease(self.worker, bus.incarnation, "host", 1, "", "training", step=step)
-        bus.claim(lease, 60, lambda old: True)
-        bus.tell(self._journal(training, step).newest)
-        bus.renew(lease, 60)
-        bus.release()
+        bus.acquire_lease(lease, 60, lambda old: True)
+        bus.set_status(self._journal(training, step).newest)
+        bus.renew_lease(lease, 60)
+        bus.release_lease()
 
     def _report(self, bus, training: int, step: int, has_failed: bool = False) -> None:
         site_report.send(bus, self.setup, self._journal(training, step).folder.parent, None if has_failed else step)

@@ -121,22 +121,22 @@ class _TappedBus(MemoryBus):
                 raise _Greeted
         super().put_state(fields)
 
-    def claim(self, lease, ttl_s, may_replace):
+    def acquire_lease(self, lease, ttl_s, may_replace):
         self._seen.leases.append(lease)
-        return super().claim(lease, ttl_s, may_replace)
+        return super().acquire_lease(lease, ttl_s, may_replace)
 
-    def tell(self, news):
-        self._seen.statuses.append(json.loads(news))
+    def set_status(self, status):
+        self._seen.statuses.append(json.loads(status))
 
-    def leave_report(self, report, seconds, may_replace=True):
+    def put_report(self, report, seconds, may_replace=True):
         self._seen.reports.append(json.loads(report))
 
-    def mark_finished(self, note, seconds):
+    def put_finish_mark(self, note, seconds):
         if note:
             self._seen.marks.append((note, seconds))
-        super().mark_finished(note, seconds)
+        super().put_finish_mark(note, seconds)
 
-    def last(self, peer):
+    def latest_incarnation(self, peer):
         """As at a Redis, the incarnation that has posted last, also after its lease."""
         return next((name for worker, name, _ in reversed(list(self._hub.boards)) if worker == peer), "")
 

@@ -196,5 +196,5 @@ def test_no_lease_shows_when_its_worker_has_started(trained):
     """The time from the start to the first lease grows with the number of images."""
     bus = mock.Mock()
     lease = Lease(0, "first", "host", 1, "the start time", "training")
-    open_gate(bus, degan.settings.build(trained.settings | {"name": "private"})).renew(lease, 1)
-    assert "the start time" not in repr(bus.renew.call_args)
+    open_gate(bus, degan.settings.build(trained.settings | {"name": "private"})).renew_lease(lease, 1)
+    assert "the start time" not in repr(bus.renew_lease.call_args)

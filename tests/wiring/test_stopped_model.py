@@ -29,6 +29,6 @@ def test_a_stopped_site_offers_its_checkpoint_without_training_or_finishing(tmp_
     (organiser := tmp_path / "organiser").mkdir()
     (organiser / "experiment.yaml").write_text("name: first")
     bus = connect.RedisBus(0, (1,), "reader")
-    fetch_result.fetch_stopped(bus, settings, organiser, 1, 1, bus.last(1))
+    fetch_result.fetch_stopped(bus, settings, organiser, 1, 1, bus.latest_incarnation(1))
     fetched = Checkpoints(organiser / "stopped/w0/checkpoints", keep=1).load(1)
     torch.testing.assert_close(fetched.model, own.load(1).model, rtol=0, atol=0)

@@ -243,7 +243,7 @@ class HandOver:
 
     def _has_current_result(self, bus: Bus) -> bool:
         """Whether a worker has finished, and nobody continues the run. Raises as `_find_other_quorum`."""
-        marks = bus.finished()
+        marks = bus.get_finish_marks()
         if not marks or self.continuation(bus):
             return False
         self._find_other_quorum(bus, marks)

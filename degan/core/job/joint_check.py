@@ -64,7 +64,7 @@ class JointCheck:
             return False
         self._history.health.adopt(weight_magnitude(workload.learner))
         # Only the first post on a board counts.
-        bus.clear(final_model.BOARD)
+        bus.delete_board(final_model.BOARD)
         self._publish(msgspec.msgpack.encode(msgspec.structs.replace(theirs, incarnation=bus.incarnation)))
         self._record(theirs, (peer,))
         return True

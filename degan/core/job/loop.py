@@ -443,7 +443,7 @@ class Loop:
     def _share_cores(self) -> None:
         """Divide the cores again, because more workers may have started on this host."""
         if self._workload.shares_cores:
-            self._cores.share(1 + (len(self._mode.bus.here) if self._mode.bus is not None else 0))
+            self._cores.share(1 + (len(self._mode.bus.local_peers) if self._mode.bus is not None else 0))
 
     # --- checkpoints --------------------------------------------------------------------------
 

@@ -99,7 +99,7 @@ class Membership:
         if bus.worker in final_model.marks(bus, self._settings) if self._is_tracked else self._mode.ends_alike:
             # The run starts again, or another one of its name, so a finish mark is outdated.
             with contextlib.suppress(BusError):
-                bus.mark_finished(b"", 0)
+                bus.put_finish_mark(b"", 0)
         if self._is_tracked:
             self._had_peers = bool(self._mode.company().live)
             self._watch = self._deployment.watch(bus)

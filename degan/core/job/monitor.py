@@ -214,7 +214,7 @@ class Monitor:
     def _publish_newest(self, step: int) -> None:
         """Publish the newest records at this worker's node."""
         if self._mode.bus is not None:
-            self._mode.bus.tell(self._status.extend(self._journal.newest, step))
+            self._mode.bus.set_status(self._status.extend(self._journal.newest, step))
 
     # --- sync points --------------------------------------------------------------------------
 

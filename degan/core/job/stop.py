@@ -64,7 +64,7 @@ class Stop:
     @property
     def _is_asked_to_stop(self) -> bool:
         bus = self._mode.bus
-        return self._signals.is_together or (bus is not None and bus.is_asked_to_stop)
+        return self._signals.is_together or (bus is not None and bus.is_stop_requested)
 
     @property
     def _is_leaving(self) -> bool:

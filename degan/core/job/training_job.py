@@ -117,7 +117,7 @@ class TrainingJob:
                 return Outcome(loop.run(), loop.has_left, loop.is_outdated)
         except (DisagreementError, DuplicateError) as error:
             if mode.bus is not None:
-                mode.bus.leave_notice(str(error))
+                mode.bus.put_notice(str(error))
             raise
 
     def _check_cancelled(self) -> None:

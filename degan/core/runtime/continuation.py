@@ -19,7 +19,7 @@ from peers.wire.fields import decode_fields
 
 def evidence(bus: Bus, settings: Experiment) -> str:
     """A sentence on a live worker that has a later limit or another list of hosts, with the fix; else empty."""
-    for lease in bus.misplaced():
+    for lease in bus.misplaced_leases():
         # This worker may not know every newcomer's node.
         if not is_dead(lease) and lease.worker not in range(settings.workers, settings.max_workers):
             return f"{_name(lease)} continues the run with another list of `peers`; give this host the same list"

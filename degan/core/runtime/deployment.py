@@ -95,12 +95,12 @@ class Deployment:
 
     def failed(self, bus: Bus) -> list[int]:
         """The peers that had this notice when the bus last read their leases."""
-        return [peer for peer, line in bus.with_notice().items() if line == self.failure_notice(peer)]
+        return [peer for peer, line in bus.get_notices().items() if line == self.failure_notice(peer)]
 
     def absent(self, bus: Bus, learner: Learner) -> Collection[int]:
         """The workers that are known not to start."""
         # A learner with a loop of its own has a long timeout, so a peer that was refused is not awaited.
-        return () if learner.own_pass is None else bus.with_notice()
+        return () if learner.own_pass is None else bus.get_notices()
 
     def watch(self, bus: Bus, is_awaited: bool = True) -> Callable[[], Collection[int]]:
         """What a waiting worker polls, as `final_model.FinishWatch`; `is_awaited` if peers wait for its steps."""

@@ -122,7 +122,7 @@ def models_of(
 
 def _matching_marks(bus: Bus, settings: Experiment) -> dict[int, FinishMark]:
     """The marks of a run with these settings, by slot."""
-    return {slot: one for slot, one in provenance.read_marks(settings, bus.finished()).items() if one.fits}
+    return {slot: one for slot, one in provenance.read_marks(settings, bus.get_finish_marks()).items() if one.fits}
 
 
 def _marks_by_worker(settings: Experiment, slot_marks: Mapping[int, FinishMark]) -> dict[int, FinishMark]:
@@ -157,7 +157,7 @@ def own_provenance(bus: Bus, settings: Experiment) -> Provenance | None:
 
 def finished_with_other_settings(bus: Bus, settings: Experiment) -> list[str]:
     """The seats that have finished this experiment before the seats or a setting outside its identity changed."""
-    all_marks = provenance.read_marks(settings, bus.finished()).values()
+    all_marks = provenance.read_marks(settings, bus.get_finish_marks()).values()
     current = provenance.of(settings, 0)
     seats = provenance.seats_of(settings)
     earlier = {one.seat for one in _provenances(one for one in all_marks if not one.fits) if one.is_of(current)}
@@ -166,7 +166,7 @@ def finished_with_other_settings(bus: Bus, settings: Experiment) -> list[str]:
 
 def finished_beyond(bus: Bus, settings: Experiment, step: int) -> list[int]:
     """The workers that have finished after a later step, with other settings than these."""
-    all_marks = provenance.read_marks(settings, bus.finished()).items()
+    all_marks = provenance.read_marks(settings, bus.get_finish_marks()).items()
     models = {slot: one.provenance.models.get(BOARD) for slot, one in all_marks if one.provenance and not one.fits}
     return [slot for slot, model in models.items() if model is not None and model.step > step]
 
@@ -229,7 +229,7 @@ def mark(
     if ttl_s:
         record = provenance.of(settings, bus.worker, facts, models, is_taken)
         record = msgspec.structs.replace(record, **(account or Account())._asdict())
-        bus.mark_finished(provenance.encode_mark(settings, bus.incarnation, record), ttl_s)
+        bus.put_finish_mark(provenance.encode_mark(settings, bus.incarnation, record), ttl_s)
 
 
 def mark_fetched(

@@ -31,7 +31,7 @@ class InitialWeights:
     def give(self, readers: int = 1) -> None:
         """Post this worker's weights, which so many peers will read. Raises BusError."""
         vectors, counters = self._learner.state()
-        with self._bus.read_by(readers):
+        with self._bus.count_readers(readers):
             self._board.post({"counters": counters}, vectors)
 
     def take(self, peers: Mapping[int, str]) -> bool:

@@ -42,12 +42,16 @@ from peers.wire.header import Header, decode_header
 EVERYBODY = "all"
 # The attributes of a bus that send no content.
 FORWARDED_ATTRIBUTES = frozenset(
-    {"worker", "incarnation", "may_take_over", "servers", "here", "is_asked_to_stop", "configure", "rest", "trim"}
-    | {"sent_bytes", "received_bytes", "sequence", "retries", "publish_busy_s", "read_busy_s", "slow_read_s"}
-    | {"look", "expect", "fetch", "last", "finished", "follow", "holds", "newest", "receive", "read_again", "leases"}
-    | {"refused", "with_notice", "strangers", "sightings", "keep", "clear", "delete_state", "release"}
-    | {"gather", "stream", "written_bytes", "read_by", "get_state", "withdraw_notice"}
-    | {"claims", "locate", "vacant", "echo", "read_marks", "misplaced"}
+    {"worker", "incarnation", "may_take_over"}
+    | {"configure", "servers", "local_peers", "unlocated_peers", "set_peer_url", "ping", "disconnect"}
+    | {"trim", "sequence", "follow", "receive", "rewind", "retains", "latest_sequence"}
+    | {"poll_rounds", "prefetch_rounds", "fetch_round", "stream_round", "get_chunks", "retain_board", "delete_board"}
+    | {"get_state", "delete_state"}
+    | {"release_lease", "get_leases", "latest_incarnation", "is_stop_requested", "get_claims"}
+    | {"get_finish_marks", "get_marks", "get_notices", "delete_notice"}
+    | {"written_bytes", "sent_bytes", "count_readers", "received_bytes", "retries"}
+    | {"publish_busy_s", "read_busy_s", "slow_read_s"}
+    | {"rejection_counts", "unauthenticated_workers", "misplaced_leases", "misplacement_warnings"}
 )
 # The boards that have the name of their kind. In a run that lacks the kind, all their entries are refused.
 KIND_BOARDS = (
@@ -89,7 +93,7 @@ class Gate:
         outgoing: what may be sent.
 
     Raises:
-        RecordError, UnlistedMessageError: from each method that sends, except for `leave_notice`.
+        RecordError, UnlistedMessageError: from each method that sends, except for `put_notice`.
     """
 
     def __init__(self, bus: Bus, settings: Experiment, home: Path | None = None, *, outgoing: Outgoing):
@@ -212,22 +216,22 @@ class Gate:
 
     # --- the lease, status and reports --------------------------------------------------------
 
-    def claim(self, lease: Lease, ttl_s: float, may_replace: Callable[[Lease], bool]) -> Lease | None:
-        return self._bus.claim(self._admit_lease(lease), ttl_s, may_replace)
+    def acquire_lease(self, lease: Lease, ttl_s: float, may_replace: Callable[[Lease], bool]) -> Lease | None:
+        return self._bus.acquire_lease(self._admit_lease(lease), ttl_s, may_replace)
 
-    def renew(self, lease: Lease, ttl_s: float, may_restore: bool = True) -> str:
+    def renew_lease(self, lease: Lease, ttl_s: float, may_restore: bool = True) -> str:
         if self._status:
             status = outgoing_fields.filter_status(self._status, self._allowed)
             self._admit_parts(outgoing_fields.classify_status(status), EVERYBODY, "metrics")
             if self._provenance is not None:
                 status = provenance.with_provenance(status, self._provenance, self._bus.incarnation)
             self._admit("metrics" if "metrics" in self._allowed else "progress", EVERYBODY, status)
-            self._bus.tell(status)
-        return self._bus.renew(self._admit_lease(lease), ttl_s, may_restore)
+            self._bus.set_status(status)
+        return self._bus.renew_lease(self._admit_lease(lease), ttl_s, may_restore)
 
-    def tell(self, news: bytes) -> None:
+    def set_status(self, status: bytes) -> None:
         # The status is sent with each lease renewal, and checked then.
-        self._status = news
+        self._status = status
 
     def _admit_lease(self, lease: Lease) -> Lease:
         if self._hides_host:
@@ -239,30 +243,30 @@ class Gate:
         self._admit("lease", EVERYBODY, msgspec.msgpack.encode(lease))
         return lease
 
-    def repeat_claim(self, peer: int, claim: bytes) -> None:
+    def put_claim(self, peer: int, claim: bytes) -> None:
         self._admit("directory", str(peer), claim)
-        self._bus.repeat_claim(peer, claim)
+        self._bus.put_claim(peer, claim)
 
-    def leave_notice(self, line: str, seconds: int | None = None) -> None:
+    def put_notice(self, line: str, seconds: int | None = None) -> None:
         with contextlib.suppress(RecordError):
             self._admit("notice", EVERYBODY, line.encode())
-            self._bus.leave_notice(line, seconds)
+            self._bus.put_notice(line, seconds)
 
-    def mark_finished(self, note: bytes, seconds: float) -> None:
+    def put_finish_mark(self, note: bytes, seconds: float) -> None:
         if note:
             self._admit("finished", EVERYBODY, note)
-        self._bus.mark_finished(note, seconds)
+        self._bus.put_finish_mark(note, seconds)
 
-    def leave_mark(self, name: str, content: bytes, seconds: float) -> None:
+    def put_mark(self, name: str, content: bytes, seconds: float) -> None:
         self._admit("finished", EVERYBODY, content)
-        self._bus.leave_mark(name, content, seconds)
+        self._bus.put_mark(name, content, seconds)
 
     def leave_statistics(self, kind: str, answer: bytes, seconds: float) -> None:
         """Publish an answer to `degan stats`. It is stored in place of the finished mark, which all sites can read."""
         self._admit(kind, EVERYBODY, answer)
-        self._bus.mark_finished(answer, seconds)
+        self._bus.put_finish_mark(answer, seconds)
 
-    def leave_report(self, report: bytes, seconds: float, may_replace: bool = True) -> None:
+    def put_report(self, report: bytes, seconds: float, may_replace: bool = True) -> None:
         fields = json.loads(report)
         metrics = fields.get("metrics", {}) if "metrics" in self._allowed else {}
         fields["metrics"] = outgoing_fields.filter_metrics(metrics, self._allowed)
@@ -270,7 +274,7 @@ class Gate:
             self._admit_parts(kind.parts(fields), EVERYBODY, "report")
         report = msgspec.json.encode(fields)
         self._admit("report", EVERYBODY, report)
-        self._bus.leave_report(report, seconds, may_replace)
+        self._bus.put_report(report, seconds, may_replace)
 
     def close(self) -> None:
         try:

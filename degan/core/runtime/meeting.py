@@ -175,8 +175,8 @@ class Meeting(Lifecycle[Pattern]):
             if {peer: lease.incarnation for peer, lease in live_leases(self._bus, peers).items()} != peers:
                 return
             try:
-                if all(self._bus.newest(peer, incarnation) for peer, incarnation in peers.items()):
-                    self._bus.clear(INITIAL)
+                if all(self._bus.latest_sequence(peer, incarnation) for peer, incarnation in peers.items()):
+                    self._bus.delete_board(INITIAL)
                     return
             except BusError:
                 return

@@ -29,8 +29,8 @@ class OwnResults:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._bus, name)
 
-    def finished(self) -> dict[int, bytes]:
-        raw = self._bus.finished()
+    def get_finish_marks(self) -> dict[int, bytes]:
+        raw = self._bus.get_finish_marks()
         marks = read_marks(self._settings, raw)
         return {slot: raw[slot] for slot, mark in marks.items() if self._is_own(mark, marks.get(self._bus.worker))}
 

@@ -282,7 +282,7 @@ class Poll(Generic[Choice, Figure]):
     def _read(self, peer: int, is_live: bool) -> Reply[Choice, Figure] | None:
         """None if the node does not answer. Of a peer that is gone, reads only an incarnation that this worker met."""
         try:
-            incarnation = self._bus.last(peer) if is_live else self._incarnations.get(peer, "")
+            incarnation = self._bus.latest_incarnation(peer) if is_live else self._incarnations.get(peer, "")
             self._incarnations[peer] = incarnation
             post = incarnation and self._board.fetch(peer, incarnation)
             return Reply(is_live, msgspec.msgpack.decode(post.fields["post"], type=self.post_type) if post else None)

@@ -75,7 +75,7 @@ class SumOverSites:
             self._post_own_term()
 
     def _post_own_term(self) -> None:
-        with self._bus.read_by(sum(map(len, self._bus.servers)) - len(self._bus.vacant)):
+        with self._bus.count_readers(sum(map(len, self._bus.servers)) - len(self._bus.unlocated_peers)):
             self._post(f"{BOARD}.{self._bus.worker}", self._own, {})
 
     def _post_total(self, total: Total) -> None:
@@ -119,7 +119,7 @@ class SumOverSites:
                 return total
 
             awaited = f"{self._summed.what} of worker {self._describe_missing()}"
-            if context.is_leaving() or self._bus.is_asked_to_stop:
+            if context.is_leaving() or self._bus.is_stop_requested:
                 raise StopRequestedError(f"{awaited} have not arrived yet")
             if waited_s > next_log_s:
                 context.log(f"waiting for {awaited}; training begins when all sites have sent theirs")

@@ -138,13 +138,13 @@ class Witness:
 
     def read(self, bus: Bus, of_all_runs: bool = False) -> None:
         """Add the marks at the relay, and keep the result."""
-        self._seen.add(bus.read_marks(MARK, of_all_runs).values())
+        self._seen.add(bus.get_marks(MARK, of_all_runs).values())
         self._add_up_starts()
 
     def read_finished(self, bus: Bus, spent: float) -> None:
         """Add the runs of which only the end is known, as in earlier releases; the ledger has the mu^2 `spent`."""
         finished = dict(self.gaps.finished)
-        for (run, slot), raw in bus.read_marks("", of_all_runs=True).items():
+        for (run, slot), raw in bus.get_marks("", of_all_runs=True).items():
             for _, one, _ in read_marks(self._settings, {slot: raw}).values():
                 if one and one.epsilon and one.seat == self._seat:
                     mu = mu_of(one.epsilon, self._settings.privacy.delta)
@@ -157,7 +157,7 @@ class Witness:
                 self.note(receipt, amount)
 
     def publish(self, bus: Bus) -> None:
-        bus.leave_mark(MARK, self._seen.encode(), MARK_TTL_S)
+        bus.put_mark(MARK, self._seen.encode(), MARK_TTL_S)
 
     def _add_up_starts(self) -> None:
         for receipt in self.own:

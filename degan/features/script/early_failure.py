@@ -26,7 +26,7 @@ def announce(site: ScriptSite) -> None:
         with contextlib.closing(connect.open_briefly(settings, site.worker, site.home, outgoing=site.outgoing)) as bus:
             for hook in site.hooks:
                 hook.failed_early(bus, settings, site.outgoing, site.home)
-            bus.leave_notice(site.deployment.failure_notice(site.worker), _lifetime_s(site))
+            bus.put_notice(site.deployment.failure_notice(site.worker), _lifetime_s(site))
 
 
 def withdraw(site: ScriptSite) -> None:
@@ -37,7 +37,7 @@ def withdraw(site: ScriptSite) -> None:
         contextlib.suppress(PeersError, UsageError),
         contextlib.closing(connect.open_briefly(site.settings, site.worker, outgoing=site.outgoing)) as bus,
     ):
-        bus.withdraw_notice()
+        bus.delete_notice()
 
 
 def _has_peers(site: ScriptSite) -> bool:

@@ -48,7 +48,7 @@ class RebuiltModel(NamedTuple):
 def experiment_marks(bus: Bus, settings: Experiment) -> dict[int, FinishMark]:
     """The marks of this experiment by slot, including marks from before a change of the seats."""
     current = provenance.of(settings, 0)
-    by_slot = provenance.read_marks(settings, bus.finished())
+    by_slot = provenance.read_marks(settings, bus.get_finish_marks())
     return {slot: one for slot, one in by_slot.items() if one.provenance and one.provenance.is_of(current)}
 
 
@@ -100,7 +100,7 @@ def decode_vectors(published: PublishedState, digest: bytes, learner: Learner) -
 
 def fetch_published(bus: Bus, slot: int, incarnation: str, board: str) -> PublishedState | None:
     """Fetch the state that a finished site has published on a board, if any. Raises as `rebuild`."""
-    posted = bus.fetch(slot, RoundQuery(incarnation, 0, 0, board), sys.maxsize)
+    posted = bus.fetch_round(slot, RoundQuery(incarnation, 0, 0, board), sys.maxsize)
     if posted is None or not posted.entries:
         return None
 

@@ -84,7 +84,7 @@ class BoardCursor:
 
     Args:
         peer: the worker that writes it.
-        sought: as in `peers.bus.interface.Bus.look`.
+        sought: as in `peers.bus.interface.Bus.poll_rounds`.
         authenticator: decrypts the entries, and counts the rejected ones.
         watch: the reader's replay detector.
 
@@ -223,18 +223,18 @@ class BoardReader:
         self._link: Connection | None = None
         self._size = ReplySize(client)
         self._cursors: dict[bytes, BoardCursor] = {}
-        # Whether a reply is pending, and its request if `expect` sent it.
+        # Whether a reply is pending, and its request if `prefetch_rounds` sent it.
         self._is_reply_pending = False
         self._prefetch_request: Mapping[str, tuple[int, RoundQuery]] | None = None
 
-    def look(
+    def poll_rounds(
         self,
         boards: Mapping[str, tuple[int, RoundQuery]],
         timeout_s: float,
         limits: RoundLimits,
         reads_on: bool = True,
     ) -> dict[int, PostedRound]:
-        """See `peers.bus.interface.Bus.look`.
+        """See `peers.bus.interface.Bus.poll_rounds`.
 
         Args:
             boards: the peer and requested range, by the board's key.
@@ -254,8 +254,8 @@ class BoardReader:
                 # The prefetch request may have timed out before the round was posted.
                 is_prefetched = False
 
-    def expect(self, boards: Mapping[str, tuple[int, RoundQuery]], limits: RoundLimits) -> None:
-        """See `peers.bus.interface.Bus.expect`. See `look` for the arguments."""
+    def prefetch_rounds(self, boards: Mapping[str, tuple[int, RoundQuery]], limits: RoundLimits) -> None:
+        """See `peers.bus.interface.Bus.prefetch_rounds`. See `poll_rounds` for the arguments."""
         if self._link is None:
             # Connecting takes longer than prefetching saves, and the server may be down.
             return
@@ -345,7 +345,7 @@ class BoardReader:
         return rounds, bool(reply)
 
     def close(self) -> None:
-        """Close the connection. The next `look` reconnects."""
+        """Close the connection. The next `poll_rounds` reconnects."""
         link, self._link, self._is_reply_pending = self._link, None, False
         self._size.limit_bytes = REPLY_BYTES
         if link is not None:

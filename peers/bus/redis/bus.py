@@ -4,14 +4,15 @@ It uses plain XREAD with private cursors: no consumer groups (every peer needs e
 retain messages), and no Lua. XADD and XREAD carry the vectors, and use the zero-copy connections of
 `peers.bus.redis.resp`. All small commands use redis-py.
 
-| methods                           | module                           |
-| --------------------------------- | -------------------------------- |
-| publish, send, post, clear, state | `peers.bus.redis.writer`         |
-| claim, renew, tell, release       | `peers.bus.redis.own_lease`      |
-| retries of writes and the claim   | `peers.bus.redis.own_node`       |
-| follow, receive                   | `peers.bus.redis.client`         |
-| gather                            | `peers.bus.redis.chunks`         |
-| look, expect; stream, fetch       | `peers.bus.redis.board`; `fetch` |
+| methods                                      | module                      |
+| -------------------------------------------- | --------------------------- |
+| all writes to streams, boards and the state  | `peers.bus.redis.writer`    |
+| this worker's lease, status and notice       | `peers.bus.redis.own_lease` |
+| retries of writes and of `acquire_lease`     | `peers.bus.redis.own_node`  |
+| `follow`, `receive`, `rewind`                | `peers.bus.redis.client`    |
+| `get_chunks`                                 | `peers.bus.redis.chunks`    |
+| `poll_rounds`, `prefetch_rounds`             | `peers.bus.redis.board`     |
+| `stream_round`, `fetch_round`                | `peers.bus.redis.fetch`     |
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ class RedisBus:
     Args:
         run: name of the run, part of every key.
         urls: each worker's Redis, in worker order; several workers may share one. A peer whose URL is empty has no
-            lease until `locate` gives it one.
+            lease until `set_peer_url` gives it one.
         incarnation: a unique ID of this incarnation of the worker.
         peers: the workers that this one follows.
         connect_timeout_s: how long to retry an unreachable Redis at startup.
@@ -81,7 +82,7 @@ class RedisBus:
             It raises SetupError if the node is unsuitable for the run.
         later: workers that this one may follow later; their servers are not needed at startup.
         needs_all: whether the servers of all `peers` must respond at startup, unless a peer is training already.
-        newcomers: the workers that were not planned, which `locate` may move to another node.
+        newcomers: the workers that were not planned, which `set_peer_url` may move to another node.
     """
 
     def __init__(
@@ -111,14 +112,14 @@ class RedisBus:
         own_url = RedisUrl.of(urls[worker])
         by_url: dict[str, list[int]] = {}
         self._own_url, self._access = own_url, access
-        self.vacant = {peer for peer in (*peers, *later) if not urls[peer] or peer in newcomers}
-        self._movable = frozenset(self.vacant)
+        self.unlocated_peers = {peer for peer in (*peers, *later) if not urls[peer] or peer in newcomers}
+        self._movable = frozenset(self.unlocated_peers)
         for peer in (peer for peer in (*peers, *later) if peer not in self._movable):
             peer_url = RedisUrl.of(urls[peer]).far
             # A peer on this worker's own node is read through the local address too.
             by_url.setdefault(own_url.near if peer_url == own_url.far else peer_url, []).append(peer)
         startup_urls = [url for url, group in by_url.items() if not set(group) <= set(later)]
-        self.servers = (*map(tuple, by_url.values()), *((peer,) for peer in sorted(self.vacant)))
+        self.servers = (*map(tuple, by_url.values()), *((peer,) for peer in sorted(self.unlocated_peers)))
         deadline = time.monotonic() + connect_timeout_s
         self._may_inspect = not access.is_used_for(own_url.far)
         # The name identifies this worker's connections in CLIENT LIST.
@@ -153,25 +154,25 @@ class RedisBus:
 
         self._node = OwnNode(client, str(RedisUrl.of(own_url.near)), worker, patience_s, full_patience_s, log)
         self._writer = Writer(self._node, self._keys, incarnation, self._authenticator)
-        self.read_by = self._writer.traffic.read_by
+        self.count_readers = self._writer.traffic.count_readers
         self.trim = self._writer.trim
         self.send = self._writer.send
         self.post = self._writer.post
         self.put_chunks = self._writer.put_chunks
-        self.clear = self._writer.clear
-        self.keep = self._writer.keep
-        self.mark_finished = self._writer.mark_finished
-        self.leave_mark = self._writer.leave_mark
-        self.leave_report = functools.partial(self.leave_mark, "report")
+        self.delete_board = self._writer.delete_board
+        self.retain_board = self._writer.retain_board
+        self.put_finish_mark = self._writer.put_finish_mark
+        self.put_mark = self._writer.put_mark
+        self.put_report = functools.partial(self.put_mark, "report")
         self.put_state = self._writer.put_state
         self.delete_state = self._writer.delete_state
         self._lease = OwnLease(self._node, self._writer, self._keys, incarnation, (*peers, *later), self._authenticator)
-        self.claim = self._lease.claim
-        self.renew = self._lease.renew
-        self.tell = self._lease.tell
-        self.leave_notice = self._lease.leave_notice
-        self.withdraw_notice = self._lease.withdraw_notice
-        self.release = self._lease.release
+        self.acquire_lease = self._lease.acquire_lease
+        self.renew_lease = self._lease.renew_lease
+        self.set_status = self._lease.set_status
+        self.put_notice = self._lease.put_notice
+        self.delete_notice = self._lease.delete_notice
+        self.release_lease = self._lease.release_lease
         self._notices = Notices(self._authenticator, log)
 
         self._read_busy = BusyTimer()
@@ -181,10 +182,10 @@ class RedisBus:
         ]
         self._readers += [
             OutboxReader(unlocated_client(), f"the node of worker {peer}", self._read_busy, self._authenticator)
-            for peer in sorted(self.vacant)
+            for peer in sorted(self.unlocated_peers)
         ]
         self._reader_of = {peer: self._readers[k] for k, group in enumerate(self.servers) for peer in group}
-        # The client and node name for each worker whose finish mark and retained boards (`keep`) are readable.
+        # The client and node name for each worker whose finish mark and retained boards (`retain_board`) are readable.
         self._node_of = {peer: (reader.client, reader.name) for peer, reader in self._reader_of.items()}
         for colocated in (number for number, url in located.items() if url.far == own_url.far):
             self._node_of.setdefault(colocated, (client, str(RedisUrl.of(own_url.near))))
@@ -193,7 +194,7 @@ class RedisBus:
         ]
         self._board_reader_of = {peer: self._board_readers[k] for k, group in enumerate(self.servers) for peer in group}
         self._chunk_reader = ChunkReader(self._locate, self._read_busy, self._authenticator)
-        self.gather = self._chunk_reader.gather
+        self.get_chunks = self._chunk_reader.get_chunks
         self._round_limits = RoundLimits(MAX_ENTRIES, REPLY_BYTES)
         # The host of each followed worker, from its newest lease.
         self._hosts: dict[int, str] = {}
@@ -201,11 +202,11 @@ class RedisBus:
         self._live: set[int] = set()
         # The servers on which this worker has named its connections as those of a worker with a lease.
         self._polled: set[int] = set()
-        # Bytes received through redis-py: states, and the rounds of `fetch`.
+        # Bytes received through redis-py: states, and the rounds of `fetch_round`.
         self._fetched_bytes = 0
         self._bytes_lock = threading.Lock()
         for newcomer in newcomers:
-            self.locate(newcomer, urls[newcomer])
+            self.set_peer_url(newcomer, urls[newcomer])
 
     def _is_training(self, client: redis.Redis, peers: Sequence[int]) -> bool:
         """Whether a lease on this server shows a run in progress, which a worker can join without the other servers."""
@@ -217,7 +218,7 @@ class RedisBus:
         return any(lease is not None and lease.is_training for lease in leases)
 
     @property
-    def here(self) -> Collection[int]:
+    def local_peers(self) -> Collection[int]:
         return [peer for peer, host in self._hosts.copy().items() if host == self._lease.host]
 
     @property
@@ -254,8 +255,8 @@ class RedisBus:
         return self._read_busy.total_s
 
     @property
-    def is_asked_to_stop(self) -> bool:
-        return self._lease.is_asked_to_stop
+    def is_stop_requested(self) -> bool:
+        return self._lease.is_stop_requested
 
     def configure(
         self, max_entries: int, entry_bytes: int, least_entries: int | None = None, round_entries: int | None = None
@@ -263,47 +264,47 @@ class RedisBus:
         self._round_limits = RoundLimits(round_entries or MAX_ENTRIES, max(1, entry_bytes))
         self._writer.configure(max_entries, min(max_entries, least_entries or max_entries))
 
-    def locate(self, peer: int, url: str) -> None:
+    def set_peer_url(self, peer: int, url: str) -> None:
         if peer in self._movable:
             far = RedisUrl.of(url).far
             located = make_client(self._own_url.near if far == self._own_url.far else far, self._access)
             client = self._node_of[peer][0]
             assert isinstance(client, NodeClient)
             before, client.connection_pool, client.fails_fast = client.connection_pool, located.connection_pool, True
-            if peer not in self.vacant:
+            if peer not in self.unlocated_peers:
                 before.disconnect(inuse_connections=False)
-                self.rest(self.servers.index((peer,)))
-            self.vacant.discard(peer)
+                self.disconnect(self.servers.index((peer,)))
+            self.unlocated_peers.discard(peer)
 
-    def repeat_claim(self, peer: int, claim: bytes) -> None:
+    def put_claim(self, peer: int, claim: bytes) -> None:
         key, (client, name) = self._keys.claim(self.worker), self._node_of[peer]
         with as_bus_errors(client, name):
             client.set(key, self._authenticator.encrypt_field(key, "", claim), ex=REPEATED_CLAIM_TTL_S)
 
-    def claims(self, numbers: Sequence[int]) -> dict[int, bytes]:
+    def get_claims(self, numbers: Sequence[int]) -> dict[int, bytes]:
         keys = {number: self._keys.claim(number) for number in numbers}
         with as_bus_errors(self._node.client, str(self._own_url)):
             values: Any = self._node.client.mget(list(keys.values())) if keys else []
         opened = map(self._authenticator.open_value, keys.values(), values)
         return {number: claim for number, claim in zip(keys, opened, strict=True) if claim}
 
-    def refused(self) -> dict[str, int]:
+    def rejection_counts(self) -> dict[str, int]:
         return self._authenticator.refusals.counts()
 
-    def strangers(self) -> dict[int, str]:
+    def unauthenticated_workers(self) -> dict[int, str]:
         return dict(self._authenticator.strangers)
 
-    def with_notice(self) -> Mapping[int, str]:
+    def get_notices(self) -> Mapping[int, str]:
         return self._notices.present
 
-    def misplaced(self) -> list[Lease]:
+    def misplaced_leases(self) -> list[Lease]:
         return self._misplaced.leases(self._nodes)
 
-    def sightings(self, missing: Collection[int]) -> list[str]:
+    def misplacement_warnings(self, missing: Collection[int]) -> list[str]:
         return self._misplaced.lines(self._nodes, self._may_inspect, missing)
 
     def publish(self, entries: Iterable[tuple[bytes, Buffer]]) -> None:
-        with self.read_by(len(self._live)):
+        with self.count_readers(len(self._live)):
             self._writer.publish(entries)
 
     def follow(self, peer: int, incarnation: str, after: int = 0) -> None:
@@ -311,13 +312,13 @@ class RedisBus:
         direct = self._keys.direct(peer, incarnation, self.worker)
         self._reader_of[peer].follow(peer, incarnation, after, out, direct)
 
-    def holds(self, peer: int, incarnation: str, after: int) -> bool:
-        return self._reader_of[peer].holds(self._keys.out(peer, incarnation), after)
+    def retains(self, peer: int, incarnation: str, after: int) -> bool:
+        return self._reader_of[peer].retains(self._keys.out(peer, incarnation), after)
 
-    def newest(self, peer: int, incarnation: str) -> int:
-        return self._reader_of[peer].newest(self._keys.out(peer, incarnation))
+    def latest_sequence(self, peer: int, incarnation: str) -> int:
+        return self._reader_of[peer].latest_sequence(self._keys.out(peer, incarnation))
 
-    def finished(self) -> dict[int, bytes]:
+    def get_finish_marks(self) -> dict[int, bytes]:
         by_node: dict[Node, dict[int, str]] = {}
         for worker, node in self._node_of.items():
             by_node.setdefault(node, {})[worker] = self._keys.finished(worker)
@@ -332,7 +333,7 @@ class RedisBus:
         marks = {one: self._authenticator.open_value(self._keys.finished(one), values[one]) for one in sorted(values)}
         return {worker: mark for worker, mark in marks.items() if mark}
 
-    def read_marks(self, name: str, of_all_runs: bool = False) -> dict[tuple[str, int], bytes]:
+    def get_marks(self, name: str, of_all_runs: bool = False) -> dict[tuple[str, int], bytes]:
         client: Any = self._node.client
         pattern = re.compile(Keys("([^:]+)").finished("([0-9]+)", name))
 
@@ -353,7 +354,7 @@ class RedisBus:
             if isinstance(value, bytes) and (mark := self._authenticator.open_value(key[0], value))
         }
 
-    def last(self, peer: int) -> str:
+    def latest_incarnation(self, peer: int) -> str:
         client, name = self._node_of[peer]
         with as_bus_errors(client, name):
             value: Any = client.get(self._keys.incarnation(peer)) or b""
@@ -362,33 +363,35 @@ class RedisBus:
     def receive(self, server: int, timeout_s: float) -> list[StreamEntry]:
         return self._readers[server].receive(timeout_s, self._round_limits.entry_bytes)
 
-    def read_again(self, entry: StreamEntry) -> None:
-        self._reader_of[entry.sender].read_again(entry)
+    def rewind(self, entry: StreamEntry) -> None:
+        self._reader_of[entry.sender].rewind(entry)
 
-    def look(self, sought: Mapping[int, RoundQuery], timeout_s: float, reads_on: bool = True) -> dict[int, PostedRound]:
-        reader = self._board_reader_of[next(iter(sought))]
-        return reader.look(self._by_key(sought), timeout_s, self._round_limits, reads_on)
+    def poll_rounds(
+        self, queries: Mapping[int, RoundQuery], timeout_s: float, reads_on: bool = True
+    ) -> dict[int, PostedRound]:
+        reader = self._board_reader_of[next(iter(queries))]
+        return reader.poll_rounds(self._by_key(queries), timeout_s, self._round_limits, reads_on)
 
-    def expect(self, sought: Mapping[int, RoundQuery]) -> None:
-        self._board_reader_of[next(iter(sought))].expect(self._by_key(sought), self._round_limits)
+    def prefetch_rounds(self, queries: Mapping[int, RoundQuery]) -> None:
+        self._board_reader_of[next(iter(queries))].prefetch_rounds(self._by_key(queries), self._round_limits)
 
-    def stream(self, peer: int, sought: RoundQuery, after: int | None = None) -> Iterator[RoundEntry]:
-        key, (client, name) = self._keys.board(peer, sought.incarnation, sought.board), self._node_of[peer]
-        board = BoardCursor(key, peer, sought, self._authenticator, ReplayDetector())
+    def stream_round(self, peer: int, query: RoundQuery, after: int | None = None) -> Iterator[RoundEntry]:
+        key, (client, name) = self._keys.board(peer, query.incarnation, query.board), self._node_of[peer]
+        board = BoardCursor(key, peer, query, self._authenticator, ReplayDetector())
         with as_bus_errors(client, name):
             for item in stream(client, key, board, after, self._read_busy):
                 with self._bytes_lock:
                     self._fetched_bytes += len(item.entry.header) + len(item.entry.payload) if item.entry else 0
                 yield item
 
-    def fetch(self, peer: int, sought: RoundQuery, most_bytes: int) -> PostedRound | None:
+    def fetch_round(self, peer: int, query: RoundQuery, max_bytes: int) -> PostedRound | None:
         entries: list[StreamEntry] = []
-        for round, entry in self.stream(peer, sought):
+        for round, entry in self.stream_round(peer, query):
             if entry is None:
                 return PostedRound(round, entries)
             entries.append(entry)
-            most_bytes -= len(entry.header) + len(entry.payload)
-            if most_bytes < 0:
+            max_bytes -= len(entry.header) + len(entry.payload)
+            if max_bytes < 0:
                 self._authenticator.refusals.note(peer, "oversized", f"round {round} on its board")
                 return PostedRound(round, [])
         return None
@@ -399,13 +402,13 @@ class RedisBus:
     def _by_key(self, queries: Mapping[int, RoundQuery]) -> dict[str, tuple[int, RoundQuery]]:
         return {self._keys.board(peer, one.incarnation, one.board): (peer, one) for peer, one in queries.items()}
 
-    def rest(self, server: int) -> None:
+    def disconnect(self, server: int) -> None:
         self._board_readers[server].close()
-        self._readers[server].rest()
+        self._readers[server].disconnect()
 
-    def leases(self, server: int, peers: Collection[int] | None = None) -> Mapping[int, Lease | None]:
+    def get_leases(self, server: int, peers: Collection[int] | None = None) -> Mapping[int, Lease | None]:
         group = self.servers[server] if peers is None else tuple(peers)
-        if self.vacant.intersection(group):
+        if self.unlocated_peers.intersection(group):
             return dict.fromkeys(group)
         reader = self._readers[server]
         keys = [
@@ -434,7 +437,7 @@ class RedisBus:
             return msgspec.structs.replace(lease, side=side)
         return lease
 
-    def echo(self, peer: int, size_bytes: int) -> None:
+    def ping(self, peer: int, size_bytes: int) -> None:
         reader = self._reader_of[peer]
         with as_bus_errors(reader.client, reader.name):
             reader.client.execute_command("PING", bytes(size_bytes))

@@ -51,7 +51,7 @@ def chunk_number(round: int, chunk: int) -> int:
 
 
 class ChunkReader:
-    """Implements `peers.bus.interface.Bus.gather`. Concurrent calls use separate connections. Thread-safe.
+    """Implements `peers.bus.interface.Bus.get_chunks`. Concurrent calls use separate connections. Thread-safe.
 
     Args:
         locate: returns the node and the Redis key of a chunk's board.
@@ -69,7 +69,7 @@ class ChunkReader:
         """Payload and header bytes so far."""
         return sum(links.received_bytes for links in self._all)
 
-    def gather(
+    def get_chunks(
         self, round: int, wanted: Sequence[ChunkQuery], entry_bytes: int, wait_s: float, check: Callable[[], None]
     ) -> Gathered:
         try:

@@ -383,16 +383,16 @@ class OutboxReader:
             self._streams = others
         self._followed.set()
 
-    def holds(self, key: str, after: int) -> bool:
+    def retains(self, key: str, after: int) -> bool:
         """Whether every entry after number `after` of a stream can still be read."""
         try:
             first: Any = self.client.xrange(key, count=1)
-            last = self.newest(key)
+            last = self.latest_sequence(key)
         except (redis.RedisError, BusError):
             return False
         return bool(first) and (last == after or parse_sequence(first[0][0]) <= after + 1 <= last)
 
-    def newest(self, key: str) -> int:
+    def latest_sequence(self, key: str) -> int:
         """Return the number of a stream's latest entry, or 0. Raises BusError."""
         with as_bus_errors(self.client, self.name):
             last = self.client.xrevrange(key, count=1)
@@ -446,8 +446,8 @@ class OutboxReader:
                 self._close_link()
             return entries
 
-    def read_again(self, entry: StreamEntry) -> None:
-        """Move a stream's cursor before an entry; see `peers.bus.interface.Bus.read_again`."""
+    def rewind(self, entry: StreamEntry) -> None:
+        """Move a stream's cursor before an entry; see `peers.bus.interface.Bus.rewind`."""
         with self._read_lock:
             # The pending reply belongs to a later cursor.
             self._close_link()
@@ -546,12 +546,12 @@ class OutboxReader:
         if link is not None:
             link.close()
 
-    def rest(self) -> None:
+    def disconnect(self) -> None:
         """Close every connection until the next call. A thread that is blocked on a reply gets an error."""
         self._followed.set()
         self._close_link()
         self.client.connection_pool.disconnect()
 
     def close(self) -> None:
-        self.rest()
+        self.disconnect()
         disconnect(self.client)

@@ -33,7 +33,7 @@ MAX_LINKS = 5
 def stream(
     client: NodeClient, key: str, board: BoardCursor, after: int | None, busy: BusyTimer
 ) -> Iterator[RoundEntry]:
-    """See `peers.bus.interface.Bus.stream`; `busy` is entered while an entry is arriving.
+    """See `peers.bus.interface.Bus.stream_round`; `busy` is entered while an entry is arriving.
 
     Raises:
         redis.RedisError, OSError: the server does not answer.

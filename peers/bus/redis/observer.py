@@ -36,8 +36,8 @@ class NodeStatus:
         news: its latest statistics and metrics, as `degan.storage.runs.journal` publishes them; may be empty.
         used_bytes, limit_bytes: the used memory and the memory limit of its Redis; 0 for no limit.
         why: the reason why the status could not be read; empty on success.
-        report: the final report that it wrote with `peers.bus.interface.Bus.leave_report`; may be empty.
-        mark: the finish mark that it wrote with `peers.bus.interface.Bus.mark_finished`; may be empty.
+        report: the final report that it wrote with `peers.bus.interface.Bus.put_report`; may be empty.
+        mark: the finish mark that it wrote with `peers.bus.interface.Bus.put_finish_mark`; may be empty.
     """
 
     lease: Lease | None = None

@@ -32,7 +32,7 @@ class OwnLease:
         authenticator: encrypts and verifies leases and stop requests.
 
     Attributes:
-        is_asked_to_stop: whether the user has left a stop request on this node.
+        is_stop_requested: whether the user has left a stop request on this node.
         host: this worker's host, from the lease; None before the claim.
     """
 
@@ -45,7 +45,7 @@ class OwnLease:
         peers: Collection[int],
         authenticator: Authenticator,
     ):
-        self.is_asked_to_stop = False
+        self.is_stop_requested = False
         self.host: str | None = None
         self._node = node
         self._writer = writer
@@ -56,7 +56,7 @@ class OwnLease:
         self._authenticator = authenticator
         self._status = b""
 
-    def claim(self, lease: Lease, ttl_s: float, may_replace: Callable[[Lease], bool]) -> Lease | None:
+    def acquire_lease(self, lease: Lease, ttl_s: float, may_replace: Callable[[Lease], bool]) -> Lease | None:
         key = self._keys.lease(self._worker)
         value = self._authenticator.seal_lease(lease)
         ttl_ms = int(ttl_s * 1000)
@@ -111,7 +111,7 @@ class OwnLease:
         pipeline.set(key, self._writer.incarnation_value(), ex=KEY_TTL_S)
         pipeline.execute()
 
-    def renew(self, lease: Lease, ttl_s: float, may_restore: bool = True) -> str:
+    def renew_lease(self, lease: Lease, ttl_s: float, may_restore: bool = True) -> str:
         key = self._keys.lease(self._worker)
         status_key, stop_key = self._keys.news(self._worker), self._keys.stop(self._worker)
         try:
@@ -120,7 +120,7 @@ class OwnLease:
             if old is not None and old.incarnation != self._incarnation:
                 return "taken"
             if request is not None and request == self._authenticator.mac_value(stop_key, self._incarnation.encode()):
-                self.is_asked_to_stop = True
+                self.is_stop_requested = True
             if old is None:
                 if not may_restore:
                     self._writer.check_writable()
@@ -139,21 +139,21 @@ class OwnLease:
             raise self._node.failed("cannot renew the lease", error) from None
         return "restored" if old is None else "held"
 
-    def tell(self, news: bytes) -> None:
-        self._status = news
+    def set_status(self, status: bytes) -> None:
+        self._status = status
 
-    def leave_notice(self, line: str, seconds: int | None = None) -> None:
+    def put_notice(self, line: str, seconds: int | None = None) -> None:
         key = self._keys.notice(self._worker)
         with contextlib.suppress(redis.RedisError):
             self._node.client.set(
                 key, self._authenticator.encrypt_field(key, "", line.encode()), ex=seconds or NOTICE_TTL_S
             )
 
-    def withdraw_notice(self) -> None:
+    def delete_notice(self) -> None:
         with contextlib.suppress(redis.RedisError):
             self._node.client.delete(self._keys.notice(self._worker))
 
-    def release(self) -> None:
+    def release_lease(self) -> None:
         key = self._keys.lease(self._worker)
         try:
             old = self._authenticator.open_lease(self._worker, self._node.client.get(key))

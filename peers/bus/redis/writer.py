@@ -93,7 +93,7 @@ class Writer:
         default_ttls_s = dict.fromkeys([*names, *self._sequences.copy(), *self._posted.copy()], KEY_TTL_S)
         return default_ttls_s | self._custom_ttls_s
 
-    def keep(self, board: str, seconds: float) -> None:
+    def retain_board(self, board: str, seconds: float) -> None:
         names = self._keys.board(self._worker, self._incarnation, board), self._keys.incarnation(self._worker)
         self._custom_ttls_s = self._custom_ttls_s | dict.fromkeys(names, max(KEY_TTL_S, int(seconds)))
         pipeline = self._node.client.pipeline(transaction=False)
@@ -101,13 +101,13 @@ class Writer:
             pipeline.expire(name, self._custom_ttls_s[name])
         self._node.with_retries(pipeline.execute, "keep a board")
 
-    def mark_finished(self, note: bytes, seconds: float) -> None:
+    def put_finish_mark(self, note: bytes, seconds: float) -> None:
         key = self._keys.finished(self._worker)
         client = self._node.client
         if not note:
             self._node.with_retries(lambda: client.delete(key), "delete its finish mark")
             return
-        # The next incarnation expires the listed boards, so omit the boards that `keep` has retained.
+        # The next incarnation expires the listed boards, so omit the boards that `retain_board` has retained.
         incarnation_value = " ".join((self._incarnation, *(self._posted.keys() - self._custom_ttls_s.keys())))
         value = bytes(self._authenticator.encrypt_field(key, "", note))
 
@@ -117,7 +117,7 @@ class Writer:
 
         self._node.with_retries(write, "write its finish mark")
 
-    def leave_mark(self, name: str, content: bytes, seconds: float, may_replace: bool = True) -> None:
+    def put_mark(self, name: str, content: bytes, seconds: float, may_replace: bool = True) -> None:
         key = self._keys.finished(self._worker, name)
         value = bytes(self._authenticator.encrypt_field(key, "", content))
         self._node.with_retries(
@@ -169,7 +169,7 @@ class Writer:
         value = self.incarnation_value(key)
         self._node.with_retries(lambda: self._node.client.set(name, value, ex=KEY_TTL_S), "publish")
 
-    def clear(self, board: str = "") -> None:
+    def delete_board(self, board: str = "") -> None:
         key = self._keys.board(self._worker, self._incarnation, board)
         with self._append_lock:
             # A board whose only post failed may still hold some entries.

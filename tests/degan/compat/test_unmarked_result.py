@@ -36,7 +36,7 @@ def test_only_a_stored_study_with_the_same_settings_takes_it(split, left_with, s
     sizes = {name: size for name, size in setup.learner.sizes.items() if "exp_avg" not in name}
     vectors = {name: np.full(size, 0.5, np.float32) for name, size in sizes.items()}
     giver = hub.bus(1, (0,), "earlier")
-    giver.claim(Lease(1, "earlier", "host", 1, ""), 60, lambda lease: True)
+    giver.acquire_lease(Lease(1, "earlier", "host", 1, ""), 60, lambda lease: True)
     post_state(giver, state_layout(bytes.fromhex(OF_RELEASE[left_with]), sizes), "result", 0, vectors, {"counters": {}})
 
     assert unmarked_result.take(hub.bus(0, (1,)), setup, None) == ((1, 0) if is_taken else None)

@@ -260,7 +260,7 @@ def test_a_dead_cell_leaves_its_individuals_and_the_others_end():
         def live(worker):
             if worker == 4:
                 grid.live(worker, 2)
-                grid.modes[4].bus.release = lambda: None
+                grid.modes[4].bus.release_lease = lambda: None
                 grid.modes[4].close()
                 gone.set()
                 return

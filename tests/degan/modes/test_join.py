@@ -41,7 +41,7 @@ def pair():
     buses = memory_buses(2)
     opened = []
     for bus in buses:
-        bus.claim(Lease(bus.worker, bus.incarnation, "host", 1, ""), 60.0, lambda old: True)
+        bus.acquire_lease(Lease(bus.worker, bus.incarnation, "host", 1, ""), 60.0, lambda old: True)
         layout = RoundLayout(bytes(8), {"result": (SIZE, CODECS["raw"])})
         options = Options(lease_s=30.0, stall_timeout_s=20.0, finish_timeout_s=20.0)
         opened.append(

@@ -113,7 +113,7 @@ def test_a_site_that_is_stopped_before_the_bundles_come_has_not_finished(tmp_pat
         runner.bundles.gather = partial(stopped_gather, runner.bundles.gather)
 
     def stopped_gather(gather, bus, incarnations):
-        bus.is_asked_to_stop = True
+        bus.is_stop_requested = True
         with pytest.raises(StopRequestedError):
             gather(bus, incarnations)
         raise Killed

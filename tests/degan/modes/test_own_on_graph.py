@@ -110,7 +110,7 @@ def test_a_worker_that_returns_goes_on_with_its_own_state():
         fleet.live(0, STEPS)
         for step in itertools.count(STEPS + 1):
             fleet.modes[0].step(step, None, False)
-            if fleet.modes[1].bus.leases(0, [0])[0].step >= STEPS:
+            if fleet.modes[1].bus.get_leases(0, [0])[0].step >= STEPS:
                 is_ahead.set()
             if has_joined.is_set():
                 return

@@ -101,7 +101,7 @@ def test_a_restarted_worker_loads_its_checkpoint_and_replays_its_peer_from_there
     together(*(lambda one=one: (step(one, 1), one.synchronise(1)) for one in (first, second)))
     arrays, values = second.state()
     # It crashes, so its lease stays.
-    second.bus.release = lambda: None
+    second.bus.release_lease = lambda: None
     second.close()
     step(first, 2)
 
@@ -253,7 +253,7 @@ def test_a_join_that_fails_is_tried_in_another_incarnation(run_of, error):
     def stream(*arguments):
         raise error
 
-    joiner.bus.stream = stream
+    joiner.bus.stream_round = stream
     with pytest.raises(LeaseExpiredError, match="x"):
         joiner.begin([], {}, None)
 
@@ -261,7 +261,7 @@ def test_a_join_that_fails_is_tried_in_another_incarnation(run_of, error):
 def test_a_failure_of_the_heartbeat_ends_every_wait_and_is_no_failed_join(run_of):
     run = run_of()
     first, _ = run.begun()
-    first.bus.renew = lambda *arguments, **named: "taken"
+    first.bus.renew_lease = lambda *arguments, **named: "taken"
     first.meeting.lease.leaving()
     with pytest.raises(BusError) as waited:
         first.meeting.pattern.roster.until(lambda: False, lambda: "nothing", fleets.HANG_S)

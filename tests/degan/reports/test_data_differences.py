@@ -344,4 +344,4 @@ def test_no_tag_leaves_with_an_epsilon_or_a_secure_sum(tmp_path, privacy):
     assert tags_of(tmp_path / "w", digests, seats, **blocks) is None
     study = Study(tmp_path, seats, **blocks)
     with study.bus(study.settings, 0) as gate, pytest.raises(UnlistedMessageError):
-        gate.leave_report(msgspec.json.encode(SiteReport(step=1, took_part=1, data=digests)), 60)
+        gate.put_report(msgspec.json.encode(SiteReport(step=1, took_part=1, data=digests)), 60)

@@ -84,11 +84,11 @@ def test_the_users_may_do_exactly_what_a_bus_does(tmp_path):
         buses = [RedisBus("exactly", k, urls, f"life{k}", [1 - k], 10, 5, access=access(made, k)) for k in range(2)]
         mine, peer = buses
         try:
-            mine.claim(lease(mine), 20, lambda old: False)
+            mine.acquire_lease(lease(mine), 20, lambda old: False)
             twin = RedisBus("exactly", 0, urls, "twin", [1], 10, 5, access=access(made, 0))
             buses.append(twin)
             with pytest.raises(DuplicateError):
-                twin.claim(lease(twin), 20, lambda old: False)
+                twin.acquire_lease(lease(twin), 20, lambda old: False)
             mine.put_state({"hello": b"1", "model": bytes(1000)})
             mine.delete_state(["model"])
             mine.publish([(b"h", bytes(300_000))] * 3)
@@ -100,21 +100,21 @@ def test_the_users_may_do_exactly_what_a_bus_does(tmp_path):
             mine.configure(1000, 300_000, least_entries=100)
             mine._writer.make_room()
             mine.publish([(b"h", b"more")])
-            assert mine.renew(lease(mine), 20) == "held"
+            assert mine.renew_lease(lease(mine), 20) == "held"
             peer.follow(0, "life0")
             assert [len(entry.payload) for entry in read(peer, 4)].count(300_000) == 3
-            assert peer.holds(0, "life0", 2) and peer.leases(0)[0].incarnation == "life0"
+            assert peer.retains(0, "life0", 2) and peer.get_leases(0)[0].incarnation == "life0"
             for low, high, board, count in ((7, 7, "", 3), (1, None, "1", 1)):
-                assert len(peer.look({0: RoundQuery("life0", low, high, board)}, 5.0)[0].entries) == count
-            assert len(peer.fetch(0, RoundQuery("life0", 7, 7), 1_000_000).entries) == 3
-            mine.clear("1")
+                assert len(peer.poll_rounds({0: RoundQuery("life0", low, high, board)}, 5.0)[0].entries) == count
+            assert len(peer.fetch_round(0, RoundQuery("life0", 7, 7), 1_000_000).entries) == 3
+            mine.delete_board("1")
             assert peer.get_state(0, "life0", ["hello", "model"]) == {"hello": b"1"}
-            mine.release()
+            mine.release_lease()
             # The checks of a start, at the own node and at a peer's, and the look for workers that are elsewhere.
             for bus, is_own in ((mine, True), (peer, False)):
                 client = mine._node.client if is_own else peer._readers[0].client
                 admit(client, visit(urls[0], "exactly", is_own=is_own, access=access(made, bus.worker)))
-                assert bus.sightings([1 - bus.worker]) == []
+                assert bus.misplacement_warnings([1 - bus.worker]) == []
         finally:
             for bus in buses:
                 bus.close()
@@ -132,13 +132,13 @@ def test_a_person_with_the_secrets_of_one_worker_sees_all_and_asks_that_one(tmp_
         buses = []
         for number in (0, 1):
             buses.append(RedisBus("visited", number, urls, "a", (1 - number,), 10, 10, access=access(made, number)))
-            buses[-1].claim(lease(buses[-1]), 20, lambda old: True)
+            buses[-1].acquire_lease(lease(buses[-1]), 20, lambda old: True)
         visitor = RunObserver("visited", urls, access(made, 1))
         assert [sight.lease.incarnation for sight in visitor.look()] == ["a", "a"]
         assert visitor.look()[0].used_bytes > 0 and visitor.ask_to_stop() == [1]
         for bus in buses:
-            bus.renew(lease(bus), 20)
-        assert [bus.is_asked_to_stop for bus in buses] == [False, True]
+            bus.renew_lease(lease(bus), 20)
+        assert [bus.is_stop_requested for bus in buses] == [False, True]
         for closing in (visitor, *buses):
             closing.close()
 

@@ -33,12 +33,12 @@ class Present:
     def __init__(self, urls: list[str], number: int, run_key: bytes | None = None):
         self.bus = RedisBus("seen", number, urls, f"life{number}", (), 10, 10, run_key=run_key)
         self._lease = Lease(number, f"life{number}", "here", 1, "", "training", step=7, heard=[int(time.time())] * 2)
-        self.bus.claim(self._lease, 20.0, lambda old: True)
+        self.bus.acquire_lease(self._lease, 20.0, lambda old: True)
 
     def tell(self, step: int) -> None:
         metrics = {line["metric"]: line for line in metric_lines(self.bus.worker, [step])}
-        self.bus.tell(json.dumps({"stats": stats_line(self.bus.worker, step), "metrics": metrics}).encode())
-        self.bus.renew(self._lease, 20.0)
+        self.bus.set_status(json.dumps({"stats": stats_line(self.bus.worker, step), "metrics": metrics}).encode())
+        self.bus.renew_lease(self._lease, 20.0)
 
 
 @pytest.fixture
@@ -73,7 +73,7 @@ def test_the_state_of_each_worker(urls, file, capsys):
     # Without its lease a worker is gone, or it has finished.
     for step, expected in ((5, "gone"), (10, "finished")):
         first.tell(step)
-        first.bus.release()
+        first.bus.release_lease()
         assert looking.seen(config.load(file), RunObserver("seen", urls).look())["workers"][0]["state"] == expected
     first.bus.close()
 
@@ -83,17 +83,17 @@ def test_a_request_to_stop_reaches_those_who_are_there(urls, run_key):
     there = [Present(urls[:2], number, run_key) for number in (0, 1)]
     visitor = RunObserver("seen", urls[:2], run_key=run_key)
     there[0].tell(3)
-    assert not there[0].bus.is_asked_to_stop and visitor.look()[0].news["stats"]["step"] == 3
+    assert not there[0].bus.is_stop_requested and visitor.look()[0].news["stats"]["step"] == 3
     assert visitor.ask_to_stop() == [0, 1]
     for one in there:
         one.tell(4)
-        assert one.bus.is_asked_to_stop
+        assert one.bus.is_stop_requested
     # The next incarnation is another one.
     later = RedisBus("seen", 0, urls[:2], "later", (), 10, 10, run_key=run_key)
     lease = Lease(0, "later", "here", 1, "")
-    later.claim(lease, 20.0, lambda old: True)
-    later.renew(lease, 20.0)
-    assert not later.is_asked_to_stop
+    later.acquire_lease(lease, 20.0, lambda old: True)
+    later.renew_lease(lease, 20.0)
+    assert not later.is_stop_requested
     # Somebody without the run's key sees no records, and asks in vain.
     stranger = RunObserver("seen", urls[:2], run_key=b"x" * 32 if run_key else KEY)
     assert stranger.look()[0].lease is None and stranger.ask_to_stop() == []

@@ -85,7 +85,7 @@ def test_a_worker_receives_two_models_less_its_share(redis_url, seats, run_key):
     assert_equal_means(Cluster(seats).run(rounds(2, plan_of(size, seats)), buses))
     for bus in buses:
         assert 1 <= bus.received_bytes / (2 * 4 * size * 2 * (seats - 1) / seats) < 1.02
-        assert not bus.refused()
+        assert not bus.rejection_counts()
 
 
 @pytest.mark.parametrize("rule", ["median", "trimmed_mean"])
@@ -189,13 +189,13 @@ def test_a_second_death_during_the_repair_of_the_first():
 
 def on_first_read(bus, board, change):
     """Let `change` alter the first entry that this bus reads from a board."""
-    gather, changes = bus.gather, [change]
+    gather, changes = bus.get_chunks, [change]
 
     def altered(*given):
         for query, entry in gather(*given):
             yield query, changes.pop()(entry) if changes and entry and query.board == board else entry
 
-    bus.gather = altered
+    bus.get_chunks = altered
 
 
 @pytest.mark.parametrize("board", [TERMS_BOARD, MEANS_BOARD])

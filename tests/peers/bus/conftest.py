@@ -40,6 +40,6 @@ def open_buses(request):
         return buses
 
     yield open_all
-    assert not any(bus.refused() or bus.strangers() for bus in opened)
+    assert not any(bus.rejection_counts() or bus.unauthenticated_workers() for bus in opened)
     for bus in opened:
         bus.close()

@@ -31,7 +31,7 @@ def entries(round, count=1):
 
 def seen(bus, sought=ANY, timeout_s=0.0):
     """Round, headers and payloads on the board of worker 0; None where nothing is found."""
-    return shown(bus.look({0: sought}, timeout_s).get(0))
+    return shown(bus.poll_rounds({0: sought}, timeout_s).get(0))
 
 
 def shown(found):
@@ -95,17 +95,17 @@ def test_a_look_waits_for_a_round(open_buses):
 def test_a_look_at_several_boards_gives_those_that_have_something(open_buses):
     first, second, reader = open_buses(3)
     second.post(3, entries(3), kept=2)
-    found = reader.look({0: RoundQuery("a0", 0, None), 1: RoundQuery("a1", 0, None)}, 5.0)
+    found = reader.poll_rounds({0: RoundQuery("a0", 0, None), 1: RoundQuery("a1", 0, None)}, 5.0)
     assert {peer: posted.round for peer, posted in found.items()} == {1: 3}
     first.post(1, entries(1), kept=2)
-    assert reader.look({0: RoundQuery("a0", 0, None), 1: RoundQuery("a1", 0, None)}, 5.0).keys() == {0, 1}
+    assert reader.poll_rounds({0: RoundQuery("a0", 0, None), 1: RoundQuery("a1", 0, None)}, 5.0).keys() == {0, 1}
 
 
 def test_an_expected_round_is_found_by_the_next_look(open_buses):
     writer, reader = open_buses(2)
     writer.post(1, entries(1), kept=2)
     for posted, sought, found in ((2, 2, 2), (3, 3, 3), (4, 5, None), (6, 3, 3)):
-        reader.expect({0: RoundQuery("a0", posted, posted)})
+        reader.prefetch_rounds({0: RoundQuery("a0", posted, posted)})
         writer.post(posted, entries(posted), kept=9)
         assert seen(reader, RoundQuery("a0", sought, sought)) == (found and (found, entries(found)))
 
@@ -120,16 +120,16 @@ def test_an_expected_round_is_on_its_way_before_the_look(redis_url):
 
     for round in range(1, 4):
         before, sought = asked(), RoundQuery("a0", round, round)
-        reader.expect({0: sought})
+        reader.prefetch_rounds({0: sought})
         writer.post(round, entries(round), kept=2)
         assert seen(reader, sought) == (round, entries(round)) and asked() == before + 1
     # It comes after the time of the question.
-    reader.expect({0: RoundQuery("a0", 4, 4)})
+    reader.prefetch_rounds({0: RoundQuery("a0", 4, 4)})
     time.sleep(BLOCK_S + 0.2)
     writer.post(4, entries(4), kept=2)
     assert seen(reader, RoundQuery("a0", 4, 4)) == (4, entries(4))
     # Somebody ends all connections meanwhile.
-    reader.expect({0: RoundQuery("a0", 5, 5)})
+    reader.prefetch_rounds({0: RoundQuery("a0", 5, 5)})
     client.client_kill_filter(_type="normal", skipme=True)
     writer.post(5, entries(5), kept=2)
     with pytest.raises(BusError):
@@ -150,7 +150,7 @@ def test_a_round_over_a_slow_wire_is_read_to_its_end_or_in_several_looks(redis_u
     # Two entries come in an answer. The last states of a peer that is gone depend on this.
     assert seen(reader, sought, 0.01) == (1, entries(1, 9))
     before, looks = reader.received_bytes, 1
-    while not (found := reader.look({0: sought}, 0.01, reads_on=False)):
+    while not (found := reader.poll_rounds({0: sought}, 0.01, reads_on=False)):
         looks += 1
     assert looks > 1 and shown(found[0]) == (1, entries(1, 9))
     assert reader.received_bytes - before == sum(len(part) for entry in entries(1, 9) for part in entry)
@@ -167,7 +167,7 @@ def test_a_round_that_came_in_part_is_not_read_twice(open_buses):
     second.post(1, [(b"h", bytes(200_000))] * 10, kept=2)
     sought, found = {0: RoundQuery("a0", 1, 1), 1: RoundQuery("a1", 1, 1)}, {}
     while sought:
-        found |= reader.look(sought, 10.0)
+        found |= reader.poll_rounds(sought, 10.0)
         sought = {peer: one for peer, one in sought.items() if peer not in found}
     assert len(found[1].entries) == 10
     assert reader.received_bytes <= 11 * 200_100
@@ -192,7 +192,7 @@ def test_a_large_round_comes_whole(open_buses):
         bus.configure(100, 50_000)
     payloads = [bytes([k]) * 50_000 for k in range(20)]
     writer.post(1, ((b"h", payload) for payload in payloads), kept=2)
-    (found,) = reader.look({0: RoundQuery("a0", 1, 1)}, 5.0).values()
+    (found,) = reader.poll_rounds({0: RoundQuery("a0", 1, 1)}, 5.0).values()
     assert [bytes(entry.payload) for entry in found.entries] == payloads
     assert reader.received_bytes >= 1_000_000 <= writer.sent_bytes
 
@@ -207,7 +207,7 @@ def test_a_small_round_comes_in_one_answer(redis_url, monkeypatch):
     assert seen(reader) is None, "now there is a connection"
     for round in (1, 2):
         sought = RoundQuery("a0", round, round)
-        reader.expect({0: sought})
+        reader.prefetch_rounds({0: sought})
         writer.post(round, entries(round, 3), kept=2)
         answers.clear()
         assert seen(reader, sought, 10.0) == (round, entries(round, 3))
@@ -250,7 +250,7 @@ def test_a_whole_round_is_fetched_by_several_threads_while_another_one_looks(ope
     exact, newest = RoundQuery("a0", 3, 3, "large"), RoundQuery("a0", 0, None, "large")
 
     def fetch(sought):
-        found = reader.fetch(0, sought, 2_000_000)
+        found = reader.fetch_round(0, sought, 2_000_000)
         return found.round, [bytes(entry.payload) for entry in found.entries]
 
     def look():
@@ -266,14 +266,14 @@ def test_a_whole_round_is_fetched_by_several_threads_while_another_one_looks(ope
 
 def test_a_fetch_does_not_wait_and_gives_nothing_for_another_round(open_buses):
     writer, reader = open_buses(2)
-    assert reader.fetch(0, ANY, 1000) is None
+    assert reader.fetch_round(0, ANY, 1000) is None
     writer.post(4, entries(4, 2), kept=2)
-    assert shown(reader.fetch(0, ANY, 1000)) == (4, entries(4, 2))
+    assert shown(reader.fetch_round(0, ANY, 1000)) == (4, entries(4, 2))
     for low, high in ((0, 3), (5, None), (5, 9)):
-        assert reader.fetch(0, RoundQuery("a0", low, high), 1000) is None
-    assert reader.fetch(0, RoundQuery("another", 0, None), 1000) is None
+        assert reader.fetch_round(0, RoundQuery("a0", low, high), 1000) is None
+    assert reader.fetch_round(0, RoundQuery("another", 0, None), 1000) is None
     writer.post(5, [], kept=2)
-    assert shown(reader.fetch(0, ANY, 1000)) == (5, [])
+    assert shown(reader.fetch_round(0, ANY, 1000)) == (5, [])
 
 
 @pytest.mark.slow
@@ -284,11 +284,11 @@ def test_a_fetched_round_has_at_most_as_many_bytes_as_the_reader_allows(redis_ur
         [RedisBus("most", k, [redis_url] * 2, f"a{k}", (1 - k,), 10, 5) for k in (0, 1)],
     ):
         writer.post(1, [(b"h", bytes(99))] * 10, kept=2)
-        assert len(reader.fetch(0, ANY, 1000).entries) == 10
-        assert shown(reader.fetch(0, ANY, 999)) == (1, [])
+        assert len(reader.fetch_round(0, ANY, 1000).entries) == 10
+        assert shown(reader.fetch_round(0, ANY, 999)) == (1, [])
         writer.close()
         reader.close()
-    assert reader.refused() == {"oversized": 1}
+    assert reader.rejection_counts() == {"oversized": 1}
 
 
 @pytest.mark.slow
@@ -301,7 +301,7 @@ def test_a_question_for_a_round_that_is_still_written_costs_no_payload(monkeypat
         # The server may have the last bytes still before it.
         writer.put_state({"hello": b""})
         before = client.info("stats")["total_net_output_bytes"]
-        assert reader.fetch(0, RoundQuery("a0", 2, 2), 1_000_000) is None
+        assert reader.fetch_round(0, RoundQuery("a0", 2, 2), 1_000_000) is None
         assert client.info("stats")["total_net_output_bytes"] - before < 20_000
         writer.close()
         reader.close()
@@ -321,8 +321,8 @@ def test_a_fetched_round_with_an_entry_of_another_writer_is_none(redis_url):
         client.xtrim(key, maxlen=0)
         client.xadd(key, fields, id="3-1")
         client.xadd(key, end, id=f"3-{(1 << 15) + 1}")
-    assert reader.fetch(0, ANY, 1000) is None
-    assert reader.refused() == {"mac": 1}
+    assert reader.fetch_round(0, ANY, 1000) is None
+    assert reader.rejection_counts() == {"mac": 1}
     writer.close()
     reader.close()
 
@@ -332,9 +332,9 @@ def test_a_cleared_board_is_no_loss_when_the_lease_is_restored(redis_url):
     bus = RedisBus("cleared", 0, [redis_url], "a0", (), 10, 5)
     for board in ("", "1"):
         bus.post(1, entries(1), kept=2, board=board)
-    bus.clear("1")
+    bus.delete_board("1")
     own = Lease(worker=0, incarnation="a0", host="h", pid=1, birth="")
-    assert bus.renew(own, 20) == "restored"
+    assert bus.renew_lease(own, 20) == "restored"
     with redis.Redis.from_url(redis_url) as client:
         assert not client.exists(Keys("cleared").board(0, "a0", "1"))
     bus.close()
@@ -350,21 +350,21 @@ def test_a_torn_round_is_cleared_too(redis_url, monkeypatch):
         key, deadline = Keys("torn and cleared").board(0, "a0"), time.monotonic() + 10
         while client.xlen(key) < 2:
             assert time.monotonic() < deadline, "the entries that were sent do not come"
-        bus.clear()
+        bus.delete_board()
         assert not client.exists(key)
     bus.close()
 
 
 def test_a_board_that_is_cleared_is_gone_and_can_begin_anew(open_buses):
     writer, reader = open_buses(2)
-    writer.clear("never posted")
+    writer.delete_board("never posted")
     for board in ("", "1"):
         writer.post(7, entries(7), kept=2, board=board)
-    writer.clear("1")
-    assert reader.fetch(0, RoundQuery("a0", 0, None, "1"), 1000) is None
-    assert shown(reader.fetch(0, ANY, 1000)) == (7, entries(7))
+    writer.delete_board("1")
+    assert reader.fetch_round(0, RoundQuery("a0", 0, None, "1"), 1000) is None
+    assert shown(reader.fetch_round(0, ANY, 1000)) == (7, entries(7))
     writer.post(1, entries(1), kept=2, board="1")
-    assert shown(reader.fetch(0, RoundQuery("a0", 0, None, "1"), 1000)) == (1, entries(1))
+    assert shown(reader.fetch_round(0, RoundQuery("a0", 0, None, "1"), 1000)) == (1, entries(1))
 
 
 def test_a_new_incarnation_has_boards_of_its_own(open_buses):
@@ -448,7 +448,7 @@ def test_an_entry_that_no_worker_of_the_run_wrote_leaves_its_round_out(redis_url
     client.xadd(key, {"h": b"h", "s": bytes(16), "d": b"false"}, id="2-1")
     client.xadd(key, {"h": b"", "s": bytes(16), "d": b""}, id=f"2-{(1 << 15) + 2}")
     assert seen(reader, RoundQuery("a0", 2, 2)) is None
-    assert reader.refused() == {"mac": 2}
+    assert reader.rejection_counts() == {"mac": 2}
     assert seen(reader, RoundQuery("a0", 0, 1)) == (1, entries(1, 2))
     client.close()
     for bus in buses:
@@ -478,8 +478,8 @@ def test_an_id_that_no_worker_writes_is_refused_and_the_other_boards_are_read(re
     with redis.Redis.from_url(redis_url) as client:
         client.xadd(Keys(run).board(0, "a0"), {"h": b"h", "d": b"d"}, id=item_id)
     reader = buses[2]
-    assert reader.look({0: RoundQuery("a0", 3, None), 1: RoundQuery("a1", 3, None)}, 5.0).keys() == {1}
-    assert reader.refused() == {"malformed": 1}
+    assert reader.poll_rounds({0: RoundQuery("a0", 3, None), 1: RoundQuery("a1", 3, None)}, 5.0).keys() == {1}
+    assert reader.rejection_counts() == {"malformed": 1}
     assert seen(reader, RoundQuery("a0", 2, 2)) == (2, entries(2))
     for bus in buses:
         bus.close()
@@ -501,7 +501,7 @@ def test_a_round_larger_than_any_state_is_refused_and_not_kept(redis_url, count,
         assert seen(reader, RoundQuery("a0", 1, 1)) == (1, [(b"h", bytes(10_000))] * 3)
         before = reader.received_bytes
         assert seen(reader, RoundQuery("a0", 2, 2)) == (2, [])
-        assert reader.refused() == {"oversized": 1}
+        assert reader.rejection_counts() == {"oversized": 1}
         assert reader.received_bytes - before <= size + 120
         writer.post(3, entries(3), kept=9)
         assert seen(reader, RoundQuery("a0", 3, None)) == (3, entries(3))

@@ -47,9 +47,9 @@ def test_entries_arrive_once_in_order_with_their_numbers(open_buses):
 def test_the_workers_of_ones_own_host_are_known_by_their_leases(open_buses):
     first, second, third = open_buses(3)
     for bus, host in ((first, "h"), (second, "h"), (third, "another")):
-        bus.claim(lease(bus, host=host), 20, lambda old: False)
-    first.leases(0)
-    assert list(first.here) == [1]
+        bus.acquire_lease(lease(bus, host=host), 20, lambda old: False)
+    first.get_leases(0)
+    assert list(first.local_peers) == [1]
 
 
 @pytest.mark.parametrize(("through", "left"), [(0, [1, 2, 3, 4]), (2, [3, 4]), (4, [4])])
@@ -93,11 +93,11 @@ def test_a_reader_that_lags_sees_the_gap(open_buses):
     late.follow(0, "a0", after=1)
     entries = read(late, 3)
     assert [(e.sequence, e.is_contiguous) for e in entries] == [(5, False), (6, True), (7, True)]
-    assert not reader.holds(0, "a0", 3)
-    assert reader.holds(0, "a0", 4)
-    assert reader.holds(0, "a0", 7)
-    assert not reader.holds(0, "a0", 8)
-    assert not reader.holds(0, "another incarnation", 0)
+    assert not reader.retains(0, "a0", 3)
+    assert reader.retains(0, "a0", 4)
+    assert reader.retains(0, "a0", 7)
+    assert not reader.retains(0, "a0", 8)
+    assert not reader.retains(0, "another incarnation", 0)
 
 
 def test_a_cursor_can_start_in_the_middle_and_a_new_incarnation_starts_anew(open_buses):
@@ -146,31 +146,31 @@ def test_publishing_from_several_threads_loses_nothing(open_buses):
 def test_leases_are_exclusive_renewed_and_released(open_buses):
     first, second = open_buses(2)
     twin, _ = open_buses(2, incarnation="twin")
-    assert first.claim(lease(first), 20, lambda old: False) is None
+    assert first.acquire_lease(lease(first), 20, lambda old: False) is None
     with pytest.raises(DuplicateError, match=" h .*process 1"):
-        twin.claim(lease(twin), 20, lambda old: False)
-    assert second.leases(0)[0].incarnation == "a0"
-    assert first.renew(lease(first, step=7), 20) == "held"
-    assert second.leases(0)[0].step == 7
-    replaced = twin.claim(lease(twin), 20, lambda old: True)
+        twin.acquire_lease(lease(twin), 20, lambda old: False)
+    assert second.get_leases(0)[0].incarnation == "a0"
+    assert first.renew_lease(lease(first, step=7), 20) == "held"
+    assert second.get_leases(0)[0].step == 7
+    replaced = twin.acquire_lease(lease(twin), 20, lambda old: True)
     assert replaced.incarnation == "a0"
-    assert first.renew(lease(first), 20) == "taken"
-    first.release()
-    assert second.leases(0)[0].incarnation == "twin0", "a lease is released by its owner only"
-    twin.release()
-    assert second.leases(0)[0] is None
-    assert twin.renew(lease(twin), 20, may_restore=False) == "expired"
-    assert second.leases(0)[0] is None
-    assert twin.renew(lease(twin), 20) == "restored"
-    assert second.leases(0)[0].incarnation == "twin0"
-    assert twin.claim(lease(twin), 20, lambda old: False).incarnation == "twin0", "a claim may be said twice"
+    assert first.renew_lease(lease(first), 20) == "taken"
+    first.release_lease()
+    assert second.get_leases(0)[0].incarnation == "twin0", "a lease is released by its owner only"
+    twin.release_lease()
+    assert second.get_leases(0)[0] is None
+    assert twin.renew_lease(lease(twin), 20, may_restore=False) == "expired"
+    assert second.get_leases(0)[0] is None
+    assert twin.renew_lease(lease(twin), 20) == "restored"
+    assert second.get_leases(0)[0].incarnation == "twin0"
+    assert twin.acquire_lease(lease(twin), 20, lambda old: False).incarnation == "twin0", "a claim may be said twice"
 
 
 def test_a_lease_expires(open_buses):
     first, second = open_buses(2)
-    first.claim(lease(first), 0.3, lambda old: False)
+    first.acquire_lease(lease(first), 0.3, lambda old: False)
     deadline = time.monotonic() + 10
-    while second.leases(0)[0] is not None:
+    while second.get_leases(0)[0] is not None:
         assert time.monotonic() < deadline, "the lease does not expire"
 
 
@@ -265,7 +265,7 @@ def test_an_entry_is_read_again_with_all_later_ones(open_buses):
     writer.send(1, [(b"h", b"direct")])
     first = read(reader, 5)
     out = [entry for entry in first if not entry.is_direct]
-    reader.read_again(out[2])
+    reader.rewind(out[2])
     again = read(reader, 2)
     assert [(e.sequence, e.is_contiguous, e.is_direct, bytes(e.payload)) for e in again] == [
         (3, True, False, b"2"),
@@ -285,15 +285,15 @@ def test_a_stream_for_one_peer_is_read_from_its_beginning_and_again_by_itself(op
     found = {(e.is_direct, e.sequence, e.is_contiguous, bytes(e.payload)) for e in entries}
     direct = [(True, 1, True, b"one"), (True, 2, True, b"two")]
     assert found == {(False, 3, True, b"3"), *direct}
-    reader.read_again(next(e for e in entries if e.is_direct and e.sequence == 1))
+    reader.rewind(next(e for e in entries if e.is_direct and e.sequence == 1))
     again = read(reader, 2)
     assert [(e.is_direct, e.sequence, e.is_contiguous, bytes(e.payload)) for e in again] == direct
     assert reader.receive(0, 0.01) == []
-    assert reader.newest(0, "a0") == 3 and reader.newest(0, "another") == 0
+    assert reader.latest_sequence(0, "a0") == 3 and reader.latest_sequence(0, "another") == 0
 
 
 def gathered(bus, round, wanted):
-    return [entry and bytes(entry.payload) for _, entry in bus.gather(round, wanted, 2**18, 0.05, lambda: None)]
+    return [entry and bytes(entry.payload) for _, entry in bus.get_chunks(round, wanted, 2**18, 0.05, lambda: None)]
 
 
 def test_chunks_of_several_peers_are_read_one_by_one_in_the_order_asked_for(open_buses):
@@ -314,7 +314,7 @@ def test_a_chunk_of_a_gap_another_round_or_a_cleared_board_is_missing(open_buses
     wanted = [ChunkQuery(0, "a0", "terms", chunk) for chunk in range(3)]
     assert gathered(reader, 7, wanted) == [b"zero", None, b"two"]
     assert gathered(reader, 6, wanted[:1]) == [None]
-    writer.clear("terms")
+    writer.delete_board("terms")
     writer.put_chunks(7, [(1, b"h", b"one")], "terms")
     assert gathered(reader, 7, wanted[:2]) == [None, b"one"]
 
@@ -329,17 +329,17 @@ def test_a_gather_that_waits_for_a_chunk_blocks_no_other_and_can_be_ended(open_b
             seen.extend(gathered(reader, 1, [ChunkQuery(0, "a0", "terms", 0)]))
             writer.put_chunks(1, [(0, b"h", b"late")], "means")
 
-    assert [bytes(entry.payload) for _, entry in reader.gather(1, late, 100, 60, write_meanwhile)] == [b"late"]
+    assert [bytes(entry.payload) for _, entry in reader.get_chunks(1, late, 100, 60, write_meanwhile)] == [b"late"]
     assert seen == [b"early"]
     with pytest.raises(ZeroDivisionError):
-        next(reader.gather(2, late, 100, 60, lambda: 1 / 0))
+        next(reader.get_chunks(2, late, 100, 60, lambda: 1 / 0))
 
 
 def test_an_abandoned_gather_leaves_no_reply_for_the_next(open_buses):
     writer, reader = open_buses(2)
     writer.put_chunks(1, [(chunk, b"h", b"%d" % chunk) for chunk in range(4)], "means")
     wanted = [ChunkQuery(0, "a0", "means", chunk) for chunk in range(4)]
-    entries = reader.gather(1, wanted, 100, 0.05, lambda: None)
+    entries = reader.get_chunks(1, wanted, 100, 0.05, lambda: None)
     next(entries)
     entries.close()
     assert gathered(reader, 1, wanted[::-1]) == [b"3", b"2", b"1", b"0"]
@@ -348,18 +348,18 @@ def test_an_abandoned_gather_leaves_no_reply_for_the_next(open_buses):
 def test_the_bytes_sent_are_those_that_the_peers_read(open_buses):
     writer, *readers = open_buses(4)
     for reader in readers:
-        reader.claim(lease(reader), 20.0, lambda old: False)
+        reader.acquire_lease(lease(reader), 20.0, lambda old: False)
         reader.follow(0, writer.incarnation)
-    readers.pop().release()
-    writer.leases(0)
+    readers.pop().release_lease()
+    writer.get_leases(0)
 
     writer.publish([(b"h", bytes(999))])
     writer.send(1, [(b"h", bytes(99))])
-    with writer.read_by(2):
+    with writer.count_readers(2):
         writer.post(1, [(b"h", bytes(9))], 1, "model")
     for reader, count in zip(readers, (2, 1), strict=True):
         read(reader, count)
-        assert reader.fetch(0, RoundQuery(writer.incarnation, 1, 1, "model"), 1000)
+        assert reader.fetch_round(0, RoundQuery(writer.incarnation, 1, 1, "model"), 1000)
 
     assert writer.written_bytes == 1110
     assert writer.sent_bytes == sum(reader.received_bytes for reader in readers) == 2120
@@ -370,7 +370,7 @@ def test_a_round_of_several_batches_arrives_whole(open_buses, monkeypatch):
     writer, reader = open_buses(2)
     payloads = [bytes([number]) * 100 for number in range(9)]
     writer.post(3, [(b"h", payload) for payload in payloads], 1)
-    posted = reader.fetch(0, RoundQuery(writer.incarnation, 0, None), 1000)
+    posted = reader.fetch_round(0, RoundQuery(writer.incarnation, 0, None), 1000)
     assert [bytes(entry.payload) for entry in posted.entries] == payloads
 
 

@@ -75,9 +75,9 @@ def test_a_server_sees_no_byte_of_what_the_workers_write(redis_url):
     writer, reader = (RedisBus(run, k, [redis_url] * 2, f"a{k}", [1 - k], 10, 5, run_key=KEY) for k in range(2))
     client = redis.Redis.from_url(redis_url, protocol=2)
     try:
-        writer.claim(lease(writer), 20, lambda old: False)
-        writer.tell(secret)
-        writer.renew(lease(writer, beat=2), 20)
+        writer.acquire_lease(lease(writer), 20, lambda old: False)
+        writer.set_status(secret)
+        writer.renew_lease(lease(writer, beat=2), 20)
         writer.publish([(b"in the header: " + secret, memoryview(secret * 100))])
         writer.send(1, [(b"h", secret)])
         writer.post(0, [(b"h", secret)], 1, "board")

@@ -70,13 +70,13 @@ def test_a_worker_goes_on_at_the_new_primary_of_the_same_name(pair, monkeypatch)
     writer = RedisBus("failover", 0, [name.url] * 2, "a0", [1], 10, 60.0, log)
     reader = RedisBus("failover", 1, [name.url] * 2, "a1", [0], 10, 60.0)
     reader.follow(0, "a0")
-    writer.claim(LEASE, 60, lambda old: True)
+    writer.acquire_lease(LEASE, 60, lambda old: True)
     writer.publish([(b"h", b"1")])
     fail_over(urls, clients)
     writer.publish([(b"h", b"2")])
     writer.put_state({"hello": b"x"})
     assert len(lines) == 2 and "READONLY" in lines[0] and "answers again" in lines[1]
-    assert writer.renew(LEASE, 60) == "held"
+    assert writer.renew_lease(LEASE, 60) == "held"
     clients[1].wait(1, 10_000)
     assert clients[1].xlen("degan:failover:0:a0:out") == 2
 
@@ -101,15 +101,15 @@ def test_a_replica_that_lacks_something_ends_no_incarnation(pair):
     """It may be behind its primary, to which the name will point in a moment."""
     urls, clients = pair
     bus = RedisBus("behind", 0, [urls[0]], "a0", [], 10, 0.1)
-    bus.claim(LEASE, 60, lambda old: True)
+    bus.acquire_lease(LEASE, 60, lambda old: True)
     bus.publish([(b"h", b"1")])
     clients[0].delete("degan:behind:0:lease", "degan:behind:0:a0:out")
     fail_over(urls, clients)
-    for act in (lambda: bus.renew(LEASE, 60, may_restore=False), lambda: bus.publish([(b"h", b"2")])):
+    for act in (lambda: bus.renew_lease(LEASE, 60, may_restore=False), lambda: bus.publish([(b"h", b"2")])):
         with pytest.raises(BusError, match="READONLY|LOADING|MASTERDOWN"):
             act()
     clients[0].replicaof("NO", "ONE")
-    assert bus.renew(LEASE, 60, may_restore=False) == "expired"
+    assert bus.renew_lease(LEASE, 60, may_restore=False) == "expired"
     bus.close()
 
 
@@ -119,10 +119,10 @@ def test_a_changed_password_is_not_waited_for():
         lines = []
         url = url.replace("redis://", "redis://:before@")
         bus = RedisBus("password", 0, [url], "a0", [], 10, 600.0, lines.append)
-        bus.claim(LEASE, 60, lambda old: True)
+        bus.acquire_lease(LEASE, 60, lambda old: True)
         client.config_set("requirepass", "after")
         client.client_kill_filter(_type="normal", skipme=True)
-        for act in (lambda: bus.renew(LEASE, 60), lambda: bus.publish([(b"h", b"1")])):
+        for act in (lambda: bus.renew_lease(LEASE, 60), lambda: bus.publish([(b"h", b"1")])):
             with pytest.raises(UnreachableError, match="WRONGPASS.*`urls`") as it:
                 act()
             assert "before" not in str(it.value) and "\n" not in str(it.value)

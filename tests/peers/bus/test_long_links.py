@@ -31,7 +31,7 @@ def buses(redis_url):
         for bus in (writer, reader):
             bus.configure(COUNT, ENTRY_BYTES, round_entries=COUNT)
         yield writer, reader
-        writer.clear()
+        writer.delete_board()
 
 
 def set_scale(monkeypatch, factor):
@@ -66,7 +66,7 @@ def test_a_download_has_as_many_requests_in_flight_as_the_link_takes(buses, monk
 
     for name, change in (("send_command", 1), ("read_response", -1)):
         monkeypatch.setattr(redis.Connection, name, counted(getattr(redis.Connection, name), change))
-    headers = [entry and entry.header for _, entry in reader.stream(0, QUERY)]
+    headers = [entry and entry.header for _, entry in reader.stream_round(0, QUERY)]
     assert headers == [*(header for header, _ in ENTRIES), None]
     assert max(itertools.accumulate(changes)) == most and sum(changes) == 0
     assert len(links) == link_count
@@ -78,9 +78,9 @@ def test_an_abandoned_download_leaves_no_reply_for_the_next_command(buses, monke
     set_scale(monkeypatch, 4.0)
     writer.post(1, ENTRIES, 1)
     for after in range(3):
-        with contextlib.closing(reader.stream(0, QUERY, after)) as entries:
+        with contextlib.closing(reader.stream_round(0, QUERY, after)) as entries:
             assert next(entries).entry.sequence == after + 1
-        assert reader.newest(0, "a") == 0
+        assert reader.latest_sequence(0, "a") == 0
 
 
 @pytest.mark.slow
@@ -104,7 +104,7 @@ def test_replies_grow_on_a_long_link_only(buses, monkeypatch, factor, most):
         send(self, text)
 
     monkeypatch.setattr(Connection, "send_small", counted)
-    assert len(reader.look({0: QUERY}, 30.0)[0].entries) == COUNT
+    assert len(reader.poll_rounds({0: QUERY}, 30.0)[0].entries) == COUNT
     assert max(counts) == most
     assert sum(counts) <= COUNT + 2, "it does not read far into the next round"
 
@@ -119,4 +119,4 @@ def test_a_download_continues_on_one_connection_if_the_server_accepts_no_more(bu
         raise ConnectionRefusedError
 
     monkeypatch.setattr(redis.Connection, "_connect", refuse)
-    assert len(list(reader.stream(0, QUERY))) == COUNT + 1
+    assert len(list(reader.stream_round(0, QUERY))) == COUNT + 1

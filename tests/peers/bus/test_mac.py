@@ -95,9 +95,9 @@ def test_foreign_entries_of_a_stream_are_refused_counted_and_logged_once(town):
     town.attacker.xadd(out, {b"h": header, b"s": count, b"d": payload}, "10-0")
     entries = read(town.reader, 1)
     assert [(e.sequence, e.is_contiguous, bytes(e.payload)) for e in entries] == [(10, False, b"the next")]
-    while sum(town.reader.refused().values()) < 8:
+    while sum(town.reader.rejection_counts().values()) < 8:
         assert town.reader.receive(0, 5) == []
-    assert town.reader.refused() == {"mac": 4, "replayed": 4}
+    assert town.reader.rejection_counts() == {"mac": 4, "replayed": 4}
     assert len(town.lines) == 2
     assert town.lines[0].startswith("worker 0: entry 4 ") and "'mac'" in town.lines[0]
     assert "is a replay of an earlier one" in town.lines[1]
@@ -110,9 +110,9 @@ def test_the_same_number_under_a_second_id_is_a_replay(town):
     town.reader.follow(0, "life0")
     assert [entry.sequence for entry in read(town.reader, 1)] == [1]
     assert town.reader.receive(0, 5) == []
-    assert town.reader.refused() == {"replayed": 1}
+    assert town.reader.rejection_counts() == {"replayed": 1}
     assert town.reader.receive(0, 0.01) == [], "it is not asked for again"
-    assert town.reader.refused() == {"replayed": 1}
+    assert town.reader.rejection_counts() == {"replayed": 1}
 
 
 @pytest.mark.slow
@@ -126,9 +126,9 @@ def test_any_changed_byte_of_an_entry_is_refused(town, place):
         changed = whole[:at] + bytes([whole[at] ^ (1 << at % 8)]) + whole[at + 1 :]
         town.attacker.xadd(town.key("forged:out"), {**fields, received: changed}, f"{at + 1}-0")
     town.reader.follow(0, "forged")
-    while sum(town.reader.refused().values()) < len(whole):
+    while sum(town.reader.rejection_counts().values()) < len(whole):
         assert town.reader.receive(0, 5) == []
-    assert town.reader.refused() == {"mac": len(whole)}
+    assert town.reader.rejection_counts() == {"mac": len(whole)}
 
 
 @pytest.mark.slow
@@ -143,22 +143,22 @@ def test_a_state_is_taken_only_with_its_mac(town):
     town.attacker.hset(state, "model", b"\x80")
     with pytest.raises(MessageError, match="mac"):
         town.reader.get_state(0, "life0", ["model"])
-    assert town.reader.refused() == {"mac": 2} and len(town.lines) == 1
+    assert town.reader.rejection_counts() == {"mac": 2} and len(town.lines) == 1
 
 
 @pytest.mark.slow
 def test_a_lease_is_taken_only_with_its_mac(town):
-    town.writer.claim(lease(town.writer), 20, lambda old: False)
-    assert town.reader.leases(0)[0].incarnation == "life0"
+    town.writer.acquire_lease(lease(town.writer), 20, lambda old: False)
+    assert town.reader.get_leases(0)[0].incarnation == "life0"
     *rest, last = town.attacker.get(town.key("lease"))
     town.attacker.set(town.key("lease"), bytes([*rest, last ^ 1]), keepttl=True)
-    assert town.reader.leases(0)[0] is None
-    assert town.reader.leases(0)[0] is None
-    assert town.reader.strangers() == {0: "it has another run key than this worker"}
+    assert town.reader.get_leases(0)[0] is None
+    assert town.reader.get_leases(0)[0] is None
+    assert town.reader.unauthenticated_workers() == {0: "it has another run key than this worker"}
     assert len(town.lines) == 1 and "worker 0: its lease" in town.lines[0] and "MAC" in town.lines[0]
-    assert town.writer.renew(lease(town.writer, beat=2), 20) == "restored"
-    assert town.reader.leases(0)[0].beat == 2 and town.reader.strangers() == {}
-    assert town.reader.refused() == {}, "a lease is no message"
+    assert town.writer.renew_lease(lease(town.writer, beat=2), 20) == "restored"
+    assert town.reader.get_leases(0)[0].beat == 2 and town.reader.unauthenticated_workers() == {}
+    assert town.reader.rejection_counts() == {}, "a lease is no message"
 
 
 @pytest.mark.slow
@@ -176,7 +176,7 @@ def test_workers_with_different_run_keys_report_that_at_once(redis_url, run_keys
     ]
 
     def meet(number):
-        meetings[number].claim([])
+        meetings[number].acquire_lease([])
         with pytest.raises(DisagreementError) as caught:
             meetings[number].meet([], {})
         return str(caught.value)
@@ -190,7 +190,7 @@ def test_workers_with_different_run_keys_report_that_at_once(redis_url, run_keys
         with pytest.raises(DisagreementError, match="process is worker 1.*run key"):
             twin = RedisBus(town.run, 1, [redis_url] * 2, "twin", [0], 10, 5, run_key=run_keys[0])
             try:
-                twin.claim(lease(twin), 20, lambda old: True)
+                twin.acquire_lease(lease(twin), 20, lambda old: True)
             finally:
                 twin.close()
     finally:
@@ -210,6 +210,6 @@ def test_without_a_run_key_nothing_changes_on_the_wire(redis_url):
         town.reader.follow(0, "life0")
         assert len(read(town.reader, 1)) == 1
         assert town.reader.receive(0, 5) == []
-        assert town.reader.refused() == {"malformed": 1}, "an id that no worker gives"
+        assert town.reader.rejection_counts() == {"malformed": 1}, "an id that no worker gives"
     finally:
         town.close()

@@ -53,7 +53,7 @@ def test_a_large_transfer_from_one_far_node_takes_several_connections(
         monkeypatch.setattr(NodeClient, "round_trip_s", property(lambda self: round_trip_s, lambda *_: None), False)
         monkeypatch.setattr(socket.socket, "connect", lambda *given: opened.append(connect(*given)))
         wanted = [ChunkQuery(0, "a0", "terms", chunk) for chunk in range(7)]
-        found = [bytes(entry.payload) for _, entry in reader.gather(1, wanted, entry_bytes, 5, lambda: None)]
+        found = [bytes(entry.payload) for _, entry in reader.get_chunks(1, wanted, entry_bytes, 5, lambda: None)]
         assert found == [b"%d" % chunk for chunk in range(7)] and len(opened) == connections
     finally:
         writer.close()

@@ -43,12 +43,12 @@ def test_every_key_has_a_lifetime(redis_url):
     bus = RedisBus("ttl", 0, [redis_url] * 2, "a0", [1], 10, 5)
     try:
         bus.configure(max_entries=10, entry_bytes=10)
-        bus.claim(lease(bus), 20, lambda old: False)
+        bus.acquire_lease(lease(bus), 20, lambda old: False)
         bus.put_state({"hello": b"x"})
         for _ in range(30):
             bus.publish([(b"h", b"x")])
             bus.send(1, [(b"h", b"x")])
-        bus.renew(lease(bus), 20)
+        bus.renew_lease(lease(bus), 20)
         client = connect(redis_url, 5)
         keys = [key.decode() for key in client.keys("degan:ttl:*")]
         assert len(keys) == 5
@@ -68,7 +68,7 @@ def test_a_new_incarnation_leaves_the_entries_of_the_last_one_only_for_a_while(r
             incarnation = RedisBus("incarnations", 0, [redis_url] * 2, f"a{number}", [1], 10, 5)
             incarnations.append(incarnation)
             for _ in range(2):  # The second claim stands for a retry after a lost reply.
-                incarnation.claim(lease(incarnation), 5.0, lambda old: True)
+                incarnation.acquire_lease(lease(incarnation), 5.0, lambda old: True)
             incarnation.publish([(b"h", b"1")])
             incarnation.send(1, [(b"h", b"1")])
             incarnation.put_state({"x": b"1"})
@@ -93,15 +93,15 @@ def test_a_board_stays_for_as_long_as_a_worker_asks(redis_url):
         return [client.ttl(f"degan:kept:0:{name}") for name in names]
 
     try:
-        bus.claim(lease(bus), 20, lambda old: False)
+        bus.acquire_lease(lease(bus), 20, lambda old: False)
         bus.publish([(b"h", b"x")])
         bus.post(0, [(b"h", b"x")], 1, "bundle")
         bus.put_state({"hello": b"x"})
-        bus.keep("bundle", 86_400)
+        bus.retain_board("bundle", 86_400)
         assert min(seconds(long)) > 86_300
         for name in (*long, *usual):
             client.expire(f"degan:kept:0:{name}", 50)
-        bus.renew(lease(bus, step=1), 30)
+        bus.renew_lease(lease(bus, step=1), 30)
         assert min(seconds(long)) > 86_300 and all(3_500 < left <= 3_600 for left in seconds(usual))
     finally:
         client.close()
@@ -112,18 +112,18 @@ def test_a_board_stays_for_as_long_as_a_worker_asks(redis_url):
 def test_each_renewal_extends_every_key_of_an_incarnation(redis_url):
     bus, client = RedisBus("renewed", 0, [redis_url] * 2, "a0", [1], 10, 5), redis.Redis.from_url(redis_url)
     try:
-        bus.claim(lease(bus), 20, lambda old: False)
+        bus.acquire_lease(lease(bus), 20, lambda old: False)
         bus.publish([(b"h", b"x")])
         bus.send(1, [(b"h", b"x")])
         bus.put_state({"hello": b"x"})
         names = [f"degan:renewed:0:{rest}" for rest in ("a0:out", "a0:to:1", "a0:state", "incarnation")]
         for name in names:
             assert client.expire(name, 50)
-        assert bus.renew(lease(bus, step=1), 30) == "held"
+        assert bus.renew_lease(lease(bus, step=1), 30) == "held"
         assert all(3_590 < client.ttl(name) <= 3_600 for name in names)
         assert 20_000 < client.pttl("degan:renewed:0:lease") <= 30_000
         again = RedisBus("renewed", 0, [redis_url] * 2, "b0", [1], 10, 5)
-        again.claim(lease(again), 100, lambda old: True)
+        again.acquire_lease(lease(again), 100, lambda old: True)
         assert all(190 < client.ttl(name) <= 200 for name in names[:3]), "for two leases of it"
         again.close()
     finally:
@@ -323,7 +323,7 @@ def test_a_redis_that_has_lost_everything_is_noticed(what):
     lease = Lease(0, "a0", "here", 1, "")
     with redis_server(port) as url:
         bus = RedisBus("lost", 0, [url] * 2, "a0", [1], 10, patience_s=20)
-        bus.claim(lease, 60, lambda old: True)
+        bus.acquire_lease(lease, 60, lambda old: True)
         bus.publish([(b"h", b"1")])
         bus.send(1, [(b"h", b"2")])
     with redis_server(port) as url:
@@ -331,7 +331,7 @@ def test_a_redis_that_has_lost_everything_is_noticed(what):
             if what == "publish":
                 bus.publish([(b"h", b"3")])
             else:
-                bus.renew(lease, 60)
+                bus.renew_lease(lease, 60)
         client = connect(url, 5)
         assert client.keys("*") == [], "nothing of that incarnation is left behind"
         client.close()
@@ -399,7 +399,7 @@ def test_a_full_redis_also_gives_up_the_replay_of_the_previous_incarnation():
         first, second = (RedisBus("again", 0, [url] * 2, f"a{k}", [1], 10, 5, full_patience_s=5) for k in (0, 1))
         for bus in (first, second):
             bus.configure(50, 100_000, least_entries=5)
-            bus.claim(lease(bus), 100, lambda old: True)
+            bus.acquire_lease(lease(bus), 100, lambda old: True)
             for k in range(50):
                 bus.publish([(b"h", b"%06d" % k + bytes(100_000))])
             client.config_set("maxmemory", str(client.info("memory")["used_memory"] + 300_000))
@@ -456,7 +456,7 @@ def test_a_fault_in_the_middle_of_a_run_is_quoted_as_text(tmp_path, fault):
     options = ("--save", "3600 1000000", "--enable-protected-configs", "yes") if fault == "MISCONF" else ()
     with redis_server(options=options) as url, redis.Redis.from_url(url) as client:
         bus = RedisBus("quoted", 0, [url] * 2, "a0", [1], 10, 0.2, full_patience_s=0.2)
-        bus.claim(lease(bus), 20, lambda old: False)
+        bus.acquire_lease(lease(bus), 20, lambda old: False)
         if fault == "READONLY":
             client.replicaof("127.0.0.1", free_port())
         elif fault == "NOAUTH":

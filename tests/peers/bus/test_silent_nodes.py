@@ -75,13 +75,13 @@ def test_nodes_that_are_silent_from_the_start_cost_one_timeout_each_and_are_foun
         # On a shared server, other tests' leases would be sightings.
         urls = [stack.enter_context(redis_server()), *databases(url, 3)]
         peer = stack.enter_context(contextlib.closing(RedisBus("silent", 2, urls, "a", [])))
-        peer.claim(Lease(2, "a", "host", 1, ""), 600.0, lambda old: True)
+        peer.acquire_lease(Lease(2, "a", "host", 1, ""), 600.0, lambda old: True)
         with frozen():
             bus = stack.enter_context(contextlib.closing(RedisBus("silent", 0, urls, "a", [1, 2, 3], needs_all=False)))
             for _ in range(3):
-                assert not live_leases(bus) and not bus.finished() and not bus.sightings([1, 2, 3])
+                assert not live_leases(bus) and not bus.get_finish_marks() and not bus.misplacement_warnings([1, 2, 3])
                 with pytest.raises(BusError, match="Timeout"):
-                    bus.last(2)
+                    bus.latest_incarnation(2)
             assert len(timeouts) == 3
         assert any(2 in live_leases(bus) for _ in Wait(HANG_S, 0.01))
 
@@ -126,8 +126,8 @@ def test_a_start_asks_all_nodes_at_once(redis_url, monkeypatch):
 
         monkeypatch.setattr(node_client.NodeClient, "execute_command", together)
         bus, meeting = come(0)
-        bus.finished()
-        bus.sightings([])
+        bus.get_finish_marks()
+        bus.misplacement_warnings([])
         starts = in_threads([lambda one=one: one.meet([], {}) for one in (meeting, *(one for _, one in others))])
         assert {start.kind for start in starts} == {"together"}
 

@@ -35,7 +35,7 @@ def hub():
 @pytest.fixture
 def giver(hub):
     bus = hub.bus(3, (1,), "giver")
-    bus.claim(Lease(3, "giver", "here", 1, ""), 600.0, lambda old: True)
+    bus.acquire_lease(Lease(3, "giver", "here", 1, ""), 600.0, lambda old: True)
     return bus
 
 
@@ -70,7 +70,7 @@ def test_a_state_larger_than_the_expected_one_is_refused_at_its_first_chunk(give
 def posted(giver, joiner):
     """The entries of the genuine state: the facts, three chunks of the weights, and the moments."""
     post_state(giver, LAYOUT, "joiner", 0, VECTORS, FACTS)
-    entries = joiner.fetch(3, SOUGHT, 10**6).entries
+    entries = joiner.fetch_round(3, SOUGHT, 10**6).entries
     assert len(entries) == 5
     return entries
 

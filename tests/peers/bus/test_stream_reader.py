@@ -227,7 +227,7 @@ def test_entries_that_are_read_again_come_before_later_ones(redis_url):
         reader.follow(0, "a0")
         writer.publish([(b"h", b"%d" % k) for k in range(1, 4)])
         entries = read(reader, 3)
-        reader.read_again(entries[1])
+        reader.rewind(entries[1])
         writer.publish([(b"h", b"4")])
         assert [(e.sequence, e.is_contiguous) for e in read(reader, 3)] == [(2, True), (3, True), (4, True)]
     finally:

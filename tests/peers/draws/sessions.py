@@ -124,7 +124,7 @@ class Fleet:
     def _wake_readers(self):
         """A lease has changed."""
         for bus in self._buses if self._hub else ():
-            bus.rest(0)
+            bus.disconnect(0)
 
     def bus(self, run, worker, urls, incarnation, *arguments, **keywords):
         """Takes the arguments of `RedisBus`."""

@@ -263,7 +263,7 @@ def test_a_worker_that_goes_silent_is_dropped_and_the_others_finish():
         exchange.exchange(np.full(10, 1.0, dtype=np.float32))
         met.wait(20)
         if worker == 2:
-            fleet.buses[2].renew = lambda *lease: "held"  # The lease is renewed no more, as after kill -9.
+            fleet.buses[2].renew_lease = lambda *lease: "held"  # The lease is renewed no more, as after kill -9.
             return None
         return exchange.exchange(np.full(10, float(worker + 1), dtype=np.float32))
 

@@ -31,7 +31,7 @@ def test_a_joiner_does_not_await_a_dropped_peer(monkeypatch):
     fleet = Lockstep(monkeypatch, 3, make_layout(SIZE), SIZE, rules(slack=1), first=[0, 1])
     for worker in (0, 1, 0, 1):
         fleet.exchanges[worker].exchange(ONES.copy())
-    fleet.buses[1].release()
+    fleet.buses[1].release_lease()
     fleet.exchanges[0].roster.drop(1, "its lease has expired")
     assert join(fleet, 2, 0) == 2
     assert fleet.exchanges[2].roster.members() == (0,) and fleet.exchanges[0].roster.members() == (2,)
@@ -106,7 +106,7 @@ def test_a_joiner_does_not_apply_the_last_part_of_an_incarnation_that_its_helper
     for _ in range(3):
         helper.exchange(ONES.copy())
     fleet.renew(1)
-    fleet.buses[1].claim(Lease(1, fleet.buses[1].incarnation, "host", 1, ""), 600.0, lambda old: True)
+    fleet.buses[1].acquire_lease(Lease(1, fleet.buses[1].incarnation, "host", 1, ""), 600.0, lambda old: True)
     admit_slow_joiner(fleet, layout, 1, 0)
     # The joiner reads the lost incarnation's node before its helper's.
     fleet.deaf = {2}

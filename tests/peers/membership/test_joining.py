@@ -53,20 +53,20 @@ class Scene:
 
     def show(self, worker, incarnation=None, **fields):
         lease = Lease(worker, incarnation or f"life{worker}", "elsewhere", 1, "", **fields)
-        self.buses[worker].claim(lease, 600.0, lambda old: True)
+        self.buses[worker].acquire_lease(lease, 600.0, lambda old: True)
 
     def post(self, helper):
         post_state(self.buses[helper], LAYOUT, "life0", 0, weights_of(helper), {"from": helper})
 
     def before_each_entry(self, act):
-        plain = self.buses[0].stream
+        plain = self.buses[0].stream_round
 
         def stream(peer, sought, after):
             for item in plain(peer, sought, after):
                 act(peer, item.entry.sequence if item.entry else None)
                 yield item
 
-        self.buses[0].stream = stream
+        self.buses[0].stream_round = stream
 
     def join(self, *helpers):
         incarnations = {helper: f"life{helper}" for helper in helpers}
@@ -111,8 +111,8 @@ def test_a_broken_connection_loses_only_the_entry_in_transit(scene):
 def test_the_next_helper_serves_if_the_first_is_lost_in_the_download(scene, fate):
     def lose(peer, number):
         if (peer, number) == (1, 9):
-            scene.buses[1].clear("life0")
-            scene.buses[1].release() if fate == "dies with its node" else scene.show(1, "again")
+            scene.buses[1].delete_board("life0")
+            scene.buses[1].release_lease() if fate == "dies with its node" else scene.show(1, "again")
 
     scene.post(1)
     scene.post(2)
@@ -123,7 +123,7 @@ def test_the_next_helper_serves_if_the_first_is_lost_in_the_download(scene, fate
 
 def test_a_complete_state_is_read_after_its_helper_has_exited(scene):
     scene.post(1)
-    scene.buses[1].release()
+    scene.buses[1].release_lease()
     assert scene.join(1) == 1
 
 
@@ -135,7 +135,7 @@ def test_a_helper_that_trains_on_without_serving_is_given_up_after_a_lease(scene
 
 
 def test_a_hung_helper_is_given_up_after_the_stall_timeout_and_a_dead_one_is_not_asked(scene):
-    scene.buses[2].release()
+    scene.buses[2].release_lease()
     with pytest.raises(StalledError, match="worker 1"):
         scene.join(1, 2)
     assert scene.now_s == STALL_S and scene.asked == [1]
@@ -151,13 +151,13 @@ def test_the_failure_of_another_thread_ends_the_wait(scene):
 def test_a_state_stays_for_as_long_as_its_joiner_needs_it(scene, monkeypatch, end):
     monkeypatch.setattr(joining, "LEASE_POLL_S", 0.0)
     helper, is_cleared, cleared_at = scene.buses[1], threading.Event(), []
-    plain_leases, plain_clear = helper.leases, helper.clear
+    plain_leases, plain_clear = helper.get_leases, helper.delete_board
     scene.show(0, phase="joining", helper=1)
     scene.at[10 * LEASE_S] = {
         "has joined": lambda: scene.show(0, phase="training"),
         "asks another": lambda: scene.show(0, phase="joining", helper=2),
         "restarts": lambda: scene.show(0, "again", phase="joining"),
-        "dies": scene.buses[0].release,
+        "dies": scene.buses[0].release_lease,
     }[end]
 
     def leases(*arguments):
@@ -169,7 +169,7 @@ def test_a_state_stays_for_as_long_as_its_joiner_needs_it(scene, monkeypatch, en
         plain_clear(board)
         is_cleared.set()
 
-    helper.leases, helper.clear = leases, clear
+    helper.get_leases, helper.delete_board = leases, clear
     states = JoinStates(helper, LEASE_S)
     states.put(LAYOUT.fingerprint, 0, "life0", weights_of(1), {})
     assert is_cleared.wait(20.0)

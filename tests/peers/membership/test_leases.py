@@ -34,7 +34,7 @@ class Played:
         self.put_hello({"agreed": agreed, "checkpoints": list(checkpoints), "peer_info": self.peer_info})
         host = more.pop("host", this_host())
         self.lease = Lease(number, self.incarnation, host, os.getpid(), "", phase, step, **more)
-        self.bus.claim(self.lease, 60, lambda old: True)
+        self.bus.acquire_lease(self.lease, 60, lambda old: True)
 
     def put_hello(self, hello):
         self.bus.put_state({"hello": msgpack.packb(hello)})
@@ -106,7 +106,7 @@ def test_a_worker_that_ends_at_once_stays_until_its_peers_have_begun(town, monke
 
     def let_one_begin(seconds):
         peer = peers.pop()
-        peer.bus.renew(msgspec.structs.replace(peer.lease, phase="training"), 60)
+        peer.bus.renew_lease(msgspec.structs.replace(peer.lease, phase="training"), 60)
 
     monkeypatch.setattr(rendezvous, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=let_one_begin))
     meeting.wait_for_peers_to_start()
@@ -121,7 +121,7 @@ def test_a_takeover_outlasts_a_renewal_that_was_under_way_and_yields_to_a_later_
     meeting.claim([])
 
     lease = msgspec.structs.replace(replaced.lease, incarnation=other)
-    town.hub.bus(0, (), other).claim(lease, 60, lambda old: True)
+    town.hub.bus(0, (), other).acquire_lease(lease, 60, lambda old: True)
     meeting.lease.show(step=1)
 
     assert (town.lease().incarnation, len(town.failures)) == (("life0", 0) if other == "p0" else ("third", 1))
@@ -161,15 +161,15 @@ def test_a_peer_on_another_host_is_joined_once_its_lease_has_been_renewed(town):
     """Until then the peer may be dead, and its lease a left-over."""
     town.workers = 2
     peer, joining, looks = Played(town, 1, host="elsewhere"), town.worker(), []
-    leases = town.bus.leases
+    leases = town.bus.get_leases
 
     def look(server, peers=None):
         looks.append(server)
         if len(looks) == 3:
-            peer.bus.renew(msgspec.structs.replace(peer.lease, beat=1), 60)
+            peer.bus.renew_lease(msgspec.structs.replace(peer.lease, beat=1), 60)
         return leases(server)
 
-    town.bus.leases = look
+    town.bus.get_leases = look
     joining.claim([])
     assert joining.meet([], {}).kind == "join" and len(looks) == 3
 
@@ -182,7 +182,9 @@ def replace(town, may_replay=True, **changes):
     peer_info = {"phase": "training", "step": 40, "since": 10, "seen": {1: "p1", 2: "p2"}}
     ghost = town.hub.bus(0, (1, 2), "ghost")
     # No process has this birth.
-    ghost.claim(Lease(0, "ghost", this_host(), os.getpid(), "0", **{**peer_info, **changes}), 60, lambda old: True)
+    ghost.acquire_lease(
+        Lease(0, "ghost", this_host(), os.getpid(), "0", **{**peer_info, **changes}), 60, lambda old: True
+    )
     return town.worker(may_replay=may_replay)
 
 
@@ -300,7 +302,7 @@ def test_an_older_lease_never_comes_after_a_newer_one(town):
     """The heartbeat is held up in the middle of a renewal, and another thread has news for the lease."""
     meeting = town.worker()
     meeting.claim([])
-    renew, is_there, may_go_on, beats = town.bus.renew, threading.Event(), threading.Event(), []
+    renew, is_there, may_go_on, beats = town.bus.renew_lease, threading.Event(), threading.Event(), []
 
     def held_up(lease, *rest):
         beats.append(lease.beat)
@@ -309,7 +311,7 @@ def test_an_older_lease_never_comes_after_a_newer_one(town):
             assert may_go_on.wait(20)
         return renew(lease, *rest)
 
-    town.bus.renew = held_up
+    town.bus.renew_lease = held_up
     older = threading.Thread(target=lambda: meeting.lease.show(term=1))
     newer = threading.Thread(target=lambda: meeting.lease.show(step=7))
     older.start()
@@ -329,7 +331,7 @@ def test_a_lease_is_given_back_after_the_last_renewal_and_its_thread(town):
     """Else the peers would wait for a worker that has gone."""
     threads = set(threading.enumerate())
     meeting = town.worker(lease_s=1.0)
-    renew, release = town.bus.renew, town.bus.release
+    renew, release = town.bus.renew_lease, town.bus.release_lease
     is_there, may_go_on, is_released = threading.Event(), threading.Event(), threading.Event()
 
     def held_up(*arguments):
@@ -341,7 +343,7 @@ def test_a_lease_is_given_back_after_the_last_renewal_and_its_thread(town):
         release()
         is_released.set()
 
-    town.bus.renew, town.bus.release = held_up, give_back
+    town.bus.renew_lease, town.bus.release_lease = held_up, give_back
     meeting.claim([])
     (heart,) = set(threading.enumerate()) - threads
     assert is_there.wait(20)
@@ -381,13 +383,13 @@ def test_an_outage_is_logged_once_and_does_not_end_an_incarnation(town):
     keeper = LeaseKeeper(bus, 20.0, town.lines.append, town.failures.append, now=lambda: now[0])
     town.open.append(keeper)
     keeper.claim(b"")
-    renew = bus.renew
+    renew = bus.renew_lease
 
     def away(lease, ttl_s, may_restore=True):
         asked.append(may_restore)
         raise BusError("cannot renew the lease: refused")
 
-    bus.renew = away
+    bus.renew_lease = away
     for step in (1, 2, 3):
         keeper.show(step=step)
     assert town.lines == ["cannot renew the lease: refused; trying again"] and town.failures == []
@@ -396,10 +398,10 @@ def test_an_outage_is_logged_once_and_does_not_end_an_incarnation(town):
     now[0] += 20.1
     keeper.show(step=4)
     assert asked == [True, True, True, False]
-    bus.renew = renew
+    bus.renew_lease = renew
     keeper.show(step=5)
     assert town.failures == [], "nobody has let it end meanwhile"
-    bus.renew = away
+    bus.renew_lease = away
     keeper.show(step=6)
     assert len(town.lines) == 2 and asked[-1] is True
 
@@ -411,7 +413,7 @@ def test_a_redis_that_refuses_for_good_ends_the_run_at_once(town):
     def refuse(*_):
         raise UnreachableError("host", "wrong password or user", "correct it")
 
-    town.bus.renew = refuse
+    town.bus.renew_lease = refuse
     meeting.lease.show(step=7)
     assert town.lines == [] and [type(error) for error in town.failures] == [UnreachableError]
 
@@ -430,7 +432,7 @@ def test_a_worker_whose_lease_expired_or_was_replaced_is_told_and_renews_no_more
         renewed.append(lease.step)
         return state
 
-    town.bus.renew = renew
+    town.bus.renew_lease = renew
     meeting.lease.show(step=1)
     meeting.lease.show(step=2)
     (error,) = town.failures

@@ -68,7 +68,7 @@ def dead_process():
 def leave_a_dead_lease(town, number, phase="training", seen=None, host=None, since=0):
     """The left-over of a killed worker: a lease that has not expired yet."""
     bus = town.hub.bus(number, build("complete", town.workers).neighbours(number), f"ghost{number}")
-    bus.claim(
+    bus.acquire_lease(
         Lease(number, f"ghost{number}", host or this_host(), dead_process(), "1", phase, 40, since, 0, seen or {}),
         60,
         lambda old: False,
@@ -131,7 +131,7 @@ def test_a_dead_process_on_this_host_gives_its_number_up_at_once(town):
 @pytest.mark.slow
 def test_a_lease_of_another_host_is_waited_for(town):
     bus = town.hub.bus(0, (1,), "far0")
-    bus.claim(Lease(0, "far0", "elsewhere", 1, ""), 1.0, lambda old: False)
+    bus.acquire_lease(Lease(0, "far0", "elsewhere", 1, ""), 1.0, lambda old: False)
     town.worker(0, lease_s=3.0).claim([])
     assert any("waiting up to 3 s for its lease to end" in line for line in town.lines)
     assert town.hub.leases[0][0].incarnation == "a0"
@@ -216,7 +216,7 @@ def test_a_worker_that_comes_when_the_run_is_ending_is_told(town):
 def test_a_dead_lease_of_another_host_is_nobody_to_join(town):
     """Both hosts died and start again at once. Each sees the other's old lease, which nobody renews."""
     ghost = town.hub.bus(1, (0,), "ghost1")
-    ghost.claim(Lease(1, "ghost1", "elsewhere", 1, "", "training", 40), 1.5, lambda old: False)
+    ghost.acquire_lease(Lease(1, "ghost1", "elsewhere", 1, "", "training", 40), 1.5, lambda old: False)
     first, second = town.worker(0, timeout_s=5.0), town.worker(1, timeout_s=5.0)
     starts = in_threads([lambda: come(first), lambda: come(second)])
     assert [start.kind for start in starts] == ["together"] * 2
@@ -253,7 +253,7 @@ def test_a_worker_whose_number_is_taken_over_stops(town):
     meeting = town.worker(0, lease_s=1.0)
     meeting.claim([])
     thief = town.hub.bus(0, (1,), "thief")
-    thief.claim(msgspec.structs.replace(town.hub.leases[0][0], incarnation="thief"), 60, lambda old: True)
+    thief.acquire_lease(msgspec.structs.replace(town.hub.leases[0][0], incarnation="thief"), 60, lambda old: True)
     assert failed.wait(10)
     assert "another process has taken over worker 0" in town.lines[-1]
 
@@ -281,7 +281,7 @@ def test_the_signs_of_another_list_of_peers_are_in_the_line_and_in_the_error(tow
         asked.append(missing)
         return ["worker 1 is alive on b:1: another list"]
 
-    town.bus.sightings = sightings
+    town.bus.misplacement_warnings = sightings
     with pytest.raises(AbsentError, match="worker 1 is alive on b:1: another list; .*all hosts"):
         come(meeting)
     assert asked == [[1], [1]]
@@ -290,7 +290,7 @@ def test_the_signs_of_another_list_of_peers_are_in_the_line_and_in_the_error(tow
 
 def test_a_peer_that_does_not_find_us_is_named(town):
     bus = town.hub.bus(1, (0,), "deaf1")
-    bus.claim(Lease(1, "deaf1", this_host(), os.getpid(), process_birth(os.getpid())), 60, lambda old: False)
+    bus.acquire_lease(Lease(1, "deaf1", this_host(), os.getpid(), process_birth(os.getpid())), 60, lambda old: False)
     with pytest.raises(AbsentError, match="worker 1 .*still waits.*worker 0.*`urls`"):
         come(town.worker(0, timeout_s=0.3))
 
@@ -299,12 +299,12 @@ def test_a_peer_that_is_slow_to_notice_this_worker_is_not_blamed(town, monkeypat
     bus, pauses = town.hub.bus(1, (0,), "slow1"), []
     lease = Lease(1, "slow1", this_host(), os.getpid(), process_birth(os.getpid()), common=[0])
     bus.put_state({"hello": msgpack.packb({"agreed": {"seed": 1}, "checkpoints": [], "peer_info": {}})})
-    bus.claim(lease, 60, lambda old: False)
+    bus.acquire_lease(lease, 60, lambda old: False)
 
     def sleep(_):
         pauses.append(1.0)
         if len(pauses) == 45:
-            bus.claim(msgspec.structs.replace(lease, seen={0: "a0"}), 60, lambda old: True)
+            bus.acquire_lease(msgspec.structs.replace(lease, seen={0: "a0"}), 60, lambda old: True)
 
     monkeypatch.setattr("peers.membership.rendezvous.time", SimpleNamespace(monotonic=lambda: sum(pauses), sleep=sleep))
     assert come(town.worker(0, timeout_s=300.0)).kind == "together"
@@ -332,7 +332,7 @@ def test_only_workers_without_a_bound_resume_from_different_steps(town, monkeypa
 def test_a_sign_ends_with_the_incarnation_that_may_have_left_it(town):
     meeting = town.worker(0, timeout_s=0.3)
     signs = ["worker 1 is alive on b:1: another list"]
-    town.bus.sightings = lambda missing: list(signs)
+    town.bus.misplacement_warnings = lambda missing: list(signs)
     with pytest.raises(AbsentError, match="alive on b:1"):
         come(meeting)
     signs.clear()
@@ -342,6 +342,6 @@ def test_a_sign_ends_with_the_incarnation_that_may_have_left_it(town):
     # The worker has been started anew, in the right place, and is ready: no sign is left.
     bus = town.hub.bus(1, (0,), "right1")
     lease = Lease(1, "right1", this_host(), os.getpid(), process_birth(os.getpid()), phase="ready")
-    bus.claim(lease, 60, lambda old: False)
+    bus.acquire_lease(lease, 60, lambda old: False)
     with pytest.raises(AbsentError, match="did not come; start .*`timeout_s`"):
         meeting.meet([], {})

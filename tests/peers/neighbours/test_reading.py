@@ -32,9 +32,9 @@ class Reading:
         self.admit("a")
         self.states.seek(1, (1,))
         self.posted: dict[int, PostedRound] = {}
-        bus = {"look": lambda sought, timeout_s: self.posted, "leases": lambda server, peers: {}, **bus}
+        bus = {"poll_rounds": lambda sought, timeout_s: self.posted, "get_leases": lambda server, peers: {}, **bus}
         door, lease = (
-            SimpleNamespace(servers=((1,),), vacant=(), **bus),
+            SimpleNamespace(servers=((1,),), unlocated_peers=(), **bus),
             SimpleNamespace(heard=[1, 1], merge_heartbeats=list),
         )
         decoder = Decoder(layout(), BufferPool())
@@ -118,7 +118,7 @@ def test_a_server_that_is_silent_is_not_asked_for_a_goodbye():
     def fails(*arguments, **more):
         raise BusError("no answer in time")
 
-    reading = Reading(leases=fails, look=fails)
+    reading = Reading(get_leases=fails, poll_rounds=fails)
     assert not reading.reader.serve(0.0) and not reading.reader.serve(0.0)
     assert any(line.startswith("worker 1 is gone: its Redis has not answered") for line in reading.lines)
     assert reading.states.missing() == []
@@ -133,7 +133,7 @@ def test_the_goodbye_is_on_the_board_that_the_neighbour_has_for_this_worker(is_d
         # The goodbye is beyond the round that is sought until the lease has ended.
         return {1: posted} if sought[1].high is None and sought[1].board == ("0" if is_direct else "") else {}
 
-    reading = Reading(is_direct, look=look, leases=lambda server, peers: {1: None})
+    reading = Reading(is_direct, poll_rounds=look, get_leases=lambda server, peers: {1: None})
     assert reading.reader.serve(0.0)
     assert not any("is gone" in line for line in reading.lines)
     assert reading.roster.company(0).lost == ()

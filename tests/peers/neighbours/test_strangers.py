@@ -24,7 +24,7 @@ def test_a_board_that_nobody_expects_is_not_read():
     hub = MemoryHub()
     for worker, incarnation in ((7, "a7"), (1, "before")):
         stranger = hub.bus(worker, (), incarnation)
-        stranger.claim(Lease(worker, incarnation, "host", 1, "", phase="training"), 0.0, lambda old: True)
+        stranger.acquire_lease(Lease(worker, incarnation, "host", 1, "", phase="training"), 0.0, lambda old: True)
         for round in range(1, ROUNDS + 1):
             for board in ("", "0"):
                 stranger.post(round, [(b"h", bytes(1000))], kept=ROUNDS, board=board)
@@ -36,12 +36,12 @@ def test_a_board_that_nobody_expects_is_not_read():
 
 def test_workers_outside_the_graph_of_which_a_lease_tells_are_left_out():
     members = fleet(MemoryHub())
-    renew = members[1].bus.renew
+    renew = members[1].bus.renew_lease
 
     def renew_wrongly(lease, *more):
         return renew(msgspec.structs.replace(lease, heard=[*lease.heard, *[10**9] * 50]), *more)
 
-    members[1].bus.renew = renew_wrongly
+    members[1].bus.renew_lease = renew_wrongly
     found = run(members, ROUNDS)
     assert np.isfinite(found).all()
     stats = [member.states.stats() for member in members]

@@ -46,7 +46,7 @@ def make(buses):
         buses.extend(memory_buses(workers))
         incarnations = {bus.worker: bus.incarnation for bus in buses}
         for bus in buses:
-            bus.claim(Lease(bus.worker, bus.incarnation, "host", 1, ""), 60.0, lambda old: True)
+            bus.acquire_lease(Lease(bus.worker, bus.incarnation, "host", 1, ""), 60.0, lambda old: True)
         for bus in buses:
             log = (lambda line: None) if lines is None else lines.append
             options = Options(lease_s=5.0, stall_timeout_s=LONG_S, finish_timeout_s=LONG_S, **limits)

@@ -267,7 +267,7 @@ def make_rounds(request, buses):
         incarnations = {bus.worker: bus.incarnation for bus in buses}
         for bus in buses:
             # A worker without a lease counts as dead.
-            bus.claim(Lease(bus.worker, bus.incarnation, "host", 1, ""), 60.0, lambda old: True)
+            bus.acquire_lease(Lease(bus.worker, bus.incarnation, "host", 1, ""), 60.0, lambda old: True)
         for bus in buses:
             limits = Options(stall_timeout_s=stall_timeout_s, finish_timeout_s=20.0)
             leadership, deadline = Leadership([0, 1]), AdaptiveDeadline(0.1, 60.0)
@@ -475,7 +475,7 @@ def test_a_damaged_state_is_read_once_more(make_rounds, buses):
     first, second = make_rounds(2, {"small": (3, CODECS["raw"])})
     first.post("round_start", 1, {"small": np.ones(3, np.float32)}, 1)
     (announced,) = announce(first, [second], "round_start", 1)
-    look, damaged = buses[1].look, []
+    look, damaged = buses[1].poll_rounds, []
 
     def changing(sought, timeout_s, **how):
         found = look(sought, timeout_s, **how)
@@ -485,7 +485,7 @@ def test_a_damaged_state_is_read_once_more(make_rounds, buses):
             found = {0: PostedRound(1, [entry._replace(payload=bytes(12))])}
         return found
 
-    buses[1].look = changing
+    buses[1].poll_rounds = changing
     for spoilt in (1, 3):
         if spoilt == 1:
             assert second.look_up(announced, "round_start", 1, ["small"])[0]["small"].tolist() == [1, 1, 1]
@@ -498,7 +498,7 @@ def test_a_damaged_state_is_read_once_more(make_rounds, buses):
 def test_a_state_whose_connection_has_ended_is_read_over_another_one(make_rounds, buses):
     first, second = make_rounds(2, {"small": (3, CODECS["raw"])})
     (announced,) = announce(first, [second], "round_start", 1)
-    look, ends = buses[1].look, [True]
+    look, ends = buses[1].poll_rounds, [True]
 
     def ended(sought, timeout_s, **how):
         if ends:
@@ -506,7 +506,7 @@ def test_a_state_whose_connection_has_ended_is_read_over_another_one(make_rounds
             raise BusError("the connection has ended")
         return look(sought, timeout_s, **how)
 
-    buses[1].look = ended
+    buses[1].poll_rounds = ended
     first.post("round_start", 1, {"small": np.ones(3, np.float32)}, 1)
     assert look_up(second, announced) == [1, 1, 1]
     ends += [True, True]

@@ -137,7 +137,7 @@ def test_a_hello_agrees_or_does_not(blob):
     meeting = Rendezvous(hub.bus(0, (1,), "a0"), {"a": 1}, Options(lease_s=5, timeout_s=0.0), quiet, quiet)
     peer = hub.bus(1, (0,), next(incarnations))
     peer.put_state({"hello": blob})
-    peer.claim(lease(peer, phase="ready", seen={0: "a0"}, common=[5]), 5, lambda old: True)
+    peer.acquire_lease(lease(peer, phase="ready", seen={0: "a0"}, common=[5]), 5, lambda old: True)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(rendezvous, "SEEN_S", 0.0)
         with pytest.raises((AbsentError, DisagreementError), match=ANSWER_TO_A_HELLO):
@@ -154,7 +154,7 @@ def state():
     """The entries of a whole state, as a reader has them."""
     hub = MemoryHub()
     post_state(hub.bus(1, (0,), "a1"), LAYOUT, "a0", 0, VECTORS, {"round": 7})
-    return hub.bus(0, (1,)).fetch(1, RoundQuery("a1", 0, None, "a0"), 10**6).entries
+    return hub.bus(0, (1,)).fetch_round(1, RoundQuery("a1", 0, None, "a0"), 10**6).entries
 
 
 STATE = state()

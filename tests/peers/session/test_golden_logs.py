@@ -141,7 +141,7 @@ def test_a_helper_publishes_admit_and_gives_its_state():
     )
     for bus in (one, two):
         # The reader would drop a worker without a lease at its first look.
-        bus.claim(Lease(bus.worker, bus.incarnation, "host", 1, ""), 600.0, lambda old: True)
+        bus.acquire_lease(Lease(bus.worker, bus.incarnation, "host", 1, ""), 600.0, lambda old: True)
         bus.publish(encode_fields(layout, "hello", 0, {"is_joining": bus is two, "is_replaying": False}))
     peer_publishes(one, layout, 1, 1)
     two.send(0, encode_fields(layout, "want", 0, {}))
@@ -193,7 +193,7 @@ def test_a_joiner_publishes_a_greeting_and_asks_its_helper():
     taken = {}
 
     # The helper answers at the first look of the joiner.
-    def answer(peer, sought, after, plain=joiner.stream):
+    def answer(peer, sought, after, plain=joiner.stream_round):
         if not taken:
             # The greeting may come alone, before the proposal is sent.
             while not (proposals := [e for e in helper.receive(0, 20.0) if e.is_direct]):
@@ -210,7 +210,7 @@ def test_a_joiner_publishes_a_greeting_and_asks_its_helper():
             post_state(helper, state_layout(b"testtest", sizes), "life-1", 0, vectors, facts)
         return plain(peer, sought, after)
 
-    joiner.stream = answer
+    joiner.stream_round = answer
     try:
         found = exchange.start(
             Start("join", 0, {0: "life-0"}, 0), 0, {"model": 4}, lambda arrays, values: taken.update(arrays | values)

@@ -16,7 +16,7 @@ class Notes:
     """A bus, a decoder and a mailbox in one: all of their calls in order, and the lines of the roster among them."""
 
     servers = ((1, 2),)
-    vacant = ()
+    unlocated_peers = ()
 
     def __init__(self):
         self.told, self.lines = [], []
@@ -47,10 +47,10 @@ class Notes:
             raise found
         return found
 
-    def rest(self, server):
+    def disconnect(self, server):
         pass
 
-    def read_again(self, entry):
+    def rewind(self, entry):
         self.told.append(("again", entry.sender, entry.sequence))
 
     # The decoder.
@@ -98,9 +98,9 @@ class Script:
     def __init__(self, notes, turns):
         """The pairs `turns` hold the time and the leases, or an error."""
         self.notes, self.turns, self.now = notes, list(turns), 0.0
-        notes.leases = self.leases
+        notes.get_leases = self.get_leases
 
-    def leases(self, server):
+    def get_leases(self, server):
         self.notes.served.add(server)
         _, found = self.turns.pop(0)
         if isinstance(found, Exception):
@@ -129,7 +129,7 @@ ONE_ANEW = {1: lease(1, "b"), 2: lease(2)}
 def test_a_changed_entry_is_read_again_and_later_ones_wait(reader, notes):
     notes.damaged = {(1, 2)}
     batch = [entry(1, 1), entry(1, 2), entry(1, 3), entry(2, 7), entry(1, 5, is_direct=True)]
-    notes.leases = lambda server: HERE
+    notes.get_leases = lambda server: HERE
     notes.entries = [batch, [entry(1, 2), entry(1, 3)], [entry(1, 2, incarnation="b")]]
     reader.serve(0.0)
     feeds = [("feed", 1, 1), ("feed", 1, 2), ("damaged", 1), ("again", 1, 2), ("feed", 2, 7), ("feed", 1, 5)]
@@ -150,9 +150,9 @@ def test_a_peer_without_a_lease_is_dropped_once_after_all_its_entries(reader, no
     assert notes.told == [("feed", 1, 1), ("feed", 1, 2), "worker 1 is gone: its lease has expired", ("feed", 2, 1)]
 
 
-@pytest.mark.parametrize("call", ["leases", "receive"])
+@pytest.mark.parametrize("call", ["get_leases", "receive"])
 def test_a_missing_lease_does_not_drop_an_incarnation_that_is_admitted_after_the_poll(reader, notes, monkeypatch, call):
-    notes.leases = lambda server: ONE_GONE
+    notes.get_leases = lambda server: ONE_GONE
     answer = getattr(notes, call)
 
     def admit_meanwhile(*arguments):
@@ -303,7 +303,7 @@ def test_the_leases_are_looked_at_every_second_and_not_at_every_read(reader, not
         return HERE
 
     script = Script(notes, [])
-    notes.leases = look
+    notes.get_leases = look
     monkeypatch.setattr(reader_module, "time", script)
     for turn in range(1, 17):
         script.now = turn / 4
@@ -318,7 +318,7 @@ def test_a_failure_of_a_closed_bus_is_no_outage(reader, notes, monkeypatch):
 
 
 def test_an_error_that_ends_this_worker_names_the_server(reader, notes):
-    notes.leases = lambda server: HERE
+    notes.get_leases = lambda server: HERE
     notes.entries = [LeaseExpiredError("over"), ZeroDivisionError("by zero")]
     with pytest.raises(LeaseExpiredError, match="^over$"):
         reader.serve(0.0)
@@ -347,7 +347,7 @@ def test_a_message_was_sent_a_round_trip_before_its_first_entry_began_to_arrive(
         script.now += 0.25
         return HERE
 
-    notes.leases = leases
+    notes.get_leases = leases
     for script.now, sequence in ((10.0, 1), (20.0, 2)):
         notes.entries = [[entry(1, sequence)]]
         reader.serve(0.2)

@@ -54,7 +54,7 @@ def reading(urls):
     run, others = f"threads{os.getpid()}-{time.monotonic_ns()}", range(1, len(urls))
     writers = {peer: RedisBus(run, peer, urls, "a", [], 10, 0.5) for peer in others}
     for peer, writer in writers.items():
-        writer.claim(Lease(peer, "a", "host", 1, ""), 600.0, lambda old: True)
+        writer.acquire_lease(Lease(peer, "a", "host", 1, ""), 600.0, lambda old: True)
         writer.publish([(b"h", b"first")])
     bus, peers = RedisBus(run, 0, urls, "a", list(others), 10, 5), Peers()
     for peer in others:

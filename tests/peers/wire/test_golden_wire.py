@@ -195,7 +195,7 @@ def test_all_writes_of_a_worker_to_its_redis(redis_url, has_mac):
     client = redis.Redis.from_url(redis_url, protocol=2)
     try:
         bus.configure(max_entries=3, entry_bytes=100)
-        bus.claim(LEASE, 20, lambda old: False)
+        bus.acquire_lease(LEASE, 20, lambda old: False)
         bus.publish([(b"head %d" % k, b"payload %d" % k) for k in range(1, 6)])
         bus.send(1, [(b"to one", memoryview(b"only"))])
         bus.put_state({"hello": b"value", "t:model:0": memoryview(b"chunk")})

@@ -140,7 +140,7 @@ class EndRunner(AloneRunner):
             return
         mode = self._settings.mode_as(AtTheEnd)
         others = (worker for worker in range(self._settings.workers) if worker != self.bus.worker)
-        with self.bus.read_by(sum(map(mode.gathers, others))):
+        with self.bus.count_readers(sum(map(mode.gathers, others))):
             self.bundles.publish(self.bus)
         if self._gathers and not self.bundles.workers:
             self.bundles.gather(self.bus, self._incarnations)

@@ -190,7 +190,7 @@ class CustomBuffers:
             # A slow peer may still read the previous one.
             kept, self._posted_step = step - self._posted_step + 1, step
             post_state(self._bus, self._layout, BUFFER_BOARD, step, {VALUES: self._pack(own)}, {}, kept)
-            self._bus.keep(BUFFER_BOARD, POST_TTL_S)
+            self._bus.retain_board(BUFFER_BOARD, POST_TTL_S)
 
     def _read(self, peer: int, incarnation: str, step: int) -> np.ndarray | None:
         low, high = (step, step) if self._is_bounded else (0, None)

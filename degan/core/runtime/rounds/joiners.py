@@ -48,7 +48,7 @@ class Joiners:
             self._served |= new
             vectors, counters = self._carry.add_to({}, {})
             # The node has room for one state.
-            self._link.rounds.session.submit(partial(self._bus.clear, _board_name(self._bus.incarnation)))
+            self._link.rounds.session.submit(partial(self._bus.delete_board, _board_name(self._bus.incarnation)))
             self._link.rounds.session.submit(partial(self._board.post, counters, vectors))
 
     def take(self, announcement: PeerMessage) -> None:

@@ -54,7 +54,7 @@ class StudyDeployment(Deployment):
         finish = final_model.FinishWatch(bus, self._settings)
 
         def watch() -> Collection[int]:
-            if bus.is_asked_to_stop:
+            if bus.is_stop_requested:
                 raise StopRequestedError("the organiser has stopped the study")
             finish()
             return finish.marks.keys()
@@ -82,6 +82,6 @@ class MarkedBundles(BundleDelivery):
 
     def gives_up(self, bus: Bus, is_leaving: bool, missing: str) -> bool:
         """A site that stops does not finish, because its local networks must not be mistaken for the result."""
-        if is_leaving or bus.is_asked_to_stop:
+        if is_leaving or bus.is_stop_requested:
             raise StopRequestedError(f"the bundle of worker {missing} has not come yet")
         return False

@@ -151,7 +151,7 @@ class EvaluatingSite:
         tried = dict[int, str]()
         for _ in Wait(math.inf, MAX_POLL_S):
             lease.check()
-            if self._site.is_stopped() or bus.is_asked_to_stop:
+            if self._site.is_stopped() or bus.is_stop_requested:
                 raise StopRequestedError("this site was asked to stop")
 
             # Read the leases first: a worker writes its finish mark before it releases its lease.

@@ -107,7 +107,7 @@ def send_failure(bus: Bus, settings: Experiment, home: Path, facts: Mapping[str,
 
 def _store(bus: Bus, report: SiteReport, own_provenance: provenance.Provenance, may_replace: bool = True) -> None:
     encoded = msgspec.json.encode(msgspec.structs.replace(report, provenance=own_provenance))
-    bus.leave_report(encoded, MARK_TTL_S, may_replace)
+    bus.put_report(encoded, MARK_TTL_S, may_replace)
 
 
 def _failure_report(home: Path, log_every: int) -> SiteReport:

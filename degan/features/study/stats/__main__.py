@@ -73,7 +73,9 @@ class RelayBoard:
         return statistics.decode(self._kept.read_bytes()) if self._kept.exists() else None
 
     def read(self) -> Answers:
-        answers = {worker: statistics.decode(message) for worker, message in sorted(self._gate.finished().items())}
+        answers = {
+            worker: statistics.decode(message) for worker, message in sorted(self._gate.get_finish_marks().items())
+        }
         return {self._seats[worker]: answer for worker, answer in answers.items() if answer is not None}
 
     def wait(self, awaited: Callable[[Answers], Collection[str]]) -> Answers:

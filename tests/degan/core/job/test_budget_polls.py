@@ -21,7 +21,7 @@ class Side:
 
     def __init__(self, settings, hub, worker, batch=1):
         bus = hub.bus(worker, (1 - worker,))
-        bus.claim(Lease(worker, "1", "host", 1, "", phase="training"), 10, bool)
+        bus.acquire_lease(Lease(worker, "1", "host", 1, "", phase="training"), 10, bool)
         self.settings, self.batch, self.step = settings, batch, 0
         self.workload = SimpleNamespace(settings=settings, worker=worker, drawn=0, samples=1000)
         view = MembershipView((1 - worker,), (), False)

@@ -35,7 +35,7 @@ def test_only_a_site_names_what_it_has_changed_and_always_leaves_a_mark(monkeypa
 def test_a_refused_script_is_awaited_only_in_a_study(tmp_path, monkeypatch):
     (tmp_path / "absent.json").write_text("[2]")
     monkeypatch.setenv(service_terms.ABSENT, str(tmp_path / "absent.json"))
-    bus = SimpleNamespace(with_notice=lambda: {1: "it has other layers"})
+    bus = SimpleNamespace(get_notices=lambda: {1: "it has other layers"})
     script, stepped = SimpleNamespace(own_pass=print), SimpleNamespace(own_pass=None)
     assert [[*deployment_of(RUN).absent(bus, learner)] for learner in (script, stepped)] == [[1], []]
     assert [[*deployment_of(STUDY).absent(bus, learner)] for learner in (script, stepped)] == [[2], [2]]
@@ -46,7 +46,7 @@ def test_only_a_study_does_not_start_again_without_finished_sites_and_can_be_sto
         final_model.mark(buses[1], settings, ttl_s=60)
         assert [*deployment_of(settings).watch(buses[0])()] == [1] * (settings is STUDY)
 
-    buses[0].is_asked_to_stop = True
+    buses[0].is_stop_requested = True
     deployment_of(RUN).watch(buses[0])()
     with pytest.raises(StopRequestedError):
         deployment_of(STUDY).watch(buses[0], is_awaited=False)()
@@ -63,7 +63,7 @@ def test_a_wait_ends_when_a_peer_finishes(buses, settings):
 def test_a_result_beside_a_training_worker_counts_only_in_a_study(buses, monkeypatch):
     monkeypatch.setattr(final_model, "take", lambda *arguments: "the model")
     assert deployment_of(RUN).take(buses[0], None, {}) == "the model"
-    buses[2].claim(Lease(2, "life2", "host", 1, "", phase="training"), 60, lambda old: True)
+    buses[2].acquire_lease(Lease(2, "life2", "host", 1, "", phase="training"), 60, lambda old: True)
     assert [deployment_of(settings).take(buses[0], None, {}) for settings in (RUN, STUDY)] == [None, "the model"]
 
 

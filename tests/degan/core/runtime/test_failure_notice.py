@@ -22,12 +22,12 @@ def test_a_notice_counts_for_its_experiment_until_it_is_withdrawn(redis_url):
     ):
 
         def seen():
-            reader.leases(0)
+            reader.get_leases(0)
             return [assemble.deployment_of(settings).failed(reader) for settings in (ours, later)]
 
-        failed.leave_notice("it has other layers")
+        failed.put_notice("it has other layers")
         assert seen() == [[], []]
-        failed.leave_notice(assemble.deployment_of(ours).failure_notice(1), 600)
+        failed.put_notice(assemble.deployment_of(ours).failure_notice(1), 600)
         assert seen() == [[1], []]
-        failed.withdraw_notice()
+        failed.delete_notice()
         assert seen() == [[], []]

@@ -82,10 +82,10 @@ WRITES = {
     "post": lambda gate: gate.post(1, message("facts"), 1, "result"),
     "put_chunks": lambda gate: gate.put_chunks(1, [(0, *message("part")[0])], "terms"),
     "put_state": lambda gate: gate.put_state({"hello": msgpack.packb({"agreed": {}, "peer_info": {}})}),
-    "claim": lambda gate: gate.claim(LEASE, 1.0, is_dead),
-    "renew": lambda gate: gate.renew(LEASE, 1.0),
-    "mark_finished": lambda gate: gate.mark_finished(b"note", 1.0),
-    "leave_mark": lambda gate: gate.leave_mark("charges", b"note", 1.0),
+    "acquire_lease": lambda gate: gate.acquire_lease(LEASE, 1.0, is_dead),
+    "renew_lease": lambda gate: gate.renew_lease(LEASE, 1.0),
+    "put_finish_mark": lambda gate: gate.put_finish_mark(b"note", 1.0),
+    "put_mark": lambda gate: gate.put_mark("charges", b"note", 1.0),
 }
 
 
@@ -93,21 +93,21 @@ def test_each_attribute_of_a_bus_is_checked_or_known_to_send_nothing(gate_of):
     of_bus = {name for name in (*vars(Bus), *Bus.__annotations__) if not name.startswith("_")}
     assert (
         of_bus - FORWARDED_ATTRIBUTES
-        <= {*WRITES, "tell", "leave_notice", "leave_report", "repeat_claim", "close"}
+        <= {*WRITES, "set_status", "put_notice", "put_report", "put_claim", "close"}
         <= set(vars(Gate))
     )
     with pytest.raises(AttributeError):
         gate_of(plain({"name": "gossip"}))[0].upload(b"x")
     with pytest.raises(UnlistedMessageError):
-        gate_of(plain({"name": "gossip"}))[0].repeat_claim(1, b"x")
+        gate_of(plain({"name": "gossip"}))[0].put_claim(1, b"x")
 
 
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
 def test_no_record_no_send(gate_of, tmp_path, write):
     gate, got = gate_of(plain({"name": "partial_exchange"}))
     (tmp_path / "sent.jsonl").mkdir()
-    gate.tell(b"{}")
-    gate.leave_notice("refused")
+    gate.set_status(b"{}")
+    gate.put_notice("refused")
     with pytest.raises(RecordError, match=r"sent\.jsonl"):
         write(gate)
     assert got == []
@@ -138,8 +138,8 @@ def test_a_kind_that_is_not_listed_for_the_run_is_not_sent(gate_of, mode, write)
 def test_a_site_shows_a_pseudonym_by_which_it_still_knows_its_own_dead_process(gate_of):
     study = {"relay": "rediss://relay.example:6379", "seats": ["hamburg", "berlin"]}
     gate, got = gate_of(plain({"name": "federated"}) | {"peers": study})
-    gate.claim(Lease(0, "life", this_host(), 2**31 - 1, ""), 1.0, is_dead)
-    gate.renew(LEASE, 1.0)
+    gate.acquire_lease(Lease(0, "life", this_host(), 2**31 - 1, ""), 1.0, is_dead)
+    gate.renew_lease(LEASE, 1.0)
     dead, live = (call[1] for call in got)
     assert re.fullmatch(r"host-[0-9a-f]{12}", live.host) and platform.node() != live.host
     assert is_dead(dead) and not is_dead(live)

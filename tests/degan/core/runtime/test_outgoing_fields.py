@@ -77,7 +77,7 @@ def captured(tmp_path, redis_url, mode, highest):
 @pytest.mark.slow
 def test_fedavg_writes_no_class_counts_no_metric_by_class_and_no_value_range(tmp_path, redis_url, monkeypatch):
     # A heartbeat after each record, however short the run is.
-    tell, init = Gate.tell, LeaseKeeper.__init__
+    tell, init = Gate.set_status, LeaseKeeper.__init__
     keepers = {}
 
     def keep(keeper, bus, *more):
@@ -89,7 +89,7 @@ def test_fedavg_writes_no_class_counts_no_metric_by_class_and_no_value_range(tmp
         keepers[gate.worker].show()
 
     monkeypatch.setattr(LeaseKeeper, "__init__", keep)
-    monkeypatch.setattr(Gate, "tell", tell_now)
+    monkeypatch.setattr(Gate, "set_status", tell_now)
     mode = {"name": "federated", "local_steps": 1, "fraction": 1}
     ends, by_key, everything = captured(tmp_path, redis_url, mode, [91919, 91919])
 
@@ -136,8 +136,8 @@ def gate_of(**more):
 def test_of_the_newest_records_only_listed_fields_leave(more, names):
     gate, got = gate_of(**more)
     stats = {"step": 1, "my_loss": 0.5, "dropped": {"late": 1}}
-    gate.tell(json.dumps({"stats": stats | {"labels": [0, 1], "file": "meier.png"}, "metrics": METRICS}).encode())
-    gate.renew(LEASE, 1.0)
+    gate.set_status(json.dumps({"stats": stats | {"labels": [0, 1], "file": "meier.png"}, "metrics": METRICS}).encode())
+    gate.renew_lease(LEASE, 1.0)
     news = json.loads(got[0][1])
     assert news["stats"] == stats and list(news["metrics"]) == names
     assert news["metrics"]["accuracy"] == LINE | {"metric": "accuracy", "value": 0.5}
@@ -165,13 +165,13 @@ def test_a_report_has_only_listed_fields():
     gate, got = gate_of(**STUDY, run={"share_verdict": True})
     verdict = Verdict(step=1, overall=Comparison(4, 0.5, 0.75, 0.0, 0.5))
     report = msgspec.to_builtins(SiteReport(step=1, took_part=1, samples=8, metrics=METRICS, verdict=verdict))
-    gate.leave_report(json.dumps(report).encode(), 1.0)
+    gate.put_report(json.dumps(report).encode(), 1.0)
     assert json.loads(got.pop()[1]) == report | {"metrics": {"accuracy": LINE | {"metric": "accuracy", "value": 0.5}}}
 
     by_class = msgspec.to_builtins(msgspec.structs.replace(verdict, classes=[OfClass("ill", 1, 1, 0.0, 1.0)]))
     for fields in ({"verdict": by_class}, {"folder": "/patients"}):
         with pytest.raises(UnlistedMessageError):
-            gate.leave_report(json.dumps(report | fields).encode(), 1.0)
+            gate.put_report(json.dumps(report | fields).encode(), 1.0)
     assert got == []
 
 

@@ -21,13 +21,13 @@ ABSENT = MembershipView((), (), False)
 @pytest.mark.parametrize(
     ("failing", "outage_s", "view_at", "workers", "waited_s"),
     [
-        pytest.param("leases", 2, lambda now_s: MEMBER, [0, 1], 2, id="leases"),
-        pytest.param("last", 2, lambda now_s: MEMBER, [0, 1], 2, id="incarnation"),
-        pytest.param("stream", 2, lambda now_s: MEMBER, [0, 1], 2, id="board"),
-        pytest.param("leases", 2, lambda now_s: RETURNING, [0, 1], 2, id="joiner"),
-        pytest.param("leases", 99, lambda now_s: MEMBER if now_s < 10 else LOST, [0], 10, id="dropped"),
-        pytest.param("leases", 99, lambda now_s: ABSENT, [0], 0, id="left"),
-        pytest.param("leases", 99, lambda now_s: MEMBER, [0], 20, id="unwatched"),
+        pytest.param("get_leases", 2, lambda now_s: MEMBER, [0, 1], 2, id="leases"),
+        pytest.param("latest_incarnation", 2, lambda now_s: MEMBER, [0, 1], 2, id="incarnation"),
+        pytest.param("stream_round", 2, lambda now_s: MEMBER, [0, 1], 2, id="board"),
+        pytest.param("get_leases", 2, lambda now_s: RETURNING, [0, 1], 2, id="joiner"),
+        pytest.param("get_leases", 99, lambda now_s: MEMBER if now_s < 10 else LOST, [0], 10, id="dropped"),
+        pytest.param("get_leases", 99, lambda now_s: ABSENT, [0], 0, id="left"),
+        pytest.param("get_leases", 99, lambda now_s: MEMBER, [0], 20, id="unwatched"),
     ],
 )
 @pytest.mark.parametrize("phase", ["training", "ready"])
@@ -37,9 +37,9 @@ def test_a_silent_peer_is_awaited_while_it_is_a_member(
     settings = config.load("smoke", ["peers=2", "bus.lease_s=10"])
     hub = still_hub()
     own, theirs = hub.bus(0, (1,)), hub.bus(1, (0,))
-    own.claim(Lease(0, "1", "host", 1, "", phase="training"), 10, bool)
+    own.acquire_lease(Lease(0, "1", "host", 1, "", phase="training"), 10, bool)
     # A joiner has left the rendezvous.
-    theirs.claim(Lease(1, "1", "host", 1, "", phase=phase if view_at(0).live else "training"), 10, bool)
+    theirs.acquire_lease(Lease(1, "1", "host", 1, "", phase=phase if view_at(0).live else "training"), 10, bool)
     pauses_s = []
     now = partial(sum, pauses_s)
     monkeypatch.setattr("degan.core.runtime.poll.Wait", partial(Wait, now=now, sleep=pauses_s.append))

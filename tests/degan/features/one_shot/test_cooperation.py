@@ -26,7 +26,7 @@ class Student:
     def __init__(self, hub, folder, worker, workers=2):
         others = tuple(other for other in range(workers) if other != worker)
         self.bus, self.lines, self.made = hub.bus(worker, others, f"a{worker}"), [], []
-        self.bus.claim(Lease(worker, f"a{worker}", "host", 1, ""), 60, lambda lease: True)
+        self.bus.acquire_lease(Lease(worker, f"a{worker}", "host", 1, ""), 60, lambda lease: True)
         self.part = Cooperation(self.bus, range(workers), SHAPE, CLASSES, folder / str(worker), self.lines.append)
 
     def take(self, number, last=LAST, is_leaving=lambda: False):

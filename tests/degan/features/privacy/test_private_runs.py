@@ -44,7 +44,17 @@ from tests.support.pretrained import RANDOM, random_resnet
 CLASSIFIER = {"classifier": {"name": "private", "features": RANDOM, "image_size": 16}}
 GENERATOR = {"model": {"name": "private", "features": RANDOM, "refine_steps": 1}}
 SMALL_RANGE = {"epsilon": 3, "secure_sum": 3, "colluders": 1, "value_range": 10}
-WRITES = ("publish", "send", "post", "put_state", "tell", "claim", "renew", "mark_finished", "leave_report")
+WRITES = (
+    "publish",
+    "send",
+    "post",
+    "put_state",
+    "set_status",
+    "acquire_lease",
+    "renew_lease",
+    "put_finish_mark",
+    "put_report",
+)
 
 
 @pytest.fixture(autouse=True)
@@ -146,7 +156,7 @@ def captured(settings, out, monkeypatch):
     def tapped(bus, name, write):
         def tap(*arguments):
             arguments = [[(a, bytes(b)) for a, b in one] if hasattr(one, "__next__") else one for one in arguments]
-            if name == "tell":
+            if name == "set_status":
                 news = json.loads(arguments[0])
                 assert not news["metrics"] and news["stats"].keys() <= {*outgoing_progress}
             else:
@@ -200,7 +210,7 @@ def test_without_the_sums_nothing_tells_whether_a_patient_took_part(sites, tmp_p
 
     counts = json.loads((tmp_path / "with/w1/data.json").read_text())
     assert (counts["train"][2], counts["test"][2]) == (1, 1)
-    assert {(0, "post"), (1, "send"), (1, "put_state"), (1, "renew"), "model"} <= without.keys()
+    assert {(0, "post"), (1, "send"), (1, "put_state"), (1, "renew_lease"), "model"} <= without.keys()
     assert [key for key in {*without, *with_one} if without.get(key) != with_one.get(key)] == []
 
 

@@ -305,7 +305,7 @@ def test_the_gate_lets_nothing_of_one_site_out(write):
 
 def test_a_report_has_no_metrics_and_uniform_weights_need_no_samples():
     wire, settings = Wire(), settings_of({"weighting": "uniform"}, security={"study": "s"})
-    open_gate(wire, settings).leave_report(json.dumps({"step": 3, "metrics": {"loss": {"value": 0.5}}}).encode(), 1.0)
+    open_gate(wire, settings).put_report(json.dumps({"step": 3, "metrics": {"loss": {"value": 0.5}}}).encode(), 1.0)
     assert json.loads(wire.got[0][1]) == {"step": 3, "metrics": {}}
     assert not outgoing_of(settings).sends("samples") and outgoing_of(settings_of()).sends("samples")
 

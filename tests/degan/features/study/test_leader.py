@@ -236,12 +236,12 @@ def test_the_leader_sees_a_verdict_only_where_the_study_collects_them(make, stac
     study = make()
     edit(study, "log_every: 1", f"log_every: 1, share_verdict: {str(is_shared).lower()}")
     study.relay()
-    bus_of(stack, invite(study, "berlin")).leave_report(
+    bus_of(stack, invite(study, "berlin")).put_report(
         msgspec.json.encode(SiteReport(step=100, took_part=90, verdict=GAIN)), 60
     )
     paris = bus_of(stack, invite(study, "paris"))
     for step in (7, 8):
-        paris.leave_report(msgspec.json.encode(SiteReport(step=step, took_part=7)), 60, may_replace=False)
+        paris.put_report(msgspec.json.encode(SiteReport(step=step, took_part=7)), 60, may_replace=False)
     capsys.readouterr()
     assert main(["status", "study.yaml"]) == 0
     text = capsys.readouterr().out

@@ -76,7 +76,7 @@ def test_the_leaders_record_outlives_full_disks_an_empty_relay_and_a_lost_folder
 
     before = study.marks.pop("oslo")
     with monkeypatch.context() as patch:
-        patch.setattr(MemoryBus, "finished", lambda bus: {})
+        patch.setattr(MemoryBus, "get_finish_marks", lambda bus: {})
         study.again(settings, 0)
     assert study.marks["oslo"] == before
 

@@ -174,7 +174,7 @@ def test_the_marks_of_finished_sites_survive_a_restart_and_nothing_else_does(stu
     hamburg, berlin = invite(study, "hamburg"), invite(study, "berlin")
     bus = bus_of(stack, hamburg)
     bus.post(0, [(b"header", b"weights")], 1, "result")
-    bus.mark_finished(b"done", 3600)
+    bus.put_finish_mark(b"done", 3600)
     wait_for(lambda: "finished" in read_text(study.folder / "study.study/relay" / finish_marks.MARKS), "the file")
     relay.kill()
     relay.wait()
@@ -182,7 +182,7 @@ def test_the_marks_of_finished_sites_survive_a_restart_and_nothing_else_does(stu
     relay.log.unlink()
     study.relay()
     late = bus_of(stack, berlin)
-    wait_for(lambda: late.finished() == {0: b"done"}, "the mark")
+    wait_for(lambda: late.get_finish_marks() == {0: b"done"}, "the mark")
     assert connected(stack, berlin).xrange(f"degan:{berlin.study}:0:life:board:result") == []
 
 
@@ -191,10 +191,10 @@ def test_the_leader_asks_every_site_to_stop(study, stack):
     buses = [bus_of(stack, invite(study, site)) for site in ("hamburg", "paris")]
     leases = [Lease(bus.worker, bus.incarnation, "host", 1, "") for bus in buses]
     for bus, lease in zip(buses, leases, strict=True):
-        bus.claim(lease, 60, lambda old: False)
+        bus.acquire_lease(lease, 60, lambda old: False)
     assert main(["stop", str(study.file)]) == 0
     for bus, lease in zip(buses, leases, strict=True):
-        assert bus.renew(lease, 60) == "held" and bus.is_asked_to_stop
+        assert bus.renew_lease(lease, 60) == "held" and bus.is_stop_requested
 
 
 def test_a_redis_without_tls_that_comes_first_on_the_path_is_passed_over(tmp_path, monkeypatch):
@@ -259,8 +259,8 @@ def test_a_second_name_on_the_relay_leaves_the_first_as_it_is(study, stack, caps
 
     for invited in (first, invitation.read(Path("hamburg.invite"))):
         bus = bus_of(stack, invited)
-        bus.mark_finished(invited.study.encode(), 60)
-        assert bus.finished() == {0: invited.study.encode()}
+        bus.put_finish_mark(invited.study.encode(), 60)
+        assert bus.get_finish_marks() == {0: invited.study.encode()}
     assert main(["status", "study.yaml"]) == 0 and studies.organiser_settings("study.yaml") == before
     with pytest.raises(redis.exceptions.NoPermissionError):
         connected(stack, first).set("degan:second:1:finished", "")

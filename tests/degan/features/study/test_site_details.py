@@ -42,9 +42,9 @@ def send(study, fields):
     """Pass the fields through the gate as news, and return what the relay has."""
     lease = Lease(0, "life1", "host", 1, "", "training")
     with study.bus(study.settings, 0) as gate:
-        gate.claim(lease, 60, lambda old: True)
-        gate.tell(msgspec.json.encode({"stats": {}, "metrics": {}, **fields}))
-        gate.renew(lease, 60)
+        gate.acquire_lease(lease, 60, lambda old: True)
+        gate.set_status(msgspec.json.encode({"stats": {}, "metrics": {}, **fields}))
+        gate.renew_lease(lease, 60)
     return study.hub.news[0]
 
 
@@ -59,9 +59,9 @@ def test_each_record_leaves_only_with_its_own_consent(tmp_path, curves, classes)
         with study.bus(study.settings, 0) as gate:
             report = msgspec.json.encode(SiteReport(step=2, took_part=2, **fields))
             if is_allowed:
-                gate.leave_report(report, 60)
+                gate.put_report(report, 60)
             else:
-                pytest.raises(UnlistedMessageError, gate.leave_report, report, 60)
+                pytest.raises(UnlistedMessageError, gate.put_report, report, 60)
         assert bool(study.hub.reports) == is_allowed
 
 
@@ -79,7 +79,7 @@ def test_the_gate_refuses_an_unlisted_field(tmp_path, fields):
     with pytest.raises(UnlistedMessageError):
         send(study, fields)
     with study.bus(study.settings, 0) as gate, pytest.raises(UnlistedMessageError):
-        gate.leave_report(json.dumps({"step": 1, **fields}).encode(), 60)
+        gate.put_report(json.dumps({"step": 1, **fields}).encode(), 60)
     assert not study.hub.news and not study.hub.reports
 
 

@@ -33,10 +33,10 @@ class Marks:
     def __init__(self, worker, marks):
         self.worker, self._marks = worker, marks
 
-    def mark_finished(self, note, seconds):
+    def put_finish_mark(self, note, seconds):
         self._marks[self.worker] = note
 
-    def finished(self):
+    def get_finish_marks(self):
         return dict(self._marks)
 
     def close(self):
