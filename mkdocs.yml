@@ -55,30 +55,27 @@ markdown_extensions:
   - pymdownx.highlight
 nav:
   - Overview: index.md
-  - Installation: versions.md
-  - Tutorial: tutorial.md
-  - The path of a gradient: gradient.md
-  - Train on your images:
-      - Preparing data: data.md
-      - GANs: gans.md
-      - Recipes and plans: recipes.md
-      - Classifiers: classifiers.md
-  - Train your own code:
-      - Your own training loop: own-loop.md
-      - Custom models: own-code.md
-      - Averaging as a library: averaging.md
-      - Examples: examples.md
-  - Run it:
-      - Several hosts: hosts.md
-      - Clusters: clusters.md
-      - GPUs: gpu.md
-      - Stopping and resuming: resuming.md
-      - Fault tolerance: reliability.md
-      - Large models and many workers: all_reduce.md
+  - Train a GAN:
+      - 1. Tutorial: tutorial.md
+      - 2. Preparing data: data.md
+      - 3. Training a GAN: gans.md
+      - 4. Several hosts: hosts.md
+      - 5. Stopping and resuming: resuming.md
   - Use the results:
       - Monitoring and comparing runs: monitoring.md
       - Evaluation: evaluation.md
       - Using a model: predict.md
+  - Train other models:
+      - Classifiers: classifiers.md
+      - Your own training loop: own-loop.md
+      - Custom models: own-code.md
+      - Averaging as a library: averaging.md
+      - Examples: examples.md
+  - Run it at scale:
+      - Clusters: clusters.md
+      - GPUs: gpu.md
+      - Fault tolerance: reliability.md
+      - Large models and many workers: all_reduce.md
   - Train with other sites:
       - Joining a study: site.md
       - Organising a study: study.md
@@ -94,15 +91,18 @@ nav:
       - Cellular: modes/cellular.md
       - One-shot: modes/one_shot.md
       - Custom algorithms: own-algorithm.md
-  - Project:
-      - Results: results.md
+  - Reference:
+      - Installation: versions.md
       - Upgrading: upgrading.md
-      - Architecture: architecture.md
-      - Developing: developing.md
-  - Appendix:
+      - Recipes and plans: recipes.md
+      - Results: results.md
       - Commands: commands.md
       - Settings: settings.md
       - Python API: api.md
       - Outgoing messages: outgoing.md
-      - Wire protocol: wire.md
       - Glossary: glossary.md
+  - For maintainers:
+      - The path of a gradient: gradient.md
+      - Architecture: architecture.md
+      - Wire protocol: wire.md
+      - Developing: developing.md

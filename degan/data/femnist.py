@@ -111,7 +111,7 @@ def _cached_reader(folder: Path) -> Callable[[str], np.ndarray]:
 
 
 def _empty_folder_fix(folder: Path) -> str:
-    """Return the fix for a split without files. Keep it in sync with docs/data.md."""
+    """Return the fix for a split without files. Keep it in sync with docs/classifiers.md."""
     if folder.is_dir():
         # LEAF creates this folder even if an earlier step failed.
         return (

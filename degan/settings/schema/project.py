@@ -6,7 +6,7 @@ from degan.settings.schema.base import Private, Rate, Settings
 
 
 class Project(Settings, frozen=True):
-    """The files that are [uploaded](hosts.md#your-projects-files) with `--script` or `--code` to other machines."""
+    """The files [uploaded](own-code.md#your-projects-files) with `--script` or `--code` to other machines."""
 
     include: Private[tuple[str, ...]] = ()
     """More files or folders, of any type, as paths or patterns in the project: `vocab.json`, `prompts/*.txt`."""
