@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from degan.outgoing import kinds as outgoing_kinds
+from degan.outgoing.policy import MessageKind, Outgoing, OutgoingPolicy, in_order
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.one_shot import OneShot
-from degan.storage.runs import outgoing_kinds
-from degan.storage.runs.outgoing import MessageKind, Outgoing, OutgoingPolicy, in_order
 
 
 def outgoing_of(settings: Experiment) -> Outgoing:

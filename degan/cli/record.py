@@ -15,9 +15,9 @@ from degan.errors import UsageError
 from degan.features.privacy import protection, run_units
 from degan.features.secure_sum import identities
 from degan.features.study.outgoing import STATISTICS
+from degan.outgoing.kinds import BY_NAME
 from degan.storage.runs.folder import SENT, SETTINGS, read_run
 from degan.storage.runs.lines import read_lines
-from degan.storage.runs.outgoing_kinds import BY_NAME
 from degan.storage.runs.records import as_count
 from degan.utils import console
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from degan.storage.runs.outgoing import MessageKind
+from degan.outgoing.policy import MessageKind
 
 
 def describe(name: str, kinds: Mapping[str, MessageKind]) -> str:

@@ -1,4 +1,4 @@
-"""Selects the files of a run folder that may be copied off a host (`degan.storage.runs.outgoing`), and logs them."""
+"""Selects the files of a run folder that may be copied off a host (`degan.outgoing.policy`), and logs them."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from pathlib import Path
 from degan.errors import UsageError
 from degan.features.script.files import writers
 from degan.features.secure_sum import identities
+from degan.outgoing.kinds import BY_NAME
+from degan.outgoing.policy import kind_of_file
 from degan.project import remote_copy
 from degan.settings import parse, relative_paths
 from degan.storage.runs.audit_log import AuditLog
@@ -27,8 +29,6 @@ from degan.storage.runs.folder import (
     worker_folders,
 )
 from degan.storage.runs.model_names import PER_WORKER
-from degan.storage.runs.outgoing import kind_of_file
-from degan.storage.runs.outgoing_kinds import BY_NAME
 from degan.storage.runs.snapshots import snapshots_of
 from degan.utils.logs import EVENTS, LOG
 from launch.placement import CHECKPOINTS, FORMER, MANIFEST, checkpoints_of

@@ -15,7 +15,7 @@ OF_ACCOUNTS = "tests/degan/features/privacy/test_accounting.py::"
 OF_CAPTURE = "tests/degan/features/privacy/test_capture.py::"
 OF_EXPOSURE = "tests/degan/features/privacy/test_exposure.py::"
 OF_GAUSSIAN = "tests/degan/features/privacy/test_gaussian.py::"
-OF_POLICIES = "tests/degan/test_outgoing_policies.py::"
+OF_POLICIES = "tests/degan/outgoing/test_policies.py::"
 OF_PROOFS = "tests/degan/features/privacy/test_proven.py::"
 OF_MEASURES = "tests/degan/features/attack/test_measures.py::"
 OF_SHARING = "tests/peers/neighbours/test_sharing.py::"
@@ -190,7 +190,7 @@ MUTANTS = (
     # --- the outgoing policies ----------------------------------------------------------------------
     Mutant(
         "one policy's consent outweighs another's refusal",
-        "degan/storage/runs/outgoing_kinds.py",
+        "degan/outgoing/kinds.py",
         "if all(one.allows(settings, kind) for one in policies)",
         "if not policies or any(one.allows(settings, kind) for one in policies)",
         f"{OF_POLICIES}test_a_restriction_holds_for_the_kinds_of_other_features_in_any_order",

@@ -25,7 +25,7 @@ from degan.features.privacy import protection
 from degan.features.study.disclosure import approver_page, disclosure
 from degan.features.study.outgoing import of_statistics
 from degan.features.study.site import policy
-from degan.storage.runs import outgoing
+from degan.outgoing.policy import WithNoise, kind_of_file
 from tests.pins.golden_text import assert_pinned
 from tests.support.outgoing_table import as_table
 
@@ -164,10 +164,7 @@ def described(settings) -> dict:
         "kinds": {" ".join(kind.names): sent.words(kind) for kind in sent.kinds},
         "disclosure": disclosure(sent),
         "unnoised": [
-            phrase
-            for kind in sent.kinds
-            if kind.with_noise is outgoing.WithNoise.EXACT
-            for phrase in sent.phrases(kind)
+            phrase for kind in sent.kinds if kind.with_noise is WithNoise.EXACT for phrase in sent.phrases(kind)
         ],
         "retention_s": sent.terms.retention_s,
         "page": approver_page(sent),
@@ -212,7 +209,7 @@ def test_the_kinds_outside_of_training():
         assert [kind.names for kind in of_statistics(share)] == [(name,), ("stats_offer",)]
     files = {"reals.png": "real_images", ".reals.png.1.ab": "real_images", "w0/log.txt": "run_folder"}
     files["wandb/run/files/media/images/a.png"] = "run_folder"
-    assert {name: outgoing.kind_of_file(PurePath(name)) for name in files} == files
+    assert {name: kind_of_file(PurePath(name)) for name in files} == files
 
 
 if __name__ == "__main__":

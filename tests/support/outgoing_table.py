@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from degan.storage.runs.outgoing import Audience, MessageKind, in_order
+from degan.outgoing.policy import Audience, MessageKind, in_order
 
 
 def heading_of(kind: MessageKind) -> str:

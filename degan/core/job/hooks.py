@@ -16,8 +16,8 @@ from typing import NamedTuple
 from degan.core.job.console import Console
 from degan.core.job.process.signals import Signals, ThreadSignals
 from degan.core.job.workload import Workload
+from degan.outgoing.policy import Outgoing
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs.outgoing import Outgoing
 from peers.bus.interface import Bus
 from peers.membership.sides import History
 

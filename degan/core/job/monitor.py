@@ -25,6 +25,7 @@ from degan.core.job.trackers import Trackers
 from degan.core.job.waiting import WaitWatch
 from degan.core.runtime.mode import Mode, Runner
 from degan.metrics.metric import Metric, score
+from degan.outgoing.policy import Outgoing
 from degan.settings.schema.models import OwnTask
 from degan.storage.artifacts import snapshot_file
 from degan.storage.artifacts.image_grids import save_png
@@ -32,7 +33,6 @@ from degan.storage.runs import likeness
 from degan.storage.runs.folder import CONFUSION, NEAREST
 from degan.storage.runs.journal import Journal
 from degan.storage.runs.metrics import POOLED_CASES_KEY, as_fields, is_custom, kind_of, plain
-from degan.storage.runs.outgoing import Outgoing
 from degan.storage.runs.records import PLANNED_STEPS, TRAFFIC_COUNTERS
 from degan.storage.runs.snapshots import Snapshots
 from degan.training.names import CLASSIFIER, MODEL

@@ -14,8 +14,8 @@ from degan.core.job.workload import Workload
 from degan.core.runtime.context import Context
 from degan.core.runtime.deployment import Deployment
 from degan.core.runtime.mode import Runner
+from degan.outgoing.policy import Outgoing
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs.outgoing import Outgoing
 from degan.training.protocol import Learner
 
 

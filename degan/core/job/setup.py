@@ -35,6 +35,7 @@ from degan.metrics import held_out
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.evaluators import create_evaluator, measure_utility
 from degan.metrics.metric import Metric, validation_metric
+from degan.outgoing.policy import Outgoing
 from degan.settings.across_sites import check_model_given
 from degan.settings.code_option import HOOKS
 from degan.settings.schema.data import Own
@@ -47,7 +48,6 @@ from degan.storage.artifacts.tensor_file import write_tensors
 from degan.storage.runs import class_gain, named_classes
 from degan.storage.runs.initial_weights import COPY
 from degan.storage.runs.named_classes import CLASS_NAMES
-from degan.storage.runs.outgoing import Outgoing
 from degan.training import class_digest, class_weights, initial_weights
 from degan.training.device import pick_device
 from degan.training.learner import GradientLearner

@@ -18,9 +18,9 @@ from degan.data.dataset_summary import DatasetSummary
 from degan.data.history import History
 from degan.metrics import held_out
 from degan.metrics.metric import Metric
+from degan.outgoing.policy import Outgoing
 from degan.settings.schema.experiment import Experiment
 from degan.storage.artifacts.checkpoints import Checkpoint
-from degan.storage.runs.outgoing import Outgoing
 from degan.training.device import name_of
 from degan.training.protocol import Learner
 from peers.bus.interface import Bus

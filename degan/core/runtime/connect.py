@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 import degan.settings
 from degan.core.runtime.gate import Gate
 from degan.core.runtime.requirements import Requirements
+from degan.outgoing import fields as outgoing_fields
+from degan.outgoing.policy import Outgoing
 from degan.settings.credentials import access_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.leader import MAX_PASS_S
 from degan.settings.schema.modes.optional import optional_settings
-from degan.storage.runs import outgoing_fields
-from degan.storage.runs.outgoing import Outgoing
 from degan.storage.runs.provenance import fingerprint_of
 from degan.training.protocol import Learner
 from peers.all_reduce.layout import PROTOCOL

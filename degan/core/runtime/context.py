@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from degan.core.runtime.deployment import Deployment
 from degan.core.runtime.requirements import Requirements
 from degan.data.shard import Shard
+from degan.outgoing.policy import Outgoing
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs.outgoing import Outgoing
 from degan.training.protocol import Learner
 from peers.chaos.attacks import Attack
 from peers.membership.sides import History

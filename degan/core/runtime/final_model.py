@@ -19,9 +19,9 @@ import msgspec
 import numpy as np
 
 from degan.core.runtime.connect import agreed_values, fingerprint
+from degan.outgoing.policy import Outgoing
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import attendance, provenance
-from degan.storage.runs.outgoing import Outgoing
 from degan.storage.runs.provenance import EMPTY, FinishMark, Model, Provenance, Unit, Vote
 from degan.training import names
 from degan.training.protocol import Learner

@@ -1,9 +1,9 @@
 """The gate: checks and records every message that a worker sends on its bus.
 
-    message -> its kind (`degan.storage.runs.outgoing`) -> allowed in this run? -> record -> the bus, which encrypts
+    message -> its kind (`degan.outgoing.policy`) -> allowed in this run? -> record -> the bus, which encrypts
 
 A message kind that the run's `Outgoing` does not list is refused. A structured message may contain only the fields that
-`degan.storage.runs.outgoing_fields` or its kind lists. With `run.record`, a message is recorded before it is sent, and
+`degan.outgoing.fields` or its kind lists. With `run.record`, a message is recorded before it is sent, and
 is not sent if it cannot be recorded. The gate forwards only the bus attributes that read or delete, so any new method
 that writes must be added here.
 
@@ -25,12 +25,13 @@ import msgpack
 import msgspec
 
 from degan.errors import os_errors
+from degan.outgoing import fields as outgoing_fields
+from degan.outgoing.policy import Outgoing, Parts
 from degan.settings import between_workers
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs import outgoing_fields, provenance
+from degan.storage.runs import provenance
 from degan.storage.runs.audit_log import AuditLog
 from degan.storage.runs.folder import SENT
-from degan.storage.runs.outgoing import Outgoing, Parts
 from peers.bus.interface import Bus
 from peers.bus.states import METADATA_KIND
 from peers.errors import SetupError

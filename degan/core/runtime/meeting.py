@@ -11,11 +11,11 @@ from degan.core.runtime.final_model import FinishWatch
 from degan.core.runtime.first_weights import InitialWeights
 from degan.core.runtime.run_values import open_keys, precedence
 from degan.core.runtime.sums import SumOverSites
+from degan.outgoing.fields import has_unchecked_range
 from degan.settings.resuming import sole_leaders
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.storage.runs.attendance import has_dynamic_membership
-from degan.storage.runs.outgoing_fields import has_unchecked_range
 from degan.storage.runs.provenance import INITIAL, digested, undigested
 from degan.training.total import Summed
 from peers.board import Wait

@@ -17,11 +17,11 @@ from collections.abc import Mapping
 import numpy as np
 
 from degan.core.runtime.final_average import POST_TTL_S, gather
+from degan.outgoing.fields import UPDATES
+from degan.outgoing.policy import Outgoing
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.storage.runs.outgoing import Outgoing
-from degan.storage.runs.outgoing_fields import UPDATES
 from degan.storage.runs.provenance import fingerprint_of
 from degan.training.protocol import Learner
 from peers.board import Board

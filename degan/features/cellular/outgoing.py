@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from degan.outgoing.kinds import BY_NAME, always, is_custom
+from degan.outgoing.policy import OutgoingPolicy, Terms
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.cellular import Cellular
-from degan.storage.runs.outgoing import OutgoingPolicy, Terms
-from degan.storage.runs.outgoing_kinds import BY_NAME, always, is_custom
 
 
 def sends_final_model(settings: Experiment) -> bool:

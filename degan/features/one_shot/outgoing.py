@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from degan.outgoing.kinds import BY_NAME, always
+from degan.outgoing.policy import MessageKind, OutgoingPolicy, Terms
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import OneShot
-from degan.storage.runs.outgoing import MessageKind, OutgoingPolicy, Terms
-from degan.storage.runs.outgoing_kinds import BY_NAME, always
 
 
 def _sends_student(settings: Experiment) -> bool:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from degan.outgoing.kinds import BY_NAME, always, combine
+from degan.outgoing.policy import MessageKind, OutgoingPolicy, Terms, WithNoise
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs.outgoing import MessageKind, OutgoingPolicy, Terms, WithNoise
-from degan.storage.runs.outgoing_kinds import BY_NAME, always, combine
 
 
 class NoisePolicy(OutgoingPolicy):

@@ -10,9 +10,9 @@ import math
 
 from degan.features.privacy.run_units import RunUnits
 from degan.features.secure_sum import statement as secure_sum_text
+from degan.outgoing.policy import Audience, Outgoing
 from degan.settings.schema.data import NONE
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs.outgoing import Audience, Outgoing
 from degan.storage.runs.provenance import RunUnit
 
 NOT_REVIEWED = "No cryptographer has reviewed the protocol."

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from degan.features.privacy import protection, run_units
 from degan.features.privacy.gossip.resumes import RESUMES
 from degan.features.secure_sum import identities
+from degan.outgoing.policy import Outgoing
 from degan.reports.blocks import Alert, Block, Cell, Grid, Heading, Row, Table
 from degan.reports.labels import Labels
 from degan.reports.matrix import Matrix, by_position
@@ -15,7 +16,6 @@ from degan.reports.sections.tolerant import as_list, as_map
 from degan.reports.text import or_dash, short
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.folder import Run
-from degan.storage.runs.outgoing import Outgoing
 from degan.storage.runs.records import as_count, as_finite
 
 DEFECT_WARNING = (

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from degan.outgoing.fields import UPDATES
+from degan.outgoing.kinds import BY_NAME, describe_networks, describe_update, has_peers, in_modes
+from degan.outgoing.policy import MessageKind, OutgoingPolicy, Terms, WithNoise
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import RoundSettings
-from degan.storage.runs.outgoing import MessageKind, OutgoingPolicy, Terms, WithNoise
-from degan.storage.runs.outgoing_fields import UPDATES
-from degan.storage.runs.outgoing_kinds import BY_NAME, describe_networks, describe_update, has_peers, in_modes
 
 
 def _describe_final(settings: Experiment, terms: Terms) -> list[str]:

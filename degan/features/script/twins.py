@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Sequence
 from typing import Any
 
-from degan.storage.runs.outgoing_fields import UPDATES
+from degan.outgoing.fields import UPDATES
 from peers.board import Board
 from peers.bus.interface import Bus
 from peers.bus.parallel import ask_all

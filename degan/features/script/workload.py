@@ -22,14 +22,14 @@ from degan.features.script.idle import FIRST_UPDATES
 from degan.features.script.learner import ScriptLearner
 from degan.features.script.tensors import is_copy
 from degan.metrics.metric import Metric
+from degan.outgoing.fields import UPDATES
+from degan.outgoing.policy import Outgoing
 from degan.settings import Experiment
 from degan.settings.schema.modes.optional import optional_settings
 from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, Checkpoint
 from degan.storage.artifacts.learner_state import strip_prefix
 from degan.storage.runs.environment import usable_cores
 from degan.storage.runs.folder import FORKED_KEY
-from degan.storage.runs.outgoing import Outgoing
-from degan.storage.runs.outgoing_fields import UPDATES
 from degan.training.device import name_of
 from degan.training.names import CLASSIFIER
 from peers.bus.interface import Bus

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from degan.outgoing.kinds import BY_NAME, always, describe_buffers, may_sum
+from degan.outgoing.policy import MessageKind, OutgoingPolicy, Terms, WithNoise
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Pretrained
 from degan.settings.schema.modes.federated import Federated
-from degan.storage.runs.outgoing import MessageKind, OutgoingPolicy, Terms, WithNoise
-from degan.storage.runs.outgoing_kinds import BY_NAME, always, describe_buffers, may_sum
 
 # The only kinds that a run with a secure sum may send. Any model in them is the shared model.
 WITH_SECURE_SUM = frozenset(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from degan.storage.runs.outgoing import Outgoing
+from degan.outgoing.policy import Outgoing
 
 
 def statement(outgoing: Outgoing) -> list[str]:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from degan.features.privacy.protection import rows, statement
 from degan.features.privacy.run_units import RunUnits
+from degan.outgoing.policy import Audience, Outgoing
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Pretrained
 from degan.storage.runs import absence
-from degan.storage.runs.outgoing import Audience, Outgoing
 
 
 def disclosure(outgoing: Outgoing) -> list[str]:

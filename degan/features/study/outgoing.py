@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from degan.outgoing.fields import DETAIL_KINDS, unlisted, unlisted_details
+from degan.outgoing.kinds import always, never
+from degan.outgoing.policy import MessageKind, OutgoingPolicy, Parts, Terms, WithNoise
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs.outgoing import MessageKind, OutgoingPolicy, Parts, Terms, WithNoise
-from degan.storage.runs.outgoing_fields import DETAIL_KINDS, unlisted, unlisted_details
-from degan.storage.runs.outgoing_kinds import always, never
 
 # The only kinds that a worker may send if it does not train.
 WITHOUT_TRAINING = frozenset({"tests", "metrics", "class_metrics", "report", "hello", "lease", "goodbye", "connection"})

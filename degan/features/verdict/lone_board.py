@@ -16,8 +16,8 @@ from typing import Any
 
 from degan.core.runtime import final_model
 from degan.core.runtime.connect import BRIEF_TIMEOUT_S, agreed_values, fingerprint
+from degan.outgoing.policy import Outgoing
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs.outgoing import Outgoing
 from degan.storage.runs.provenance import LONE_MODEL, LONE_STATE
 from degan.training.protocol import Learner
 from peers.board import Board, Wait

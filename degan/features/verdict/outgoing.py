@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from degan.storage.runs.outgoing import MessageKind, OutgoingPolicy, WithNoise
-from degan.storage.runs.outgoing_kinds import always
+from degan.outgoing.kinds import always
+from degan.outgoing.policy import MessageKind, OutgoingPolicy, WithNoise
 
 
 class CrossTestPolicy(OutgoingPolicy):

@@ -6,9 +6,9 @@ import json
 
 import pytest
 
+from degan.outgoing.fields import filter_status
 from degan.reports.labels import Labels
 from degan.storage.runs import facts
-from degan.storage.runs.outgoing_fields import filter_status
 from degan.storage.runs.records import Records, WorkerRecord
 from launch.status import table
 from launch.status.progress import WorkerRow

@@ -34,8 +34,8 @@ from degan.core.runtime.final_exchange.bundle import FOLDER, Bundle, BundleError
 from degan.core.runtime.final_exchange.rounding import BundleRounding, RoundedOrRaw
 from degan.core.runtime.rehearsal import Sizes
 from degan.errors import UsageError
+from degan.outgoing import fields as outgoing_fields
 from degan.settings.schema.modes.one_shot import AtTheEnd
-from degan.storage.runs import outgoing_fields
 from degan.storage.runs.lines import read_object
 from degan.training.codecs import build_codec
 from degan.training.learner import UNTRAINED_PREFIX

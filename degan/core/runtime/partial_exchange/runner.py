@@ -34,11 +34,11 @@ from degan.core.runtime.trained_averages import BarrierAverages, keep_trained, u
 from degan.core.runtime.training import Training
 from degan.data.base import Batch
 from degan.errors import UsageError
+from degan.outgoing.fields import UNTRAINED
 from degan.settings.loading import default_lease_s
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import AnyOwn
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.storage.runs.outgoing_fields import UNTRAINED
 from degan.training.names import BATCHES, BUFFERS, CLASSIFIER, CUSTOM_STATE, is_moment
 from degan.training.protocol import Counters, Learner, Vectors
 from peers.bus.interface import Bus

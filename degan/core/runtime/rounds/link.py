@@ -6,10 +6,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from degan.core.runtime.rehearsal import Rehearsal
+from degan.outgoing.policy import Outgoing
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import RoundSettings, as_round_settings
 from degan.settings.schema.modes.leader import MAX_PASS_S
-from degan.storage.runs.outgoing import Outgoing
 from peers.errors import LeaseExpiredError
 from peers.membership.rendezvous import Rendezvous
 from peers.rounds.layout import RoundLayout

@@ -20,7 +20,7 @@ from degan.core.runtime.rounds.shared_vectors import SharedVectors
 from degan.core.runtime.rounds.swaps import Swaps
 from degan.core.runtime.trained_averages import uses_trained_averages
 from degan.data.base import Batch
-from degan.storage.runs.outgoing_fields import UNTRAINED, WORK
+from degan.outgoing.fields import UNTRAINED, WORK
 from peers.chaos.attacks import Attack
 from peers.errors import LeaseExpiredError
 from peers.rounds.rounds import KEPT_VECTORS

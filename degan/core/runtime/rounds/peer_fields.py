@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable, Sequence
 from typing import Any, TypeGuard
 
-from degan.storage.runs.outgoing_fields import UNTRAINED, WORK
+from degan.outgoing.fields import UNTRAINED, WORK
 from peers.errors import MessageError
 from peers.rounds.rounds import term_of
 from peers.types import PeerMessage

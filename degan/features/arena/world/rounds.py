@@ -28,9 +28,9 @@ from degan.errors import UsageError
 from degan.features.arena.world.secure_sums import SecureSums
 from degan.features.arena.world.workers import SimulatedWorker, World
 from degan.features.secure_sum.protocol import SecureProtocol
+from degan.outgoing.fields import WORK
 from degan.settings.resuming import leaders_of
 from degan.settings.schema.modes import as_round_settings
-from degan.storage.runs.outgoing_fields import WORK
 from degan.training import names
 from peers.codecs.base import round_trip
 from peers.types import PeerMessage

@@ -18,13 +18,13 @@ from degan.features.study.records.sites import INITIAL_WEIGHTS, SiteRecord, atte
 from degan.features.study.reports.results import Results
 from degan.features.study.reports.study_table import doubts_by_site, left_out, privacy_mechanism, whose_data
 from degan.features.verdict import verdict_text
+from degan.outgoing.policy import MessageKind, Outgoing, WithNoise, in_order
 from degan.reports.text import joined, many, printable
 from degan.settings import Experiment
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.run import UNLIMITED_STEPS
 from degan.storage.runs import metrics
 from degan.storage.runs.environment import version_of
-from degan.storage.runs.outgoing import MessageKind, Outgoing, WithNoise, in_order
 from degan.storage.runs.provenance import BEST
 from degan.utils.grouping import grouped
 

@@ -14,8 +14,8 @@ from pathlib import Path
 
 from degan.errors import CacheError, UsageError
 from degan.features.study.outgoing import REPORT_KINDS
+from degan.outgoing.policy import Outgoing
 from degan.storage.runs import provenance
-from degan.storage.runs.outgoing import Outgoing
 from degan.utils import content_digests
 from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.cache import locked

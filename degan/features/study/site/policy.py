@@ -12,11 +12,11 @@ import msgspec
 from degan.assemble_outgoing import message_kinds, outgoing_of
 from degan.errors import UsageError, os_errors
 from degan.features.secure_sum.differences import approval_of
+from degan.outgoing.policy import WithNoise
 from degan.settings import Experiment, parse
 from degan.settings.schema.base import Natural, Positive, Settings, Weight
 from degan.settings.schema.privacy import MIN_SITES, Epsilon
 from degan.settings.validation import to_struct
-from degan.storage.runs.outgoing import WithNoise
 from degan.storage.runs.provenance import training_seats
 from degan.utils import text_files
 from degan.utils.atomic import PRIVATE, write_atomically

@@ -12,11 +12,11 @@ import msgspec
 from degan.core.job.monitor import Status
 from degan.features.study.records.site_details import ByClass, ClassResult, History, Versions, withheld_classes
 from degan.features.verdict.records import Verdict
+from degan.outgoing.policy import Outgoing
 from degan.storage.runs import attendance, facts, metrics
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.folder import METRICS
 from degan.storage.runs.lines import Tail
-from degan.storage.runs.outgoing import Outgoing
 from degan.storage.runs.records import Records, as_count
 
 # The most points per curve. The curves are sent with every renewal of the lease.

@@ -17,11 +17,11 @@ from degan.features.study.site import data_tags
 from degan.features.study.site.site_details import SiteDetails
 from degan.features.verdict import model_tests
 from degan.features.verdict import records as verdict
+from degan.outgoing.policy import Outgoing
 from degan.settings import Experiment
 from degan.storage.runs import attendance, choice, provenance
 from degan.storage.runs.folder import METRICS, STATS
 from degan.storage.runs.lines import read_lines
-from degan.storage.runs.outgoing import Outgoing
 from degan.storage.runs.provenance import MARK_TTL_S
 from degan.storage.runs.records import as_count, as_finite
 from peers.bus.interface import Bus

@@ -21,7 +21,7 @@ from degan.features.study import outgoing as study_outgoing
 from degan.features.study.disclosure import disclosure
 from degan.features.study.records.sites import SiteReport
 from degan.features.verdict.records import OfClass, Verdict
-from degan.storage.runs import outgoing_fields
+from degan.outgoing import fields as outgoing_fields
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.provenance import Provenance
 from degan.storage.runs.values import Comparison

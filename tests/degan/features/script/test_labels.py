@@ -5,7 +5,7 @@ import pytest
 
 from degan.errors import UsageError
 from degan.features.script.labels import describe_difference, label_facts
-from degan.storage.runs.outgoing_fields import classify_hello
+from degan.outgoing.fields import classify_hello
 
 NAMES = ["cat", "dog", "eel"]
 

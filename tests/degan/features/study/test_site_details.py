@@ -16,8 +16,8 @@ from degan.features.study.records.site_details import ByClass, ClassResult, Hist
 from degan.features.study.records.sites import SiteReport
 from degan.features.study.site.site_details import MAX_POINTS, SiteDetails
 from degan.features.verdict.records import OfClass, Verdict
+from degan.outgoing import fields as outgoing_fields
 from degan.settings.schema.bus import Security
-from degan.storage.runs import outgoing_fields
 from degan.storage.runs.attendance import Attendance
 from degan.storage.runs.journal import Journal
 from peers.types import Lease

@@ -1,6 +1,6 @@
 """What a worker may send: the kinds of messages and files, and the policies that choose those of a run.
 
-`degan.storage.runs.outgoing_kinds` declares the kinds of plain training. A feature declares its own kinds and its
+`degan.outgoing.kinds` declares the kinds of plain training. A feature declares its own kinds and its
 restrictions in the `outgoing.py` of its package, and `degan.assemble_outgoing` combines them into a run's `Outgoing`.
 
 | reader | takes from it |
@@ -13,7 +13,7 @@ restrictions in the `outgoing.py` of its package, and `degan.assemble_outgoing` 
 | docs/outgoing.md | its table, of all policies; a test compares them |
 
 To send something new, declare its kind, with what happens to it in a run with noise. A policy with an allow-list
-refuses it until that list has it. `degan.storage.runs.outgoing_fields` lists the fields within structured messages.
+refuses it until that list has it. `degan.outgoing.fields` lists the fields within structured messages.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class MessageKind:
         is_sent: whether a run that has its policy sends it, ignoring restrictions.
         details: returns phrases that describe its content in a given run; empty if `what` is enough.
         kept: a short name for it, if a relay keeps it for `bus.keep_result_h` instead of an hour.
-        parts: returns the kind of each field of such a message, if `outgoing_fields` does not list them.
+        parts: returns the kind of each field of such a message, if `degan.outgoing.fields` does not list them.
     """
 
     names: tuple[str, ...]

@@ -1,4 +1,4 @@
-"""The kinds of messages and files of plain training; see `degan.storage.runs.outgoing`."""
+"""The kinds of messages and files of plain training; see `degan.outgoing.policy`."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from fnmatch import fnmatchcase
 from typing import Any, get_args
 
+from degan.outgoing.policy import Audience, MessageKind, Outgoing, OutgoingPolicy, Terms, WithNoise, in_order
 from degan.settings import extending
 from degan.settings.schema import models
 from degan.settings.schema.data import SITE_DATASETS
@@ -16,7 +17,6 @@ from degan.settings.schema.modes.gossip import Gossip
 from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.storage.runs.outgoing import Audience, MessageKind, Outgoing, OutgoingPolicy, Terms, WithNoise, in_order
 
 # Networks with BatchNorm, besides those with `norm: batch`.
 WITH_BATCH_NORM = (models.Lsgan, models.Dcgan, models.Degan, models.ResnetGan, models.Projected)

@@ -7,7 +7,7 @@
 
 A `notice` quotes only the `hello` and the `lease` of two workers.
 
-To send a new field, add it here, and name it in the description of its kind (`degan.storage.runs.outgoing`).
+To send a new field, add it here, and name it in the description of its kind (`degan.outgoing.policy`).
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from degan.outgoing.policy import Parts
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs.outgoing import Parts
 
 # With `weighting: work`, the extra of an answer that has `Training.work`. A loss may be called `work`.
 WORK = "(work)"

@@ -14,8 +14,8 @@ from degan.core.runtime.gate import Gate, UnlistedMessageError
 from degan.features.privacy.outgoing import NoisePolicy
 from degan.features.secure_sum.outgoing import WITH_SECURE_SUM, SecureSumPolicy
 from degan.features.study.outgoing import WITHOUT_TRAINING, EvaluationPolicy, StudyPolicy
-from degan.storage.runs.outgoing import ORDER, MessageKind, OutgoingPolicy, WithNoise
-from degan.storage.runs.outgoing_kinds import BY_NAME, always, combine
+from degan.outgoing.kinds import BY_NAME, always, combine
+from degan.outgoing.policy import ORDER, MessageKind, OutgoingPolicy, WithNoise
 from peers.bus.states import METADATA_KIND
 from peers.wire.header import decode_header
 from tests.support.memory_bus import MemoryHub
