@@ -30,12 +30,13 @@ from typing import Any
 import degan.settings
 from degan import user_code
 from degan.errors import RunError, UsageError
+from degan.parsing.helper_names import GAN_LOSSES, TASK
+from degan.parsing.unused_names import GAN_HINT
 from degan.settings.algorithms import CustomSettings, class_settings, overridden_defaults, plain
-from degan.settings.code_option import GAN_LOSSES, TASK, gan_losses_problem, is_paired, is_task
+from degan.settings.code_option import gan_losses_problem, is_paired, is_task
 from degan.settings.loading import FILE, resuming, unfitted
 from degan.settings.schema.data import FILE_SETTINGS
 from degan.settings.schema.models import AnyOwn
-from degan.settings.unused_names import GAN_HINT
 from degan.storage.runs import events, model_names
 from degan.storage.runs.folder import METRICS, read_run
 from degan.storage.runs.lines import read_lines

@@ -51,26 +51,16 @@ from typing import Any, NamedTuple
 
 from degan import HOME
 from degan.errors import UsageError, os_errors
-from degan.settings import helper_names, unused_names
+from degan.parsing import helper_names, unused_names
+from degan.parsing.helper_names import GAN_LOSSES, TASK
+from degan.parsing.hook_names import HOOKS, bound_in
+from degan.parsing.siblings import files_of
+from degan.parsing.syntax_trees import locate_class
 from degan.settings.algorithms import plain
-from degan.settings.code_option import (
-    ALGORITHM,
-    GAN_LOSSES,
-    HELP,
-    HOOKS,
-    TASK,
-    algorithms_in,
-    bound_in,
-    files_of,
-    hooks_in,
-    is_script,
-    is_task,
-    parse_option,
-)
+from degan.settings.code_option import ALGORITHM, HELP, algorithms_in, hooks_in, is_script, is_task, parse_option
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import OwnClassifier, OwnModel
 from degan.settings.schema.modes.base import ModeSettings
-from degan.settings.syntax_trees import locate_class
 from degan.utils.atomic import write_atomically
 from degan.utils.heap import collector_paused
 from degan.utils.import_names import importing_from
@@ -206,7 +196,9 @@ def use(given: str | None) -> None:
     classes = {name: one for name, one in vars(module).items() if isinstance(one, type)}
     give(parts, file, hashlib.sha256(content).hexdigest()[:16], parts.keys() - declared, classes)
     _Process.code = _Process.code._replace(is_listed=given != file)
-    for line in unused_names.warnings(given, parts.keys(), left_out):
+    hooks = {hook: names[hook] for hook in parts}
+    algorithms = [one.__name__ for one in algorithms_in(given).values()]
+    for line in unused_names.warnings(file, hooks, algorithms, left_out, is_listed=file != given):
         warn(line)
     if given == file and not is_task(parts):
         for name in helper_names.also_used(file, [name for name in TASK if name in parts]):

@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 
 from degan.errors import UsageError
-from degan.settings.syntax_trees import parse_source
+from degan.parsing.syntax_trees import parse_source
 from degan.utils import console
 
 # In a source checkout, this is a symlink to `examples`.

@@ -9,10 +9,10 @@ import subprocess
 from pathlib import Path
 from typing import NamedTuple
 
+from degan.parsing.syntax_trees import SUFFIX
 from degan.project import remote_copy
 from degan.project.remote_copy import TYPES
 from degan.settings.loading import FILE
-from degan.settings.syntax_trees import SUFFIX
 
 NATIVE = (".c", ".cc", ".cpp", ".cxx", ".h", ".hpp", ".cu", ".cuh", ".cl", ".metal", ".pyx", ".pxd")
 SOURCES = (*TYPES, *NATIVE, ".sh")

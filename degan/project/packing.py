@@ -30,6 +30,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from degan.errors import UsageError
+from degan.parsing import siblings
+from degan.parsing.syntax_trees import HOME, SUFFIX, parse_source
 from degan.project import file_kinds, remote_copy
 from degan.project.file_kinds import (
     HIDDEN,
@@ -45,7 +47,6 @@ from degan.project.remote_copy import CONFIGURATION, TYPES
 from degan.settings import code_option, script
 from degan.settings.loading import FILE, dump
 from degan.settings.schema.experiment import Experiment
-from degan.settings.syntax_trees import HOME, SUFFIX, parse_source
 from degan.utils.import_names import NAMES
 from degan.utils.paths import outer_path
 from degan.utils.spelling import short_list
@@ -145,7 +146,7 @@ def _reading() -> Iterator[None]:
 def _searched(given: str, experiment: Experiment, arguments: Sequence[str]) -> _Search:
     file = code_option.parse_option(given)[0]
     search = _Search(Path(file).parent.resolve() / Path(file).name, experiment)
-    search.run(list(code_option.files_of(file)), arguments)
+    search.run(list(siblings.files_of(file)), arguments)
     _check_size(search.found, experiment.project.max_mb)
     return search
 

@@ -21,9 +21,9 @@ import msgspec
 from msgspec.structs import replace
 
 from degan.errors import UsageError
+from degan.parsing.syntax_trees import SUFFIX
 from degan.settings.loading import FILE
 from degan.settings.schema.experiment import Experiment
-from degan.settings.syntax_trees import SUFFIX
 from degan.utils.atomic import write_atomically
 from degan.utils.import_names import importing_from
 

@@ -6,7 +6,6 @@ local_steps = 100             overrides the default of an inherited setting
 
 from __future__ import annotations
 
-import ast
 import copy
 from collections.abc import Iterator
 from typing import Any, Literal
@@ -14,11 +13,12 @@ from typing import Any, Literal
 import msgspec
 
 from degan.compat.renamed_settings import REMOVED_KEYS, RENAMED_KEYS
-from degan.errors import SettingsError
+from degan.errors import SettingsError, UsageError
+from degan.parsing.class_body import Assignment, assignments_of, attributes_used
+from degan.parsing.syntax_trees import ClassSource
 from degan.settings.schema import base
 from degan.settings.schema.modes.base import ModeSettings
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.settings.syntax_trees import ClassSource, parse_source
 from degan.settings.validation import field_types, marked_settings, to_struct
 
 # The types that a custom setting may have.
@@ -42,27 +42,24 @@ def fields_of(one: ClassSource, parent: type[ModeSettings]) -> Iterator[tuple[st
     if issubclass(parent, PartialExchange) and (exchanged := _infer_exchange(one)):
         inherited["exchange"] = Literal[exchanged]
         yield "exchange", Literal[exchanged], exchanged
-    for statement in one.node.body:
-        match statement:
-            case ast.AnnAssign(target=ast.Name(id=name), annotation=annotation, value=value):
-                if name.startswith("_") or name in DECLARATIONS or "ClassVar" in ast.unparse(annotation):
-                    continue
-                _check_name(one, statement, name, parent)
-                kind = _setting_type(one, statement, name, annotation)
-            case ast.Assign(targets=[ast.Name(id=name)], value=value) if _is_own_attribute(name, value, parent):
+    for assignment in assignments_of(one):
+        name = assignment.name
+        if assignment.annotation is not None:
+            if name.startswith("_") or name in DECLARATIONS or assignment.is_class_variable:
                 continue
-            case ast.Assign(targets=[ast.Name(id=name)], value=value) if name in inherited:
-                kind = inherited[name]
-            case ast.Assign(targets=targets):
-                names = [node.id for target in targets for node in ast.walk(target) if isinstance(node, ast.Name)]
-                if settings_assigned := [name for name in names if name in inherited.keys() - ADDED_SETTINGS]:
-                    raise one.error_at(
-                        statement, "is a setting; give each setting a line of its own", settings_assigned[0]
-                    )
+            _check_name(assignment, parent)
+            kind = assignment.declared_type(TYPES)
+        elif name not in inherited:
+            continue
+        elif not assignment.is_alone:
+            if name in ADDED_SETTINGS:
                 continue
-            case _:
-                continue
-        yield (name, kind) if value is None else (name, kind, _parse_default(one, statement, name, kind, value))
+            raise assignment.error("is a setting; give each setting a line of its own")
+        elif _is_own_attribute(assignment, parent):
+            continue
+        else:
+            kind = inherited[name]
+        yield (name, kind) if assignment.value is None else (name, kind, _parse_default(assignment, kind))
 
 
 def added_settings(struct: type[ModeSettings]) -> set[str]:
@@ -70,13 +67,13 @@ def added_settings(struct: type[ModeSettings]) -> set[str]:
     return ADDED_SETTINGS & marked_settings(base.Added, struct).keys()
 
 
-def _is_own_attribute(name: str, value: ast.expr, parent: type[ModeSettings]) -> bool:
+def _is_own_attribute(assignment: Assignment, parent: type[ModeSettings]) -> bool:
     """Whether an assignment in a class uses the name of an added setting for something else."""
-    if name not in added_settings(parent):
+    if assignment.name not in added_settings(parent):
         return False
     try:
-        to_struct({name: ast.literal_eval(value)}, msgspec.defstruct("Alone", [(name, field_types(parent)[name])]))
-    except (SettingsError, ValueError, TypeError, SyntaxError):
+        _parse_default(assignment, field_types(parent)[assignment.name])
+    except UsageError:
         return True
     return False
 
@@ -85,87 +82,44 @@ def declarations_of(one: ClassSource) -> dict[str, Any]:
     """The class attributes that override attributes of `ModeSettings`. Raises UsageError."""
     types = {"keep_local": tuple[str, ...], "mixes_generators": bool}
     return {
-        name: _parse_default(one, statement, name, types[name], statement.value)
-        for name, statement in one.members()
-        if name in types and isinstance(statement, ast.Assign | ast.AnnAssign) and statement.value is not None
+        assignment.name: _parse_default(assignment, types[assignment.name])
+        for assignment in assignments_of(one)
+        if assignment.name in types and assignment.is_alone and assignment.value is not None
     }
 
 
 def _infer_exchange(source: ClassSource) -> str:
     """What an `OnAll` algorithm exchanges; "" if its source calls neither method, or both."""
-    attributes = {node.attr for node in ast.walk(source.node) if isinstance(node, ast.Attribute)}
+    attributes = attributes_used(source)
     exchanged = [value for method, value in EXCHANGE_BY_METHOD.items() if method in attributes]
     return exchanged[0] if len(exchanged) == 1 else ""
 
 
-def _check_name(source: ClassSource, statement: ast.stmt, name: str, parent: type[ModeSettings]) -> None:
+def _check_name(assignment: Assignment, parent: type[ModeSettings]) -> None:
     """Refuse a setting whose name is already in use. Raises UsageError."""
+    name = assignment.name
     if name in added_settings(parent):
         return
     if name in field_types(parent):
         fix = f"{name} is a setting already; give it another default without a type: {name} = ..."
-        raise source.error_at(statement, fix, name)
+        raise assignment.error(fix)
     if (
-        name in source.contract() - ADDED_ATTRIBUTES
+        name in assignment.source.contract() - ADDED_ATTRIBUTES
         or name == "name"
         or hasattr(parent, name)
         or f"mode.{name}" in (*RENAMED_KEYS, *REMOVED_KEYS)
     ):
-        raise source.error_at(statement, "the base class already uses this name; choose another one", name)
+        raise assignment.error("the base class already uses this name; choose another one")
 
 
-def _setting_type(source: ClassSource, statement: ast.stmt, name: str, annotation: ast.expr) -> Any:
-    """The type of a setting. Raises UsageError: the type is not supported."""
-    try:
-        kind = _resolve_annotation(annotation)
-        # msgspec rejects unions that are ambiguous in a file.
-        msgspec.json.Decoder(kind)
-    except (TypeError, ValueError, SyntaxError):
-        known = ", ".join(["Literal", *TYPES])
-        problem = f"{ast.unparse(annotation)} is not a valid type for a setting; known: {known}, and | None"
-        raise source.error_at(statement, f"{problem}. Create arrays and other state in start()", name) from None
-    return kind
-
-
-def _resolve_annotation(node: ast.expr) -> Any:
-    """Resolve an annotation to a type. Raises TypeError, ValueError, SyntaxError."""
-    match node:
-        case ast.Constant(value=None):
-            return None
-        case ast.Constant(value=str(text)):
-            match parse_source(text).body:
-                case [ast.Expr(value=inner)]:
-                    return _resolve_annotation(inner)
-        case ast.Name(id=word) | ast.Attribute(attr=word) if word in TYPES:
-            return TYPES[word]
-        case ast.BinOp(left=left, op=ast.BitOr(), right=right):
-            return _resolve_annotation(left) | _resolve_annotation(right)
-        case ast.Subscript(value=ast.Name(id="Literal") | ast.Attribute(attr="Literal"), slice=choices):
-            return Literal[ast.literal_eval(choices)]
-        case ast.Subscript(value=ast.Name(id="Optional") | ast.Attribute(attr="Optional"), slice=inner):
-            return _resolve_annotation(inner) | None
-        case ast.Subscript(value=ast.Name(id="list"), slice=inner):
-            return list[_resolve_annotation(inner)]  # type: ignore[misc]
-        case ast.Subscript(value=ast.Name(id="tuple"), slice=ast.Tuple(elts=[inner, ast.Constant(value=end)])) if (
-            end is ...
-        ):
-            return tuple[_resolve_annotation(inner), ...]  # type: ignore[misc]
-        case ast.Subscript(value=ast.Name(id="tuple"), slice=ast.Tuple(elts=inner)):
-            return tuple[tuple(map(_resolve_annotation, inner))]  # type: ignore[misc]
-    raise TypeError(ast.unparse(node))
-
-
-def _parse_default(source: ClassSource, statement: ast.stmt, name: str, kind: Any, value: ast.expr) -> Any:
+def _parse_default(assignment: Assignment, kind: Any) -> Any:
     """The default of a setting, validated like a value from a file. Raises UsageError."""
-    try:
-        literal = ast.literal_eval(value)
-    except (ValueError, TypeError, SyntaxError, MemoryError, RecursionError):
-        problem = f"its default is {ast.unparse(value)[:40]}; write a plain value, such as 0.5 or 'mean'"
-        raise source.error_at(statement, problem, name) from None
+    name = assignment.name
+    literal = assignment.literal()
     single_field_struct = msgspec.defstruct("Alone", [(name, kind)])
     try:
         default = getattr(to_struct({name: literal}, single_field_struct), name)
     except SettingsError as error:
         place, _, problem = str(error).partition(": ")
-        raise source.error_at(statement, problem, place) from None
+        raise assignment.source.error_at(assignment.statement, problem, place) from None
     return msgspec.field(default_factory=lambda: copy.copy(default)) if isinstance(default, list) else default

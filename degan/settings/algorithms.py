@@ -26,7 +26,6 @@ Invariants:
 
 from __future__ import annotations
 
-import ast
 import functools
 import operator
 import re
@@ -37,7 +36,8 @@ from typing import Any, Literal, get_args
 import msgspec
 
 from degan.errors import SettingsError, UsageError
-from degan.settings import algorithm_checks, syntax_trees
+from degan.parsing import algorithm_checks, syntax_trees
+from degan.parsing.syntax_trees import BASE_CLASSES_FILE, ClassSource
 from degan.settings.algorithm_fields import added_settings, declarations_of, fields_of
 from degan.settings.papers import PAPERS
 from degan.settings.schema.experiment import Experiment
@@ -48,7 +48,6 @@ from degan.settings.schema.modes.gossip import Gossip
 from degan.settings.schema.modes.local import Local
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.settings.syntax_trees import BASE_CLASSES_FILE, ClassSource
 from degan.settings.validation import choices_hint, field_types
 
 LIBRARY_DIR = syntax_trees.HOME / "degan" / "library"
@@ -143,11 +142,7 @@ def _check_name(source: ClassSource, name: str, others: Iterable[str]) -> None:
     """Refuse a class with the name of a mode or of another algorithm of its file. Raises UsageError."""
     if taken := {plain(tag): tag for tag in (*(BY_TAG.keys() - ADDED_MODES), *others)}.get(plain(name)):
         raise source.error_at(source.node, f"the name {taken} is taken; choose another one")
-    same = [line for line in source.tree.body if isinstance(line, ast.ClassDef) and line.name == source.node.name]
-    if source.node in same and len(same) > 1:
-        raise source.error_at(
-            source.node, f"another class has the same name, in line {same[0].lineno}; rename one of them"
-        )
+    algorithm_checks.check_defined_once(source)
 
 
 def library_names() -> list[str]:

@@ -12,7 +12,7 @@
 | `loss`, `metrics`, `optimiser`, `collate_fn`, `at_sync` | unchanged |
 
 A function may have another name: `--code my.py:generator=G,discriminator=D,algorithm=Mine`. Only the listed names are
-then used. The names are read without running the file; `degan.user_code` runs it. `degan.settings.helper_names`
+then used. The names are read without running the file; `degan.user_code` runs it. `degan.parsing.helper_names`
 distinguishes a task's hooks from helpers of the same names.
 
 `--script FILE` is passed on as the value `FILE:script`. A script has no hooks; only its algorithm classes are used.
@@ -21,28 +21,25 @@ distinguishes a task's hooks from helpers of the same names.
 from __future__ import annotations
 
 import argparse
-import ast
 import itertools
-from collections.abc import Collection, Iterator, Sequence
-from pathlib import Path
+from collections.abc import Collection, Sequence
 from typing import Any
 
 from degan.errors import UsageError
-from degan.settings import algorithms, helper_names, syntax_trees
+from degan.parsing import helper_names
+from degan.parsing.helper_names import GAN_LOSSES, TASK
+from degan.parsing.hook_names import GAN, HOOKS, bound_in
+from degan.parsing.syntax_trees import SUFFIX
+from degan.settings import algorithms
 from degan.settings.schema.experiment import Experiment
-from degan.settings.syntax_trees import SUFFIX
 
 HELP = (
     "a Python file with your own algorithm, networks, data or callback: a class of degan.algorithms, which trains "
     "unless --set mode.name=NAME names another one; generator, discriminator, generator_loss, discriminator_loss, "
     "classifier, model, loss, metrics, optimiser, dataset, collate_fn, at_sync"
 )
-GAN = ("generator", "discriminator")
 # Overrides that reset the GAN settings when a classifier replaces the GAN.
 RESET_GAN_OVERRIDES = ("loss=non_saturating", "regularisation={}", "conditional=false")
-TASK = helper_names.TASK
-GAN_LOSSES = helper_names.GAN_LOSSES
-HOOKS = (*GAN, "classifier", *TASK, "dataset", "at_sync", *GAN_LOSSES)
 ALGORITHM = "algorithm"
 SCRIPT_SUFFIX = ":script"
 SCRIPT_HELP = "your own training script, whose loop over epochs is degan.rounds(...); its arguments follow --"
@@ -191,32 +188,6 @@ def for_workers(given: str | None, experiment: Experiment) -> str | None:
     return f"{file}:{pairs_text}" if pairs_text else None
 
 
-def files_of(file: str) -> dict[str, str]:
-    """The source of a file and of the sibling files that it imports, by name. Raises UsageError.
-
-    Workers of all releases compare a checksum of these. `degan.project.packing` decides what is uploaded.
-    """
-    files: dict[str, str] = {}
-    paths = [Path(file)]
-    for path in paths:
-        try:
-            files[path.name] = path.read_text(encoding="utf-8")
-        except (OSError, UnicodeDecodeError) as error:
-            raise UsageError(f"--code {path}: {error}") from None
-        siblings = [
-            path.with_name(f"{name}{SUFFIX}") for name in sorted(_imported_modules(syntax_trees.parse_file(str(path))))
-        ]
-        paths += [other for other in siblings if other not in paths and other.is_file()]
-    return files
-
-
-def _imported_modules(tree: ast.Module) -> set[str]:
-    """The top-level names of the modules that a file imports."""
-    names = [alias.name for node in ast.walk(tree) if isinstance(node, ast.Import) for alias in node.names]
-    names += [node.module for node in ast.walk(tree) if isinstance(node, ast.ImportFrom) and node.module]
-    return {name.partition(".")[0] for name in names}
-
-
 def hooks_in(given: str) -> set[str]:
     """The hooks that a file defines, found without running it; with a PART=NAME list, the listed ones.
 
@@ -234,37 +205,3 @@ def hooks_in(given: str) -> set[str]:
     return bound - helper_names.helpers(
         file, bound, [one.__name__ for one in algorithms.settings_in_file(file).values()]
     )
-
-
-def bound_in(file: str) -> set[str]:
-    """The entries of `HOOKS` that a file binds, as hooks or as helpers. Raises like `hooks_in`."""
-    path = Path(file).resolve()
-    return set(_bound_names(syntax_trees.parse_file(file), path.parent, [path])) & set(HOOKS)
-
-
-def _bound_names(node: ast.AST, home: Path, files: list[Path]) -> Iterator[str]:
-    """The names that a module binds at top level, including in `if` and `try` blocks, except by `import NAME`.
-
-    Args:
-        home: the folder of the user's file, where `from NAME import *` finds other modules.
-        files: the chain of star imports that ends with this module.
-    """
-    for child in ast.iter_child_nodes(node):
-        match child:
-            case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name) | ast.ClassDef(name=name):
-                yield name
-            case ast.Import() | ast.Lambda() | ast.ListComp() | ast.SetComp() | ast.DictComp() | ast.GeneratorExp():
-                pass
-            case ast.If(test=ast.Compare(left=ast.Name(id="__name__"))):
-                pass  # This block does not run when the file is imported.
-            case ast.ImportFrom(module=str(module), names=[ast.alias(name="*")], level=level):
-                other = (files[-1].parents[level - 1] if level else home).joinpath(*module.split("."))
-                for file in (other.with_name(other.name + SUFFIX), other / f"__init__{SUFFIX}"):
-                    if file.is_file() and file not in files:
-                        yield from _bound_names(syntax_trees.parse_file(str(file)), home, [*files, file])
-            case ast.ImportFrom(names=names):
-                yield from (one.asname or one.name for one in names)
-            case ast.Name(id=name, ctx=ast.Store()):
-                yield name
-            case _:
-                yield from _bound_names(child, home, files)

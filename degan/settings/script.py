@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from degan.errors import SettingsError, UsageError
+from degan.parsing.syntax_trees import parse_source
 from degan.settings.schema.base import kind_of
 from degan.settings.schema.data import Data, Own
 from degan.settings.schema.experiment import Experiment
@@ -25,7 +26,6 @@ from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.leader import MAX_PASS_S
 from degan.settings.schema.modes.optional import optional_settings
 from degan.settings.schema.script import Script
-from degan.settings.syntax_trees import parse_source
 
 # How long workers wait for a script that has not reached its loop: in general, and under `degan local`, where they can
 # see that it is running.

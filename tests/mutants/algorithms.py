@@ -43,14 +43,14 @@ MUTANTS = (
     ),
     Mutant(
         "a class with an unknown base has no unseen attributes",
-        "degan/settings/algorithm_checks.py",
+        "degan/parsing/algorithm_checks.py",
         "if None in hierarchy or read & DYNAMIC_ATTRIBUTE_NAMES:",
         "if read & DYNAMIC_ATTRIBUTE_NAMES:",
         f"{SETTINGS}test_there_are_no_false_alarms",
     ),
     Mutant(
         "a state may have the name of a setting",
-        "degan/settings/algorithm_checks.py",
+        "degan/parsing/algorithm_checks.py",
         "if attribute.attr in settings and isinstance(attribute.ctx, ast.Store):",
         "if False:",
         f"{SETTINGS}test_a_certain_mistake_is_one_line_with_its_place",
@@ -64,7 +64,7 @@ MUTANTS = (
     ),
     Mutant(
         "a class knows its base below itself",
-        "degan/settings/syntax_trees.py",
+        "degan/parsing/syntax_trees.py",
         "if one.lineno < before]",
         "]",
         f"{SETTINGS}test_an_own_algorithm_takes_the_place_of_one_of_the_library",

@@ -30,17 +30,17 @@ MUTANTS = (
     ),
     Mutant(
         "a function's local variable makes the loss a helper",
-        "degan/settings/helper_names.py",
+        "degan/parsing/helper_names.py",
         "one.is_global() and one.is_referenced()",
         "one.is_referenced()",
-        "tests/degan/settings/test_helper_names.py::test_a_model_with_its_loss_is_a_task",
+        "tests/degan/parsing/test_helper_names.py::test_a_model_with_its_loss_is_a_task",
     ),
     Mutant(
         "a criterion that the loss calls counts as unused",
-        "degan/settings/unused_names.py",
+        "degan/parsing/unused_names.py",
         "used += reads.get(name, set()) - set(used)",
         "pass",
-        "tests/degan/settings/test_unused_names.py::test_names_that_are_used_or_unlike_a_part_pass",
+        "tests/degan/parsing/test_unused_names.py::test_names_that_are_used_or_unlike_a_part_pass",
     ),
     Mutant(
         "a notebook shows the name of a folder as markup",

@@ -15,6 +15,7 @@ FURTHER = {
     "degan/core": ("tests/degan/modes", "tests/degan/worker", "tests/pins"),
     "degan/data": ("tests/pins",),
     "degan/features": ("tests/pins", "tests/wiring"),
+    "degan/parsing": ("tests/degan/settings",),
     "degan/example_files": ("tests/examples",),
     "config": ("tests/degan/settings",),
     "deploy": ("tests/launch/cluster",),

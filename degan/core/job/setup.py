@@ -36,8 +36,8 @@ from degan.metrics.evaluate import Evaluator
 from degan.metrics.evaluators import create_evaluator, measure_utility
 from degan.metrics.metric import Metric, validation_metric
 from degan.outgoing.policy import Outgoing
+from degan.parsing.hook_names import HOOKS
 from degan.settings.across_sites import check_model_given
-from degan.settings.code_option import HOOKS
 from degan.settings.schema.data import Own
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import AnyOwn, OwnModel

@@ -27,7 +27,7 @@ import numpy as np
 import torch
 
 from degan import HOME
-from degan.settings.syntax_trees import parse_source
+from degan.parsing.syntax_trees import parse_source
 
 # A larger file is identified by its size and modification time.
 MAX_HASHED_BYTES = 64 * 1024**2

@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from degan.errors import UsageError
+from degan.parsing import siblings
 from degan.project import remote_copy
 from degan.settings import code_option
 from degan.utils.atomic import atomic_folder
@@ -114,7 +115,7 @@ def _read_copy(main: Path, code: StudyCode) -> dict[str, bytes]:
     first, *others = code.files
     top = main.absolute().parent.joinpath(*[".."] * first.count("/"))
     paths = {first: main} | {name: top / name for name in others}
-    for name in list(code_option.files_of(str(main)) if main.is_file() else ())[1:]:
+    for name in list(siblings.files_of(str(main)) if main.is_file() else ())[1:]:
         paths[Path(first).with_name(name).as_posix()] = main.with_name(name)
     try:
         return {name: path.read_bytes() for name, path in paths.items() if path.is_file()}

@@ -20,7 +20,7 @@ from degan.core.runtime.split_step import SplitStep
 from degan.core.runtime.training import Training
 from degan.data.base import Batch
 from degan.errors import SettingsError, UsageError
-from degan.settings import code_option
+from degan.parsing import helper_names
 from degan.storage.artifacts import learner_state
 from degan.training import build, losses
 from degan.utils.seeds import spawn_seed
@@ -82,7 +82,7 @@ def from_docs(*blocks):
     names = {}
     for block in blocks:
         exec(BLOCKS[block], names)
-    return {name: names[name] for name in code_option.GAN_LOSSES}
+    return {name: names[name] for name in helper_names.GAN_LOSSES}
 
 
 def with_features():

@@ -37,6 +37,7 @@ from degan.features.study.organiser.queue_folder import QueueFolder
 from degan.features.study.records.sites import INITIAL_WEIGHTS
 from degan.features.study.relay import finish_marks, relay_queue
 from degan.features.study.study_code import StudyCode
+from degan.parsing import siblings
 from degan.project import packing
 from degan.settings import Experiment, code_option, script
 from degan.settings.redis_urls import parse
@@ -169,7 +170,7 @@ def attach(
     packed = packing.collect(given, experiment, [*(arguments or experiment.script.arguments), *varied])
     if log is not None:
         log.log("\n".join(packed.plan))
-        if packed.files.keys() - code_option.files_of(main).keys():
+        if packed.files.keys() - siblings.files_of(main).keys():
             log.log(f"the sites need this version of degan: earlier ones take only the modules beside {main}")
     return StudyCode(packed.files, given[len(main) :], tuple(arguments))
 

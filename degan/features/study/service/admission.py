@@ -32,9 +32,9 @@ from degan.features.study.site import allowed, seat
 from degan.features.study.site.policy import Policy, data_sent, min_summands, policy_violations
 from degan.features.study.study_code import StudyCode
 from degan.features.study.submission import Submission
+from degan.parsing.syntax_trees import parse_source
 from degan.settings import Experiment
 from degan.settings.schema.models import AnyOwn
-from degan.settings.syntax_trees import parse_source
 from degan.storage.runs.absence import sites_in_a_round
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.provenance import seats_of

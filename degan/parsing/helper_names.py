@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from degan.errors import UsageError
-from degan.settings import syntax_trees
+from degan.parsing import syntax_trees
 
 TASK = ("model", "loss", "metrics", "optimiser", "collate_fn")
 # With one of these, `model` is not the network to train.

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import ast
 import difflib
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Iterable, Iterator, Mapping, Set
 from pathlib import Path
 
-from degan.settings import syntax_trees
-from degan.settings.code_option import GAN_LOSSES, TASK, algorithms_in, parse_option
+from degan.parsing import syntax_trees
+from degan.parsing.helper_names import GAN_LOSSES, TASK
 
 # The names that each hook has in tutorials and other frameworks.
 SYNONYMS = {
@@ -30,32 +30,35 @@ GAN_HINT = (
 )
 
 
-def warnings(given: str, parts: Set[str], left_out: Mapping[str, str]) -> Iterator[str]:
+def warnings(
+    file: str, hooks: Mapping[str, str], algorithms: Iterable[str], left_out: Mapping[str, str], is_listed: bool
+) -> Iterator[str]:
     """Yield a warning for each unused name that looks like a hook.
 
     Args:
-        parts: the hooks that the file provides.
+        hooks: the hooks that the file provides, each mapped to its name there.
+        algorithms: the names of its algorithms' classes.
         left_out: hook names that the file binds to something else, each mapped to its fix or to "".
+        is_listed: whether the hooks were named in a PART=NAME list, or the file is a script.
     """
-    file, names = parse_option(given)
     yield from (f"{Path(file).name}: {name} is not used; {fix}" for name, fix in left_out.items() if fix)
 
-    is_gan = "generator" in parts
-    roots = {names[hook] for hook in parts if not (is_gan and hook in TASK)}
-    roots |= {one.__name__ for one in algorithms_in(given).values()}
-    for name in _unused_names(syntax_trees.parse_file(file), roots, is_script=file != given):
+    is_gan = "generator" in hooks
+    roots = {name for hook, name in hooks.items() if not (is_gan and hook in TASK)}
+    roots.update(algorithms)
+    for name in _unused_names(syntax_trees.parse_file(file), roots, is_script=is_listed):
         hook = _intended_hook(name)
         if name in SCHEDULERS:
             fix = "set optimiser.schedule and optimiser.warm_up instead"
         elif name in GAN_LOSSES and name not in left_out:
-            fix = f"write {name}(gan)" if file == given else f"give it as {name}={name}"
+            fix = f"give it as {name}={name}" if is_listed else f"write {name}(gan)"
         elif hook is None or left_out.get(name):
             continue
         elif is_gan and hook in TASK:
             fix = GAN_HINT
-        elif hook in parts:
-            fix = f"your {hook} is {names[hook]}"
-        elif file != given and name not in left_out:
+        elif hook in hooks:
+            fix = f"your {hook} is {hooks[hook]}"
+        elif is_listed and name not in left_out:
             fix = f"give it as {hook}={name}"
         else:
             fix = "make it a function" if name == hook else f"name it {hook}"

@@ -13,7 +13,7 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterable, Iterator
 
-from degan.settings.syntax_trees import BASE_CLASSES_FILE, ClassSource, find
+from degan.parsing.syntax_trees import BASE_CLASSES_FILE, ClassSource, find
 from degan.utils.spelling import closest_match
 
 BASE_CLASSES = ("OnGraph", "OnRounds", "OnAll", "OnEnd", "Algorithm")
@@ -82,6 +82,15 @@ def check_base(one: ClassSource) -> None:
             one.node,
             f"derives from nothing; write class {one.node.name}(OnGraph), or another one of "
             f"{', '.join(BASE_CLASSES)}, and import it from degan.algorithms",
+        )
+
+
+def check_defined_once(source: ClassSource) -> None:
+    """Refuse a class whose name another top-level class of its file has too. Raises UsageError."""
+    same = [line for line in source.tree.body if isinstance(line, ast.ClassDef) and line.name == source.node.name]
+    if source.node in same and len(same) > 1:
+        raise source.error_at(
+            source.node, f"another class has the same name, in line {same[0].lineno}; rename one of them"
         )
 
 

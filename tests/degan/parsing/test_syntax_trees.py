@@ -8,7 +8,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 from degan import HOME
-from degan.settings.syntax_trees import parse_source
+from degan.parsing.syntax_trees import parse_source
 
 
 def test_a_collection_during_a_parse_does_not_let_another_thread_spoil_it():
