@@ -1,4 +1,4 @@
-"""Prints the table of figures in docs/modes/gossip.md: `python -m docs.graphs`.
+"""Prints the table of figures in benchmarks/algorithms/README.md: `python -m docs.graphs`.
 
 `tests/docs/test_graphs.py` fails where the page has other figures.
 """

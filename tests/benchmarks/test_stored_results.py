@@ -39,13 +39,14 @@ def test_a_table_of_the_docs_matches_its_stored_runs(module, stored, words, tmp_
 def test_the_table_of_the_modes_matches_the_stored_runs():
     lines = (ROOT / "benchmarks" / "algorithms" / "results" / "together.jsonl").read_text().splitlines()
     table = unequal_sites.table([json.loads(line) for line in lines], "blood")
-    assert table in (ROOT / "docs" / "results.md").read_text(encoding="utf-8")
+    assert table in (ROOT / "benchmarks" / "algorithms" / "README.md").read_text(encoding="utf-8")
 
 
 def test_the_manuals_gan_script_was_measured_with_its_settings_and_four_workers_beat_one():
     manual = (ROOT / "docs" / "own-loop.md").read_text(encoding="utf-8")
     results = Results(script_gan.STORED, {"steps": script_gan.STEPS})
-    assert script_gan.table(results, script_gan.SEEDS) in manual
+    page = (ROOT / "benchmarks" / "more_workers" / "README.md").read_text(encoding="utf-8")
+    assert script_gan.table(results, script_gan.SEEDS) in page
     command = manual.partition("--script examples/gan_steps.py")[2].partition("```")[0]
     assert tuple(word for word in command.split() if "=" in word) == script_gan.EXCHANGE
 

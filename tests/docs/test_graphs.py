@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from benchmarks import ROOT
 from degan.settings.graph import graph_of
 from docs import graphs
 from peers.graphs.graph import KINDS
@@ -15,7 +16,8 @@ PAGE = GOSSIP.partition("\n## Graphs\n")[2].partition("\n## ")[0]
 
 
 def test_the_figures_are_those_of_the_command():
-    assert graphs.table() in PAGE, "run python -m docs.graphs and copy its table"
+    page = (ROOT / "benchmarks" / "algorithms" / "README.md").read_text(encoding="utf-8")
+    assert graphs.table() in page, "run python -m docs.graphs and copy its table"
 
 
 def test_the_page_has_every_kind():
