@@ -31,7 +31,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from peers import activity
+from peers import activity, user_torch
 from peers import averaging_arguments as arguments
 from peers.averaging_routes import Method, Route
 from peers.bus.redis.bus import RedisBus
@@ -194,7 +194,7 @@ class Averaging:
             self._streaming = stream = arguments.streaming_of(size, parts, outer_lr, outer_momentum, seconds)
             arguments.check_route(route, graph, weight, reduce, byzantine, slack, workers, stream is not None)
             self._method = Method(size, tensors, route, graph, codec, slack, stream, reduce, byzantine, float(weight))
-            self._watch = None if tensors is None else tensors.watch(log)
+            self._watch = None if tensors is None else tensors.watch(user_torch.types(), log)
             carry = [self._ranks] if self._ranks and carry else carry
             self._carry = Carry([] if carry is None else carry, self.values.nbytes)
             self._load_state(resume)

@@ -7,7 +7,6 @@ the raw bytes of arrays and tensors. Nothing is unpickled, and torch is used onl
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any
@@ -15,6 +14,7 @@ from typing import Any
 import msgpack
 import numpy as np
 
+from peers import user_torch
 from peers.board import Board
 from peers.bus.interface import Bus
 from peers.bus.states import state_layout
@@ -147,7 +147,7 @@ def _board(bus: Bus, size_bytes: int) -> Board:
 
 
 def _is_array(value: Any) -> bool:
-    return isinstance(value, np.ndarray) or ("torch" in sys.modules and sys.modules["torch"].is_tensor(value))
+    return isinstance(value, np.ndarray) or (user_torch.is_imported() and user_torch.module().is_tensor(value))
 
 
 def _encode(value: Any) -> Any:
@@ -171,7 +171,7 @@ def _encode(value: Any) -> Any:
         pieces = [octets[start : start + PIECE_BYTES].data for start in range(0, octets.size, PIECE_BYTES)]
         return ["array", value.dtype.str, value.shape, pieces]
     if _is_array(value) and not isinstance(value, np.ndarray) and not value.is_sparse:
-        octets = value.detach().cpu().contiguous().reshape(-1).view(sys.modules["torch"].uint8).numpy()
+        octets = value.detach().cpu().contiguous().reshape(-1).view(user_torch.module().uint8).numpy()
         return ["tensor", str(value.dtype).removeprefix("torch."), tuple(value.shape), _encode(octets)]
     raise TypeError(f"has a {type(value).__name__}; only dense tensors, numbers, text, lists and dicts can be carried")
 
@@ -187,7 +187,7 @@ def _decode(value: Any) -> Any:
         case ["array", dtype, shape, pieces]:
             return np.frombuffer(bytearray().join(pieces), dtype).reshape(shape)
         case ["tensor", name, shape, octets]:
-            torch = sys.modules["torch"]
+            torch = user_torch.module()
             dtype, flat = vars(torch)[name], torch.from_numpy(_decode(octets))
             return (flat.view(dtype) if len(flat) else torch.empty(0, dtype=dtype)).reshape(shape)
         case [kind, values]:

@@ -13,14 +13,13 @@ from __future__ import annotations
 
 import contextlib
 import datetime
-import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from peers import carry, errors
+from peers import carry, errors, user_torch
 from peers.errors import PeersError, SetupError
 from peers.vectors.tensors import Tensors, copyable, float_tensors, is_sharded
 
@@ -54,7 +53,7 @@ class Ranks:
 
     def __init__(self, module: Any, carried: Any):
         self._module, self._carried = module, carried
-        self._torch = sys.modules["torch"]
+        self._torch = user_torch.module()
         self._dist = self._torch.distributed
         sharded = filter(is_sharded, float_tensors(module).values())
         # A joiner's optimiser has no state yet, so a helper names each tensor's layout by its index here.

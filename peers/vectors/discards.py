@@ -10,10 +10,9 @@ Only a sample of the largest parameter is read, and nothing is changed.
 from __future__ import annotations
 
 import gc
-import sys
 import weakref
 from collections.abc import Callable, Iterable
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 from numpy.linalg import norm
@@ -28,12 +27,21 @@ SEARCHES = (1, 4, 16, 64)
 WARNING = "warning: the training discards each mean, fully or in part, because it keeps a copy of the weights"
 
 
+class TorchTypes(NamedTuple):
+    """The classes `torch.Tensor`, `torch.nn.Parameter` and `torch.optim.Optimizer`."""
+
+    tensor: type
+    parameter: type
+    optimiser: type
+
+
 class DiscardWatch:
     """Watches one network. Call `begin_pass` after each mean, and `end_pass` before the next.
 
     Args:
         weights: its averaged parameters, in order.
         averaged: gives all tensors that the means reach.
+        types: the classes whose objects a search of the heap looks for.
         remedy, warn: the end of the warning, and what receives it, once.
 
     Attributes:
@@ -44,10 +52,16 @@ class DiscardWatch:
     _all: ClassVar[weakref.WeakValueDictionary[int, DiscardWatch]] = weakref.WeakValueDictionary()
 
     def __init__(
-        self, weights: Iterable[Any], averaged: Callable[[], Iterable[Any]], remedy: str, warn: Callable[[str], None]
+        self,
+        weights: Iterable[Any],
+        averaged: Callable[[], Iterable[Any]],
+        types: TorchTypes,
+        remedy: str,
+        warn: Callable[[str], None],
     ):
         self._averaged, self._remedy, self._warn = averaged, remedy, warn
-        weights = [one for one in weights if _is_plain(one)]
+        self._types = types
+        weights = [one for one in weights if self._is_plain(one)]
         sizes = [one.numel() for one in weights]
         self._passes_left = WATCHED_PASSES if weights else 0
         if weights:
@@ -110,36 +124,35 @@ class DiscardWatch:
 
     def _search(self) -> list[Any]:
         """The tensors of a fitting size that no mean reaches, except for the parameters of idle networks."""
-        torch = sys.modules["torch"]
-        kinds = [torch.optim.Optimizer]
+        kinds = [self._types.optimiser]
         for kind in kinds:
             kinds += kind.__subclasses__()
-        objects = gc.get_referrers(torch.Tensor, torch.nn.Parameter, *kinds)
+        objects = gc.get_referrers(self._types.tensor, self._types.parameter, *kinds)
         known = [one for reference in self._all.valuerefs() if (watch := reference()) for one in watch._averaged()]
         # In a tiny network a momentum may resemble the weights. Torch's optimisers hold no copy, but a wrapper may.
         optimisers = [one for one in objects if type(one) in kinds]
         if all(type(one).__module__.startswith("torch.optim.") for one in optimisers):
             known += [value for one in optimisers for state in [*one.state.values()] for value in [*state.values()]]
-        memory = {one.untyped_storage().data_ptr() for one in (*known, self._weight.grad) if _is_plain(one)}
+        memory = {one.untyped_storage().data_ptr() for one in (*known, self._weight.grad) if self._is_plain(one)}
         return [
             one
             for one in objects
-            if _is_plain(one) and one.numel() in self._offsets and one.untyped_storage().data_ptr() not in memory
-            if type(one) is torch.Tensor or one.dtype != self._weight.dtype or one.grad is not None
+            if self._is_plain(one) and one.numel() in self._offsets and one.untyped_storage().data_ptr() not in memory
+            if type(one) is self._types.tensor or one.dtype != self._weight.dtype or one.grad is not None
         ]
+
+    def _is_plain(self, value: Any) -> bool:
+        """Whether this is a dense tensor of floats with memory of its own."""
+        if type(value) not in (self._types.tensor, self._types.parameter):
+            return False
+        try:
+            return value.is_floating_point() and value.data_ptr() != 0
+        except RuntimeError:
+            return False
 
 
 def _resembles(values: np.ndarray, weights: np.ndarray) -> bool:
     return bool(norm(values - weights) < KEPT * norm(values))
-
-
-def _is_plain(value: Any) -> bool:
-    """Whether this is a dense tensor of floats with memory of its own."""
-    torch = sys.modules["torch"]
-    try:
-        return type(value) in (torch.Tensor, torch.nn.Parameter) and value.is_floating_point() and value.data_ptr() != 0
-    except RuntimeError:
-        return False
 
 
 def _share(vector: np.ndarray, gap: np.ndarray) -> float:

@@ -15,7 +15,7 @@ import numpy as np
 
 from peers.errors import SetupError
 from peers.types import Slice
-from peers.vectors.discards import DiscardWatch
+from peers.vectors.discards import DiscardWatch, TorchTypes
 
 
 class Tensors:
@@ -81,12 +81,12 @@ class Tensors:
             start += tensor.numel()
         return spans
 
-    def watch(self, warn: Callable[[str], None]) -> DiscardWatch:
+    def watch(self, types: TorchTypes, warn: Callable[[str], None]) -> DiscardWatch:
         """Return a watch for copies of these tensors."""
         weights = self._module.parameters() if _is_module(self._module) else self._tensors().values()
         trained = [one for one in weights if one.requires_grad or not _is_module(self._module)]
         remedy = "average that copy too: module=[*net.state_dict().values(), *copies]"
-        return DiscardWatch(trained, lambda: [*self._tensors().values(), *self._parts.values()], remedy, warn)
+        return DiscardWatch(trained, lambda: [*self._tensors().values(), *self._parts.values()], types, remedy, warn)
 
     def read(self) -> np.ndarray:
         """Copy the current values into `values`, and return that array.

@@ -37,7 +37,7 @@ from degan.training.guard import MAX_MAGNITUDE, NonFiniteGuard
 from degan.training.protocol import ALTERNATING_BY_TRIAL, DISCRIMINATOR_ONLY, Counters, Learner, Section, stepped
 from degan.training.transfers import any_nonzero, vector_to_device
 from peers.rules.remote import Remote
-from peers.vectors.discards import DiscardWatch
+from peers.vectors.discards import DiscardWatch, TorchTypes
 from peers.vectors.reduce import is_finite
 
 TABLES_APART = (
@@ -136,7 +136,8 @@ class Training:
         custom = custom if self.steps > 1 or self.time_s else []
         weights = [one for network in custom for one in network.parameters() if one.requires_grad]
         remedy = "choose another optimiser, or mode.name: federated with mode.optimiser_state: average"
-        self._watch = DiscardWatch(weights, lambda: weights, remedy, user_code.warn)
+        types = TorchTypes(torch.Tensor, torch.nn.Parameter, torch.optim.Optimizer)
+        self._watch = DiscardWatch(weights, lambda: weights, types, remedy, user_code.warn)
         self._tables = None
         is_custom = settings.is_script or isinstance(settings.model or settings.classifier, AnyOwn)
         if is_custom and settings.max_workers > 1 and mode.traits.averages:

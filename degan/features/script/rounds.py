@@ -42,7 +42,7 @@ from degan.features.script.tensors import WEIGHT_COPIES, Networks, ScriptTensors
 from degan.features.script.turns import Finished, ToScript, Train, Trained
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.training.transfers import assign
-from peers.vectors.discards import DiscardWatch
+from peers.vectors.discards import DiscardWatch, TorchTypes
 
 TRAIN, FINISH, STOP, GATHER = "train", "finish", "stop", "gather"
 # After a longer pass, an interim checkpoint may need the buffers and EMAs while the script trains.
@@ -151,7 +151,8 @@ class WorkerRounds(Rounds):
     def _watch(self, network: str) -> DiscardWatch:
         tensors, names = self._tensors.now(), (one.names[0] for one in self._tensors.layout.trained)
         weights = [tensors[name] for name in names if name.startswith(f"{network}.")]
-        return DiscardWatch(weights, lambda: self._tensors.now().values(), REMEDY, self._warn)
+        types = TorchTypes(torch.Tensor, torch.nn.Parameter, torch.optim.Optimizer)
+        return DiscardWatch(weights, lambda: self._tensors.now().values(), types, REMEDY, self._warn)
 
     def _as_resumed(self, arguments: Arguments) -> tuple[Networks, Iterations]:
         """The networks and iterations, as they were at the run's start. Raises UsageError: they cannot be."""

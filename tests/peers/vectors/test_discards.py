@@ -6,8 +6,10 @@ import gc
 import pytest
 import torch
 
-from peers.vectors.discards import DiscardWatch
+from peers.vectors.discards import DiscardWatch, TorchTypes
 from tests.support.copying_optimisers import COPYING
+
+TYPES = TorchTypes(torch.Tensor, torch.nn.Parameter, torch.optim.Optimizer)
 
 
 def ordinary(kind, **options):
@@ -35,7 +37,7 @@ def site(make, rate, curvature, target, warnings):
     weight, best = model.weight, copy.deepcopy(model)
     weight.data.copy_(torch.linspace(-0.2, 0.3, 8))
     optimiser, anchor = make(weight, rate), weight.detach().clone()
-    watch = DiscardWatch([weight], lambda: [weight], "", warnings.append)
+    watch = DiscardWatch([weight], lambda: [weight], TYPES, "", warnings.append)
     while True:
         watch.begin_pass()
         anchor.copy_(weight.detach())
@@ -66,7 +68,7 @@ def test_only_a_copy_that_undoes_the_mean_is_warned_of(name, rate):
 def test_a_watch_that_pauses_still_tells_master_weights_from_ordinary_training(has_masters):
     weights, warnings = [torch.nn.Parameter(torch.linspace(1, 2, 8)) for _ in range(2)], []
     trained = [one.detach().clone() if has_masters else one.data for one in weights]
-    watch = DiscardWatch(weights[:1], lambda: weights, "", warnings.append)
+    watch = DiscardWatch(weights[:1], lambda: weights, TYPES, "", warnings.append)
     watch.pause = 31
     for step in range(300):
         watch.begin_pass()
