@@ -68,9 +68,9 @@ SECTIONS = {
         ),
     },
     "follow a run": {
-        "status": Command("launch.status.commands:show", "show the progress of a run", options.status),
-        "dashboard": Command("launch.dashboard.server:serve", "show runs live, in a browser", options.dashboard),
-        "stop": Command("launch.status.commands:stop", "stop and save a run, or one experiment", options.stop),
+        "status": Command("degan.cli.status:show", "show the progress of a run", options.status),
+        "dashboard": Command("degan.cli.dashboard:serve", "show runs live, in a browser", options.dashboard),
+        "stop": Command("degan.cli.status:stop", "stop and save a run, or one experiment", options.stop),
     },
     "use a run": {
         "predict": Command("degan.cli.predict", "apply a trained model to new images or other data"),

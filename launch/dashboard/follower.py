@@ -14,10 +14,11 @@ from typing import Any
 from markupsafe import Markup
 
 from degan.errors import UsageError
-from degan.settings import Experiment
+from degan.settings import Experiment, default_file
 from degan.storage.runs import lock
 from launch.status import remote
 from launch.status.mirror import Mirror
+from launch.status.remote_run import RemoteRun
 
 LOOK_S = 2.0
 
@@ -54,14 +55,15 @@ class Follower:
 
     def __init__(self, file: str, home: Path) -> None:
         self._file = file
-        self._settings = remote.settings_of(file)
+        run = self._open_run()
+        self._settings = run.settings
         self.folder = home / self._settings.name
         self.queue = Markup()
         self._lock = threading.Lock()
         self._closed = threading.Event()
         # By experiment number; None is the run that the file itself describes.
         self._folders: dict[int | None, _LiveFolder] = {}
-        (first,) = remote.looks(file)
+        (first,) = run.looks()
         self.note(first)
         threading.Thread(target=self._follow, daemon=True).start()
 
@@ -75,7 +77,7 @@ class Follower:
     def _follow(self) -> None:
         while not self._closed.is_set():
             with contextlib.suppress(UsageError):
-                for snapshot in remote.looks(self._file, LOOK_S):
+                for snapshot in self._open_run().looks(LOOK_S):
                     if self._closed.is_set():
                         return
                     self.note(snapshot)
@@ -96,6 +98,9 @@ class Follower:
             if number not in self._folders:
                 self._folders[number] = _LiveFolder(self._open_mirror(number, settings), settings)
             self._folders[number].note(snapshot)
+
+    def _open_run(self) -> RemoteRun:
+        return RemoteRun(self._file, default_file.load_without_code(self._file))
 
     def _open_mirror(self, number: int | None, settings: Experiment) -> Mirror:
         return Mirror(self.folder, settings)

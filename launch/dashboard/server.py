@@ -39,7 +39,6 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from degan.errors import UsageError
-from degan.features.study.organiser.study_follower import StudyFollower
 from degan.reports.page import render, render_page
 from degan.reports.pages.compare_data import groups, read
 from degan.reports.pages.compare_page import compare_page
@@ -48,7 +47,6 @@ from degan.storage.runs.folder import read_run
 from degan.utils.logs import Log
 from launch.dashboard.follower import Follower
 from launch.dashboard.run_cache import Part, RunCache
-from launch.status import remote
 
 COMMAND = "degan dashboard"
 CONTENT_SECURITY_POLICY = (
@@ -212,13 +210,21 @@ class TokenMiddleware:
         return hmac.compare_digest(token.encode(), self._token.encode())
 
 
-def serve(roots: list[str], bind: str, port: int, log: Log, nodes: Sequence[str] = ()) -> int:
+def serve(
+    roots: list[str],
+    bind: str,
+    port: int,
+    log: Log,
+    nodes: Sequence[str] = (),
+    follow: Callable[[str, Path], Follower] = Follower,
+) -> int:
     """Serve until Ctrl-C.
 
     Args:
         roots: run folders, or folders with run folders; defaults to `runs` if `nodes` is empty too. A file
             counts as one of `nodes`.
         nodes: experiment files whose runs are followed through their Redis nodes.
+        follow: creates the follower of such a file, with the arguments of `Follower`.
 
     Raises:
         UsageError: a folder is missing, a file names no nodes, or the port is taken.
@@ -228,13 +234,9 @@ def serve(roots: list[str], bind: str, port: int, log: Log, nodes: Sequence[str]
     nodes = [*nodes, *filter(os.path.isfile, roots)]
     roots = [root for root in roots if not os.path.isfile(root)]
     with tempfile.TemporaryDirectory(prefix="degan-") as home, ExitStack() as stack:
-        followers = [stack.enter_context(closing(_follow(file, Path(home)))) for file in nodes]
+        followers = [stack.enter_context(closing(follow(file, Path(home)))) for file in nodes]
         folders = [*map(Path, roots), *([Path(home)] if nodes else [])]
         return _serve(RunCache(folders, lambda: Markup().join(one.queue for one in followers)), bind, port, log)
-
-
-def _follow(file: str, home: Path) -> Follower:
-    return (Follower if remote.settings_of(file).security.study is None else StudyFollower)(file, home)
 
 
 def _serve(cache: RunCache, bind: str, port: int, log: Log) -> int:

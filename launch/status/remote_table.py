@@ -5,9 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from degan.features.study.organiser import study_mirror
-from degan.features.study.records.sites import Study
-from degan.features.study.reports import study_table
 from degan.reports.labels import Labels
 from degan.reports.text import byte_size, count, short
 from degan.settings import Experiment
@@ -21,23 +18,18 @@ from launch.status.watch import Summary
 
 
 def as_text(look: Mapping[str, Any], settings: Experiment, width: int) -> str:
-    """The table, a line for each unreachable node, and for a study the sites' results."""
+    """The table, and a line for each unreachable node."""
     workers = {one["worker"]: one for one in look["workers"]}
-    records, rows = _rows(look, settings)
     errors = dict.fromkeys(one["why"] for one in workers.values() if one["why"])
-    lines = [format_table(rows, _columns(workers), width), *errors]
+    lines = [format_table(_rows(look, settings), _columns(workers), width), *errors]
     if remote.is_unreachable(look) and settings.seats and settings.security == Security():
         lines.append("in a study the organiser needs FILE.study beside the file, and a site must pass its run folder")
-    has_results = any(one["metrics"] or one.get("report") or one.get("provenance") for one in workers.values())
-    if settings.security.study is not None and has_results:
-        study = Study(study_mirror.current_sites(look))
-        lines += ["", study_table.build_table(study, records, settings).markdown().rstrip()]
     return "\n".join(lines)
 
 
 def summary(look: Mapping[str, Any], settings: Experiment) -> Summary:
     """The workers' states and steps, and why a node does not answer."""
-    states = table.summary(_rows(look, settings)[1]).states
+    states = table.summary(_rows(look, settings)).states
     labels = Labels.of(settings)
     positions = tuple(
         f"{labels.short(one['worker'])} at {labels.step} {one['step']}/{look['steps']}"
@@ -47,20 +39,23 @@ def summary(look: Mapping[str, Any], settings: Experiment) -> Summary:
     return Summary(states, positions).join(Summary.of(*(one["why"] for one in look["workers"])))
 
 
-def _rows(look: Mapping[str, Any], settings: Experiment) -> tuple[Records, list[WorkerRow]]:
+def records_of(look: Mapping[str, Any], settings: Experiment) -> Records:
     workers = {one["worker"]: one for one in look["workers"]}
     records = Records({number: WorkerRecord(number) for number in workers}, evaluates_once=settings.evaluates_once)
     for number, one in workers.items():
         records.workers[number].add(one["stats"])
         for line in one["metrics"].values():
             records.add_metric(line)
-    states = {number: one["state"] for number, one in workers.items()}
-    if settings.security.study is not None:
-        states = {site.worker: site.state for site in study_mirror.current_sites(look)}
+    return records
+
+
+def _rows(look: Mapping[str, Any], settings: Experiment) -> list[WorkerRow]:
+    records = records_of(look, settings)
+    states = {one["worker"]: one["state"] for one in look["workers"]}
     rows = [WorkerRow(records.workers[number], look["steps"], records, state) for number, state in states.items()]
     for row in rows:
         row.labels = Labels.of(settings)
-    return records, rows
+    return rows
 
 
 def _columns(workers: Mapping[int, Mapping[str, Any]]) -> tuple[Column, ...]:

@@ -9,6 +9,10 @@ from typing import Any, NamedTuple
 from degan.utils.durations import duration
 from degan.utils.pacing import Pacer
 
+WATCH_S = 2.0
+# The table's width when the output is not a terminal.
+WIDTH = 120
+
 
 class Summary(NamedTuple):
     """What a table says, for a watch that does not repeat it.

@@ -99,7 +99,7 @@ def test_a_missing_package_is_one_line_with_its_extra():
 @pytest.mark.slow
 def test_no_command_of_the_launcher_loads_torch():
     code = f"import sys; from launch import commands as c; [*map(c.import_command, {FUNCTIONS})]; "
-    code += "import launch.status.remote"
+    code += "import degan.features.study.organiser.queue_status"
     ended = subprocess.run([sys.executable, "-c", f"{code}; sys.exit('torch' in sys.modules)"], cwd=ROOT)
     assert ended.returncode == 0
 

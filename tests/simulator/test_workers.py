@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from degan.cli.status import show
 from degan.reports.assessment import assess_run
 from degan.reports.sections.faults import fault_sentences
 from degan.storage.artifacts.checkpoints import read
@@ -15,7 +16,6 @@ from degan.storage.runs.lines import Tail
 from launch.local.run import conclude
 from launch.local.supervise import RunOutcome
 from launch.output import Output
-from launch.status.commands import show
 from launch.status.progress import ProgressBoard
 from peers.exchange.parameters import ParameterRule
 from peers.membership.join import Handshake

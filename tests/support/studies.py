@@ -31,11 +31,12 @@ from degan.features.study import invitation
 from degan.features.study.organiser import fetch_result, report, study_folder
 from degan.features.study.relay import finish_marks
 from degan.features.study.site import site_report
+from degan.features.study.status import snapshots
+from degan.features.study.status.study_run import run_of
 from degan.storage.runs.journal import Journal
 from degan.utils.logs import Log
 from launch.__main__ import main
 from launch.hosts import nodes
-from launch.status import remote
 from peers.bus.redis.client import disconnect, make_client
 from peers.bus.redis.observer import NodeStatus
 from peers.types import Lease
@@ -124,7 +125,7 @@ class Study:
             NodeStatus(news=hub.news.get(k, {}), report=hub.reports.get(k, {}), mark=hub.marks.get(k, b""))
             for k in slots
         ]
-        return remote.seen(self.settings, sights)
+        return snapshots.seen(self.settings, sights)
 
     def report(self) -> int:
         def fetch():
@@ -213,7 +214,7 @@ class RealStudy(Study):
         return contextlib.closing(connect.open_briefly(settings, worker, outgoing=outgoing_of(settings)))
 
     def look(self):
-        (look,) = remote.looks(self.file)
+        (look,) = run_of(self.file).looks()
         return look
 
     def _organisers_bus(self):

@@ -16,7 +16,7 @@ from degan.settings import dump
 from degan.storage.runs import final_weights
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.lines import read_lines
-from launch.status import commands
+from launch.status.folder import _run_snapshot
 from tests.support import servers
 from tests.support.tiers import release_except
 from tests.support.workers import Worker, experiment, paced, wait_for
@@ -176,7 +176,7 @@ def test_the_report_and_the_status_of_one_host_tell_of_a_hang_and_of_a_newcomer_
     run = read_run(tmp_path, with_images=False)
     hang, loss = fault_sentences(run)
     assert "worker 0 hung" in hang and "1 of 2 peers alive at step 3" in loss
-    text = commands._run_snapshot(run).text
+    text = _run_snapshot(run).text
     assert "w1" not in text and "not in this folder: workers 1, 2" in text
 
 

@@ -17,11 +17,11 @@ import pytest
 from safetensors.numpy import load_file
 
 from config import UsageError
+from degan.cli.status import show
 from degan.storage.runs.folder import read_run
 from launch.cluster import slurm
 from launch.interrupts import Interrupts
 from launch.output import Output
-from launch.status.commands import show
 from tests.support.slurms import CAN_RUN, Slurm
 
 ROOT = Path(__file__).parents[3]

@@ -100,7 +100,7 @@ def test_a_folder_that_is_deleted_has_no_runs(client, runs):
 
 def test_a_follower_that_is_closed_writes_nothing_more(tmp_path, monkeypatch):
     look = {"workers": [{"worker": 0, "state": "training", "why": "", "stats": {"step": 1}, "metrics": {}}]}
-    monkeypatch.setattr("launch.status.remote.looks", lambda file, every_s=None: [look])
+    monkeypatch.setattr("launch.status.remote_run.RemoteRun.looks", lambda run, every_s=None: [look])
     follower = Follower("smoke", tmp_path)
     assert (follower.folder / "w0" / "stats.jsonl").exists()
     follower.close()

@@ -9,11 +9,11 @@ import pytest
 
 import config
 from config import UsageError
+from degan.cli import status
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.state import run_state
 from launch.dashboard.follower import Follower
 from launch.output import Output
-from launch.status import commands as status
 from launch.status import remote as looking
 from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.observer import RunObserver

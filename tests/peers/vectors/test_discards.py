@@ -2,12 +2,16 @@
 
 import copy
 import gc
+import uuid
+from functools import partial
 
 import pytest
 import torch
 
-from peers.vectors.discards import DiscardWatch, TorchTypes
+from peers.averaging import Averaging
+from peers.vectors.discards import WARNING, DiscardWatch, TorchTypes
 from tests.support.copying_optimisers import COPYING
+from tests.support.fleets import in_threads
 
 TYPES = TorchTypes(torch.Tensor, torch.nn.Parameter, torch.optim.Optimizer)
 
@@ -79,3 +83,19 @@ def test_a_watch_that_pauses_still_tells_master_weights_from_ordinary_training(h
         watch.end_pass()
         weights[1].data.copy_(weights[0].data.lerp_(weights[1].data, 0.5))
     assert len(warnings) == has_masters
+
+
+@pytest.mark.slow
+def test_averaging_warns_of_master_weights(redis_url):
+    run, lines = uuid.uuid4().hex, []
+
+    def train(worker, target):
+        weight = torch.nn.Parameter(torch.linspace(1, 2, 8))
+        master = weight.detach().clone()
+        with Averaging(run, worker, [redis_url] * 2, module=[weight], lease_s=60, log=lines.append) as mean:
+            for _ in range(10):
+                weight.data.copy_(master.lerp_(torch.tensor(target), 0.05))
+                mean.average()
+
+    in_threads([partial(train, 0, 3.0), partial(train, 1, 0.0)])
+    assert any(WARNING in line for line in lines)

@@ -18,13 +18,13 @@ from degan.features.study.organiser.commands import ExperimentProgress
 from degan.features.study.organiser.study_mirror import StudyMirror
 from degan.features.study.reports.comparison import StudyComparison, SubmittedExperiment
 from degan.features.study.reports.results import Results
+from degan.features.study.status.study_run import StudyRun, run_of
 from degan.features.study.submission import Submission
 from degan.settings import Experiment
 from degan.storage.runs import polled
 from degan.storage.runs.folder import SETTINGS, read_run
 from degan.utils.logs import Log
 from degan.utils.paths import run_folder
-from launch.status import remote
 
 # In the folder of a submitted experiment's report: the digest of its request.
 REQUEST = "request.txt"
@@ -37,8 +37,8 @@ def has_begun(progress: ExperimentProgress) -> bool:
 
 
 def snapshot(file: str, progress: ExperimentProgress, settings: Experiment) -> dict[str, Any]:
-    """Take a `launch.status.remote` snapshot, and add each site's `service`: fields of its `SiteState`."""
-    (result,) = remote.looks(file, settings=settings)
+    """Take a snapshot of the relay, and add each site's `service`: fields of its `SiteState`."""
+    (result,) = StudyRun(file, settings).looks()
     for worker in result["workers"]:
         site = progress.sites[worker["site"]]
         worker["service"] = {"state": site.state, "reason": site.reason}
@@ -122,7 +122,7 @@ def comparison(file: str, numbers: list[int]) -> StudyComparison:
                 awaited[number] = seats
     if awaited:
         ask_again(file, awaited, Log())
-    return StudyComparison(remote.settings_of(file).name, experiments)
+    return StudyComparison(run_of(file).settings.name, experiments)
 
 
 def selected(file: str, numbers: list[int]) -> list[ExperimentProgress]:

@@ -11,8 +11,9 @@ from degan.features.study.organiser import experiments
 from degan.features.study.organiser.commands import ExperimentProgress, Overview
 from degan.features.study.relay.relay_queue import describe_state
 from degan.features.study.reports.comparison import number_ranges
+from degan.features.study.status.study_run import StudyRun, run_of
 from degan.reports.text import printable
-from launch.status import remote, remote_table
+from launch.status import remote
 from launch.status.watch import Snapshot, Summary
 
 # The states of a site that need more than one word.
@@ -44,18 +45,18 @@ def status(file: str, numbers: Sequence[int], width: int) -> Snapshot:
             settings = organiser.settings_of(file, progress.submission.number)
             snapshot = experiments.snapshot(file, progress, settings)
             entry |= {"steps": snapshot["steps"], "workers": snapshot["workers"]}
-            texts.append(f"experiment {progress.submission.label}:\n{remote_table.as_text(snapshot, settings, width)}")
-            summary = summary.join(
-                remote_table.summary(snapshot, settings), f"experiment {progress.submission.label}, "
-            )
+            described = StudyRun(file, settings).describe(snapshot, width)
+            texts.append(f"experiment {progress.submission.label}:\n{described.text}")
+            summary = summary.join(described.summary, f"experiment {progress.submission.label}, ")
 
     # Sites may also train the experiment in the study's file, with `degan join`.
-    (join_snapshot,) = remote.looks(file)
+    join_run = run_of(file)
+    (join_snapshot,) = join_run.looks()
     is_joined = experiments.has_records(join_snapshot) and not numbers
     if is_joined:
-        settings = remote.settings_of(file)
-        texts.append(f"by degan join:\n{remote_table.as_text(join_snapshot, settings, width)}")
-        summary = summary.join(remote_table.summary(join_snapshot, settings), "by degan join, ")
+        described = join_run.describe(join_snapshot, width)
+        texts.append(f"by degan join:\n{described.text}")
+        summary = summary.join(described.summary, "by degan join, ")
     is_training = is_joined and any(one["state"] not in remote.DISCONNECTED for one in join_snapshot["workers"])
     # Without the relay the states are the last known ones, so a watch continues.
     is_over = all(one.is_over for one in shown) and not is_training and not overview.why

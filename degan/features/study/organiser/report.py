@@ -20,6 +20,7 @@ from degan.features.study.records import sites
 from degan.features.study.reports import study_table
 from degan.features.study.reports.comparison import StudyComparison, number_ranges
 from degan.features.study.service.run_keys import MAX_KEPT_MODELS
+from degan.features.study.status.study_run import StudyRun
 from degan.features.study.study_code import StudyCode
 from degan.features.study.submission import Submission
 from degan.reports.pages.run_page import write_report
@@ -63,7 +64,7 @@ def write(file: str, out: str | None, log: Log, numbers: Sequence[int] = ()) -> 
 def _write_joined(file: str, settings: Experiment, folder: Path, log: Log) -> int:
     """Report on the experiment in the study's file, which sites train with `degan join`."""
     _check_folder(folder, settings)
-    (snapshot,) = remote.looks(file)
+    (snapshot,) = StudyRun(file, settings).looks()
     inputs = study_folder.inputs_of(study_folder.folder_of(file, None), file)
     fetch = functools.partial(_fetch_model, file, inputs.code, folder)
     return update(folder, settings, study_folder.digests(inputs), _require_reachable(snapshot), fetch, log)
@@ -86,7 +87,7 @@ def _write_many(file: str, settings: Experiment, numbers: Sequence[int], out: st
         raise UsageError(f"{parent} holds one run, but the study has several experiments; choose another --out")
     selected = experiments.selected(file, list(numbers))
     code = 0
-    if not numbers and experiments.has_records(next(remote.looks(file))):
+    if not numbers and experiments.has_records(next(StudyRun(file, settings).looks())):
         log.show("the experiment that sites have trained with degan join:")
         try:
             code = _write_joined(file, settings, parent / f"{settings.name}-study", log)

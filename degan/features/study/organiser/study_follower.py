@@ -14,11 +14,13 @@ from degan.features.study.organiser import experiments, queue_status, study_fold
 from degan.features.study.organiser.commands import Overview
 from degan.features.study.organiser.study_mirror import StudyMirror
 from degan.features.study.relay.relay_queue import DROPPED_OUT
+from degan.features.study.status.study_run import run_of
 from degan.reports.blocks import Cell, Row, Table
 from degan.reports.page import render_blocks
 from degan.settings import Experiment
 from launch.dashboard.follower import Follower
 from launch.status import remote
+from launch.status.remote_run import RemoteRun
 
 TONES = {
     "finished": "good",
@@ -56,6 +58,9 @@ class StudyFollower(Follower):
                 self._mirror_snapshot(number, settings, snapshot)
                 is_idle = all(one["state"] in remote.DISCONNECTED for one in snapshot["workers"])
                 self._final_site_states[number] = progress.sites if progress.is_over and is_idle else None
+
+    def _open_run(self) -> RemoteRun:
+        return run_of(self._file)
 
     def _open_mirror(self, number: int | None, settings: Experiment) -> StudyMirror:
         mirror = StudyMirror(self.folder.with_name(settings.name), settings, self._digests(number))

@@ -1,66 +1,22 @@
-"""The sites in a snapshot of `launch.status.remote`, and the organiser's folder that mirrors them."""
+"""The organiser's folder that mirrors the snapshots of `degan.features.study.status.snapshots`."""
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from degan.features.study.records import sites
-from degan.features.study.records.site_details import ByClass, History
-from degan.features.study.records.sites import SiteRecord, SiteReport
+from degan.features.study.records.sites import SiteRecord
+from degan.features.study.status.snapshots import sites_of, with_service_states
 from degan.settings import Experiment
 from degan.storage.runs import provenance
 from degan.storage.runs.folder import METRICS, STATS
-from degan.utils.structs import convert_or_none
 from launch.status import remote
 from launch.status.mirror import Mirror
-
-# The states of a site's service that explain why it has no result, mapped to their labels in a report.
-SERVICE_STATE_LABELS = {
-    "waiting": "awaiting approval",
-    "running": "starting",
-    "finished": sites.AWAITED,
-    "lost": sites.LOST,
-    **{one: one for one in ("declined", "failed", "missed", "expired")},
-}
-
-
-def sites_of(look: Mapping[str, Any]) -> list[SiteRecord]:
-    return [
-        SiteRecord(
-            one["worker"],
-            one["site"],
-            one["state"],
-            one["step"],
-            convert_or_none(one["report"] or {}, SiteReport),
-            convert_or_none(one["provenance"], provenance.Provenance),
-            convert_or_none(one["history"], History),
-            convert_or_none(one["by_class"], ByClass),
-            tuple(one.get("service", {}).get("contributors", ())),
-        )
-        for one in look["workers"]
-    ]
-
-
-def with_service_states(found: Sequence[SiteRecord], look: Mapping[str, Any]) -> list[SiteRecord]:
-    """Return the sites, giving each site without a result the state that its service reports."""
-    services = {one["site"]: one["service"] for one in look["workers"] if "service" in one}
-    service_states = {name: "lost" if one.get("is_lost") else one["state"] for name, one in services.items()}
-    return [
-        msgspec.structs.replace(site, state=SERVICE_STATE_LABELS[answer])
-        if (answer := service_states.get(site.name, "")) in SERVICE_STATE_LABELS
-        and (site.state == "missing" or (site.state == "gone" and answer != "running"))
-        else site
-        for site in found
-    ]
-
-
-def current_sites(look: Mapping[str, Any]) -> list[SiteRecord]:
-    return with_service_states(sites_of(look), look)
 
 
 class StudyMirror(Mirror):

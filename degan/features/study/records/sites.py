@@ -62,7 +62,7 @@ class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SiteRecord(msgspec.Struct, frozen=True):
-    """One seat. `state` comes from `launch.status.remote`, and `provenance` from the site's newest record."""
+    """One seat. `state` is as in a snapshot of the relay, and `provenance` comes from the site's newest record."""
 
     worker: Count
     name: str

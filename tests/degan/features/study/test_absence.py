@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 import config
-from degan.features.study.stop_message import stop_message
+from degan.features.study.status.stop_message import stop_message
 from degan.storage.runs import absence
 from degan.storage.runs.folder import SETTINGS
 from launch.local.plan import Limits

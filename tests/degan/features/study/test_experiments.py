@@ -17,6 +17,7 @@ from degan.features.study.organiser import report, study_folder
 from degan.features.study.organiser.commands import ExperimentProgress, Overview
 from degan.features.study.organiser.study_follower import StudyFollower
 from degan.features.study.relay.relay_queue import SiteState
+from degan.features.study.status.study_run import StudyRun
 from degan.features.study.submission import Submission
 from degan.reports.pages.run_page import render_sections
 from degan.storage.runs.folder import read_latest, read_run
@@ -24,7 +25,6 @@ from degan.utils.pacing import Pacer
 from launch.__main__ import main
 from launch.dashboard import server
 from launch.dashboard.run_cache import RunCache
-from launch.status import remote
 from tests.degan.features.study.test_study_page import rows_of
 from tests.support.run_folders import Page
 from tests.support.studies import PLAIN, Site, Study, figure
@@ -62,9 +62,6 @@ class Queue:
         self.studies[name].hub.marks.clear()
         self.studies[name].restart()
 
-    def looks(self, file, every_s=None, settings=None):
-        yield self.studies[settings.name if settings else "lungs"].look()
-
 
 @pytest.fixture
 def queue(tmp_path, monkeypatch):
@@ -78,7 +75,7 @@ def queue(tmp_path, monkeypatch):
         (organiser, "inputs_of"): lambda file, number: study_folder.ExperimentInputs(),
         (organiser, "request_results"): lambda file, numbers: found.requested.extend(numbers),
         (study_folder, "organiser_settings"): lambda file: found.studies["lungs"].settings,
-        (remote, "looks"): found.looks,
+        (StudyRun, "looks"): lambda run, every_s=None: iter([found.studies[run.settings.name].look()]),
         (report, "_fetch_model"): lambda file, code, folder: found.fetched.append(read_latest(folder).name),
     }
     for (module, name), function in replaced.items():
@@ -218,7 +215,7 @@ def test_a_watch_into_a_pipe_names_each_change_with_its_site(queue, capsys, monk
         lambda: (setattr(queue, "why", ""), answer("blocked", DECLINED)),
     ]
     clock = SimpleNamespace(sleep=lambda seconds: script.pop(0)())
-    monkeypatch.setattr("launch.status.commands.time", clock)
+    monkeypatch.setattr("degan.cli.status.time", clock)
     monkeypatch.setattr(Pacer, "is_due", lambda self, state: False)
     assert main(["status", "study.yaml", "--watch"]) == 0
     first, last = capsys.readouterr().out.split("experiment  state")[1:]

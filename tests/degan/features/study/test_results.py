@@ -12,9 +12,9 @@ from degan.core.runtime import final_model
 from degan.core.runtime.connect import fingerprint
 from degan.features.study.records import sites
 from degan.features.study.site import site_report
+from degan.features.study.status import snapshots
 from degan.storage.runs import attendance, polled, provenance
 from degan.storage.runs.journal import Journal
-from launch.status import remote
 from peers.bus.redis.observer import NodeStatus
 from peers.types import Lease
 from tests.support.studies import PLAIN, STEPS, Site, Study, figure, named_by
@@ -175,7 +175,7 @@ def test_a_live_site_counts_for_the_experiment_that_it_trains(study):
 
     def seen(incarnation):
         lease = Lease(0, incarnation, "host", 1, "", "training", step=3)
-        one = remote.seen(study.settings, [NodeStatus(lease, news), *[NodeStatus()] * 3])["workers"][0]
+        one = snapshots.seen(study.settings, [NodeStatus(lease, news), *[NodeStatus()] * 3])["workers"][0]
         return one["state"], one["metrics"]
 
     assert seen(news["incarnation"]) == ("other settings", {}) and seen("later") == ("training", {})

@@ -15,11 +15,11 @@ import degan.settings
 from degan.features.study import invitation
 from degan.features.study.organiser import drafts, study_folder
 from degan.features.study.relay import server as relay
+from degan.features.study.status.study_run import run_of
 from degan.features.study.study_code import StudyCode
 from degan.features.verdict import records as verdict
 from degan.storage.runs.lines import read_lines
 from launch.__main__ import main
-from launch.status import remote
 from tests.degan.features.study.test_join import started  # noqa: F401
 from tests.degan.features.study.test_study import make  # noqa: F401
 from tests.support.servers import free_port
@@ -146,7 +146,7 @@ def test_the_organiser_gets_the_model_and_each_verdict_and_sees_a_script_that_fa
     for child, code in zip(sites.values(), (0, 0, 2), strict=True):
         assert child.wait(4 * DEADLINE_S) == code, read_text(child.log)
 
-    look = next(remote.looks("study.yaml"))
+    look = next(run_of("study.yaml").looks())
     assert [one["state"] for one in look["workers"]] == ["finished", "finished", "failed"]
     assert "Mrs-Smith" in read_text(sites["paris"].log)
     assert "Mrs-Smith" not in json.dumps(look) + read_text(sites["berlin"].log)

@@ -9,10 +9,11 @@ import signal
 import pytest
 
 from config import UsageError
+from degan.cli import status
 from degan.storage.runs import lock
 from degan.utils.pid_files import hold
+from launch import processes
 from launch.output import Output
-from launch.status import commands as status
 from tests.support.run_folders import make_run, stats_line, write_lines
 
 
@@ -56,7 +57,7 @@ def test_a_run_is_asked_to_stop_by_one_of_its_workers(run, capsys, monkeypatch):
     with pytest.raises(UsageError, match="no worker of .* trains on this machine"):
         status.stop(str(run), Output())
     sent = []
-    monkeypatch.setattr(status.processes, "signal_pid", lambda pid, number: sent.append((pid, number)))
+    monkeypatch.setattr(processes, "signal_pid", lambda pid, number: sent.append((pid, number)))
     with hold(run / "w0" / "pid"), hold(run / "w1" / "pid"):
         assert status.stop(str(run), Output()) == 0
     assert sent == [(os.getpid(), signal.SIGUSR2)] and capsys.readouterr().out.startswith("all workers are asked")
