@@ -159,10 +159,13 @@ class Received(Mapping[int, dict[str, np.ndarray]]):
         Raises:
             KeyError: no vector has this name.
         """
-        summands = [
-            unpack_integers(self._vectors(worker))[name] for worker in (self.weights if workers is None else workers)
-        ]
-        return self._sum(summands) if not summands or summands[0].dtype.kind == "f" else np.sum(summands, axis=0)
+        if workers is None:
+            workers = self.weights
+        summands = [unpack_integers(self._vectors(worker))[name] for worker in workers]
+        if not summands or summands[0].dtype.kind == "f":
+            return self._sum(summands)
+        total: np.ndarray = np.sum(summands, axis=0)
+        return total
 
     def total(self, vectors: Iterable[np.ndarray]) -> np.ndarray:
         """Like `sum`, but for arbitrary vectors, such as earlier answers that a leader has stored.
@@ -602,7 +605,9 @@ class OnRounds(Algorithm):
         `merge` then reads only `answers.weights` and, once for each name, `answers.mean`. If the class defines `ask`,
         `merge` may modify the shared vectors and return them.
         """
-        super().__init_subclass__(**({"zero_copy": True} if in_place else {}) | others)
+        if in_place:
+            others.setdefault("zero_copy", True)
+        super().__init_subclass__(**others)
         cls._is_in_place = in_place
 
     def start(self) -> Vectors:

@@ -107,7 +107,9 @@ class AdversarialLearner(GradientLearner):
         moments, counters = super().local_state()
         regularisation = self.settings.regularisation
         is_read = regularisation.warm_start or regularisation.reconstruction_fades_after or self.settings.loss == OWN
-        return moments, counters | ({BATCHES: self._batches} if is_read else {})
+        if is_read:
+            counters = counters | {BATCHES: self._batches}
+        return moments, counters
 
     def load_local_state(self, moments: State, counters: Counters) -> None:
         super().load_local_state(moments, counters)
@@ -154,11 +156,13 @@ class AdversarialLearner(GradientLearner):
         elif isinstance(batch, Batches):
             metrics = self._accumulate(networks, batch.pieces, is_lone)
         else:
-            metrics = self._pass(networks, batch if DISCRIMINATOR in networks else None, keeps_graph=not is_lone)
+            real = batch if DISCRIMINATOR in networks else None
+            metrics = self._pass(networks, real, keeps_graph=not is_lone)
 
         for name in networks:
             self.clip(self._trained[name])
-        self._batches += self._generator_name in networks
+        if self._generator_name in networks:
+            self._batches += 1
         return self._gradient_and_losses(section, metrics)
 
     def _alternate_by_trial(self, whole: Section, batch: Batch | None) -> Step:
@@ -263,7 +267,8 @@ class AdversarialLearner(GradientLearner):
         gamma, every = self.settings.regularisation.r1_gamma, self.settings.regularisation.r1_every
         if not gamma or every < 2:
             return gamma
-        return gamma * every if float(torch.rand((), generator=self._mixing_rng)) * every < 1 else 0.0
+        is_due = float(torch.rand((), generator=self._mixing_rng)) * every < 1
+        return gamma * every if is_due else 0.0
 
     @device_memory.in_training
     def backward_generator(
@@ -303,7 +308,10 @@ class AdversarialLearner(GradientLearner):
 
     def _gan_batch(self, samples: Samples, discriminator: Flat) -> GanBatch:
         # An alias, so that one loss's `requires_grad_` does not reach the other.
-        real = None if samples.real is None else samples.real.detached()
+        real = real_condition = None
+        if samples.real is not None:
+            alias = samples.real.detached()
+            real, real_condition = alias.samples, alias.condition
         # The trial before the training runs this worker's own generator, and must refuse what the mode will.
         has_generator = samples.inputs is not None and not self.settings.mode.traits.keeps_discriminators
         return GanBatch(
@@ -311,12 +319,12 @@ class AdversarialLearner(GradientLearner):
             labels=samples.fake.condition if self.settings.conditional else None,
             step=self._batches,
             random=self._mixing_rng,
-            _real=None if real is None else real.samples,
+            _real=real,
             _inputs=samples.inputs,
             _generator=self.generator if has_generator else None,
             _discriminator=discriminator,
             _score=functools.partial(self._score, discriminator),
-            _real_condition=None if real is None else real.condition,
+            _real_condition=real_condition,
             _fake_condition=samples.fake.condition,
         )
 

@@ -138,7 +138,10 @@ class NonFiniteGuard:
 
     def allows_combined(self, gradient: np.ndarray | torch.Tensor) -> bool:
         """Whether the result of an exchange may be applied; if not, it is counted."""
-        if is_usable(gradient) if isinstance(gradient, np.ndarray) else _max_abs(gradient) < MAX_MAGNITUDE:
+        if isinstance(gradient, np.ndarray):
+            if is_usable(gradient):
+                return True
+        elif _max_abs(gradient) < MAX_MAGNITUDE:
             return True
         self.counts["not_finite"] += 1
         return False
@@ -166,4 +169,6 @@ def is_usable(gradient: np.ndarray) -> bool:
     if gradient.size <= SMALL_MODEL_VALUES and np.vdot(gradient, gradient) < MAX_MAGNITUDE:
         return True
     magnitude = norm(gradient.reshape(-1))
-    return magnitude < MAX_MAGNITUDE or (math.isfinite(magnitude) and float(np.abs(gradient).max()) < MAX_MAGNITUDE)
+    if magnitude < MAX_MAGNITUDE:
+        return True
+    return math.isfinite(magnitude) and float(np.abs(gradient).max()) < MAX_MAGNITUDE

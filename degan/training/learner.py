@@ -255,7 +255,9 @@ class GradientLearner(SteppedLearner):
                 if name in flat.local_names:
                     continue
                 values = tensor.detach().reshape(-1)[:FINGERPRINT_VALUES].cpu()
-                values = (torch.view_as_real(values).reshape(-1) if values.is_complex() else values).double()
+                if values.is_complex():
+                    values = torch.view_as_real(values).reshape(-1)
+                values = values.double()
                 if not (values == 0).all() and not (values == 1).all():
                     total = values.nan_to_num(0.0, 1.0, -1.0) @ torch.linspace(1, 2, len(values), dtype=torch.float64)
                     fingerprints[f"{network}.{name}"] = float(f"{total:.3g}")
@@ -265,7 +267,9 @@ class GradientLearner(SteppedLearner):
         }
         rest = list(fingerprints.values())[MAX_NAMED_TENSORS:]
         # This metadata is sent to every worker, and must stay small.
-        return named | ({f"{UNTRAINED_PREFIX} {len(rest)} more tensors)": round(math.fsum(rest), 6)} if rest else {})
+        if rest:
+            named[f"{UNTRAINED_PREFIX} {len(rest)} more tensors)"] = round(math.fsum(rest), 6)
+        return named
 
     def _untrained(self, flat: Flat) -> dict[str, torch.Tensor]:
         return flat.untrained()
@@ -300,7 +304,8 @@ class GradientLearner(SteppedLearner):
         sizes |= {f"{name}.{BUFFERS}": flat.statistics_size for name, flat in shared.items()}
         for name in shared:
             sizes |= {f"{name}.{moment}": size for moment, size in self._optimisers[name].sizes.items()}
-        if (average := self._flats.get(AVERAGE)) is not None and not average.is_empty:
+        average = self._flats.get(AVERAGE)
+        if average is not None and not average.is_empty:
             sizes |= {AVERAGE: average.size, f"{AVERAGE}.{BUFFERS}": average.statistics_size}
         return sizes
 
@@ -499,7 +504,9 @@ class GradientLearner(SteppedLearner):
 
     def state(self, names: Iterable[str] | None = None) -> tuple[Vectors, Counters]:
         """Copies of the named vectors (without names: all), and the counters of their networks."""
-        names = list(self.sizes if names is None else names)
+        if names is None:
+            names = self.sizes
+        names = list(names)
         vectors = {name: self._read(name) for name in names}
         networks = {network_of(name) for name in names}
         counters = {name: n for name, n in self._counters().items() if self._network_of_counter(name) in networks}
@@ -537,7 +544,9 @@ class GradientLearner(SteppedLearner):
         network, _, part = name.partition(".")
         if part == BUFFERS:
             return to_numpy(self._flats[network].statistics())
-        return to_numpy(self._optimisers[network].read(part) if part else self._flats[network].values)
+        if part:
+            return to_numpy(self._optimisers[network].read(part))
+        return to_numpy(self._flats[network].values)
 
     def _write(self, name: str, values: torch.Tensor) -> None:
         """The inverse of `_read`."""
@@ -588,8 +597,9 @@ class GradientLearner(SteppedLearner):
         }
         moments |= {name: scale.cpu() for name, scale in self.passes.state().items()}
         counters = {name: optimiser.steps for name, optimiser in self._local_optimisers.items()}
-        has_average = AVERAGE in self._flats and self.is_personal
-        return moments, counters | ({LOCAL_EMA_STEPS: self._local_ema_steps} if has_average else {})
+        if AVERAGE in self._flats and self.is_personal:
+            counters[LOCAL_EMA_STEPS] = self._local_ema_steps
+        return moments, counters
 
     def load_local_state(self, moments: State, counters: Counters) -> None:
         """The inverse of `local_state`. Raises KeyError: a tensor or a counter is missing."""
@@ -669,7 +679,9 @@ def _load_statistics(groups: Sequence[Group], values: np.ndarray | torch.Tensor)
 
 def _check_memory(networks: Mapping[str, nn.Module], optimiser: Optimiser) -> None:
     """Refuse networks whose gradient and optimiser state do not fit into host memory. Raises UsageError."""
-    moments = int(optimiser.momentum > 0) if optimiser.algorithm == "sgd" else len(MOMENTS)
+    moments = len(MOMENTS)
+    if optimiser.algorithm == "sgd":
+        moments = 1 if optimiser.momentum > 0 else 0
     size = sum(map(count_parameters, networks.values()))
     values = (1 + moments) * size
     if optimiser.algorithm == "soap":

@@ -128,9 +128,8 @@ class Adam(Descent):
         mean, square = ([self.moments[name]] for name in MOMENTS)
         beta1, beta2 = self.betas
         options = {"lr": self.lr, "beta1": beta1, "beta2": beta2, "weight_decay": self.weight_decay, **ADAM_DEFAULTS}
-        (adamw if self.is_decoupled else adam)(
-            [self._values], [self._gradient], mean, square, [], [self._step], **options
-        )
+        update = adamw if self.is_decoupled else adam
+        update([self._values], [self._gradient], mean, square, [], [self._step], **options)
 
     def trial_step(self, is_sum: bool = False) -> None:
         """A sum is applied without momentum, which would spread its effect over later steps."""
@@ -193,7 +192,8 @@ class Soap(Adam):
 
     def trial_step(self, is_sum: bool = False) -> None:
         mean, square = (self.moments[name].clone() for name in MOMENTS)
-        self._move(mean, square, 0.0 if is_sum else self.betas[0], self.steps + 1, accumulates=False)
+        beta1 = 0.0 if is_sum else self.betas[0]
+        self._move(mean, square, beta1, self.steps + 1, accumulates=False)
 
     @torch.no_grad()
     def _move(self, mean: torch.Tensor, square: torch.Tensor, beta1: float, step: int, accumulates: bool) -> None:

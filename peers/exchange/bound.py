@@ -33,7 +33,8 @@ class Bound:
 
     def awaited(self, round: int, slack: int | None = None) -> list[int]:
         """Return the peers that block `round`, under the configured slack or a tighter one."""
-        slack = self.slack if slack is None else slack
+        if slack is None:
+            slack = self.slack
         if slack is None:
             return []
         with self._roster.lock:
@@ -43,11 +44,8 @@ class Bound:
     def contributors(self, round: int) -> tuple[int, ...]:
         """Return the peers that count in the mean of `round`, including those that left or were lost after it."""
         with self._roster.lock:
-            return tuple(
-                number
-                for number, peer in self._roster.peers.items()
-                if peer.since < round and (peer.clock >= round or peer.takes_part)
-            )
+            admitted = [(number, peer) for number, peer in self._roster.peers.items() if peer.since < round]
+            return tuple(number for number, peer in admitted if peer.clock >= round or peer.takes_part)
 
     def unfinished(self, round: int) -> list[int]:
         """Return the peers that have neither said goodbye nor reached `round`.
@@ -56,7 +54,9 @@ class Bound:
         done.
         """
         members = self._roster.members()
-        return [peer for peer in members if self.slack is None or self._roster.peers[peer].clock < round]
+        if self.slack is None:
+            return list(members)
+        return [peer for peer in members if self._roster.peers[peer].clock < round]
 
     def wait(self, round: int, slack: int | None = None) -> tuple[int, ...]:
         """Wait until no peer blocks `round`, and return the peers that count in its mean.

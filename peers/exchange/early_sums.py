@@ -62,28 +62,35 @@ class EarlySums:
         if not self.accepts(part.slice.size):
             return
         with self._lock:
+            if part.sender not in self._expected:
+                return
             # No member is further ahead.
-            if part.sender not in self._expected or not 0 < part.round - self._applied <= 2 * self._slack + 2:
+            if not 0 < part.round - self._applied <= 2 * self._slack + 2:
                 return
             arrived = self._parts.setdefault(part.round, {})
             arrived[part.sender] = part.values
             if all(sender in arrived for sender in self._expected):
                 vectors = [arrived[sender] for sender in self._expected]
                 own = None if self._worker is None else arrived.get(self._worker)
-                if (job := POOL.start(partial(self._aggregate, vectors, own))) is not None:
+                job = POOL.start(partial(self._aggregate, vectors, own))
+                if job is not None:
                     self._jobs[part.round] = vectors, job
 
     def _aggregate(self, vectors: list[np.ndarray], own: np.ndarray | None) -> _Result:
         # The update filter has not seen these parts yet.
         with np.errstate(all="ignore"):
             total = self._reduce(vectors)
-            return _Result(total, None if own is None else total - own)
+            if own is None:
+                return _Result(total, None)
+            return _Result(total, total - own)
 
     def take(self, round: int, vectors: list[np.ndarray]) -> np.ndarray | None:
         """Return `reduce(vectors)` if the pool has begun it, else None."""
         with self._lock:
             operands, job = self._jobs.pop(round, ([], None))
-        if job is None or job.cancel() or list(map(id, operands)) != list(map(id, vectors)):
+        if job is None or job.cancel():
+            return None
+        if list(map(id, operands)) != list(map(id, vectors)):
             return None
         self._taken = job.result()
         return self._taken.total
@@ -91,7 +98,9 @@ class EarlySums:
     def take_change(self, total: np.ndarray) -> np.ndarray | None:
         """Return `total` minus this worker's part if `take` has just returned `total`, else None."""
         taken, self._taken = self._taken, None
-        return taken.change if taken is not None and taken.total is total else None
+        if taken is None or taken.total is not total:
+            return None
+        return taken.change
 
     def note_applied(self, round: int, contributors: Sequence[int]) -> None:
         """Forget the rounds up to this one, before their arrays are reused."""

@@ -89,6 +89,8 @@ class Exchange:
         self._layout = layout
         self._options = options
         self._log = log
+        # How many rounds may be in flight under the bound; 0 without one.
+        self._delay = options.slack or 0
         peers = [peer for group in bus.servers for peer in group]
         self.roster = Roster(peers, options, log)
         self.bound = Bound(self.roster, options.slack)
@@ -119,7 +121,7 @@ class Exchange:
         self._awaits_repeats = False
         # The round that is being published directly from the caller's array; 0 for none.
         self._borrowed_round = 0
-        self._sent = SentRounds(options.slack or 0, options.keep_rounds, self._buffers)
+        self._sent = SentRounds(self._delay, options.keep_rounds, self._buffers)
         # Whether the rounds have gone beyond the last step.
         self._is_flushed = False
         # Without a staleness bound: each peer's latest model buffers, such as BatchNorm statistics.
@@ -190,7 +192,7 @@ class Exchange:
         """The peer's last round that this worker has from its checkpoint; the peer's hello says what it repeats."""
         if not self._awaits_repeats or peer not in self._cursors:
             return round
-        return min(round, max(self._cursors[peer].round, round - (self._options.slack or 0)))
+        return min(round, max(self._cursors[peer].round, round - self._delay))
 
     def _join(self, start: Start, sizes: dict[str, int], load: Load, unwanted: Collection[str]) -> None:
         progress: HelperProgress
@@ -218,7 +220,7 @@ class Exchange:
         sizes = merge_rule_vectors(sizes, self._rule.shared_sizes())
         follow = self._follow if self._stream else None
         # A lost worker may have been ahead of the helper; see `_due_requests`.
-        delay = 2 * (self._options.slack or 0)
+        delay = 2 * self._delay
         ask = partial(self._session.ask_for_state, unwanted=unwanted)
         joiner = Joiner(sizes, ask, adopt, welcome, enter, follow, delay, unwanted=unwanted)
         self._session.handshake.join(start, joiner)
@@ -226,12 +228,21 @@ class Exchange:
     def _follow(self) -> None:
         """Pass the rounds that a member has published, without contributing. Their contributions stay in the inbox."""
         # With slack 0, two joiners would wait for each other's clock.
-        while not self.bound.awaited(round := self._round + 1, max(1, self._options.slack or 0)):
-            terms = (self._inbox.get("part", peer, round) for peer in self.roster.peers)
-            if not any(one and (label := label_of(one)) and label.sent is not Sent.FINAL for one in terms):
-                return
-            self._round = round
-            self._session.publish("clock", round, {"is_following": True})
+        slack = max(1, self._delay)
+        while not self.bound.awaited(self._round + 1, slack) and self._is_published(self._round + 1):
+            self._round += 1
+            self._session.publish("clock", self._round, {"is_following": True})
+
+    def _is_published(self, round: int) -> bool:
+        """Whether a peer's contribution to this round has arrived, other than a final one."""
+        for peer in self.roster.peers:
+            part = self._inbox.get("part", peer, round)
+            if part is None:
+                continue
+            label = label_of(part)
+            if label and label.sent is not Sent.FINAL:
+                return True
+        return False
 
     def catch_up(self, values: np.ndarray | Remote) -> None:
         """After a join: set the weights to the shared ones; in a stream, with the rounds during the download."""
@@ -254,7 +265,9 @@ class Exchange:
     @property
     def contributors(self) -> tuple[int, ...]:
         """The workers in the latest mean of parameters, or of delayed gradients."""
-        return self._rule.contributors if isinstance(self._rule, ParameterRule | GradientMessages) else ()
+        if isinstance(self._rule, ParameterRule | GradientMessages):
+            return self._rule.contributors
+        return ()
 
     def serve(self, make_state: Callable[[], tuple[Vectors, dict[str, Any]]]) -> None:
         """Send this worker's state to the peers that requested it, and admit them. Call it between two steps.
@@ -270,10 +283,11 @@ class Exchange:
             # A member's lost incarnation may have published a part that nobody has applied.
             cursors = {p: at for p, at in self._cursors.items() if p in members and (p, at.incarnation) not in lost}
             applied = self._rule.applied(self._round)
-            for sender, parts in self._inbox.messages_by_sender("part").items() if self._stream else ():
-                if sender != peer and self.roster.peers[sender].last is not None:
-                    # It has finished, but its last parts will still move the shared weights.
-                    cursors[sender] = Cursor(parts[-1].incarnation, applied, 0)
+            if self._stream:
+                for sender, parts in self._inbox.messages_by_sender("part").items():
+                    if sender != peer and self.roster.peers[sender].last is not None:
+                        # It has finished, but its last parts will still move the shared weights.
+                        cursors[sender] = Cursor(parts[-1].incarnation, applied, 0)
             vectors = merge_rule_vectors(caller_vectors, rule_vectors)
             progress = HelperProgress(
                 self._round, applied, values, rule_values, self.roster.stop_at, cursors, self._parts_state()
@@ -282,18 +296,25 @@ class Exchange:
             self._session.publish("admit", self._round, {"worker": peer, "incarnation": incarnation})
             self.roster.admit(peer, self._round, incarnation, is_late=True)
             give = partial(self._session.handshake.give, peer, incarnation)
-            give({} if self._stream else vectors, partial(self._welcome, progress))
+            welcome = partial(self._welcome, progress)
             if self._stream:
+                give({}, welcome)
                 give(vectors, dict, SECOND)
+            else:
+                give(vectors, welcome)
 
     def _due_requests(self) -> dict[int, str]:
         """The requests to serve now. They wait until this worker has applied the parts that a joiner cannot read.
 
         Without those parts the joiner's weights would differ from the members'.
         """
-        is_paused, self._served_after = self._served_after == self._round, self._round
+        is_paused = self._served_after == self._round
+        self._served_after = self._round
         with self.roster.lock:
-            if self._rule.applied(self._round) < self._round and (orphans := self._inbox.orphans(bool(self._stream))):
+            orphans = []
+            if self._rule.applied(self._round) < self._round:
+                orphans = self._inbox.orphans(reads_finished=bool(self._stream))
+            if orphans:
                 if not is_paused:
                     return {}
                 # This worker takes no round until a peer has joined.
@@ -362,10 +383,13 @@ class Exchange:
         pooled = outgoing.values if outgoing.owner is Owner.POOL else None
         if self._options.slack and not self._is_flushed:
             entries = list(entries)
-            is_viewed = self._layout.codec.is_exact
-            self._sent.hold(outgoing.round, entries, pooled if is_viewed else None)
-            if pooled is not None and not is_viewed:
-                self._buffers.give(pooled)
+            if self._layout.codec.is_exact:
+                # The entries are views of the array.
+                self._sent.hold(outgoing.round, entries, pooled)
+            else:
+                self._sent.hold(outgoing.round, entries, None)
+                if pooled is not None:
+                    self._buffers.give(pooled)
             pooled = None
         self.roster.touch()
 
@@ -397,7 +421,8 @@ class Exchange:
 
     def _trim(self, through: int) -> None:
         """Delete the outbox's entries up to the end of a round. Runs on the sender thread."""
-        if (end := self._sent.ends.get(through)) is not None:
+        end = self._sent.ends.get(through)
+        if end is not None:
             self._bus.trim(end)
 
     def _wait_for_bound(self, round: int, is_sync_point: Callable[[], bool]) -> tuple[int, int]:
@@ -435,7 +460,8 @@ class Exchange:
         """Measure the finished step, and change the number of parts together with the other workers."""
         busy_s = self._bus.read_busy_s, self._bus.publish_busy_s
         auto.measure(self._schedule, self._computed_s, queued_s(), *busy_s, time.monotonic())
-        if (schedule := auto.decide(self._schedule, step)) is not self._schedule:
+        schedule = auto.decide(self._schedule, step)
+        if schedule is not self._schedule:
             self._log(f"parts {self._schedule.parts} -> {schedule.parts} after step {step}")
             self._reschedule(schedule)
 
@@ -487,7 +513,7 @@ class Exchange:
 
     def ask_to_stop(self, step: int) -> None:
         """Propose a common last step: the earliest step that no worker can have passed yet."""
-        at = step + 1 + (self._options.slack or 0)
+        at = step + 1 + self._delay
         self.roster.stop(at)
         self._session.publish("stop", at, {})
 
@@ -508,7 +534,7 @@ class Exchange:
         is_batched = self._flush(values, may_wait=may_batch)
         last = self._round
         # After batches, a goodbye also says that its sender has read everything.
-        unfinished = self.roster.members if is_batched else lambda: self.bound.unfinished(last)
+        unfinished = self.roster.members if is_batched else partial(self.bound.unfinished, last)
         missing = self._session.finish(last, unfinished, self._options.slack is not None)
         if is_batched and self._slowest_clock() == MAX_ROUND:
             self._session.submit(partial(self._trim, last))
@@ -517,7 +543,9 @@ class Exchange:
             self._inbox.count("unfinished", missing)
         has_any = bool(self._inbox.messages_by_sender("part") or self._restored)
         values = self._collect(self._rule.through(last, True), len(self.bound.contributors(last)), values)
-        return values if self._rule.has_flush_result() or has_any else None
+        if self._rule.has_flush_result() or has_any:
+            return values
+        return None
 
     def finish_anytime(self, values: np.ndarray) -> None:
         """End a stream whose last round nobody knows. Workers that finish ignore those that continue."""
@@ -544,24 +572,26 @@ class Exchange:
         self._is_flushed = True
         if self._options.is_solo:
             return False
-        # A pending round would change the weights between two batches.
-        is_batched = (
-            may_wait
-            and self._options.exchange == "parameters"
-            and self._options.slack is not None
-            and self._schedule.size > FLUSH_VALUES
-            and self._rule.applied(self._round) == self._round
-        )
+        is_batched = may_wait and self._can_flush_in_batches()
         batch = -(-FLUSH_VALUES // max(1, self._schedule.largest.size))
         applied = self._round
         last = self._round + self._rule.begin_flush()
         while self._round < last:
             self._round += 1
             self._offer(self._round, values)
-            if is_batched and (self._round - applied == batch or self._round == last):
+            ends_batch = self._round in (applied + batch, last)
+            if is_batched and ends_batch:
                 is_batched = self._apply_batch(values, applied)
                 applied = self._round
         return is_batched
+
+    def _can_flush_in_batches(self) -> bool:
+        if self._options.exchange != "parameters" or self._options.slack is None:
+            return False
+        if self._schedule.size <= FLUSH_VALUES:
+            return False
+        # A pending round would change the weights between two batches.
+        return self._rule.applied(self._round) == self._round
 
     def _apply_batch(self, values: np.ndarray | Remote, applied: int) -> bool:
         """Wait for the flush's rounds after `applied`, and apply them. Returns False if they are overdue."""
@@ -596,7 +626,7 @@ class Exchange:
             return self.interim_state()
         is_complete = self._completed == self._round
         is_open = self._options.slack is not None and not is_complete and not self._is_flushed
-        if is_open and self._options.slack and self._options.exchange == "parameters":
+        if is_open and self._delay > 0 and self._options.exchange == "parameters":
             # The upload continues behind the checkpoint and the next step.
             with activity.doing(timesheet.UPLOAD):
                 self.roster.until(
@@ -609,8 +639,10 @@ class Exchange:
         cursors = dict(self._cursors)
         values: dict[str, Any] = {"rule": rule, "parts": self._parts_state()}
         if is_complete or is_open:
-            received = self._inbox.messages_by_sender("part").values() if is_complete else ()
-            unapplied = [one for some in received for one in some if one.round <= self._round]
+            unapplied = []
+            if is_complete:
+                received = self._inbox.messages_by_sender("part").values()
+                unapplied = [one for some in received for one in some if one.round <= self._round]
             cursors |= {one.sender: Cursor(one.incarnation, one.round, one.last_sequence) for one in unapplied}
             peer_arrays, values["in_flight"] = in_flight.to_state("in_flight", [*self._restored, *unapplied])
             rule_arrays, values["own_in_flight"] = self._rule.in_flight()
@@ -656,10 +688,11 @@ class Exchange:
         """
         staleness, self._staleness = self._staleness, []
         session_stats = self._session.stats(self._rule.screen)
-        session_stats |= {"void_rounds": self._stream.void_rounds} if self._stream else {}
+        if self._stream:
+            session_stats["void_rounds"] = self._stream.void_rounds
         members = self.roster.members()
         return session_stats | {
-            "staleness_mean": sum(staleness) / len(staleness) if staleness else 0.0,
+            "staleness_mean": sum(staleness) / max(1, len(staleness)),
             "staleness_max": max(staleness, default=0),
             "behind": {str(peer): max(0, self._round - self.roster.peers[peer].clock) for peer in members},
             "parts": self._schedule.parts,
@@ -675,7 +708,9 @@ def make_rule(
     log: Callable[[str], None] = lambda line: None,
 ) -> ExchangeRule:
     """Build one worker's exchange rule. See `Exchange` for the arguments."""
-    filters_identically = options.slack is not None if options.exchange == "parameters" else options.is_delayed
+    filters_identically = options.is_delayed
+    if options.exchange == "parameters":
+        filters_identically = options.slack is not None
     update_filter = UpdateFilter(worker, options.norm_gate, options.offences, filters_identically, log)
     if options.outer is not None:
         assert options.slack is not None and not layout.parts, "a stream has a bound and fixed parts"

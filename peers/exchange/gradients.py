@@ -63,10 +63,14 @@ class GradientMessages(ExchangeRule):
         screen: UpdateFilter | None = None,
     ):
         self._rule, self.pending = rule, rule.pending
-        super().__init__(worker, layout, lag, buffers, screen or UpdateFilter(worker, is_alike=rule.is_delayed))
+        screen = screen or UpdateFilter(worker, is_alike=rule.is_delayed)
+        super().__init__(worker, layout, lag, buffers, screen)
         self._reduce = reduce
         # With `own: immediate` a sum begins with the gradient that is still being computed.
-        self._early = EarlySums(reduce or self._scaled_sum, (lag or 0) if rule.is_delayed else 0)
+        early_slack = 0
+        if lag and rule.is_delayed:
+            early_slack = lag
+        self._early = EarlySums(reduce or self._scaled_sum, early_slack)
         self._measures_own = self.screen.is_gating and not rule.is_delayed
         # This worker's own parts. With `own: immediate` only their norms are needed.
         self._outgoing = PublishedRounds()
@@ -82,14 +86,20 @@ class GradientMessages(ExchangeRule):
 
     def offer(self, round: int, part: Slice, values: np.ndarray | Remote) -> OutgoingPart:
         self._newest = round
-        owner = Owner.RULE if self._rule.is_delayed and self._layout.codec.is_exact else Owner.POOL
+        owner = Owner.POOL
+        if self._rule.is_delayed and self._layout.codec.is_exact:
+            owner = Owner.RULE
         # Without slack, the whole vector is published before any received part is added, so no copy is needed.
         taken = self._rule.take(part, values, may_borrow=self._lag == 0)
-        extras = {LINEAGE: float(self._lineage)} if self._lineage and not self._is_flushing else {}
+        extras = {}
+        if self._lineage and not self._is_flushing:
+            extras[LINEAGE] = float(self._lineage)
         if callable(taken):
             buffer = self._buffers.take(part.size)
             return OutgoingPart(round, part, buffer, extras, owner=owner, complete=lambda: np.copyto(buffer, taken()))
-        return OutgoingPart(round, part, taken, extras, owner=Owner.CALLER if taken is values else owner)
+        if taken is values:
+            owner = Owner.CALLER
+        return OutgoingPart(round, part, taken, extras, owner=owner)
 
     def encode(self, leaving: OutgoingPart, extras: dict[str, float]) -> Iterable[tuple[bytes, Buffer]]:
         """Encode a part, including the residual from earlier rounds."""
@@ -107,7 +117,9 @@ class GradientMessages(ExchangeRule):
                 entries = encoded = list(entries)
                 decoded = decode_own_entries(encoded, codec, leaving.part.size)
             self._keep(leaving, decoded, norm(decoded))
-        return self._yield_then_record_norm(leaving, entries) if self._measures_own else entries
+        if self._measures_own:
+            return self._yield_then_record_norm(leaving, entries)
+        return entries
 
     def _encode_chunk(self, chunk: Slice, values: np.ndarray) -> Buffer:
         codec = self._layout.codec.at(chunk)
@@ -132,12 +144,16 @@ class GradientMessages(ExchangeRule):
         # Without a bound, any received round is applied, even a later one from a faster peer.
         if self._lag is None:
             return MAX_ROUND
-        return round - self._lag if self._rule.is_delayed and not is_synchronous else round
+        if self._rule.is_delayed and not is_synchronous:
+            return round - self._lag
+        return round
 
     def is_ready(self, through: int) -> bool:
         if self._rule.is_delayed:
             return super().is_ready(through)
-        return not self._measures_own or self._lag is None or self._outgoing.newest >= self._newest - self._lag
+        if not self._measures_own or self._lag is None:
+            return True
+        return self._outgoing.newest >= self._newest - self._lag
 
     def collect(self, through: int, values: Vector, items: list[PeerMessage], sharers: int) -> Vector:
         if self._rule.is_delayed:
@@ -151,12 +167,14 @@ class GradientMessages(ExchangeRule):
         senders = {item.sender for item in items}
         items = self._filter_contributions(items)
         # Average over the accepted senders only.
-        peer_count = max(0, peer_count - len(senders - {item.sender for item in items}))
+        accepted = {item.sender for item in items}
+        peer_count = max(0, peer_count - len(senders - accepted))
         whole = self._schedule.whole
-        are_whole = all(item.slice == whole for item in items) and len({item.sender for item in items}) == len(items)
+        are_whole = len(accepted) == len(items) and all(item.slice == whole for item in items)
         divisor = self._rule.divisor(1 + peer_count)
         if not isinstance(values, np.ndarray):
-            _sum_remote(values, items, self._worker if are_whole else 0, divisor)
+            own_position = self._worker if are_whole else 0
+            _sum_remote(values, items, own_position, divisor)
             return
         if are_whole:
             sum_in_order(self._worker, values, items, divisor)
@@ -172,7 +190,8 @@ class GradientMessages(ExchangeRule):
     def _record_own_norms(self) -> None:
         # The norm is known once the part is encoded, but is recorded as late as the bound allows, so that the timing of
         # the sender thread cannot affect any decision.
-        for own in self._outgoing.take(self._newest - (self._lag or 0)).values():
+        lag = self._lag or 0
+        for own in self._outgoing.take(self._newest - lag).values():
             self.screen.note_own(own.slice, own.norm)
 
     def _collect_delayed(self, through: int, values: np.ndarray | Remote, items: list[PeerMessage]) -> None:
@@ -204,10 +223,11 @@ class GradientMessages(ExchangeRule):
             terms = self._filter_contributions(terms)
             self.contributors = tuple(term.sender for term in terms)
             # A later round may be added to an earlier one, term by term, which rounds differently.
-            is_one_sum = round == rounds[0] and len({term.slice for term in terms}) == 1
-            if is_one_sum and (total := self._early.take(round, [term.values for term in terms])) is not None:
-                remote.add(values, terms[0].slice, total)
-                continue
+            if round == rounds[0] and len({term.slice for term in terms}) == 1:
+                total = self._early.take(round, [term.values for term in terms])
+                if total is not None:
+                    remote.add(values, terms[0].slice, total)
+                    continue
             if self._reduce is not None:
                 for part in dict.fromkeys(term.slice for term in terms):
                     aggregate = self._reduce([term.values for term in terms if term.slice == part])
@@ -255,7 +275,9 @@ class GradientMessages(ExchangeRule):
         self._is_flushing = True
         # Flush every part except the last one sent; right after a schedule change, flush all of them.
         parts = self._schedule.parts
-        return parts - (self._newest - self._schedule.since >= parts)
+        if self._newest - self._schedule.since >= parts:
+            return parts - 1
+        return parts
 
     def has_flush_result(self) -> bool:
         return self._has_applied
@@ -283,7 +305,10 @@ class GradientMessages(ExchangeRule):
 
     def shared(self) -> tuple[State, dict[str, Any]]:
         arrays, offences = self.screen.state(self._schedule, self._layout.parts)
-        return arrays, {"offences": offences} | ({LINEAGE: self._lineage} if self._rule.is_delayed else {})
+        values: dict[str, Any] = {"offences": offences}
+        if self._rule.is_delayed:
+            values[LINEAGE] = self._lineage
+        return arrays, values
 
     def load_shared(self, arrays: State, values: dict[str, Any], helper: int, round: int, applied: int) -> None:
         self.begin(round)
@@ -298,12 +323,15 @@ def _add_overlap(span: slice, values: np.ndarray, items: list[PeerMessage], shar
         start, stop = max(span.start, item.slice.start), min(span.stop, item.slice.stop)
         if start < stop:
             term = item.values[start - item.slice.start : stop - item.slice.start]
-            values[start:stop] += term if share is None else term * share
+            if share is not None:
+                term = term * share
+            values[start:stop] += term
 
 
 def _sum_remote(own: Remote, items: list[PeerMessage], worker: int, divisor: int) -> None:
     """Set own = (own + others) / divisor. The vectors of lower-numbered workers are summed first."""
-    if before := [item for item in items if item.sender < worker]:
+    before = [item for item in items if item.sender < worker]
+    if before:
         own.add(before[0].slice, ordered_sum([item.values for item in before]))
     for item in items:
         if item.sender >= worker:
@@ -320,7 +348,8 @@ def sum_in_order(worker: int, own: np.ndarray, items: list[PeerMessage], divisor
     by_worker = [(item.sender, item.values) for item in items] + [(worker, own)]
     vectors = [vector for _, vector in sorted(by_worker, key=lambda pair: pair[0])]
     # Multiplication is faster, and is exact if the divisor is a power of two.
-    scale = np.float32(1 / divisor) if divisor & (divisor - 1) == 0 else None
+    is_power_of_two = divisor & (divisor - 1) == 0
+    scale = np.float32(1 / divisor) if is_power_of_two else None
 
     def work(span: slice) -> None:
         scratch = np.empty(min(BLOCK_VALUES, span.stop - span.start), np.float32)
@@ -332,8 +361,10 @@ def sum_in_order(worker: int, own: np.ndarray, items: list[PeerMessage], divisor
                 term = mine if vector is own else vector[block]
                 if total is None:
                     total = term
-                    continue
-                total = np.add(total, term, out=mine if term is mine or total is mine else scratch[: mine.size])
+                elif term is mine or total is mine:
+                    total = np.add(total, term, out=mine)
+                else:
+                    total = np.add(total, term, out=scratch[: mine.size])
             if scale is None:
                 mine /= np.float32(divisor)
             elif divisor > 1:

@@ -90,26 +90,46 @@ class ParameterRule(ExchangeRule):
         screen: UpdateFilter | None = None,
         weights: WeightRule | None = None,
     ):
-        super().__init__(worker, layout, lag, buffers or BufferPool(), screen or UpdateFilter(worker))
+        buffers = buffers or BufferPool()
+        screen = screen or UpdateFilter(worker)
+        super().__init__(worker, layout, lag, buffers, screen)
         self._reduce = reduce
         self._measures_norms = measures_norms
+        is_exact = layout.codec.is_exact
+        is_bounded = lag is not None
+        delay = lag or 0
+        part_counts = layout.parts or (layout.schedule.parts,)
+
         # An exact codec sends the array itself, and without a bound the rule modifies it while it is being sent.
-        self._owner = Owner.RULE if layout.codec.is_exact and lag is not None else Owner.POOL
-        # The last agreed weights. An exact codec does not encode against them, but norms are measured from them.
-        needs_agreed = lag is not None and (not layout.codec.is_exact or self.screen.is_gating or measures_norms)
-        # A joiner needs them too, unless each round leaves all workers with the same weights.
-        differs_after_round = lag is not None and (lag > 0 or max(layout.parts, default=layout.schedule.parts) > 1)
-        self.weights = weights or WeightRule(initial if needs_agreed or differs_after_round else None)
+        self._owner = Owner.POOL
+        if is_exact and is_bounded:
+            self._owner = Owner.RULE
+
+        needs_agreed = differs_after_round = False
+        if is_bounded:
+            # The last agreed weights. An exact codec does not encode against them, but norms are measured from them.
+            needs_agreed = not is_exact or self.screen.is_gating or measures_norms
+            # A joiner needs them too, unless each round leaves all workers with the same weights.
+            differs_after_round = delay > 0 or max(part_counts) > 1
+        if weights is not None:
+            self.weights = weights
+        elif needs_agreed or differs_after_round:
+            self.weights = WeightRule(initial)
+        else:
+            self.weights = WeightRule(None)
         self._agreed = self.weights.shared if needs_agreed else None
-        self._reference = None if layout.codec.is_exact else self._agreed
-        has_origin = lag is None and not layout.codec.is_exact
-        self._origin = initial.astype(np.float32, copy=True) if has_origin else None
+        self._reference = None if is_exact else self._agreed
+        self._origin = None
+        if not is_bounded and not is_exact:
+            self._origin = initial.astype(np.float32, copy=True)
+
         # A stream weights its mean, and clipping of raw weights needs the shared ones of the moment.
-        reduces_as_sent = weights is None and not (measures_norms and layout.codec.is_exact)
-        self._early = EarlySums(reduce, (lag or 0) if reduces_as_sent else 0, worker)
+        clips_raw_weights = measures_norms and is_exact
+        reduces_as_sent = weights is None and not clips_raw_weights
+        self._early = EarlySums(reduce, delay if reduces_as_sent else 0, worker)
         # The pool's job that adds the latest mean to the shared weights.
         self._moving: Future[None] | None = None
-        self._outgoing = PublishedRounds(backlog if lag is None else None)
+        self._outgoing = PublishedRounds(None if is_bounded else backlog)
         # For each in-flight round: the corrections made to its slice since publishing, to the weights and the
         # reference.
         self._shifts: dict[int, tuple[np.ndarray, np.ndarray]] = {}
@@ -117,8 +137,10 @@ class ParameterRule(ExchangeRule):
         self._senders: list[int] = []
         self._skipped: set[int] = set()
         # A joiner gets the reference's shifts, in one row for each round in flight.
-        has_shifts = self._reference is not None and (lag or 0) >= min(layout.parts, default=layout.schedule.parts)
-        self._shift_rows = (lag or 0) if has_shifts and weights is None else 0
+        has_shifts = self._reference is not None and delay >= min(part_counts)
+        self._shift_rows = 0
+        if has_shifts and weights is None:
+            self._shift_rows = delay
         # The slice of each in-flight round.
         self._in_flight_slices: dict[int, Slice] = {}
         # The slices whose references differ between workers, and the round in which each was last realigned.
@@ -140,16 +162,23 @@ class ParameterRule(ExchangeRule):
         if self._reference is not None:
             is_whole |= any(_overlap(part, diverged) for diverged in self._diverged)
             self._diverged = {diverged for diverged in self._diverged if not _overlap(part, diverged)}
-            reference = None if is_whole else self._reference[part.start : part.stop]
-        owner = Owner.RULE if is_whole and self._lag is not None else self._owner
+            if not is_whole:
+                reference = self._reference[part.start : part.stop]
+        owner = self._owner
+        if is_whole and self._lag is not None:
+            owner = Owner.RULE
+
         buffer = self._buffers.take(part.size)
         extras = dict[str, float]()
-        if isinstance(values, Gathered) and reference is not None and is_reference_fixed:
-            subtract_later = partial(_fill_outgoing, buffer, extras, values.gather(part, buffer), reference)
-            return OutgoingPart(round, part, buffer, extras, is_whole, owner, subtract_later)
-        if isinstance(values, np.ndarray | Gathered):
-            weights = values[part.start : part.stop] if isinstance(values, np.ndarray) else values.gather(part, buffer)
-            _fill_outgoing(buffer, extras, weights, reference)
+        if isinstance(values, np.ndarray):
+            _fill_outgoing(buffer, extras, values[part.start : part.stop], reference)
+            return OutgoingPart(round, part, buffer, extras, is_whole, owner)
+        if isinstance(values, Gathered):
+            fill = partial(_fill_outgoing, buffer, extras, values.gather(part, buffer), reference)
+            if reference is not None and is_reference_fixed:
+                # The sender thread subtracts the reference.
+                return OutgoingPart(round, part, buffer, extras, is_whole, owner, fill)
+            fill()
             return OutgoingPart(round, part, buffer, extras, is_whole, owner)
 
         fetch = values.read(part)
@@ -180,7 +209,9 @@ class ParameterRule(ExchangeRule):
         self._measure(leaving)
         if self._origin is not None and not leaving.is_whole:
             add_to(leaving.values, self._origin[leaving.part.start : leaving.part.stop], -1.0)
-        codec = CODECS["raw"] if leaving.is_whole and not self._layout.codec.is_exact else self._layout.codec
+        codec = self._layout.codec
+        if leaving.is_whole and not codec.is_exact:
+            codec = CODECS["raw"]
         entries: Iterable[tuple[bytes, Buffer]] = encode_vector(
             self._layout,
             "part",
@@ -215,18 +246,22 @@ class ParameterRule(ExchangeRule):
         return entries
 
     def _measure(self, leaving: OutgoingPart) -> None:
-        is_ordinary = self._reference is None or not leaving.is_whole
-        if self.divergence is not None and self.divergence.growth.limit and is_ordinary:
-            growth = self.divergence.growth
-            measure = growth.measure_weights if self._reference is None else growth.measure
-            leaving.extras.update(measure(leaving.part, norm(leaving.values)).extras())
+        if self.divergence is None or not self.divergence.growth.limit:
+            return
+        growth = self.divergence.growth
+        if self._reference is None:
+            leaving.extras.update(growth.measure_weights(leaving.part, norm(leaving.values)).extras())
+        elif not leaving.is_whole:
+            leaving.extras.update(growth.measure(leaving.part, norm(leaving.values)).extras())
 
     def _without_diverged(self, round: int, mine: PeerMessage | None, items: list[PeerMessage]) -> list[PeerMessage]:
         """The peers' contributions that may count. Raises as `DivergenceWatch.leave_out`."""
         # A worker that was ahead and has joined again sends some rounds twice. Its later contribution counts.
         items = list({one.sender: one for one in items}.values())
+        if self.divergence is None:
+            return items
         measures = {one.sender: Measure.of(one.extras) for one in (mine, *items) if one is not None}
-        left_out = self.divergence.leave_out(self._worker, round, measures) if self.divergence else []
+        left_out = self.divergence.leave_out(self._worker, round, measures)
         return [one for one in items if one.sender not in left_out]
 
     def _add_origin(self, message: PeerMessage) -> None:
@@ -235,7 +270,8 @@ class ParameterRule(ExchangeRule):
             add_to(message.values, self._origin[message.slice.start : message.slice.stop])
 
     def _decode(self, entries: list[tuple[bytes, Buffer]], part: Slice, out: np.ndarray | None = None) -> np.ndarray:
-        out = self._buffers.take(part.size) if out is None else out
+        if out is None:
+            out = self._buffers.take(part.size)
         codec = self._layout.codec
         for chunk, (_, payload) in zip(codec.pieces(Slice(0, part.size)), entries, strict=True):
             codec.at(chunk).decode(payload, out[chunk.start : chunk.stop])
@@ -250,7 +286,9 @@ class ParameterRule(ExchangeRule):
     def _shrink(self, received: PeerMessage) -> None:
         """Store a large part in 16 bits again, as bytes, if it came in them; only these codecs repeat exactly."""
         codec, values = self._layout.codec, received.values
-        if isinstance(codec, Half) and self._lag and not received.is_whole and values.size > MAX_DECODED_VALUES:
+        if not self._lag or values.size <= MAX_DECODED_VALUES:
+            return
+        if isinstance(codec, Half) and not received.is_whole:
             packed = np.empty(2 * values.size, np.uint8)
             for start, stop in codec.pieces(Slice(0, values.size)):
                 packed[2 * start : 2 * stop] = np.frombuffer(codec.encode(values[start:stop]), np.uint8)
@@ -302,26 +340,13 @@ class ParameterRule(ExchangeRule):
             return
         is_skipped = self._note_senders(round, sorted(by_worker))
         part = mine.slice
-        aligned = {}
-        for worker, message in sorted(by_worker.items()):
-            if message.slice != part:
-                self.counts["misaligned"] += 1
-                continue
-            has_other_reference = not message.is_whole and message.extras.get("b") != mine.extras.get("b")
-            if (
-                self._reference is not None
-                and has_other_reference
-                and not mine.is_whole
-                and round > self._realigned_in_round.get(part, 0)
-            ):
-                self.counts["diverged"] += 1
-                self._diverged.add(part)
-            aligned[worker] = message
-        usable, max_norm = self._filter_contributions(part, aligned)
+        usable, max_norm = self._filter_contributions(part, self._aligned(round, mine, by_worker))
         self.contributors = tuple([message.sender for message in usable])
         terms = [(message.values, message.is_whole) for message in usable]
         # If this worker's weights are no longer finite, adopt the average of the others.
-        is_non_finite = not is_idle and not any(message is mine for message in usable) and not is_finite(mine.values)
+        is_rejected = not is_idle and not any(message is mine for message in usable)
+        is_non_finite = is_rejected and not is_finite(mine.values)
+
         reference = None if self._reference is None else self._reference[part.start : part.stop]
         are_weights = reference is None or all(is_whole for _, is_whole in terms)
         if are_weights:
@@ -330,11 +355,14 @@ class ParameterRule(ExchangeRule):
             assert reference is not None, "differences need a reference"
             changes = [subtract(term, reference) if is_whole else term for term, is_whole in terms]
             average = self._reduced(round, changes) if changes else None
-        if average is None or (max_norm * len(terms) > MAX_SAFE_NORM and not is_finite(average)):
+        if average is None or _has_overflowed(average, max_norm * len(terms)):
             # All workers reach this decision together, and keep their own weights.
             self._shifts.pop(round, None)
             return
-        is_fresh = are_weights and (round == self._newest or (self._is_flushing and mine.is_whole))
+
+        is_final = self._is_flushing and mine.is_whole
+        is_latest = round == self._newest or is_final
+        is_fresh = are_weights and is_latest
         if is_skipped and not is_fresh:
             self._shifts.pop(round, None)
             return
@@ -342,12 +370,13 @@ class ParameterRule(ExchangeRule):
             self._realigned_in_round[part] = self._newest
         sent = Sent.WEIGHTS if are_weights else Sent.DIFFERENCES
         change = self._early.take_change(average)
-        if is_fresh or (are_weights and is_non_finite):
+        replaces_non_finite = are_weights and is_non_finite
+        if is_fresh or replaces_non_finite:
             self._shifts.pop(round, None)
             self.weights.apply(values, part, Sent.WEIGHTS, average, None)
         elif is_idle:
             self._follow(round, part, values, sent, average)
-        elif change is not None and not is_non_finite and round not in self._shifts and not self._is_in_flight(part):
+        elif change is not None and not is_non_finite and self._is_independent(round, part):
             self._apply_change(part, values, sent, average, change)
         elif are_weights:
             # The sender thread may still read this worker's own array.
@@ -358,6 +387,27 @@ class ParameterRule(ExchangeRule):
         else:
             own = self.weights.difference(part, mine.values) if mine.is_whole else mine.values
             self._correct(round, part, values, Sent.DIFFERENCES, average, own)
+
+    def _aligned(self, round: int, mine: PeerMessage, by_worker: dict[int, PeerMessage]) -> dict[int, PeerMessage]:
+        """Return the contributions with the slice of `mine`, in worker order, and note those with another reference."""
+        part = mine.slice
+        is_difference = self._reference is not None and not mine.is_whole
+        compares_references = is_difference and round > self._realigned_in_round.get(part, 0)
+        aligned = {}
+        for worker, message in sorted(by_worker.items()):
+            if message.slice != part:
+                self.counts["misaligned"] += 1
+                continue
+            has_other_reference = not message.is_whole and message.extras.get("b") != mine.extras.get("b")
+            if compares_references and has_other_reference:
+                self.counts["diverged"] += 1
+                self._diverged.add(part)
+            aligned[worker] = message
+        return aligned
+
+    def _is_independent(self, round: int, part: Slice) -> bool:
+        """Whether a round lacks no earlier correction, and no later round in flight will lack its own."""
+        return round not in self._shifts and not self._is_in_flight(part)
 
     def _apply_change(
         self, part: Slice, values: np.ndarray | Remote, sent: Sent, average: np.ndarray, change: np.ndarray
@@ -380,16 +430,18 @@ class ParameterRule(ExchangeRule):
 
     def _follow(self, round: int, part: Slice, values: np.ndarray | Remote, sent: Sent, average: np.ndarray) -> None:
         """Apply a round from before this worker's join: its weights move as the shared ones do."""
-        if (shift := self._shifts.pop(round, None)) is not None and sent is Sent.DIFFERENCES:
+        shift = self._shifts.pop(round, None)
+        if shift is not None and sent is Sent.DIFFERENCES:
             average -= shift[1]
         self._correct(round, part, values, sent, average, self.weights.idle_term(part, sent))
 
     def _filter_contributions(self, part: Slice, by_worker: dict[int, PeerMessage]) -> tuple[list[PeerMessage], float]:
         """Return a round's contributions that the update filter accepts, in worker order, and their largest norm."""
         terms = list(by_worker.values())
-        for message in terms:
-            if self._agreed is not None and (self._reference is None or message.is_whole):
-                message.norm = distance(message.values, self._agreed[part.start : part.stop])
+        if self._agreed is not None:
+            for message in terms:
+                if self._reference is None or message.is_whole:
+                    message.norm = distance(message.values, self._agreed[part.start : part.stop])
         accepted = self.screen.usable(part, terms, is_gated=self._agreed is not None)
         usable = [message for message in terms if message.sender in accepted]
         return usable, max((message.norm for message in usable), default=0.0)
@@ -429,8 +481,11 @@ class ParameterRule(ExchangeRule):
     def _apply_on_arrival(self, values: np.ndarray | Remote, items: list[PeerMessage], peer_count: int) -> None:
         for item in items:
             mine = self._outgoing.get(item.round)
-            if mine is None or mine.slice != item.slice:
-                self.counts["late" if mine is None else "misaligned"] += 1
+            if mine is None:
+                self.counts["late"] += 1
+                continue
+            if mine.slice != item.slice:
+                self.counts["misaligned"] += 1
                 continue
             item.norm = distance(item.values, mine.values)
             if not self.screen.usable(item.slice, [item]):
@@ -460,7 +515,8 @@ class ParameterRule(ExchangeRule):
         return arrays, {"broken": [list(part) for part in self._diverged], "offences": offences}
 
     def load_state(self, arrays: State, values: dict[str, Any]) -> None:
-        self.weights.load(arrays, self._reference is not None and not values.get("is_solo"))
+        is_relative = self._reference is not None and not values.get("is_solo")
+        self.weights.load(arrays, is_relative)
         if self._origin is not None:
             # An earlier release has sent the weights themselves.
             self._origin[:] = arrays.get("origin", 0.0)
@@ -490,8 +546,10 @@ class ParameterRule(ExchangeRule):
 
     def load_in_flight(self, arrays: State, values: dict[str, Any]) -> None:
         super().load_in_flight(arrays, values)
-        # Up to 0.6.0, `origin` had the helper and the round of a join.
-        self._joined_after = values["origin"][1] if values.get("origin") else values.get("joined_after", 0)
+        self._joined_after = values.get("joined_after", 0)
+        if values.get("origin"):
+            # Up to 0.6.0, `origin` had the helper and the round of a join.
+            self._joined_after = values["origin"][1]
         self._load_rounds_in_flight(values)
         for round in values["shifted"]:
             weight_shift, reference_shift = arrays[f"shift.{round}"].copy()
@@ -542,6 +600,11 @@ def _fill_outgoing(
         return
     extras["b"] = float(checksum(as_bytes(reference)))
     np.subtract(weights, reference, out=buffer)
+
+
+def _has_overflowed(average: np.ndarray, norm_sum: float) -> bool:
+    """`norm_sum` bounds the sum of the contributions' norms; if it is small, the values need no check."""
+    return norm_sum > MAX_SAFE_NORM and not is_finite(average)
 
 
 def _overlap(one: Slice, other: Slice) -> bool:

@@ -61,13 +61,22 @@ class GradientRule:
         The caller owns the result. With `may_borrow`, it may be `gradient` itself.
         """
         if self.pending is not None:
-            self.pending += gradient if isinstance(gradient, np.ndarray) else gradient.read(Slice(0, gradient.size))()
+            if isinstance(gradient, np.ndarray):
+                self.pending += gradient
+            else:
+                fetch = gradient.read(Slice(0, gradient.size))
+                self.pending += fetch()
+
         is_whole = part.size == gradient.size and not self._is_dirty
         if not isinstance(gradient, np.ndarray):
-            return gradient.read(part) if is_whole else self._take_remote(part, gradient)
+            if is_whole:
+                return gradient.read(part)
+            return self._take_remote(part, gradient)
         if self._remote is not None:
             return self._take_remote(part, self._remote.beside(gradient))
-        return gradient if is_whole and may_borrow else self._take_local(part, gradient)
+        if is_whole and may_borrow:
+            return gradient
+        return self._take_local(part, gradient)
 
     def _take_remote(self, part: Slice, gradient: Remote) -> Callable[[], np.ndarray]:
         self._remote = self._remote or gradient.beside(self._window)
@@ -105,7 +114,8 @@ class GradientRule:
     def drop_in_flight(self) -> None:
         """After `load_state`: the parts that were sent will never be applied."""
         if self.pending is not None:
-            self.pending[:] = self._window + (self.feedback.residual if self.feedback.residual.size else 0)
+            residual = self.feedback.residual if self.feedback.residual.size else 0
+            self.pending[:] = self._window + residual
 
     def divisor(self, contributors: int) -> int:
         """What the sum of so many workers' gradients is divided by."""
@@ -117,9 +127,14 @@ class GradientRule:
         if self.pending is not None:
             vectors["pending"] = self.pending
         if has_window:
-            whole = Slice(0, self._window.size)
-            vectors["window"] = self._window.copy() if self._remote is None else self._remote.read(whole)()
+            vectors["window"] = self._copy_of_window()
         return vectors
+
+    def _copy_of_window(self) -> np.ndarray:
+        if self._remote is None:
+            return self._window.copy()
+        fetch = self._remote.read(Slice(0, self._window.size))
+        return fetch()
 
     def load_state(self, vectors: Mapping[str, np.ndarray]) -> None:
         self.feedback.load_state(vectors["residual"])

@@ -53,7 +53,9 @@ class WeightRule:
         self.shared = None if shared is None else shared.astype(np.float32, copy=True)
         self._outer = outer
         self._is_shared_missing = False
-        self._velocity = np.zeros_like(self.shared) if outer is not None and outer.momentum else None
+        self._velocity = None
+        if outer is not None and outer.momentum:
+            self._velocity = np.zeros_like(self.shared)
 
     def shared_in(self, span: Slice) -> np.ndarray:
         """A view of the shared weights."""
@@ -69,7 +71,11 @@ class WeightRule:
     def complete(self, weights: np.ndarray | Remote) -> None:
         """After `load`: this worker's weights stand in for shared weights that were missing."""
         if self._is_shared_missing and self.shared is not None:
-            self.shared[:] = weights if isinstance(weights, np.ndarray) else weights.read(Slice(0, weights.size))()
+            if isinstance(weights, np.ndarray):
+                self.shared[:] = weights
+            else:
+                fetch = weights.read(Slice(0, weights.size))
+                self.shared[:] = fetch()
         self._is_shared_missing = False
 
     def difference(
@@ -82,12 +88,17 @@ class WeightRule:
         """The unsent steps. `in_flight` has our unapplied contributions for the span, decoded, oldest first."""
         difference: np.ndarray = np.subtract(weights, self.shared_in(span), out=out)
         for sent, term in in_flight:
-            np.subtract(difference if sent is Sent.DIFFERENCES else weights, term, out=difference)
+            if sent is Sent.DIFFERENCES:
+                np.subtract(difference, term, out=difference)
+            else:
+                np.subtract(weights, term, out=difference)
         return difference
 
     def idle_term(self, span: Slice, sent: Sent) -> np.ndarray:
         """The own contribution of a worker that has sent nothing, in a new array."""
-        return np.zeros(span.size, np.float32) if sent is Sent.DIFFERENCES else self.shared_in(span).copy()
+        if sent is Sent.DIFFERENCES:
+            return np.zeros(span.size, np.float32)
+        return self.shared_in(span).copy()
 
     def apply(
         self,
@@ -118,7 +129,8 @@ class WeightRule:
             mean -= made[1]
         self.move_shared(span, sent, mean)
         if own is None:
-            remote.write(weights, span, mean if self.shared is None else self.shared_in(span))
+            result = mean if self.shared is None else self.shared_in(span)
+            remote.write(weights, span, result)
 
     def move_shared(self, span: Slice, sent: Sent, mean: np.ndarray) -> None:
         """The part of `apply` that changes the shared weights, after any outer step."""
@@ -138,20 +150,24 @@ class WeightRule:
         for start in range(0, span.size, size):
             block = slice(start, min(start + size, span.size))
             piece = Slice(span.start + block.start, span.start + block.stop)
-            self.apply(weights, piece, sent, mean[block], None if own is None else own[block].copy())
+            own_block = None if own is None else own[block].copy()
+            self.apply(weights, piece, sent, mean[block], own_block)
 
     def _take_outer_step(self, span: Slice, sent: Sent, mean: np.ndarray) -> None:
         """Replace the mean by the result of the outer step."""
         velocity = None if self._velocity is None else self._velocity[span.start : span.stop]
-        if velocity is not None and sent >= Sent.ALIGNMENT:
-            velocity[:] = 0
-        if self._outer is None or sent >= Sent.ALIGNMENT:
+        if self._outer is None:
+            return
+        if sent >= Sent.ALIGNMENT:
+            if velocity is not None:
+                velocity[:] = 0
             return
 
         for start in range(0, span.size, BLOCK):
             block = slice(start, start + BLOCK)
             before = self.shared_in(span)[block] if sent is Sent.WEIGHTS else np.float32(0)
-            update = self._outer.update(before - mean[block], None if velocity is None else velocity[block])
+            block_velocity = None if velocity is None else velocity[block]
+            update = self._outer.update(before - mean[block], block_velocity)
             np.subtract(before, update, out=mean[block])
 
     def checksum(self, span: Slice) -> int:

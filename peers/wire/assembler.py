@@ -59,12 +59,8 @@ class Assembler:
         if header.i == 0:
             self._begin(entry, header)
         partial, codec = self._partial, self._codec
-        if (
-            partial is None
-            or codec is None
-            or (partial.kind, partial.round) != (header.k, header.r)
-            or header.i != self._next
-        ):
+        is_next = partial is not None and (partial.kind, partial.round, self._next) == (header.k, header.r, header.i)
+        if partial is None or codec is None or not is_next:
             raise MessageError(
                 "incomplete", f"chunk {header.i} of {header.k} {header.r} arrived without the preceding chunks"
             )
@@ -90,7 +86,9 @@ class Assembler:
         allowed_codecs = self._kinds.vectors[header.k]
         codec = next((codec for codec in allowed_codecs if codec.name == header.c), None)
         # The layout validates the slice before anything of that size is computed or allocated.
-        chunks = list(codec.pieces(span)) if codec and self._layout.allows(header.k, header.r, span) else []
+        chunks = []
+        if codec and self._layout.allows(header.k, header.r, span):
+            chunks = list(codec.pieces(span))
         if codec is None or not chunks or header.n != len(chunks):
             description = f"{header.c[:32]} [{header.a}, {header.b}) in {header.n} chunks"
             raise MessageError(
@@ -182,9 +180,11 @@ class Decoder:
             try:
                 received = stream.assembler.feed(entry)
             except MessageError as error:
-                is_our_loss = error.reason == "incomplete" and (stream.is_torn or stream.is_damaged)
+                has_gap = stream.is_torn or stream.is_damaged
+                is_our_loss = has_gap and error.reason == "incomplete"
                 error.is_offence = not error.is_damage and not is_our_loss
-                stream.is_damaged = stream.is_damaged or error.is_damage
+                if error.is_damage:
+                    stream.is_damaged = True
                 raise
             if received is not None:
                 stream.is_torn = stream.is_damaged = False

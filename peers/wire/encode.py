@@ -39,6 +39,7 @@ def encode_vector(
         extras: scalars for the first header.
     """
     codec = codec or layout.message_kinds.vectors[kind][0]
+    extras = extras or {}
     chunks = list(codec.pieces(whole))
     for index, chunk in enumerate(chunks):
         part = values[chunk.start - whole.start : chunk.stop - whole.start]
@@ -53,7 +54,7 @@ def encode_vector(
             b=whole.stop,
             f=layout.fingerprint,
             c=codec.name,
-            x=extras if extras and index == 0 else {},
+            x=extras if index == 0 else {},
             z=bytes(CHECKSUM_BYTES),
         )
         yield encode_header(header, payload), payload

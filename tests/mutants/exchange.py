@@ -59,8 +59,8 @@ MUTANTS = (
     Mutant(
         "after a change of parts at the last step the last part never leaves",
         GRADIENTS,
-        "return parts - (self._newest - self._schedule.since >= parts)",
-        "return parts - 1",
+        "if self._newest - self._schedule.since >= parts:",
+        "if True:",
         f"{JOINTS}::test_everything_leaves_wherever_in_a_run_the_parts_change",
     ),
     Mutant(
@@ -80,7 +80,7 @@ MUTANTS = (
     Mutant(
         "weights whose sum overflows become infinite",
         PARAMETERS,
-        "if average is None or (max_norm * len(terms) > MAX_SAFE_NORM and not is_finite(average)):",
+        "if average is None or _has_overflowed(average, max_norm * len(terms)):",
         "if average is None:",
         f"{WEIGHTS_INCARNATIONS}::test_weights_whose_sum_overflows_stay_unchanged",
     ),

@@ -94,8 +94,8 @@ MUTANTS = (
     Mutant(
         "a step that all stop after is synchronised only where something is due",
         "degan/core/job/loop.py",
-        "(is_sync_point or stop.is_agreed) and",
-        "is_sync_point and",
+        "if is_sync_point or stop.is_agreed:",
+        "if is_sync_point:",
         INCARNATIONS + "test_a_step_that_all_stop_after_is_synchronised_though_nothing_is_due",
     ),
     Mutant(

@@ -57,8 +57,8 @@ MUTANTS = (
     Mutant(
         "the pool's sum includes a rejected part",
         "peers/exchange/early_sums.py",
-        " or list(map(id, operands)) != list(map(id, vectors))",
-        "",
+        "if list(map(id, operands)) != list(map(id, vectors)):",
+        "if False:",
         "tests/peers/exchange/test_early_sums.py::test_the_results_are_the_same_also_if_a_part_is_rejected",
     ),
     Mutant(

@@ -57,8 +57,8 @@ MUTANTS = (
     Mutant(
         "each chunk has the small numbers of the first",
         "peers/wire/encode.py",
-        "x=extras if extras and index == 0 else {},",
-        "x=extras or {},",
+        "x=extras if index == 0 else {},",
+        "x=extras,",
         f"{GOLDEN}test_a_long_vector_travels_in_chunks_and_only_the_first_has_extras",
     ),
     Mutant(

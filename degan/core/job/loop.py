@@ -124,27 +124,19 @@ class Loop:
 
         values = self._newest_values()
         self._recall_history(values)
-        has_stopped_early = bool(self._settings.run.early_stopping and choice.from_checkpoint(values).ended)
-        has_finished = newest >= self._budget.last_step_of(values) or has_stopped_early
+        has_finished = self._has_finished(newest, values)
         trained_on = values.get("data_digest")
         self.is_outdated = has_finished and trained_on not in (None, self._workload.found.digest)
-        is_dynamic = attendance.has_dynamic_membership(self._settings)
-        # The others may have finished the run before this worker's first checkpoint.
-        may_be_late = (is_dynamic and self._site.resume is not None) or not self._site.is_first
         if self._mode.bus is not None and self._mode.ends_alike:
             results = self._hand_over.own_results(self._mode.bus)
-            if has_finished and (continuation := self._hand_over.continuation(results)):
-                raise UsageError(f"this worker has finished after {self._settings.unit} {newest:,}, but {continuation}")
-            # A peer that has taken the final model comes to no rendezvous.
-            if has_finished and (
-                is_dynamic or not self._site.is_first or final_model.is_taken(results, self._settings)
-            ):
-                return self._offer_result(results, newest)
-            if self._settings.run.extended_from and self._site.is_first and not self._resume_from:
-                # It does not know the extension's total yet, and its own may be that of the result which is extended.
-                may_be_late = False
-            if not has_finished and (may_be_late or self._resume_from) and (last := self._fetch_result(results)):
-                return last
+            if has_finished:
+                self._check_not_continued(results, newest)
+                if self._skips_rendezvous(results):
+                    return self._offer_result(results, newest)
+            elif self._may_have_missed_end():
+                last = self._fetch_result(results)
+                if last:
+                    return last
 
         self._choose_rule(has_finished, values)
         try:
@@ -157,12 +149,14 @@ class Loop:
             bus = self._mode.bus
             if bus is None or self._site.is_first or not self._mode.ends_alike:
                 raise
-            if not (last := self._fetch_result(self._hand_over.own_results(bus))):
+            last = self._fetch_result(self._hand_over.own_results(bus))
+            if not last:
                 raise
             return last
         self.is_outdated &= step == newest
         if not has_finished or step != newest:
-            describe.write_contents(self._workload, self._run_folder, bool(step and self._resume_from), self._log)
+            is_resumed = step > 0 and bool(self._resume_from)
+            describe.write_contents(self._workload, self._run_folder, is_resumed, self._log)
         try:
             with self._monitor.tracking(step), self.saver.watching(step):
                 step = self._train(step)
@@ -176,8 +170,7 @@ class Loop:
             if isinstance(error, DivergedError) and isinstance(self._mode, PeerRunner):
                 self._checkpoints.forget_after((error.round - 1) // self._mode.rounds_per_step)
                 self._workload.learner.note_diverged()
-            has_result = self._mode.ends_alike and self._settings.bus.keep_result_h
-            if isinstance(error, LeaseExpiredError) and not has_result and self._mode.company().has_finished:
+            if isinstance(error, LeaseExpiredError) and self._has_ended_without_result():
                 self.has_left = True
                 self._log(f"{error}; stopping, because the others have finished, and left no model to take")
                 return max(self._checkpoints.steps(), default=0)
@@ -204,7 +197,8 @@ class Loop:
         mode = self._mode
         stop = self._stop
         monitor = self._monitor
-        periods = [settings.run.evaluate_every, settings.run.snapshot_every, settings.checkpoint_every]
+        intervals = (settings.run.evaluate_every, settings.run.snapshot_every, settings.checkpoint_every)
+        periods = [every for every in intervals if every]
         # In rounds the runner exchanges between the algorithm's methods; elsewhere the algorithm calls the exchange.
         around_algorithm = timesheet.EXCHANGE if isinstance(mode, HasRounds) else timesheet.TRAINING
 
@@ -231,7 +225,7 @@ class Loop:
 
             # Train, and exchange with the peers.
             began_s = time.monotonic()
-            is_periodic = any(every and step % every == 0 for every in periods)
+            is_periodic = any(step % every == 0 for every in periods)
             is_sync_point = is_periodic or step == mode.length.last or self._budget.is_sync_point(step)
             drawn = self._workload.drawn
             try:
@@ -251,8 +245,10 @@ class Loop:
             activity.current().has_pace |= has_trained
             self._membership.note(step, membership, has_trained)
             stop.note_step(step, membership, time.monotonic())
+            has_model = False
             with activity.doing(timesheet.EXCHANGE):
-                has_model = (is_sync_point or stop.is_agreed) and mode.synchronise(step)
+                if is_sync_point or stop.is_agreed:
+                    has_model = mode.synchronise(step)
                 self._budget.update(step)
             self._trained_s += time.monotonic() - began_s
             monitor.note_step(step, losses, membership)
@@ -265,7 +261,8 @@ class Loop:
                 self._coverage.save()
 
             # Continue, stop together, or leave.
-            if (decision := stop.answer(step)) is not StopDecision.CONTINUE:
+            decision = stop.answer(step)
+            if decision is not StopDecision.CONTINUE:
                 return self._leave(step, decision)
             if is_last:
                 break
@@ -274,15 +271,23 @@ class Loop:
             monitor.save_early_samples(step, self._trained_s)
             if has_model and is_periodic:
                 monitor.show(step)
-                is_best = settings.run.keep_best and self._best.choice.best == step
-                is_best |= saves_each_evaluation(settings) and step % settings.run.evaluate_every == 0
-                if is_best or (settings.checkpoint_every and step % settings.checkpoint_every == 0):
+                if self._is_checkpoint_due(step):
                     self.saver.try_to_save(step)
             elif is_periodic:
                 monitor.skip(step)
             if self._best.has_ended(step) and step % settings.run.log_every:
                 monitor.write_stats(step, self._trained_s, stop.isolation.alone_steps)
         return self._finish(step)
+
+    def _is_checkpoint_due(self, step: int) -> bool:
+        settings = self._settings
+        if settings.run.keep_best and self._best.choice.best == step:
+            return True
+        if saves_each_evaluation(settings) and step % settings.run.evaluate_every == 0:
+            return True
+        if not settings.checkpoint_every:
+            return False
+        return step % settings.checkpoint_every == 0
 
     def _next_batch(self) -> Batch:
         advance()
@@ -298,10 +303,10 @@ class Loop:
             mode.inspect_weights()
         difference = self._hand_over.give_final(step, self._save_yielded)
         self.saver.is_final = not self.is_outdated
-        turn = None
+        turn = is_chosen = None
         if mode.bus is not None and self._settings.evaluates_once:
             turn = FinalEvaluation(mode.bus, step, self._site.history.identity)
-        is_chosen = None if turn is None else turn.is_first
+            is_chosen = turn.is_first
         if step < mode.length.last:
             # The round was evaluated, but the final exchange may have changed the model since.
             monitor.evaluate_final(step, is_chosen)
@@ -328,14 +333,20 @@ class Loop:
 
     def _warn_if_never_asked(self) -> None:
         settings, mode = self._settings, self._settings.mode
-        if not isinstance(mode, Federated) or settings.is_script or self._workload.drawn or self._has_trained:
+        if not isinstance(mode, Federated) or settings.is_script:
             return
-        is_sampled = (mode.cohort or mode.fraction * settings.workers) < settings.workers
-        if is_sampled and (mode.leader_trains or not self._mode.is_first()):
+        if self._workload.drawn or self._has_trained:
+            return
+        if not mode.leader_trains and self._mode.is_first():
+            return
+
+        key, cohort = "fraction", mode.fraction * settings.workers
+        if mode.cohort:
+            key, cohort = "cohort", mode.cohort
+        if cohort < settings.workers:
             fix = "set mode.sampling: uniform" if mode.sampling == "balanced" else "train for more rounds"
             self._site.console.warn_launcher(
-                f"warning: this worker was never asked, so the model has not seen its data; raise "
-                f"mode.{'cohort' if mode.cohort else 'fraction'}, or {fix}"
+                f"warning: this worker was never asked, so the model has not seen its data; raise mode.{key}, or {fix}"
             )
 
     # --- start and early stop -----------------------------------------------------------------
@@ -346,23 +357,32 @@ class Loop:
             history.load_state(values["history"])
         history.note_met(values.get(INCARNATIONS_KEY, ()))
 
+    def _has_finished(self, step: int, values: dict[str, Any]) -> bool:
+        """Whether the checkpoint of this step, which has these values, is the end of the run."""
+        if step >= self._budget.last_step_of(values):
+            return True
+        return bool(self._settings.run.early_stopping and choice.from_checkpoint(values).ended)
+
     def _choose_rule(self, has_finished: bool, values: dict[str, Any]) -> None:
         """Decide whether the newest checkpoint wins; `values` are those of this worker's."""
         settings, history = self._settings, self._site.history
         offers_result = self._mode.ends_alike and settings.bus.keep_result_h > 0
         is_unbounded = isinstance(settings.mode, Cellular | Gossip) and settings.mode.slack is None
         # Nobody can join a finished worker. A user who names a checkpoint asks to go back.
-        must_return = (has_finished and not (offers_result or is_unbounded)) or self._site.resume not in (
-            None,
-            "latest",
-        )
+        is_joinable = not has_finished or offers_result or is_unbounded
+        names_checkpoint = self._site.resume not in (None, "latest")
+        must_return = names_checkpoint or not is_joinable
         history.takes_newest = takes_newest(settings) and not must_return
         history.has_result = has_finished and offers_result and not values.get("is_taken")
 
     def _history_values(self) -> dict[str, Any]:
         history = self._site.history
-        values: dict[str, Any] = {"history": history.state()} if history.work else {}
-        return values | ({INCARNATIONS_KEY: history.incarnations} if history.incarnations else {})
+        values: dict[str, Any] = {}
+        if history.work:
+            values["history"] = history.state()
+        if history.incarnations:
+            values[INCARNATIONS_KEY] = history.incarnations
+        return values
 
     def _begin(self) -> int:
         """Rendezvous with the peers, and load a checkpoint or a peer's state; returns its step."""
@@ -390,22 +410,27 @@ class Loop:
         self._best.begin(step)
 
         # Only after the rendezvous: a refused start must not write settings that the next start would inherit.
+        own_steps = self._resume_from or [0]
         for hook in self._hooks:
-            hook.joined(self._site, step, is_own_step=step in (self._resume_from or [0]))
+            hook.joined(self._site, step, is_own_step=step in own_steps)
         describe.write_files(self._workload, self._run_folder, self._mode.is_first(), is_start=step == 0)
         return step
 
     def _check_new_start(self, step: int) -> None:
         """Raise UsageError if a resume would begin the run again, beside the checkpoints of another number."""
         site = self._site
-        is_new = step == 0 and site.resume is not None and site.is_first and not self._resume_from
-        if is_new and self._mode.ends_alike and takes_newest(self._settings):
+        if step > 0 or self._resume_from:
+            return
+        if site.resume is None or not site.is_first:
+            return
+        if self._mode.ends_alike and takes_newest(self._settings):
             home.check_no_idle_checkpoints(site.run, self._workload.worker)
 
     def _begin_budget(self, step: int) -> None:
         mode = self._mode
         self._budget.begin(step)
-        has_joined_at_end = step == mode.length.last < self._settings.run.steps and step not in self._resume_from
+        is_early_end = step == mode.length.last and step < self._settings.run.steps
+        has_joined_at_end = is_early_end and step not in self._resume_from
         if has_joined_at_end and isinstance(mode, HasLeader):
             # This worker has only now learnt that its round is the last one, whose model it needs.
             mode.synchronise(step)
@@ -413,17 +438,21 @@ class Loop:
     def _leave(self, step: int, decision: StopDecision) -> int:
         """Leave the run before its end, and save."""
         mode = self._mode
-        lease = mode.meeting.lease if decision is StopDecision.LEAVE and isinstance(mode, PeerRunner) else None
-        if lease is not None:
+        lease = None
+        if decision is StopDecision.LEAVE and isinstance(mode, PeerRunner):
+            lease = mode.meeting.lease
             # The goodbye needs Redis, which may have got the same signal.
             self.saver.save_interim()
         # After a goodbye, a peer that still receives from this worker would not count it as lost.
         if decision is not StopDecision.GIVE_UP:
             mode.leave(is_together=decision is StopDecision.STOP_TOGETHER)
-        if lease is not None and isinstance(kind := self._settings.mode, PartialExchange):
+        kind = self._settings.mode
+        if lease is not None and isinstance(kind, PartialExchange):
             self._is_flushed = kind.exchange == "gradients" and bool(kind.slack) and not kind.traits.all_reduces
         # Without Redis the parts in flight may have reached only some peers, and an interim checkpoint drops them.
-        if lease is None or not lease.has_outage or not self._checkpoints.is_interim(self._checkpoints.committed):
+        has_outage = lease is not None and lease.has_outage
+        keeps_interim = has_outage and self._checkpoints.is_interim(self._checkpoints.committed)
+        if not keeps_interim:
             self.saver.save(step)
         self.has_left = True
         self._coverage.end()
@@ -443,7 +472,9 @@ class Loop:
     def _share_cores(self) -> None:
         """Divide the cores again, because more workers may have started on this host."""
         if self._workload.shares_cores:
-            self._cores.share(1 + (len(self._mode.bus.local_peers) if self._mode.bus is not None else 0))
+            bus = self._mode.bus
+            local_peers = () if bus is None else bus.local_peers
+            self._cores.share(1 + len(local_peers))
 
     # --- checkpoints --------------------------------------------------------------------------
 
@@ -451,7 +482,8 @@ class Loop:
         self._membership.write()
         values: dict[str, Any] = {"trained_s": self._trained_s, **self._best.values(step)}
         values |= self._budget.values(step)
-        if (score := self._monitor.score_at(step)) is not None:
+        score = self._monitor.score_at(step)
+        if score is not None:
             values["score"] = score
         if self._is_flushed:
             values[FLUSHED_KEY] = True
@@ -496,7 +528,8 @@ class Loop:
         arrays, values = self._workload.restore(checkpoint)
         is_resized = checkpoint.agreed.get(WORKER_COUNT_KEY, self._settings.workers) != self._settings.workers
         # The number of workers sets the bounds of an all-reduce's chunks.
-        if checkpoint.is_regrouped or (is_resized and self._settings.mode.traits.all_reduces):
+        has_other_chunks = is_resized and self._settings.mode.traits.all_reduces
+        if checkpoint.is_regrouped or has_other_chunks:
             values = values | {"drops_in_flight": True}
         return arrays, values
 
@@ -505,6 +538,35 @@ class Loop:
         return self._checkpoints.values(self._resume_from[-1]) if self._resume_from else {}
 
     # --- a worker that was absent at the end, or is started again after it ---------------------
+
+    def _check_not_continued(self, results: Bus, step: int) -> None:
+        """Raise UsageError if the others have continued the run that this worker has finished."""
+        continuation = self._hand_over.continuation(results)
+        if continuation:
+            raise UsageError(f"this worker has finished after {self._settings.unit} {step:,}, but {continuation}")
+
+    def _skips_rendezvous(self, results: Bus) -> bool:
+        """Whether a finished worker only offers its model."""
+        if attendance.has_dynamic_membership(self._settings) or not self._site.is_first:
+            return True
+        # A peer that has taken the final model comes to no rendezvous.
+        return final_model.is_taken(results, self._settings)
+
+    def _may_have_missed_end(self) -> bool:
+        """Whether the others may have finished the run while this worker was absent."""
+        if self._resume_from or not self._site.is_first:
+            return True
+        if self._settings.run.extended_from:
+            # It does not know the extension's total yet, and its own may be that of the result which is extended.
+            return False
+        # The others may have finished the run before this worker's first checkpoint.
+        return self._site.resume is not None and attendance.has_dynamic_membership(self._settings)
+
+    def _has_ended_without_result(self) -> bool:
+        """Whether the others have finished a run that keeps no final model for absent workers."""
+        if self._mode.ends_alike and self._settings.bus.keep_result_h:
+            return False
+        return self._mode.company().has_finished
 
     def _offer_result(self, bus: Bus, step: int) -> int:
         """Offer the final model again. A finished worker skips the rendezvous."""
@@ -519,7 +581,8 @@ class Loop:
     def _fetch_result(self, bus: Bus) -> int | None:
         """Finish with the others' final model; returns its step, or None if they have not finished."""
         restore = partial(self._load, self._resume_from[-1]) if self._resume_from else None
-        if (result := self._hand_over.fetch_final(bus, restore)) is None:
+        result = self._hand_over.fetch_final(bus, restore)
+        if result is None:
             return None
         origin, steps = result
 

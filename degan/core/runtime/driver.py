@@ -225,7 +225,9 @@ class Driver:
     def _exit_process(self) -> None:
         """Exit the process, because a bare `except` in a loop never lets the step end."""
         location = innermost_user_line(traceback.extract_stack())
-        where = "" if location is None else f"{location.file}, line {location.line}: "
+        where = ""
+        if location is not None:
+            where = f"{location.file}, line {location.line}: "
         why = f"a loop catches every exception, also the one that ends the step ({self._failure})"
         print(f"error: {where}{why}; write `except Exception`", file=sys.stderr, flush=True)
         os._exit(2)
@@ -244,7 +246,8 @@ class Driver:
             if isinstance(error, TypeError) and all(frame.filename == __file__ for frame in frames):
                 # The call itself has failed: the method has the wrong signature.
                 raise UsageError(f"{text}; degan.algorithms shows the arguments of each method") from None
-            if (location := innermost_user_line(frames)) is None:
+            location = innermost_user_line(frames)
+            if location is None:
                 raise
             message = ": ".join(filter(None, [type(error).__name__, text]))
             raise UsageError(f"{location.file}, line {location.line}: {message}; in: {location.text}") from None
@@ -261,7 +264,10 @@ class Driver:
         Raises:
             UsageError: an attribute is neither an array nor a number.
         """
-        return self._state.saved() or (encode_forms({}) if self._start_loads_weights else {})
+        saved = self._state.saved()
+        if not saved and self._start_loads_weights:
+            return encode_forms({})
+        return saved
 
 
 class SourceLine(NamedTuple):

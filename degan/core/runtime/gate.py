@@ -103,7 +103,9 @@ class Gate:
         self._allowed = {name: outgoing.words(kind) for name, kind in self._kinds.items()}
         self._agreed_settings = frozenset(between_workers(settings))
         self._hides_host, self._hides_start = bool(settings.seats), not outgoing.terms.has_start_time
-        self._record = AuditLog(home / SENT, bus.incarnation) if settings.run.record and home is not None else None
+        self._record = None
+        if settings.run.record and home is not None:
+            self._record = AuditLog(home / SENT, bus.incarnation)
         self._status = b""
         self._provenance = provenance.of(settings, bus.worker) if outgoing.terms.has_provenance else None
 
@@ -134,7 +136,8 @@ class Gate:
             if kind != outer_kind and value not in (None, [], {}):
                 by_kind[kind].append(value)
         for kind, values in by_kind.items():
-            self._admit(kind, receiver, msgpack.packb(values[0] if len(values) == 1 else values))
+            content = values[0] if len(values) == 1 else values
+            self._admit(kind, receiver, msgpack.packb(content))
 
     # --- streams and boards -------------------------------------------------------------------
 
@@ -146,7 +149,8 @@ class Gate:
 
     def post(self, round: int, entries: Entries, kept: int, board: str = "") -> None:
         is_direct = board.isdecimal() and not INCARNATION.fullmatch(board)
-        self._bus.post(round, self._admit_entries(entries, board if is_direct else EVERYBODY, board), kept, board)
+        receiver = board if is_direct else EVERYBODY
+        self._bus.post(round, self._admit_entries(entries, receiver, board), kept, board)
 
     def put_chunks(self, round: int, chunks: Sequence[tuple[int, bytes, Buffer]], board: str) -> None:
         for _, header, payload in chunks:
@@ -166,33 +170,43 @@ class Gate:
 
     def _board_kind(self, board: str, name: str) -> str:
         """The message kind of a board entry. Algorithms choose their vectors' names, so the board determines it."""
-        mode = self._mode
-        if board.partition(".")[0] in ("result", "stopped"):
+        traits = self._mode.traits
+        prefix = board.partition(".")[0]
+        if prefix in ("result", "stopped"):
             return "final"
         if board.startswith(f"{references.BOARD}/"):
             # A reference is the rounding of vectors of that kind.
-            is_asked = mode.traits.has_rounds and board.endswith("/asked")
-            return "offer" if mode.traits.evolves else "asked" if is_asked else "model"
+            if traits.evolves:
+                return "offer"
+            if traits.has_rounds and board.endswith("/asked"):
+                return "asked"
+            return "model"
         if board in KIND_BOARDS or board == "finished":
             return board
-        if (prefix := board.partition(".")[0]) in ("replica", outgoing_fields.UPDATES):
+        if prefix in ("replica", outgoing_fields.UPDATES):
             return prefix
-        if board.partition(".")[0] == "sums":
+        if board == "sums" and "total" in self._allowed:
+            return "total"
+        if prefix == "sums":
             # A site's own contribution to the sum is on the board `sums.NUMBER`.
-            return "total" if board == "sums" and "total" in self._allowed else "sums"
+            return "sums"
         if INCARNATION.fullmatch(board):
             return "joiner"
-        if mode.traits.exchanges_at_end and board == "bundle":
-            return "summary" if name == METADATA_KIND and mode.traits.distils else "bundle"
-        if mode.traits.has_rounds:
+        if traits.exchanges_at_end and board == "bundle":
+            if name == METADATA_KIND and traits.distils:
+                return "summary"
+            return "bundle"
+        if traits.has_rounds:
             return name
-        if not (mode.traits.gossips or mode.traits.evolves):
+        if not (traits.gossips or traits.evolves):
             return f"{name} on the board {board}"
         if board and not board.isdecimal():
             return "offer"
         if name.rpartition("/")[2] == "statistics":
             return "statistics"
-        return name if name in ("goodbye", "offer") else "model"
+        if name in ("goodbye", "offer"):
+            return name
+        return "model"
 
     def _parts_of(self, kind: str, header: Header, payload: Buffer) -> Parts:
         if kind in PROTOCOL_FIELDS:
@@ -226,7 +240,8 @@ class Gate:
             self._admit_parts(outgoing_fields.classify_status(status), EVERYBODY, "metrics")
             if self._provenance is not None:
                 status = provenance.with_provenance(status, self._provenance, self._bus.incarnation)
-            self._admit("metrics" if "metrics" in self._allowed else "progress", EVERYBODY, status)
+            kind = "metrics" if "metrics" in self._allowed else "progress"
+            self._admit(kind, EVERYBODY, status)
             self._bus.set_status(status)
         return self._bus.renew_lease(self._admit_lease(lease), ttl_s, may_restore)
 

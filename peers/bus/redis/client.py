@@ -83,7 +83,8 @@ def connect_all(
         SetupError: a file of `access` cannot be used, or `admit` raised it.
         UnreachableError: no response within `timeout_s`, or a failure that retrying cannot fix.
     """
-    access, deadline = access or Access(), time.monotonic() + timeout_s
+    access = access or Access()
+    deadline = time.monotonic() + timeout_s
     clients: dict[str, NodeClient] = {}
 
     def greet(url: str) -> Cause | None:
@@ -148,13 +149,14 @@ def set_client_name(client: redis.Redis, name: str) -> None:
 
 def make_client(url: str, access: Access, fails_fast: bool = False) -> NodeClient:
     """Return a client that connects lazily. Raises SetupError if the URL or `access` is invalid."""
+    tcp_options = {} if url.startswith("unix:") else {"socket_keepalive": True}
     try:
         client = NodeClient.from_url(
             RedisUrl.of(url).bare,
             protocol=2,
             socket_timeout=SOCKET_TIMEOUT_S,
             socket_connect_timeout=SOCKET_TIMEOUT_S,
-            **({} if url.startswith("unix:") else {"socket_keepalive": True}),
+            **tcp_options,
             retry=Retry(NoBackoff(), 0),
             retry_on_timeout=False,
             health_check_interval=0,
@@ -390,7 +392,11 @@ class OutboxReader:
             last = self.latest_sequence(key)
         except (redis.RedisError, BusError):
             return False
-        return bool(first) and (last == after or parse_sequence(first[0][0]) <= after + 1 <= last)
+        if not first:
+            return False
+        if last == after:
+            return True
+        return parse_sequence(first[0][0]) <= after + 1 <= last
 
     def latest_sequence(self, key: str) -> int:
         """Return the number of a stream's latest entry, or 0. Raises BusError."""
@@ -412,8 +418,9 @@ class OutboxReader:
         with self._read_lock, as_bus_errors(self.client, self.name, self._close_link):
             streams = self._streams
             pending = self._pending_streams
-            if pending is not None and (pending is not streams or self._pending_ms > timeout_ms):
-                # The followed streams have changed, or the pending request would block for too long.
+            # The followed streams have changed, or the pending request would block for too long.
+            is_outdated = pending is not streams or self._pending_ms > timeout_ms
+            if pending is not None and is_outdated:
                 self._close_link()
             has_expired = time.monotonic() > self._size.asked_s + self._pending_ms / 1000
             link = self._link
@@ -523,8 +530,9 @@ class OutboxReader:
             ValueError: the number was corrupted.
             redis.RedisError: the server could not be queried.
         """
-        first = self.client.xrange(key, min=b"%d-0" % (previous + 1), count=1)
-        if sequence < previous or (first and sequence > parse_sequence(first[0][0])):
+        first: Any = self.client.xrange(key, min=b"%d-0" % (previous + 1), count=1)
+        skips_entry = bool(first) and sequence > parse_sequence(first[0][0])
+        if sequence < previous or skips_entry:
             raise ValueError("the sequence number of an entry was corrupted in transit")
 
     def _open(
@@ -538,7 +546,9 @@ class OutboxReader:
         if cipher is None:
             return "malformed"
         opened = self._watch.open(cipher, number, header, payload, count)
-        return opened if is_valid_id or isinstance(opened, str) else "replayed"
+        if is_valid_id or isinstance(opened, str):
+            return opened
+        return "replayed"
 
     def _close_link(self) -> None:
         link, self._link, self._pending_streams = self._link, None, None

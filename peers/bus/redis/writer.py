@@ -280,9 +280,13 @@ class Writer:
             LeaseExpiredError: Redis has lost them, so this worker must join again with a peer's state.
         """
         acknowledged = self._kept.get(key, 0)
-        newest = self._node.client.xrevrange(key, count=1) if acknowledged else []
-        # The board may have been cleared meanwhile.
-        if key in self._kept and acknowledged and (not newest or parse_sequence(newest[0][0]) < acknowledged):
+        if not acknowledged:
+            return
+        newest = self._node.client.xrevrange(key, count=1)
+        if key not in self._kept:
+            # The board has been deleted meanwhile.
+            return
+        if not newest or parse_sequence(newest[0][0]) < acknowledged:
             self.check_writable()
             raise LeaseExpiredError(
                 f"the Redis of worker {self._worker} has lost entries that this worker had published"
@@ -345,7 +349,8 @@ def encode_xadd(name: bytes, kept: int, is_encrypted: bool) -> bytes:
     Args:
         kept: how many entries stay in the stream, this one included.
     """
-    return b"*%d\r\n" % (11 if is_encrypted else 9) + encode_bulks(b"XADD", name, b"MAXLEN", b"%d" % kept)
+    word_count = 11 if is_encrypted else 9
+    return b"*%d\r\n" % word_count + encode_bulks(b"XADD", name, b"MAXLEN", b"%d" % kept)
 
 
 class CommandBatch:

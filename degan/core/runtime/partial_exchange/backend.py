@@ -135,4 +135,6 @@ class ExchangeBackend(AllExchange):
 
     def _trained(self, vector: Vector) -> Vector:
         """A view without the running statistics, which are averaged only at sync points."""
-        return cast(Vector, vector[: self._training.size]) if isinstance(vector, np.ndarray) else vector
+        if isinstance(vector, np.ndarray):
+            return cast(Vector, vector[: self._training.size])
+        return vector

@@ -69,9 +69,16 @@ def check_exchange(settings: Experiment, learner: Learner, found: Rehearsal) -> 
     if kind != mode.exchange:
         method = "combine" if kind == "gradients" else "agree"
         raise UsageError(f"mode.exchange: {mode.algorithm} calls {method}, which exchanges {kind}; set it to that")
-    expected = learner.size + (learner.statistics().size if kind == "parameters" else 0)
+    expected = learner.size
+    if kind == "parameters":
+        expected += learner.statistics().size
     if size != expected:
         raise UsageError(f"{mode.algorithm}: exchanges {size:,} values; expected all {expected:,} {kind}")
+
+
+def _is_due(step: int, every: int) -> bool:
+    """Whether an action with this period is due; a period of 0 means never."""
+    return every > 0 and step % every == 0
 
 
 class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"]):
@@ -101,9 +108,9 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"]):
             from peers.session.pass_clock import PassClock
 
             self._clock = PassClock(self._mode.local_time_s)
-        warning = exchange_options.margin_warning(self._options, default_lease_s(settings))
-        if self._clock and settings.max_workers > 1 and warning:
-            log(warning)
+            warning = exchange_options.margin_warning(self._options, default_lease_s(settings))
+            if warning and settings.max_workers > 1:
+                log(warning)
         self._full_exchange_bytes = self._applied_step = 0
         self._is_flushing = False
         # The mean statistics of the newest sync point, and this worker's statistics while the learner holds the mean.
@@ -130,7 +137,8 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"]):
         )
         self.driver = program.driver(bus.worker, self._training, self._backend)
         parts = max(self._layout.parts, default=self._layout.schedule.parts)
-        self.watch_divergence(self._mode.reduce, parts + (self._options.slack or 0))
+        slack = self._options.slack or 0
+        self.watch_divergence(self._mode.reduce, parts + slack)
 
     def _describe(self) -> str:
         """The exchange's traffic and requirements, for the log."""
@@ -190,7 +198,9 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"]):
         else:
             if start.step:
                 arrays, values = load(start.step)
-                self._exchange.load_state(arrays, values | {"drops_in_flight": True} if start.is_interim else values)
+                if start.is_interim:
+                    values = values | {"drops_in_flight": True}
+                self._exchange.load_state(arrays, values)
                 if self._mode.exchange == "parameters":
                     with self._training.weights_in_place() as weights:
                         self._exchange.note_loaded(weights)
@@ -213,7 +223,9 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"]):
         if self._mode.exchange == "gradients" or self.meeting.history.growth.has_diverged:
             return []
         kept = [name for name in self._learner.sizes if is_moment(name) and not name.endswith(CUSTOM_STATE)]
-        return kept if all(is_finite(self._learner.view(name)) for name in kept) else []
+        if not all(is_finite(self._learner.view(name)) for name in kept):
+            return []
+        return kept
 
     # --- a step -------------------------------------------------------------------------------
 
@@ -225,8 +237,10 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"]):
             roster = self._exchange.roster
             self._training.time_s = self._clock.begin(step, time.monotonic(), roster.wait_s, roster.clocks())
             self._training.overtime = self._clock.overtime(roster, self._exchange.is_held_up, self._options.lease_s)
-        if step == 1 and self._replicas and isinstance(self._settings.model or self._settings.classifier, AnyOwn):
-            self._replicas.note_initial()
+        if step == 1 and self._replicas:
+            model = self._settings.model or self._settings.classifier
+            if isinstance(model, AnyOwn):
+                self._replicas.note_initial()
 
         with self._backend.step(step, is_last=step == self.length.last):
             losses = self.driver.step(step, next_batch)
@@ -247,7 +261,9 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"]):
         is_cheap = self._options.outer is not None or self._learner.device_tensors() is None
         if is_cheap and not self._learner.has_quick_passes:
             return True
-        return step % INSPECT_EVERY == 0 or self.meeting.history.health.has_jumped or bool(self.company().returning)
+        if step % INSPECT_EVERY == 0:
+            return True
+        return self.meeting.history.health.has_jumped or bool(self.company().returning)
 
     def serve(self, step: int) -> bool:
         self._exchange.roster.check()
@@ -256,10 +272,15 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"]):
 
     def _joiner_state(self) -> tuple[Vectors, dict[str, Any]]:
         vectors, counters = self.carry.add_to(*self._learner.state())
-        if self._has_own_averages and (mask := self._learner.untrained_averages()):
-            counters[UNTRAINED] = mask
-        local = self._learner.local_state()[1] if self._settings.has_discriminator else {}
-        return vectors, counters | {name: count for name, count in local.items() if name == BATCHES}
+        if self._has_own_averages:
+            mask = self._learner.untrained_averages()
+            if mask:
+                counters[UNTRAINED] = mask
+        if self._settings.has_discriminator:
+            _, local = self._learner.local_state()
+            if BATCHES in local:
+                counters = counters | {BATCHES: local[BATCHES]}
+        return vectors, counters
 
     def take_over(self, vectors: Vectors, counters: Counters) -> None:
         if self._has_own_averages and UNTRAINED in counters:
@@ -275,7 +296,9 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"]):
         own = self._learner.statistics() if self._own is None else self._own
         if self._buffers:
             self._buffers.post(step, own)
-        averages = BarrierAverages(self.bus, self._learner, step) if self._has_own_averages else None
+        averages = None
+        if self._has_own_averages:
+            averages = BarrierAverages(self.bus, self._learner, step)
         mean = self._exchange.average(own)
         # A statistic that no live worker has ever updated, such as that of a dead worker's class, keeps its last mean.
         self._mean_statistics = np.where(mean == 0, self._mean_statistics, mean)
@@ -284,19 +307,21 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"]):
         if averages is not None:
             averages.mend(replicas.incarnations(self._exchange.roster, step), own, self._mean_statistics)
         self._learner.load_statistics(self._mean_statistics)
-        self._own = own if own.size and step < self.length.last else None
+        self._own = None
+        if own.size and step < self.length.last:
+            self._own = own
         return True
 
     def _is_no_barrier(self, step: int) -> bool:
         """Whether no worker waits at a sync point, as at a mere checkpoint; the same answer at all workers."""
-        run = self._settings.run
-        is_saved, *is_shown = (
-            every and step % every == 0
-            for every in (self._settings.checkpoint_every, run.evaluate_every, run.snapshot_every)
-        )
-        is_last = step == self.length.last or self.is_stopping(step)
-        is_only_saved = bool(is_saved) and not any(is_shown) and user_code.optional_part("at_sync") is None
-        return not is_last and (is_only_saved or self._settings.evaluates_apart)
+        settings = self._settings
+        if step == self.length.last or self.is_stopping(step):
+            return False
+        if settings.evaluates_apart:
+            return True
+        if _is_due(step, settings.run.evaluate_every) or _is_due(step, settings.run.snapshot_every):
+            return False
+        return _is_due(step, settings.checkpoint_every) and user_code.optional_part("at_sync") is None
 
     def finish(self) -> None:
         self.meeting.lease.leaving()
@@ -326,15 +351,18 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"]):
 
     def state(self) -> tuple[Arrays, dict[str, Any]]:
         arrays, values = self._exchange.state()
-        own = {} if self._own is None else {OWN_STATISTICS: self._own}
-        if self._own is None and self._mean_statistics.any() and not self._is_flushing:
-            own = {MEAN_STATISTICS: self._mean_statistics}
-        return arrays | own | self.driver.state(), values
+        statistics = {}
+        if self._own is not None:
+            statistics[OWN_STATISTICS] = self._own
+        elif self._mean_statistics.any() and not self._is_flushing:
+            statistics[MEAN_STATISTICS] = self._mean_statistics
+        return arrays | statistics | self.driver.state(), values
 
     @contextlib.contextmanager
     def interim(self, step: int) -> Iterator[Interim | None]:
         arrays, values = self._exchange.interim_state()
-        arrays |= {} if self._own is None else {OWN_STATISTICS: self._own}
+        if self._own is not None:
+            arrays[OWN_STATISTICS] = self._own
         # Replicas of one step must be equal, so the step is that of the latest update.
         yield max(step, self._applied_step), (arrays | self.driver.state(), values)
 
