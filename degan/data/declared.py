@@ -8,7 +8,7 @@ counted.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from degan.data.dataset_summary import UNDECLARED
@@ -100,6 +100,12 @@ def find_class_index(classes: Sequence[str], label: str, data: Data) -> int | No
         return None
     name = _match_by_spelling(label if key is None else str(label_map[key]), classes)
     return None if name is None else classes.index(name)
+
+
+def count_declared(data: Data, labels: Iterable[str]) -> int:
+    """Count the labels that `data.classes` or `data.label_map` names."""
+    names = [*data.class_names, *(shown(str(label)) for label in data.label_map)]
+    return sum(_match_by_spelling(_match_by_value(label, names), names) is not None for label in labels)
 
 
 def _match_by_value(label: str, names: Sequence[str]) -> str:

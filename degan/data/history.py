@@ -39,6 +39,7 @@ class Rules(enum.IntEnum):
         WITH_HEIC: also reads HEIC images, Parquet label lists and the Unicode paths of zip files; knows shard folders,
             the Hub's split folders, and previews beside archives.
         CURRENT: skips the outputs of other runs, and keeps the test marks of a split column with unknown values.
+            A Parquet list yields to folders that have the declared classes.
     """
 
     WITHOUT_LISTS = 0

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from degan.data.dataset_summary import LeftOut
+from degan.data.declared import count_declared
 from degan.data.folder import released_rules, split_column, tables
 from degan.data.folder.released_rules import (
     DIAGNOSIS_HEADERS,
@@ -148,7 +149,7 @@ class LabelLists(Lists):
         for place, path in lists:
             if path not in optional:
                 self._read_list(place, path)
-        self._read_parquet_lists(optional)
+        self._read_parquet_lists(tree, optional)
         left_out.add(UNUSED, *(path for _, path in lists if path not in self.used))
 
         if data.label_column == NONE:
@@ -175,16 +176,23 @@ class LabelLists(Lists):
                 raise
             self._skip_list(AmbiguousList(error, place))
 
-    def _read_parquet_lists(self, places: dict[str, Folder]) -> None:
+    def _read_parquet_lists(self, tree: Folder, places: dict[str, Folder]) -> None:
         """Read the Parquet lists that no setting names. They yield to other labels, and may be unusable."""
         labelled = set(self.labels)
         count = len(self.unclear)
+        prefers_folders = bool(places) and self._are_folders_declared(tree)
         for path, place in places.items():
             images = [file.path for file in place.all_images()]
             if labelled.intersection(images):
                 self._guesses.warn(
                     f"{shown(path)} is not used, because its images have other labels; name it in data.label_file, "
                     "or add it to data.exclude"
+                )
+                continue
+            if prefers_folders:
+                self._guesses.warn(
+                    f"{shown(path)} is not used, because the folders have the declared classes; name it in "
+                    "data.label_file, or add it to data.exclude"
                 )
                 continue
             self._read_list(place, path)
@@ -197,6 +205,18 @@ class LabelLists(Lists):
         for ambiguous in self.unclear[count:]:
             self._guesses.warn(f"a list is not used: {ambiguous.error}")
         del self.unclear[count:]
+
+    def _are_folders_declared(self, tree: Folder) -> bool:
+        """Whether the folders' names match more of the declared classes than the labels of the lists do."""
+        if self._rules <= Rules.WITH_HEIC or not self._declared or self._data.label_column is not None:
+            return False
+        # The earlier rules take the lists' labels in any case.
+        labels = set(LabelLists(tree, LeftOut(), self._data, Guesses(), Rules.WITH_HEIC).labels.values())
+        is_mapped = not labels.isdisjoint(map(str, self._data.label_map))
+        if not labels or is_mapped:
+            return False
+        folders = {folder.name for folder in tree.walk() if folder is not tree and folder.has_images}
+        return count_declared(self._data, folders) > count_declared(self._data, labels)
 
     def _find_lists(self, tree: Folder) -> list[tuple[Folder, str]]:
         """Return each list, with the folder whose images it names."""

@@ -155,6 +155,19 @@ def test_a_parquet_list_breaks_nothing(root):
     assert len(sizes(file, "metadata.parquet")) == 3
 
 
+@pytest.mark.parametrize("write", [write_folder, write_zip])
+@pytest.mark.parametrize("labels", ["aabbb", ["cat", "a", "a", "b", "b"]])
+def test_a_parquet_list_yields_to_the_declared_folders(root, write, labels):
+    files = images("cat/{}.png", 1) | images("Dog/{}.png", 4)
+    root = write(root / "a.zip", files | {"metadata.parquet": table(file_name=list(files), label=list(labels))})
+    assert sizes(root, "metadata.parquet", "data.label_file", classes=("cat", "dog")) == {"cat": 1, "dog": 4}
+
+    # The list wins if the settings name it, or its labels.
+    assert sizes(root, "metadata.parquet", classes=("b", "cat", "a"))["a"] == 2
+    assert sizes(root, "left out", classes=("a", "cat", "dog"), label_column="label")["a"] == 2
+    assert sizes(root, "metadata.parquet", classes=("cat", "dog"), label_map={"a": "dog"})["dog"] == 2
+
+
 def test_sidecars_in_class_folders(root):
     files = images("cat/{}.png", 2) | images("dog/{}.png", 3)
     file = write_tar(root / "a.tar", files | {name[:-3] + "json": b'{"label": "ok"}' for name in files})
