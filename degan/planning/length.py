@@ -2,6 +2,7 @@
 
 Training gets at least three quarters. If the evaluations do not fit into the rest they become fewer, and then cheaper.
 DINOv2 goes last, because the other metrics flatter: for its cheapest form, training may fall to a half.
+So it may for the cheapest evaluation of all, which stays even if it overruns: early stopping and longer runs need one.
 A recipe's run ends by the clock where its mode allows that, so it keeps its time with other networks or a busy machine.
 """
 
@@ -22,7 +23,7 @@ from degan.settings.schema.modes.optional import optional_settings
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.utils.durations import duration
 
-MIN_TRAINING_SHARE, SHARE_BESIDE_DINOV2 = 0.75, 0.5
+MIN_TRAINING_SHARE, SHARE_BESIDE_CHEAPEST = 0.75, 0.5
 # Fixed costs: importing torch, starting a worker and writing its report; and a step's exchange and bookkeeping.
 START_S, STEP_S = 10.0, 0.004
 # The share of the time that is kept for errors of the estimates.
@@ -58,7 +59,8 @@ def fit(draft: Draft) -> Draft:
     least_share = MIN_TRAINING_SHARE
     if _has_dinov2(draft) and _evaluation_s(draft, least) > spare_s:
         evaluations = least
-        least_share = SHARE_BESIDE_DINOV2
+    if _evaluation_s(draft, evaluations) > max(0, spare_s):
+        least_share = SHARE_BESIDE_CHEAPEST
     other_s = start_s + _evaluation_s(draft, evaluations)
     training_s = max((1 - RESERVE) * seconds - other_s, least_share * seconds)
 
@@ -111,22 +113,22 @@ def _affordable(draft: Draft, start_s: float, evaluations: int) -> Draft:
 
 
 def _cheaper(draft: Draft, start_s: float, evaluations: int) -> tuple[Draft, str]:
-    """The best of the cheaper evaluations that fits, and its description."""
+    """The best of the cheaper evaluations that fits, or else the cheapest, and its description."""
     spare_s = _spare_s(draft, start_s, MIN_TRAINING_SHARE)
     if _has_dinov2(draft):
         for values, effect in _with_fewer_images(draft):
             cheaper = draft.set(values)
             if _evaluation_s(cheaper, evaluations) <= spare_s:
                 return cheaper, effect
-        is_bearable = _evaluation_s(cheaper, evaluations) <= _spare_s(draft, start_s, SHARE_BESIDE_DINOV2)
+        is_bearable = _evaluation_s(cheaper, evaluations) <= _spare_s(draft, start_s, SHARE_BESIDE_CHEAPEST)
         if is_bearable or draft.options.minutes is None:
             return cheaper, effect
 
-    for values, effect in _without_dinov2(draft):
-        if _evaluation_s(draft.set(values), 1) <= spare_s:
-            return draft.set(values), effect
-    nothing: Values = {"run.evaluate_every": 0, "run.baseline": MISSING}
-    return draft.set(nothing), "evaluates nothing, which degan evaluate can do afterwards"
+    *better, cheapest = [(draft.set(values), effect) for values, effect in _without_dinov2(draft)]
+    for cheaper, effect in better:
+        if _evaluation_s(cheaper, 1) <= spare_s:
+            return cheaper, effect
+    return cheapest
 
 
 def _with_fewer_images(draft: Draft) -> Iterator[tuple[Values, str]]:

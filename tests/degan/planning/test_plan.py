@@ -10,6 +10,7 @@ from degan.errors import UsageError
 from degan.planning.inputs import Machine
 from degan.planning.length import START_S, STEP_S
 from degan.settings.schema.models import DINOV2, RESNET
+from degan.utils.durations import duration
 from launch.local.plan import needs_of
 from peers.doctor.link import Link
 from tests.support.plans import FAR, GPU, MACHINES, NEAR, Speed, hosts, images, planned
@@ -151,21 +152,33 @@ def test_a_run_keeps_its_time_and_trains_for_three_quarters_of_it(mode, batches)
         speed = Speed(features_s=0.02 * slowness)
         settings, said = planned(Machine(2, speed), mode=mode, minutes=minutes)
         run, steps = settings.run, settings.recipe_steps // batches
-        training_s = steps * (batches * speed.step(settings, 1).batch_s + STEP_S)
-        first_s, each_s, _ = speed.evaluation(settings, 1) if run.evaluate_every else (0, 0, 0)
-        interim = (steps - 1) // (run.evaluate_every or steps)
+        step_s = batches * speed.step(settings, 1).batch_s + STEP_S
+        training_s = steps * step_s
+        first_s, each_s, _ = speed.evaluation(settings, 1)
+        interim = (steps - 1) // run.evaluate_every
 
-        is_cheapest = (run.evaluate_samples, run.evaluate_reals) == (64, 128)
-        assert training_s > (0.495 if is_cheapest else 0.745) * 60 * minutes
-        if run.evaluate_every and "dinov2" in run.metrics:
+        is_cheapest = (run.evaluate_samples, run.evaluate_reals) == (64, 128) or not run.metrics
+        assert training_s > (30 * minutes - step_s if is_cheapest else 0.745 * 60 * minutes)
+        if START_S + first_s + each_s > 30 * minutes and not run.metrics:
+            # Even the cheapest evaluation overruns, and the plan states the true time.
+            assert training_s <= 30 * minutes and duration(START_S + 30 * minutes + first_s + each_s) in said
+            continue
+        if "dinov2" in run.metrics:
             assert interim + 1 >= (5 if minutes >= 10 else 2) and run.evaluate_every % run.snapshot_every == 0
         assert START_S + training_s + first_s + (interim + 1) * each_s < 60 * minutes
         if mode == "mixture":
             assert (run.minutes, run.steps) == (None, steps)
         else:
             assert 0.9 < (START_S + 60 * run.minutes + (0 if interim else first_s) + each_s) / (60 * minutes) < 1
-        is_whole = run.evaluate_every and run.metrics == ("utility", "dinov2") and not run.evaluate_samples
+        is_whole = run.metrics == ("utility", "dinov2") and not run.evaluate_samples
         assert ("to keep its time" in said) != bool(is_whole)
+
+
+@pytest.mark.parametrize("data", ["folder", "digits"])
+@pytest.mark.parametrize("minutes", [0.05, 1])
+def test_a_very_short_plan_still_evaluates(data, minutes):
+    settings, said = planned(minutes=minutes, data={"name": data})
+    assert settings.may_validate and not settings.run.metrics and "needs --minutes" in said
 
 
 def test_the_minutes_that_the_plan_names_suffice_for_the_full_evaluation():
