@@ -191,6 +191,7 @@ def fit(data: Blocks, build: Build, is_start: bool) -> Blocks:
     fitted, error = _fit(data, build)
     if is_start and not error:
         _warn_of_displaced(data, fitted, build)
+        _warn_of_other_rule(data, fitted, build)
     return fitted
 
 
@@ -283,6 +284,48 @@ def _warn_of_displaced(given: Blocks, fitted: Blocks, build: Build) -> None:
             settings.recipe_version,
             assignments({key: value_of(after, key) for key in (*PARTITIONED, *RECONSTRUCTION)}),
         )
+
+
+def _warn_of_other_rule(given: Blocks, fitted: Blocks, build: Build) -> None:
+    """Warn if degan 0.6 trained the same file by another algorithm."""
+    released = _fit_of_0_6(given, build)
+    if not _ran_in_0_6(released, build):
+        return
+    before = blocks_of(build(released, False))
+    now = blocks_of(build(fitted, False))
+    keys = [key for key in RULE if value_of(before, key) != value_of(now, key)]
+    if keys:
+        log.warning(
+            "warning: degan 0.6 trained this file with %s, but it now has %s; give the values that you want",
+            assignments({key: value_of(before, key) for key in keys}),
+            assignments({key: value_of(now, key) for key in keys}),
+        )
+
+
+def _fit_of_0_6(data: Blocks, build: Build) -> Blocks:
+    """That release took the first bundle that ran, adapted none, and partitioned only its own networks' gradients."""
+    settings = build(data, False)
+    for alternatives in _choices(settings):
+        for values in alternatives:
+            is_partitioned = PARTITIONED.items() <= values.items()
+            if _contradicts(data, values) or (is_partitioned and not has_fine_head(settings)):
+                continue
+            if _ran_in_0_6(with_defaults(data, values), build):
+                data = with_defaults(data, values)
+                break
+    return data
+
+
+def _ran_in_0_6(data: Blocks, build: Build) -> bool:
+    """Whether its checks accepted the blocks. They made no exceptions for a local discriminator."""
+    try:
+        settings = build(data, True)
+    except SettingsError:
+        return False
+    mode = settings.mode
+    if not isinstance(mode, PartialExchange) or mode.exchange != "gradients":
+        return True
+    return settings.discriminator_steps == 1 and (mode.looks_ahead or mode.updates == "simultaneous")
 
 
 def _disabled_flags(settings: Experiment, given: Blocks) -> Values:

@@ -284,9 +284,16 @@ def test_a_released_file_keeps_its_right_values_and_names_each_displaced_one(nam
         given = {item.partition("=")[0] for item in overrides}
         found = present(config.load(RELEASED / f"{name}.yaml", overrides), expected.keys() - given)
         assert found == {key: expected[key] for key in found}, overrides
+        earlier = PLAIN[name] | released
+        other_rule = [key for key in recipe_search.RULE if key in earlier.keys() & found and found[key] != earlier[key]]
+        warning = "".join(message for message in caplog.messages if "0.6" in message)
+        assert bool(warning) == bool(other_rule), overrides
+        assert all(dotted.assignments({key: earlier[key]}) in warning for key in other_rule), overrides
+
+        text = "".join(message for message in caplog.messages if message != warning)
         if not any(key.startswith(SITUATIONS) for key in given):
             displaced = [key for key, value in found.items() if value != PLAIN[name][key]]
-            assert all(key in caplog.text for key in displaced) and bool(caplog.text) == bool(displaced), overrides
+            assert all(key in text for key in displaced) and bool(text) == bool(displaced), overrides
         elif found.get("mode.exchange") == "parameters" and given & {
             "model.name",
             "model.fine_head",
