@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
@@ -38,12 +39,15 @@ from degan.settings.schema.data import SITE_DATASETS, Data, Own
 from degan.settings.schema.experiment import FIRST_TABLE_VERSION, Experiment
 from degan.settings.schema.models import Optimiser
 from degan.settings.schema.modes.one_shot import AtTheEnd
+from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.settings.schema.modes.streaming_diloco import StreamingDiLoCo
 from degan.settings.schema.project import Project
 from degan.settings.schema.script import Script
 from degan.settings.validation import as_tagged_union, field_types, format_value, marked_settings, to_struct
 from degan.settings.yaml_text import parse
 from degan.utils import text_files
+
+log = logging.getLogger(__name__)
 
 # The name of the experiment file inside a folder, such as a run folder.
 FILE = "experiment.yaml"
@@ -149,7 +153,10 @@ def load(
         UsageError: the file is missing or cannot be read.
     """
     file = None if path is None else find_experiment(version_for(path, overrides, code))
-    return _load_file(file, overrides, is_start, code, resumed)
+    experiment = _load_file(file, overrides, is_start, code, resumed)
+    if is_start:
+        _warn_of_ignored_options(experiment, overrides)
+    return experiment
 
 
 def read_blocks(file: Path, is_start: bool = True) -> dict[str, Any]:
@@ -196,10 +203,15 @@ def _load_file(
         # A recipe's metrics are for a GAN's samples.
         data["run"] = block | {"metrics": []}
     assignments = [setting for item in [*code_option.overrides(code), *overrides] for setting in _parse_override(item)]
+    overridden = {key for keys, value in assignments for key in _flatten(value, ".".join(keys))}
+    had_tables = _has_tables(data)
     for keys, value in sorted(assignments, key=_override_order):
         _apply_override(data, keys, value, custom)
+    if had_tables and not _has_tables(data):
+        from degan.compat import recipe_overrides
+
+        data = recipe_overrides.without_tables(data, overridden, functools.partial(build, own=custom))
     if code_option.is_script(code):
-        overridden = {key for keys, value in assignments for key in _flatten(value, ".".join(keys))}
         script.complete(data, algorithms.settings_of(_mode_name(data), custom), overridden)
     experiment = build(resuming(data, resumed, custom), is_start, custom)
     if is_start:
@@ -207,6 +219,31 @@ def _load_file(
         experiment = script.with_clock_of(experiment, experiment)
     is_stored = not is_start and file.name == FILE and any(file.parent.glob("w[0-9]*"))
     return experiment.of_run(file.parent) if is_stored else experiment
+
+
+def _has_tables(data: dict[str, Any]) -> bool:
+    version = data.get("recipe_version")
+    return bool(data.get("recipe")) and isinstance(version, int) and version >= FIRST_TABLE_VERSION
+
+
+def _warn_of_ignored_options(experiment: Experiment, overrides: Sequence[str]) -> None:
+    """Name the options for gradients in an exchange of weights. Earlier releases accepted them."""
+    mode = experiment.mode
+    if type(mode) is not PartialExchange or mode.exchange == "gradients" or experiment.max_workers == 1:
+        return
+
+    ignored: dict[str, str] = {}
+    if mode.reduce == "sum":
+        ignored["mode.reduce"] = mode.reduce
+    if mode.own != "immediate" and "mode.own" not in (experiment.fitted or ()):
+        ignored["mode.own"] = mode.own
+
+    overridden = {item.partition("=")[0].strip() for item in overrides}
+    for key, value in ignored.items():
+        # Whoever overrides the exchange of a file for gradients expects its other options to lapse.
+        if key in overridden or "mode.exchange" not in overridden:
+            fix = "remove it, or set mode.exchange: gradients"
+            log.warning("warning: %s: %s has no effect in an exchange of weights; %s", key, value, fix)
 
 
 def unfitted(data: dict[str, Any]) -> dict[str, Any]:

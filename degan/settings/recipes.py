@@ -5,18 +5,19 @@
 No value follows the run's length. The values suit the first steps, and the training itself lowers them with the steps
 so far (`BY_STEP`). Version 3 shares `initial_values`, so a change of those belongs into a table of its own.
 
-`degan new` chooses the names. Loading tries no alternatives, so the experiment's checks refuse a conflict.
+`degan new` chooses the names. Loading tries no alternatives: `concessions` says what gives way to the user's options.
 docs/recipes.md lists the values that follow another setting, and benchmarks/recipes/README.md has the measurements.
 """
 
 from __future__ import annotations
 
+import functools
 import logging
 from collections.abc import Callable
 
-from degan.errors import SettingsError
 from degan.settings import budget
-from degan.settings.dotted import MISSING, Blocks, Build, Values, value_of, with_defaults, with_values
+from degan.settings.concessions import concessions
+from degan.settings.dotted import MISSING, Blocks, Build, Values, assignments, value_of, with_defaults, with_values
 from degan.settings.schema.base import kind_of
 from degan.settings.schema.data import Iid
 from degan.settings.schema.experiment import Exchange, Experiment, Kind
@@ -195,8 +196,8 @@ def merge(data: Blocks, build: Build, is_start: bool, values_for: Callable[[Expe
     """A file's blocks with the values of its recipe's version. Raises SettingsError."""
     settings = _without_length(data, build)
     merged = with_defaults(data, values_for(settings, data))
-    if is_start and has_exchange(settings):
-        _check_exchange(settings, data, merged)
+    if is_start:
+        _warn_of_changes(settings, data, merged)
     return with_length(merged, build)
 
 
@@ -210,6 +211,17 @@ def values_for(settings: Experiment, given: Blocks) -> Values:
 
 def initial_values(settings: Experiment, given: Blocks) -> Values:
     """The values of a run's first steps."""
+    conceded = _conceded(settings, given)
+    return _of_tables(settings, with_values(given, conceded)) | conceded
+
+
+def _conceded(settings: Experiment, given: Blocks) -> Values:
+    if not _of_tables(settings, given):
+        return {}
+    return concessions(settings, given, functools.partial(_of_tables, settings))
+
+
+def _of_tables(settings: Experiment, given: Blocks) -> Values:
     kind = settings.recipe
     if kind is None or not settings.has_discriminator or settings.has_epsilon:
         return {}
@@ -361,15 +373,15 @@ def batches_per_step(settings: Experiment) -> int:
     return max(1, mode.batches if isinstance(mode, Cellular) else optional_settings(mode).local_steps)
 
 
-def _check_exchange(settings: Experiment, given: Blocks, merged: Blocks) -> None:
-    """Report the settings of the exchange that would have no effect. Raises SettingsError."""
-    exchange = value_of(merged, "mode.exchange", PartialExchange().exchange)
-    if not settings.has_discriminator:
+def _warn_of_changes(settings: Experiment, given: Blocks, merged: Blocks) -> None:
+    """Say where the run does not have the exchange that the file names."""
+    if has_exchange(settings) and not settings.has_discriminator:
+        exchange = value_of(merged, "mode.exchange", PartialExchange().exchange)
         log.warning(
             "recipe_exchange: applies only to a GAN in degan's own loop; this run has mode.exchange: %s", exchange
         )
-    elif exchange == "parameters" and (own := value_of(given, "mode.own", "immediate")) != "immediate":
-        raise SettingsError(
-            f"mode.own: {own} is a rule for gradients, but mode.exchange is parameters; remove it, or set "
-            "mode.exchange: gradients"
+    if conceded := _conceded(settings, given):
+        log.warning(
+            "warning: for your options, the recipe changes to %s; give these values to confirm them",
+            assignments(conceded),
         )

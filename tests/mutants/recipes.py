@@ -24,6 +24,14 @@ MUTANTS = (
         TABLES + "test_each_setting_changes_only_itself_and_its_documented_followers",
     ),
     Mutant(
+        "a shared discriminator does not give way to several steps",
+        "degan/settings/concessions.py",
+        "settings.discriminator_steps > 1 or (alternates",
+        "(alternates",
+        "tests/degan/settings/test_concessions.py::"
+        + "test_a_new_file_accepts_the_overrides_that_those_of_earlier_releases_accepted",
+    ),
+    Mutant(
         "a plan with passes by the clock counts them as local steps",
         "degan/planning/length.py",
         "pass_s / draft.step.batch_s if pass_s else batches_per_step(draft.settings)",

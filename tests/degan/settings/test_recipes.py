@@ -20,15 +20,10 @@ from launch.local.plan import check_same_settings, load_experiment
 from launch.local.run import log_start
 from tests.degan.compat.test_recipe_search import store
 from tests.support.plans import text_of
+from tests.support.tiers import at_release
 
 RAW = "recipe_exchange=gradient_parts"
 TIMED, COUNTED = (UNLIMITED_STEPS, 8, None), (5000, None, None)
-# These defaults follow a setting in any experiment; its reference says so.
-WITHOUT_RECIPE = {
-    "data.folds": ["data.fold"],
-    "bus.max_workers": ["bus.begin_with"],
-    "run.cross_test": ["run.baseline"],
-}
 
 # Giving one of these turns its adaptation off, also if the value is the recipe's.
 MADE_CONSTANT = {"optimiser.ema_decay": "optimiser.ema_ramp", "regularisation.augment": "regularisation.augment_target"}
@@ -59,7 +54,11 @@ def other_values(key, value):
     known = {
         "keep_local": [[], ["generator.dense"]],
         "optimiser.betas": [[0.5, 0.9]],
-        "peers": [1],
+        "peers": [1, 2, {"relay": "rediss://a:1", "seats": ["a", "b"]}],
+        "recipe": list(recipes.MODELS),
+        "recipe_version": [1, 3],
+        "security.study": ["a"],
+        "privacy.secure_sum": [3],
         "model.depth": [1],
         "bus.max_workers": [8],
         "recipe_exchange": list(recipes.EXCHANGES),
@@ -80,15 +79,22 @@ for name, entry in json.loads((ROOT / "tests/golden/surface.json").read_text())[
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("kind", "size"), [("photos", 128), ("drawings", 32)])
-def test_each_setting_changes_only_itself_and_its_documented_followers(tmp_path, kind, size):
+@pytest.mark.parametrize(
+    ("kind", "size", "situation"),
+    [
+        ("photos", 128, {}),
+        ("drawings", 32, {"recipe_exchange": "shared_gradient_parts"}),
+        at_release("photos", 32, {"peers": 1}),
+        *(at_release("photos", 32, {"mode.name": mode}) for mode in ("federated", "multi_discriminator", "gossip")),
+    ],
+)
+def test_each_setting_changes_only_itself_and_its_documented_followers(tmp_path, kind, size, situation):
     file = write(tmp_path, kind, size)
-    file.write_text(
-        degan.settings.yaml_text.dump(dotted.with_values(config.parse(file.read_text()), {"run.metrics": []}))
-    )
-    before, varied = flat(config.load(file)), set()
-    for key in before.keys() - {"recipe", "recipe_version"}:
-        allowed = [key, f"{key}.*", *documented_followers(key), *WITHOUT_RECIPE.get(key, ())]
+    blocks = dotted.with_values(config.parse(file.read_text()), situation | {"run.metrics": []})
+    file.write_text(degan.settings.yaml_text.dump(blocks))
+    before, varied, undocumented = flat(config.load(file)), set(), {}
+    for key in before:
+        allowed = [key, f"{key}.*", *documented_followers(key)]
         for value in other_values(key, before[key]):
             try:
                 after = flat(config.load(file, [f"{key}={json.dumps(value)}"]))
@@ -96,24 +102,28 @@ def test_each_setting_changes_only_itself_and_its_documented_followers(tmp_path,
                 assert value != before[key], key
                 continue
             changed = {name for name in before.keys() & after.keys() if before[name] != after[name]}
-            assert all(any(fnmatch.fnmatch(name, one) for one in allowed) for name in changed), (key, value, changed)
+            if others := {name for name in changed if not any(fnmatch.fnmatch(name, one) for one in allowed)}:
+                undocumented[key] = others
             assert value != before[key] or changed <= {"run.minutes", MADE_CONSTANT.get(key)}, key
             varied |= changed & {key}
-    assert len(varied) > 70 and fitting.fitted_values(config.load(file)).keys() <= varied
+    assert undocumented == {}
+    # MD-GAN allows no reconstruction.
+    fixed = {"regularisation.reconstruction"} if situation.get("mode.name") == "multi_discriminator" else set()
+    assert len(varied) > 70 and fitting.fitted_values(config.load(file)).keys() - fixed <= varied
 
 
 @pytest.mark.parametrize(
     ("overrides", "other", "remedy"),
     [
-        (["mode.codec=rank32", RAW], "mode.parts", "1"),
-        (["mode.slack=null", RAW], "mode.own", "immediate"),
-        (["mode.local_time_s=2", RAW], "mode.exchange", "parameters"),
-        (["discriminator_steps=2", "recipe_exchange=whole_gradients"], "keep_local", "[discriminator]"),
-        (["mode.own=delayed"], "mode.exchange", "gradients"),
+        (["mode.codec=rank32", "mode.parts=2"], "mode.parts", "1"),
+        (["mode.slack=null", "mode.exchange=gradients", "mode.own=lookahead"], "mode.own", "immediate"),
+        (["mode.local_time_s=2", "mode.exchange=gradients"], "mode.exchange", "parameters"),
+        (["discriminator_steps=2", "mode.exchange=gradients", "keep_local=[]"], "keep_local", "[discriminator]"),
+        (["mode.lookahead_scale=0.5", "mode.exchange=parameters"], "mode.exchange", "gradients"),
         (["recipe_exchange=none", "recipe_version=2"], "recipe_version", "3"),
     ],
 )
-def test_a_conflict_names_both_keys_and_a_remedy_that_works(tmp_path, overrides, other, remedy):
+def test_a_conflict_of_two_given_values_names_both_keys_and_a_remedy_that_works(tmp_path, overrides, other, remedy):
     with pytest.raises(SettingsError) as error:
         config.load(write(tmp_path), overrides)
     assert all(text in str(error.value) for text in (overrides[0].partition("=")[0], other, remedy))

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 LowRank = Literal["rank1", "rank2", "rank3", "rank4", "rank6", "rank8", "rank12", "rank16", "rank24", "rank32"]
 PartCodec = Literal[Codec, "int8_zstd", "topk", "sign", LowRank]
+# In an exchange of weights, these encode differences from the agreed weights.
+DIFFERENCE_CODECS = ("int8", "int8_zstd", "topk", "sign")
 PassTime = Added[Seconds | None]
 
 
@@ -162,7 +164,7 @@ class PartialExchange(ModeSettings, frozen=True, tag="partial_exchange"):
                 f"mode.codec: {self.codec} is a low-rank codec for gradients, not for weights; set "
                 "mode.exchange: gradients, or another codec"
             )
-        if self.slack is None and self.codec in ("int8", "int8_zstd", "topk", "sign"):
+        if self.slack is None and self.codec in DIFFERENCE_CODECS:
             raise SettingsError(
                 f"mode.codec: {self.codec} encodes differences from agreed weights, and slack: null has "
                 "none; give a slack, or use float16, bfloat16 or raw"

@@ -1,0 +1,85 @@
+"""Overrides keep working on the file of `degan new`: the recipe gives way, and says so."""
+
+import pytest
+
+import config
+import degan.settings
+from degan.settings import dotted, fitting
+from tests.degan.compat.test_recipe_search import RELEASED, store
+from tests.golden.overrides import accepted, new_file, refusal
+from tests.support.tiers import release_except
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("length", release_except(["short", "long"], "short"))
+@pytest.mark.parametrize("kind", ["photos", "drawings"])
+def test_a_new_file_accepts_the_overrides_that_those_of_earlier_releases_accepted(tmp_path, kind, length):
+    file = new_file(tmp_path, kind, length)
+    assert config.load(file).has_local_discriminator == (length == "long")
+    cases = [overrides for overrides, kinds in accepted().items() if kind in kinds]
+    assert len(cases) > 900
+    assert {overrides: why for overrides in cases if (why := refusal(file, overrides))} == {}
+
+
+@pytest.mark.parametrize(
+    ("exchange", "overrides", "conceded"),
+    [
+        ("update_parts", "mode.slack=null", {"mode.codec": "float16"}),
+        ("update_parts", "mode.own=lookahead", {"mode.exchange": "gradients"}),
+        ("update_parts", "mode.lookahead_scale=0.3", {"mode.exchange": "gradients"}),
+        ("update_parts", "mode.reduce=sum", {"mode.exchange": "gradients"}),
+        ("update_parts", "mode.codec=rank4", {"mode.exchange": "gradients", "mode.parts": 1}),
+        ("update_parts", "mode.exchange=gradients peers=1", {"keep_local": ["discriminator"]}),
+        ("update_parts", "mode.name=multi_discriminator mode.swap_every=2", {"mode.own_classes": False}),
+        ("gradient_parts", "mode.slack=null", {"mode.own": "immediate"}),
+        ("gradient_parts", "mode.local_time_s=2", {"mode.exchange": "parameters"}),
+        ("gradient_parts", "mode.own=immediate mode.reduce=median", {"mode.exchange": "parameters"}),
+        ("gradient_parts", "mode.own=delayed keep_local=[]", {"mode.updates": "simultaneous"}),
+        ("gradient_parts", "discriminator_steps=2 keep_local=[]", {"mode.exchange": "parameters"}),
+        ("shared_gradient_parts", "discriminator_steps=2", {"keep_local": ["discriminator"]}),
+        ("shared_gradient_parts", "mode.own=delayed", {"keep_local": ["discriminator"]}),
+        ("shared_gradient_parts", "mode.reduce=median", {}),
+        ("shared_update_parts", "mode.own=immediate discriminator_steps=2", {}),
+    ],
+)
+def test_a_concession_is_announced_and_equals_giving_its_values(tmp_path, caplog, exchange, overrides, conceded):
+    file = new_file(tmp_path, "photos", "short")
+    file.write_text(file.read_text().replace("shared_update_parts", exchange))
+    by_hand = config.load(file, [*overrides.split(), *dotted.assignments(conceded).split()])
+    assert not caplog.text
+
+    settings = config.load(file, overrides.split())
+    assert degan.settings.agreed(settings) == degan.settings.agreed(by_hand)
+    assert bool(caplog.text) == bool(conceded) and dotted.assignments(conceded) in caplog.text
+    assert dotted.assignments(conceded).partition(" ")[0] in fitting.describe(settings)
+
+    # Workers load the stored settings, and a sweep overrides those of a run.
+    assert config.load(store(tmp_path / "run", settings), ["seed=2"]).mode == settings.mode
+    assert config.load(store(tmp_path / "plain", config.load(file)), overrides.split()).mode == settings.mode
+
+
+@pytest.mark.parametrize(
+    ("overrides", "key"),
+    [
+        (["mode.exchange=parameters", "mode.reduce=sum"], "mode.reduce"),
+        (["mode.exchange=parameters", "mode.own=delayed"], "mode.own"),
+        (["mode.local_time_s=2", "mode.reduce=sum"], "mode.reduce"),
+        (["recipe=null", "mode.reduce=sum"], "mode.reduce"),
+        (["recipe_version=3", "mode.reduce=sum"], "mode.reduce"),
+    ],
+)
+def test_an_option_for_gradients_in_an_exchange_of_weights_is_named(tmp_path, caplog, overrides, key):
+    assert config.load(new_file(tmp_path, "photos", "short"), overrides).mode.exchange == "parameters"
+    assert key in caplog.text and "mode.exchange" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("kind", "version", "released"), [("photos", 1, "photos_1"), ("photos", 2, "photos_2"), ("drawings", 1, "drawings")]
+)
+def test_an_earlier_version_trains_like_its_releases_file_for_the_planned_time(tmp_path, kind, version, released):
+    file = new_file(tmp_path, kind, "short")
+    expected = config.load(RELEASED / f"{released}.yaml", ["regularisation.augment=[translation]"])
+    settings = config.load(file, [f"recipe_version={version}", f"data.batch_size={expected.data.batch_size}"])
+    for name in ("model", "regularisation", "optimiser", "mode", "loss", "keep_local"):
+        assert getattr(settings, name) == getattr(expected, name)
+    assert settings.run.limits == config.load(file).run.limits == config.load(file, ["recipe=null"]).run.limits
