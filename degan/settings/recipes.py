@@ -249,7 +249,10 @@ def _by_step(kind: Kind, settings: Experiment, given: Blocks, initial: Values) -
     values: Values = {}
     # SGD counts no steps, and a cellular run evolves its rates.
     if final("optimiser.algorithm") != "sgd" and not settings.mode.traits.evolves:
-        values |= BY_STEP[kind] if is_tuned(settings) else UNTUNED_DECAY
+        if is_tuned(settings):
+            values |= BY_STEP[kind]
+        else:
+            values |= UNTUNED_DECAY
         if has_exchange(settings) and initial.get("optimiser.algorithm") == "soap":
             values |= _for_workers(SOAP_DECAY, settings.workers)
     if kind == "drawings" and is_tuned(settings):
@@ -267,7 +270,8 @@ def _by_step(kind: Kind, settings: Experiment, given: Blocks, initial: Values) -
         values |= RANDOM_SHARDS[kind]
     if "model.class_gain" in initial:
         values |= FADING_CLASS_GAIN
-    if kind == "photos" and final("loss") != "own" and value_of(given, "regularisation.augment") is MISSING:
+    gives_augmentation = value_of(given, "regularisation.augment") is not MISSING
+    if kind == "photos" and final("loss") != "own" and not gives_augmentation:
         values |= ADAPTIVE_AUGMENTATION
     return values
 
@@ -289,13 +293,20 @@ def _has_recipes_networks(kind: Kind, settings: Experiment) -> bool:
 def _of_networks(kind: Kind, settings: Experiment, given: Blocks) -> Values:
     if not _has_recipes_networks(kind, settings):
         return {}
-    values = NETWORKS[kind] | (GREY[kind] if settings.data.channels == 1 else {})
+    values = dict(NETWORKS[kind])
+    if settings.data.channels == 1:
+        values |= GREY[kind]
     if settings.conditional:
         values |= WITH_CLASSES[kind]
-        values |= {} if isinstance(settings.data.split, Iid) else UNEQUAL_SITES
-    if kind == "photos" and (one_stage := ONE_STAGE.get(settings.gan.image_size)):
+        if not isinstance(settings.data.split, Iid):
+            values |= UNEQUAL_SITES
+
+    if kind == "photos" and settings.gan.image_size in ONE_STAGE:
         has_two_stages = value_of(given, "model.two_stages", not settings.mode.traits.uses_peer_discriminators)
-        values |= TWO_STAGES if has_two_stages else one_stage
+        if has_two_stages:
+            values |= TWO_STAGES
+        else:
+            values |= ONE_STAGE[settings.gan.image_size]
     return values
 
 
@@ -307,11 +318,16 @@ def _of_mode(kind: Kind, settings: Experiment) -> Values:
     if "updates" in mode.__struct_fields__ and not mode.traits.exchanges_gradients:
         values |= ALTERNATING
     if settings.conditional:
-        values |= {} if type(mode) is PartialExchange or mode.traits.distils else UNTUNED_WITH_CLASSES[kind]
-        values |= ROUNDS_WITH_CLASSES if isinstance(mode, Federated) else {}
-        values |= MD_GAN_WITH_CLASSES if isinstance(mode, MultiDiscriminator) else {}
-    values |= PEER_DISCRIMINATORS if mode.traits.uses_peer_discriminators else {}
-    values |= CELLULAR if mode.traits.evolves else {}
+        if type(mode) is not PartialExchange and not mode.traits.distils:
+            values |= UNTUNED_WITH_CLASSES[kind]
+        if isinstance(mode, Federated):
+            values |= ROUNDS_WITH_CLASSES
+        if isinstance(mode, MultiDiscriminator):
+            values |= MD_GAN_WITH_CLASSES
+    if mode.traits.uses_peer_discriminators:
+        values |= PEER_DISCRIMINATORS
+    if mode.traits.evolves:
+        values |= CELLULAR
     return values
 
 
@@ -322,19 +338,26 @@ def _of_exchange(settings: Experiment, given: Blocks) -> Values:
     table = EXCHANGES[settings.recipe_exchange]
     if table["mode.exchange"] == "gradients" or value_of(given, "mode.exchange") != "gradients":
         return table
-    return EXCHANGES["gradient_parts" if "keep_local" in table else "shared_gradient_parts"]
+    if "keep_local" in table:
+        return EXCHANGES["gradient_parts"]
+    return EXCHANGES["shared_gradient_parts"]
 
 
 def _of_workers(kind: Kind, settings: Experiment, exchange: Values) -> Values:
     """All values that follow the number of workers."""
     if exchange:
-        is_preconditioned = kind == "photos" and exchange["mode.exchange"] == "parameters"
-        optimiser = SOAP | _for_workers(SOAP_RATES, settings.workers) if is_preconditioned else SEVERAL_WORKERS[kind]
+        if kind == "photos" and exchange["mode.exchange"] == "parameters":
+            optimiser = SOAP | _for_workers(SOAP_RATES, settings.workers)
+        else:
+            optimiser = SEVERAL_WORKERS[kind]
         return optimiser | {"mode.lookahead_scale": round(settings.workers**-0.5, 2)}
     if kind == "photos" and is_tuned(settings):
         return SOAP | SOAP_RATES[1]
-    if isinstance(mode := settings.mode, MultiDiscriminator) and settings.conditional:
-        return {"mode.batches": max(1, settings.workers - (not mode.leader_trains))}
+    if isinstance(settings.mode, MultiDiscriminator) and settings.conditional:
+        discriminators = settings.workers
+        if not settings.mode.leader_trains:
+            discriminators -= 1
+        return {"mode.batches": max(1, discriminators)}
     return {}
 
 
@@ -347,12 +370,10 @@ def with_length(data: Blocks, build: Build) -> Blocks:
     if any(value_of(data, key, None) for key in (*LENGTH_KEYS, "run.epochs")):
         return data
     settings = _without_length(data, build)
-    # The sites of a study have other machines than the one that was timed, and a budget reveals their sizes.
-    is_study = bool(settings.seats) or settings.security.study is not None
-    counts_steps = value_of(data, "run.minutes") is None or is_study or any(budget.conflicts(settings))
-    if settings.recipe_steps and (counts_steps or not settings.recipe_minutes):
+    if settings.recipe_steps and _counts_steps(settings, data):
         steps = settings.recipe_steps // batches_per_step(settings)
-        if settings.recipe_minutes and (pass_s := optional_settings(settings.mode).local_time_s):
+        pass_s = optional_settings(settings.mode).local_time_s
+        if settings.recipe_minutes and pass_s:
             steps = int(60 * settings.recipe_minutes / pass_s)
         return with_values(data, {"run.steps": max(1, steps)})
     if settings.recipe_minutes and value_of(data, "run.minutes") is MISSING:
@@ -360,17 +381,29 @@ def with_length(data: Blocks, build: Build) -> Blocks:
     return data
 
 
+def _counts_steps(settings: Experiment, given: Blocks) -> bool:
+    """Whether the run's limit must be a number of steps, and not a time."""
+    if not settings.recipe_minutes or value_of(given, "run.minutes") is None:
+        return True
+    # The sites of a study have other machines than the one that was timed, and a budget reveals their sizes.
+    if settings.seats or settings.security.study is not None:
+        return True
+    return any(budget.conflicts(settings))
+
+
 def _without_length(data: Blocks, build: Build) -> Experiment:
     """The unchecked settings, also of a file with `run.steps: null`."""
-    return build(
-        with_values(data, {"run.steps": UNLIMITED_STEPS}) if isinstance(data.get("run", {}), dict) else data, False
-    )
+    if isinstance(data.get("run", {}), dict):
+        data = with_values(data, {"run.steps": UNLIMITED_STEPS})
+    return build(data, False)
 
 
 def batches_per_step(settings: Experiment) -> int:
     """The batches of a worker in a step of the run, without `local_time_s`."""
     mode = settings.mode
-    return max(1, mode.batches if isinstance(mode, Cellular) else optional_settings(mode).local_steps)
+    if isinstance(mode, Cellular):
+        return max(1, mode.batches)
+    return max(1, optional_settings(mode).local_steps)
 
 
 def _warn_of_changes(settings: Experiment, given: Blocks, merged: Blocks) -> None:
@@ -380,7 +413,8 @@ def _warn_of_changes(settings: Experiment, given: Blocks, merged: Blocks) -> Non
         log.warning(
             "recipe_exchange: applies only to a GAN in degan's own loop; this run has mode.exchange: %s", exchange
         )
-    if conceded := _conceded(settings, given):
+    conceded = _conceded(settings, given)
+    if conceded:
         log.warning(
             "warning: for your options, the recipe changes to %s; give these values to confirm them",
             assignments(conceded),
