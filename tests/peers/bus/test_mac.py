@@ -176,7 +176,7 @@ def test_workers_with_different_run_keys_report_that_at_once(redis_url, run_keys
     ]
 
     def meet(number):
-        meetings[number].acquire_lease([])
+        meetings[number].claim([])
         with pytest.raises(DisagreementError) as caught:
             meetings[number].meet([], {})
         return str(caught.value)
