@@ -324,6 +324,14 @@ class Averaging:
         with activity.using(self._activity):
             start = self._meet(self._saved_rounds, self._options)
 
+        try:
+            self._note_start(start)
+        except BaseException:
+            # The caller gets no object to close.
+            self._life.close()
+            raise
+
+    def _note_start(self, start: Start) -> None:
         is_resumed = self._stream is not None and start.kind == "together" and self.round > 0
         self._outdated_marks = list(digests.decode_marks(self._bus.get_finish_marks()).values()) if is_resumed else []
         if start.kind == "together" and self._saved_rounds and self.round < self._saved_rounds[-1]:

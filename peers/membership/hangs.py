@@ -28,6 +28,7 @@ from peers.options import Options
 from peers.types import MIN_TRANSFER_BYTES
 from peers.wording import names, term
 
+THREAD_NAME = "degan-hang-watch"
 POLL_S = 0.5
 # The polls of both sides, and the last lease of the worker that is left out.
 GRACE_S = 10.0
@@ -44,7 +45,7 @@ class HangWatch:
         self._moved, self._moved_at = (0, 0), -math.inf
         self._is_hung = False
         self._closing = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="degan-hang-watch", daemon=True)
+        self._thread = threading.Thread(target=self._run, name=THREAD_NAME, daemon=True)
         self._thread.start()
 
     def close(self) -> None:

@@ -103,6 +103,9 @@ class Lifecycle(Generic[Pattern]):
         self._round = max(start.step, start.furthest)
         if self._may_be_joined:
             self._hang_watch = HangWatch(self._bus, self.lease, self._options, self._log)
+        # Another thread may have closed this incarnation during the rendezvous, when there was no watch to stop.
+        if self._is_closed:
+            self.stop_watching()
         return start
 
     def _await_peers(self, checkpoints: list[int], followed: dict[int, tuple[str, int]]) -> Start:

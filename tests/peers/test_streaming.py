@@ -17,16 +17,17 @@ from torch import nn
 
 from peers import averaging
 from peers.averaging import Averaging
-from peers.errors import DisagreementError, SetupError
+from peers.errors import BusError, DisagreementError, SetupError
 from peers.membership import join as joining
 from peers.rules.contributions import Contributions, Label
 from peers.rules.outer import OuterStep
 from peers.rules.weights import Sent, WeightRule
 from peers.types import Slice
 from tests.peers.draws.sessions import patch_product
+from tests.support import hang_watches
 from tests.support.blocks import tiny_blocks
 from tests.support.fleets import HANG_S, in_threads
-from tests.support.memory_bus import still_hub
+from tests.support.memory_bus import MemoryBus, still_hub
 
 ROUTES = ("direct", "all_reduce")
 SIZE = 23
@@ -324,6 +325,22 @@ def test_a_joiner_reads_the_parts_in_flight_of_a_worker_that_has_finished(open_w
 
     _, helper, joiner = in_threads([lambda worker=worker: work(worker) for worker in range(3)])
     np.testing.assert_equal(joiner, helper)
+
+
+def test_a_resume_that_fails_after_the_rendezvous_leaves_no_hang_watch(open_worker, monkeypatch):
+    with open_worker(0, 1, parts=2) as mean:
+        mean.average()
+        saved = mean.state()
+
+    def finished(bus):
+        if hang_watches.running():
+            raise BusError("the node is gone")
+        return {}
+
+    monkeypatch.setattr(MemoryBus, "finished", finished)
+    with pytest.raises(BusError, match="the node is gone"):
+        open_worker(0, 1, parts=2, resume=saved)
+    assert not hang_watches.running()
 
 
 @pytest.mark.slow

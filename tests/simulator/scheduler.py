@@ -98,9 +98,6 @@ class Scheduler:
 
 def monotonic():
     task = current()
-    # The modules are patched for the whole process, which may still have a real thread of an earlier test.
-    if not isinstance(task, Task) and threading.current_thread() is not threading.main_thread():
-        return time.monotonic()
     return task.scheduler.now - task.process.missed_s
 
 

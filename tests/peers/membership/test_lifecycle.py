@@ -1,4 +1,4 @@
-"""What an incarnation passes from its worker's history to its pattern."""
+"""What an incarnation passes from its worker's history to its pattern, and that it leaves no thread."""
 
 import contextlib
 from types import SimpleNamespace
@@ -12,6 +12,7 @@ from peers.membership.sides import History
 from peers.options import Options
 from peers.types import Lease, Slice
 from peers.vectors.divergence import DivergenceWatch, Growth
+from tests.support import hang_watches
 from tests.support.fleets import memory_buses
 
 
@@ -30,3 +31,14 @@ def test_updates_are_measured_only_while_all_peers_can_judge_them(slack, norm):
         assert watch.growth.measure(Slice(0, 9), 3.0).norm == 0
         history.health.condemn()
         assert watch.health.is_ruined
+
+
+def test_an_incarnation_that_is_closed_during_its_rendezvous_leaves_no_hang_watch():
+    class ClosedByAnotherThread(Lifecycle):
+        def _await_peers(self, *arguments):
+            start = super()._await_peers(*arguments)
+            self.close()
+            return start
+
+    ClosedByAnotherThread(memory_buses(1)[0], {}, Options(), print, Policy()).meet([])
+    assert not hang_watches.running()
