@@ -57,6 +57,13 @@ class Draft:
         return self.found
 
     @property
+    def shard_size(self) -> int:
+        """The training samples of one worker."""
+        if not self.settings.splits_one_dataset:
+            return self.dataset.samples
+        return max(1, self.dataset.samples // self.team.workers)
+
+    @property
     def speed(self) -> Speed:
         assert self.machine.speed is not None, "this stage runs only with data"
         return self.machine.speed

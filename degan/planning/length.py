@@ -47,7 +47,7 @@ def fit(draft: Draft) -> Draft:
         raise UsageError("a step does not fit into the device's memory; lower --size, or --set data.batch_size")
     seconds = draft.options.seconds
     start_s = START_S * draft.team.slowdown + draft.dataset.listing_s
-    start_s += draft.step.read_s * min(READ_AT_START, draft.dataset.samples / draft.team.workers)
+    start_s += draft.step.read_s * min(READ_AT_START, draft.shard_size)
     # A first run that ends early has the evaluations of its own length.
     minutes = min(seconds, _most_steps(draft) * _step_s(draft) / MIN_TRAINING_SHARE) / 60
     least = LONG_RUN_EVALUATIONS if minutes >= LONG_RUN_MINUTES else SHORT_RUN_EVALUATIONS

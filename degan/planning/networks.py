@@ -79,7 +79,7 @@ def _with_discriminator(draft: Draft, kind: Kind) -> Draft:
     if not is_random or not recipes.has_exchange(draft.settings) or _epochs(draft) < SHARED_FROM_EPOCHS:
         return draft
     return draft.set({"recipe_exchange": SHARED_EXCHANGES[kind]}).note(
-        f"the workers share their discriminator, because a local one would memorise its {_shard(draft):,} images"
+        f"the workers share their discriminator, because a local one would memorise its {draft.shard_size:,} images"
     )
 
 
@@ -127,7 +127,7 @@ def _at_size(draft: Draft, kind: Kind, size: int) -> Draft:
         batch = SMALL_BATCH
         values |= {} if is_tuned else {GENERATOR_LR: recipes.TRAINING[kind][GENERATOR_LR]}
 
-    batch = max(2, min(batch, _shard(draft))) if draft.found else batch
+    batch = max(2, min(batch, draft.shard_size)) if draft.found else batch
     draft = draft.set(values | {"data.batch_size": batch})
     while draft.found and draft.machine.gpus and batch >= 4 and math.isinf(draft.step.batch_s):
         batch //= 2
@@ -157,7 +157,7 @@ def _largest_width(draft: Draft, kind: Kind) -> Draft:
 
 
 def _largest_batch(draft: Draft) -> Draft:
-    most = min(MAX_BATCH, MAX_TOTAL_BATCH // _sharers(draft), _shard(draft))
+    most = min(MAX_BATCH, MAX_TOTAL_BATCH // _sharers(draft), draft.shard_size)
     batch = draft.settings.data.batch_size
     while (batch := 2 * batch) <= most and _steps(draft) >= ENOUGH_STEPS:
         if _steps(larger := draft.set({"data.batch_size": batch})) < ENOUGH_STEPS:
@@ -189,7 +189,7 @@ def _steps(draft: Draft) -> float:
 
 def _epochs(draft: Draft) -> float:
     """How often each worker sees its shard."""
-    return _steps(draft) * draft.settings.data.batch_size / _shard(draft)
+    return _steps(draft) * draft.settings.data.batch_size / draft.shard_size
 
 
 def _images(draft: Draft) -> float:
@@ -199,7 +199,3 @@ def _images(draft: Draft) -> float:
 
 def _sharers(draft: Draft) -> int:
     return draft.team.workers if draft.settings.mode.traits.averages else 1
-
-
-def _shard(draft: Draft) -> int:
-    return max(1, draft.dataset.samples // (draft.team.workers if draft.settings.splits_one_dataset else 1))

@@ -31,7 +31,7 @@ def fit_classifier(draft: Draft) -> Draft:
 
     def seconds_at(size: int) -> float:
         # The training images are processed in parallel, and the held-out ones in turn.
-        images = dataset.samples / team.workers * team.slowdown + held_out
+        images = draft.shard_size * team.slowdown + held_out
         return START_S * team.slowdown + images * image_s * (size / smallest) ** 2
 
     possible = [size for size in CLASSIFIER_SIZES if size <= dataset.side]
