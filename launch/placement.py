@@ -110,7 +110,7 @@ class Placement:
     @property
     def step(self) -> int:
         """After which step the run continues."""
-        if resuming.takes_newest(self.now) or self.now.bus.begin_with is not None:
+        if resuming.takes_newest(self.now) or resuming.allows_absence(self.now):
             return self.steps[-1]
         return max(set(self.steps).intersection(*map(self._steps_of, range(self.now.places))), default=self.steps[-1])
 

@@ -13,8 +13,16 @@ DEFAULT_LEADERS = 3  # The number of workers that may lead, if `mode.leaders` is
 
 
 def takes_newest(settings: Experiment) -> bool:
-    """False for a private run, which accounts for each worker's steps, and so returns to a step that all have."""
+    """False for a private run, which accounts for each worker's steps, and so returns to a step that all have.
+
+    With `allows_absence`, as with `privacy.epsilon` or a secure sum, the workers that are behind join instead.
+    """
     return not (settings.has_noise or settings.privacy.has_secure_sum)
+
+
+def allows_absence(settings: Experiment) -> bool:
+    """Whether the run begins or continues without some of its workers, which then join it."""
+    return settings.bus.begin_with is not None or settings.bus.on_isolation == "wait"
 
 
 def leaders_of(settings: Experiment) -> list[int]:
@@ -22,8 +30,7 @@ def leaders_of(settings: Experiment) -> list[int]:
     leaders = as_round_settings(settings.mode).leaders
     if leaders is None:
         # If workers may be absent, any of them may have the newest model.
-        may_be_absent = settings.bus.begin_with is not None or settings.bus.on_isolation == "wait"
-        leaders = settings.max_workers if may_be_absent else min(DEFAULT_LEADERS, settings.workers)
+        leaders = settings.max_workers if allows_absence(settings) else min(DEFAULT_LEADERS, settings.workers)
     return list(range(leaders)) if isinstance(leaders, int) else list(leaders)
 
 
