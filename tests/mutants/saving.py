@@ -28,7 +28,7 @@ MUTANTS = (
         "degan/core/runtime/partial_exchange/replicas.py",
         "mean[place] = chosen[name].reshape(-1)",
         "pass",
-        REPLICAS + "test_the_final_codebook_is_one_workers",
+        REPLICAS + "test_the_final_codebook_of_a_stream_is_one_workers",
     ),
     Mutant(
         "rounding counts as a difference",

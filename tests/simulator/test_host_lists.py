@@ -230,6 +230,21 @@ def test_a_newcomer_takes_the_runs_rates_and_the_shard_of_a_lost_host(tmp_path):
     ByHand(story).run(tmp_path)
 
 
+def test_a_lone_worker_with_room_ends_with_the_model_of_its_newcomer(tmp_path):
+    def story(run):
+        hosts = run.machines(1)
+        run.start(hosts, 12, "--set", "bus.max_workers=2")
+        run.reach(hosts, 2)
+        (newcomer,) = run.machines(1)
+        newcomer.start(hosts, 12, "--join", url_of("host0"), "--redis", url_of(newcomer.name))
+        run.end([*hosts, newcomer])
+        first, second = (read(checkpoints_of(host.home)[12]).model for host in (*hosts, newcomer))
+        shared = [name for name in first if name.startswith("generator.")]
+        assert len(newcomer.steps) > 4 and shared and all(first[name].equal(second[name]) for name in shared)
+
+    ByHand(story).run(tmp_path)
+
+
 def test_a_host_that_returns_needs_no_begin_with_and_never_ends_on_an_old_result(tmp_path):
     def story(run):
         hosts = (*others, late) = run.machines(3)

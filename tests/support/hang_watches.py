@@ -34,7 +34,7 @@ def require_none(grace_s: float = GRACE_S) -> None:
         watch = getattr(thread, "_target", None)
         thread.join(0 if tests else grace_s)
         if thread.is_alive():
-            tests.add(_first_seen.get(thread, "a fixture"))
+            tests.add(_first_seen.get(thread, "the last test or a fixture"))
             watch.__self__.close()
     _first_seen.clear()
     if tests:

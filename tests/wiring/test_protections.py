@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import random
+import shutil
 from typing import NamedTuple
 
 import numpy as np
@@ -22,13 +23,17 @@ from degan import datasets, user_code
 from degan.assemble import assemble, build_setup
 from degan.assemble_outgoing import outgoing_of
 from degan.core.job import setup
+from degan.core.runtime import run_values
 from degan.core.runtime.gate import Gate, UnlistedMessageError
-from degan.errors import SettingsError
+from degan.core.runtime.peer_runner import watches_health
+from degan.errors import SettingsError, UsageError
 from degan.features.secure_sum.sum_record import SumRecord
+from degan.settings import extending, forks
 from degan.storage.runs import events
 from degan.storage.runs.journal import Journal
 from degan.utils import service_terms
 from degan.utils.command_names import INVITED
+from launch.placement import place
 from tests.support.memory_bus import MemoryHub
 from tests.support.workers import wait_for
 from tests.wiring.plain import DEADLINE
@@ -130,7 +135,7 @@ def give_model(relay) -> dict:
 
 # The kinds that show a site's own data without noise or a mask.
 EXACT = {"part", "term", "offer", "bundle", "summary", "sums", "histogram", "losses", "metrics", "by_class"}
-EXACT |= {"validation", "best", "verdict", "curves", "class_metrics", "tests", "lone_model"}
+EXACT |= {"validation", "best", "verdict", "curves", "class_metrics", "tests", "lone_model", "updates"}
 KINDS = EXACT | {"result", "masked", "masked_sums", "card", "model", "initial", "final", "samples", "report", "lease"}
 
 
@@ -152,6 +157,7 @@ def may_send(case: Case, site: int) -> set[str]:
         "final": averages or case.study,
         "validation best": averages,
         "initial": case.model == "script",
+        "updates": case.model == "script" and not case.study,
         "sums": case.model == "own" and averages,
         "masked card": case.secure_sum,
         "masked_sums": case.secure_sum and case.model == "own",
@@ -222,7 +228,8 @@ def passes_the_gate(settings, site: int) -> set[str]:
 @pytest.mark.usefixtures("relay")
 def test_any_options_are_refused_or_let_exactly_the_documented_kinds_out():
     accepted = []
-    for case in map(draw, range(140)):
+    scripts = [case._replace(model="script", study=study) for case in PROTECTIONS for study in (False, True)]
+    for case in (*map(draw, range(140)), *scripts):
         try:
             settings = degan.settings.build(case.values())
         except SettingsError:
@@ -344,6 +351,67 @@ def test_a_worker_that_has_nothing_to_share_never_connects(relay, case):
     blocks = give_model(relay) if case.evaluate_only else {"keep_local": ["*"]}
     settings = relay.settings(case.values({"evaluate_every": 0, "test_sites": [0, 1] * case.evaluate_only}, **blocks))
     assert relay.start(settings, 1) == 0 and not relay.seen[1].connections
+
+
+# --- a resume -------------------------------------------------------------------------------------
+
+# Each protection alone, and the same modes without one.
+RESUMED = [
+    Case(sites=3),
+    Case(sites=3, secure_sum=3),
+    Case(epsilon=True),
+    Case(mode="gossip"),
+    Case(mode="gossip", noise=True),
+]
+
+
+@pytest.mark.parametrize("case", RESUMED, ids=str)
+def test_a_run_resumes_from_the_step_that_the_docs_and_the_launcher_name(relay, monkeypatch, case):
+    """The run has crashed in its last step, and the last site has also lost the step before."""
+    values = case.values({"steps": 3, "checkpoint_every": 1, "evaluate_every": 0, "record": False})
+    if case.epsilon:
+        values["privacy"]["budget"] = 10
+    settings = relay.settings(values)
+    assert relay.run(settings) == [0] * case.sites
+    run = relay.root / "gathered"
+    for site in range(case.sites):
+        home = relay.home(settings, site)
+        (home / "events.jsonl").unlink()
+        for step in (2, 3) if site == case.sites - 1 else (3,):
+            shutil.rmtree(home / f"checkpoints/{step:06}")
+        shutil.copytree(home, run / home.name)
+
+    expected = 1 if case.noise else 2
+    (run / "experiment.yaml").write_text(degan.settings.dump(settings))
+    assert place(run, settings).step == expected
+    if case.epsilon or case.secure_sum:
+        with pytest.raises(UsageError, match="cannot move"):
+            place(run, settings, [f"new{site}" for site in range(case.sites)])
+
+    steps = []
+    monkeypatch.setattr(setup.Setup, "begin_step", lambda workload, step, rate_share: steps.append(step))
+    assert relay.run(settings, "--resume", "latest") == [0] * case.sites
+    assert min(steps) == expected + 1
+    for site in range(case.sites):
+        assert ("takes_newest" in relay.seen[site].hellos[0]) != case.is_protected
+
+
+@pytest.mark.usefixtures("relay")
+@pytest.mark.parametrize("study", [False, True])
+@pytest.mark.parametrize("case", PROTECTIONS, ids=str)
+def test_each_protection_keeps_a_resumed_run_as_its_sites_have_agreed(case, study):
+    case = case._replace(study=study)
+    settings = degan.settings.build(case.values())
+    is_bound = case.is_protected or study
+    freedoms = {
+        "takes a peer's values": bool(run_values.open_keys(settings, is_resumed=False)),
+        "takes a peer's values at a resume": bool(run_values.open_keys(settings, is_resumed=True)),
+        "may be extended by --minutes": not extending.why_fixed(settings),
+        "may be forked": not forks.why_no_fork(settings),
+        "may give a joiner its optimiser state": not settings.why_no_carry,
+        "shows ruined weights": watches_health(settings),
+    }
+    assert freedoms == dict.fromkeys(freedoms, not is_bound)
 
 
 # --- a missing site -------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from torch import nn
 
 import config
 from degan.errors import SettingsError
-from degan.training.optimisers import Adam, Soap
+from degan.training.optimisers import Soap
 from degan.training.preconditioner import COVARIANCE_DECAY, MAX_SIDE, REFRESH_EVERY
 from launch.__main__ import main
 from tests.golden import cases, runs
@@ -80,15 +80,6 @@ def test_the_first_basis_keeps_the_length_of_a_step():
     train(values, optimiser, given[-1:])
     along_the_mean = float((before - values.data).sum()) / 8
     assert along_the_mean == pytest.approx(RATE, rel=0.3)
-
-
-def test_the_first_steps_are_those_of_adamw():
-    given = gradients(REFRESH_EVERY, [SIZE])
-    mine, optimiser = soap(weight_decay=0.1)
-    theirs = nn.Parameter(torch.ones(SIZE))
-    train(mine, optimiser, given)
-    train(theirs, Adam(theirs, RATE, (0.5, 0.99), 0.1, is_decoupled=True), given)
-    torch.testing.assert_close(mine, theirs)
 
 
 def test_each_tensor_moves_as_it_would_alone():

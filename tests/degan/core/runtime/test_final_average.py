@@ -47,8 +47,20 @@ def equal_pairs(states) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", release_except(MODES, "parameters", "gradients"))
-def test_all_workers_have_one_generator(mode, tmp_path):
-    assert equal_pairs(train(tmp_path / "run", MODES[mode])) == 3
+def test_all_workers_have_one_generator(mode, tmp_path, monkeypatch):
+    agree = FinalAverage.agree
+
+    def with_outlier_at_worker_0(self):
+        if self._bus.worker == 0:
+            self._vectors = {name: vector + 1000 for name, vector in self._vectors.items()}
+            self._own = final_average.sketch_of(self._settings, self._vectors)
+        agree(self)
+
+    if mode == "parameters":
+        monkeypatch.setattr(FinalAverage, "agree", with_outlier_at_worker_0)
+    states = train(tmp_path / "run", MODES[mode])
+    assert equal_pairs(states) == 3
+    assert all(one.abs().max() < 100 for one in states[1].values())
 
 
 @pytest.mark.slow

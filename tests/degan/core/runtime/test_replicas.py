@@ -9,7 +9,7 @@ from torch import nn
 import degan
 from degan import user_code
 from degan.core.job.console import Console
-from degan.core.runtime.partial_exchange.replicas import Replicas, is_close, sketch_of
+from degan.core.runtime.partial_exchange.replicas import CustomBuffers, Replicas, is_close, sketch_of
 from degan.training.buffers import are_unrelated
 
 GRADIENTS = {"name": "partial_exchange", "exchange": "gradients", "own": "lookahead", "parts": 2, "slack": 1}
@@ -69,6 +69,11 @@ def assert_one_model(models):
     torch.testing.assert_close(models[1:], [models[0]] * 2, rtol=0, atol=0)
 
 
+def assert_one_workers_codebook(model, warnings):
+    assert (model["classifier.codebook"][:, None] == INPUTS).all(2).any(1).all()
+    assert "classifier.codebook" in warnings
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("route", ["direct", "all_reduce"])
 def test_a_layer_that_initialises_itself_is_the_same_in_all_replicas_from_the_start(train, route):
@@ -86,6 +91,32 @@ def test_replicas_that_part_later_end_as_one_and_the_layer_is_named(train, route
 
 
 @pytest.mark.slow
+def test_at_each_choice_the_first_worker_yields_if_it_is_the_outlier(train, monkeypatch):
+    def far_off_at_worker_0(kind, method, values_of):
+        original = getattr(kind, method)
+
+        def spoiled(self, *arguments):
+            if self._bus.worker == 0:
+                values_of(self, *arguments)[:] += 1000
+            return original(self, *arguments)
+
+        monkeypatch.setattr(kind, method, spoiled)
+
+    def initialised(replicas, roster):
+        is_due = bool(replicas._initial)
+        return replicas._learner.parameters(replicas._sections["classifier.shift"] if is_due else (0, 0))
+
+    far_off_at_worker_0(Replicas, "align_initialised", initialised)
+    far_off_at_worker_0(Replicas, "compare_final", lambda replicas, *_: replicas._learner.parameters((0, 9)))
+    far_off_at_worker_0(CustomBuffers, "post", lambda buffers, step, own: own)
+    models, warnings = train(GRADIENTS, at=1, has_codebook=True)
+    assert_one_model(models)
+    assert all(models[0][f"classifier.{name}"].abs().max() < 10 for name in ("shift", "linear.weight"))
+    assert_one_workers_codebook(models[0], warnings)
+    assert "the final weights of worker 0 differ from those of worker" in warnings
+
+
+@pytest.mark.slow
 def test_replicas_that_differ_by_rounding_are_left_alone(train, monkeypatch):
     compare = Replicas.compare_final
 
@@ -99,12 +130,10 @@ def test_replicas_that_differ_by_rounding_are_left_alone(train, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", [GRADIENTS, {"name": "streaming_diloco", "local_steps": 2, "route": "all_reduce"}])
-def test_the_final_codebook_is_one_workers(train, mode):
-    models, warnings = train(mode, has_codebook=True)
+def test_the_final_codebook_of_a_stream_is_one_workers(train):
+    models, warnings = train({"name": "streaming_diloco", "local_steps": 2, "route": "all_reduce"}, has_codebook=True)
     assert_one_model(models)
-    assert (models[0]["classifier.codebook"][:, None] == INPUTS).all(2).any(1).all()
-    assert "classifier.codebook" in warnings
+    assert_one_workers_codebook(models[0], warnings)
 
 
 @pytest.mark.slow

@@ -91,22 +91,23 @@ def test_a_nan_between_two_checks_ends_its_worker_and_reaches_no_model(sites):  
 
 
 @pytest.mark.parametrize(
-    "mode",
+    ("mode", "updater"),
     [
-        IN_PARTS,
-        ["mode.name=federated"],
-        ["mode.name=diloco", "mode.route=all_reduce"],
-        pytest.param(["mode.name=streaming_diloco", "mode.route=all_reduce"], marks=pytest.mark.release),
+        (IN_PARTS, 1),
+        (["mode.name=federated"], 0),
+        (["mode.name=diloco", "mode.route=all_reduce"], 1),
+        pytest.param(["mode.name=streaming_diloco", "mode.route=all_reduce"], 0, marks=pytest.mark.release),
     ],
     ids=["parts", "leader", "reduced", "stream"],
 )
-def test_an_ema_that_only_one_worker_updates_is_that_workers(sites, mode):  # noqa: F811
-    run = stepping(sites, *mode, before="updates_ema = W == 0", inside="save(f'end{step}')")
+def test_an_ema_that_only_one_worker_updates_is_that_workers(sites, mode, updater):  # noqa: F811
+    run = stepping(sites, *mode, before=f"updates_ema = W == {updater}", inside="save(f'end{step}')")
     assert run.train() == [0, 0]
+    updated = run.saved("end11", updater)["ema.0.weight"]
     for worker in (0, 1):
-        torch.testing.assert_close(run.saved("final", worker)["ema.0.weight"], run.saved("end11")["ema.0.weight"])
+        torch.testing.assert_close(run.saved("final", worker)["ema.0.weight"], updated)
     (warning,) = warnings_of(run)
-    assert "never updates the EMA" in warning and warning in run.started[1].text
+    assert "never updates the EMA" in warning and warning in run.started[1 - updater].text
 
 
 @pytest.mark.parametrize("mode", [IN_PARTS, ["mode.name=gossip"]], ids=["parts", "gossip"])
