@@ -337,7 +337,7 @@ def test_a_resume_that_fails_after_the_rendezvous_leaves_no_hang_watch(open_work
             raise BusError("the node is gone")
         return {}
 
-    monkeypatch.setattr(MemoryBus, "finished", finished)
+    monkeypatch.setattr(MemoryBus, "get_finish_marks", finished)
     with pytest.raises(BusError, match="the node is gone"):
         open_worker(0, 1, parts=2, resume=saved)
     assert not hang_watches.running()
