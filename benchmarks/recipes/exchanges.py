@@ -14,7 +14,8 @@ from pathlib import Path
 import torch
 
 import degan.settings
-from benchmarks.more_workers.gan_speed import runs as of_photos
+from benchmarks.more_workers.gan_speed.judge import Judge
+from benchmarks.more_workers.gan_speed.runs import values_of
 from benchmarks.more_workers.gan_speed.team import Team
 from benchmarks.support import digits as of_digits
 from degan.datasets import load
@@ -37,7 +38,7 @@ METRICS = "fd_dinov2_fast", "recall_dinov2_fast", "copies_dinov2_fast"
 
 def judge_of(settings: Experiment, samples: int) -> Callable[[Team], dict[str, float]]:
     if settings.recipe == "photos":
-        photos = of_photos.Judge(settings, samples)
+        photos = Judge(settings, samples)
         return lambda team: {
             name: value for name, value in photos.measure(team.sample, None).items() if name in METRICS
         }
@@ -61,7 +62,7 @@ def main() -> None:
     data = {"name": "folder" if options.kind == "photos" else "mnist", "root": str(options.data), "validation": 0}
     blocks = plan(Options(name="exchanges", data=data, kind=options.kind), None, Machine(WORKERS)).blocks
     # That of the README's table.
-    blocks = with_values(blocks | {"recipe_version": 3}, of_photos.values_of(options.set))
+    blocks = with_values(blocks | {"recipe_version": 3}, values_of(options.set))
     settings = degan.settings.build(blocks)
     train, judge = load(settings.data, settings.image_size, "train"), judge_of(settings, options.samples)
     for seed in options.seeds:

@@ -22,7 +22,8 @@ import torch
 import torch.nn.functional as F
 
 import degan.settings
-from benchmarks.more_workers.gan_speed import runs as of_photos
+from benchmarks.more_workers.gan_speed.judge import Judge
+from benchmarks.more_workers.gan_speed.runs import values_of
 from benchmarks.more_workers.gan_speed.team import Team
 from benchmarks.support import digits as of_digits
 from degan.data.base import Source
@@ -49,7 +50,7 @@ Measure = Callable[[Team, Path], dict[str, float]]
 
 
 def judge_of_photos(settings: Experiment, samples: int) -> Measure:
-    judge = of_photos.Judge(settings, samples)
+    judge = Judge(settings, samples)
 
     def measure(team: Team, image: Path) -> dict[str, float]:
         metrics = judge.measure(team.sample, image)
@@ -113,7 +114,7 @@ def settings_of(options: argparse.Namespace) -> Experiment:
     # The scan prints its progress.
     with contextlib.redirect_stdout(sys.stderr):
         blocks = with_values(survey(asked, has_data=True).blocks, counted)
-    return degan.settings.build(with_values(blocks, of_photos.values_of(options.set)))
+    return degan.settings.build(with_values(blocks, values_of(options.set)))
 
 
 def main() -> None:

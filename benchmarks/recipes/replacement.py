@@ -15,8 +15,9 @@ from pathlib import Path
 
 import torch
 
+from benchmarks.more_workers.gan_speed.judge import Judge
 from benchmarks.more_workers.gan_speed.results import DISTANCE
-from benchmarks.more_workers.gan_speed.runs import Judge, settings_of, values_of
+from benchmarks.more_workers.gan_speed.runs import settings_of, values_of
 from benchmarks.more_workers.gan_speed.team import Team
 from degan.training.names import AVERAGE, BATCHES, BUFFERS, DISCRIMINATOR, GENERATOR
 from degan.utils.allocator import reuse_large_blocks

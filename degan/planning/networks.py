@@ -22,8 +22,10 @@ from degan.utils.spelling import short_list
 # On a CPU, photos of 64 pixels or more gain more from many steps than from a large batch. At 32 pixels the workers
 # divide the larger batch. Below the smaller size a step is hardly shorter.
 BATCH, SMALL_BATCH = 16, 4
-# The batch doubles while the run keeps so many steps, up to these sizes for a worker and for all together.
-ENOUGH_STEPS, MAX_BATCH, MAX_TOTAL_BATCH = 20_000, 32, 128
+# The steps that a run must keep for the batch to double to this size. A larger batch takes less time for each image,
+# and BatchNorm's statistics of four images tint the samples.
+MIN_STEPS_WITH_BATCH = {BATCH: 900, 32: 20_000}
+MAX_TOTAL_BATCH = 128
 # The steps that one worker needs for an image size. Workers that share a generator need fewer, by about the square
 # root of their number.
 MIN_STEPS: dict[Kind, dict[int, int]] = {"drawings": {64: 10_000}, "photos": {64: 1000, 128: 3000, 256: 30_000}}
@@ -63,8 +65,7 @@ def fit(draft: Draft, kind: Kind) -> Draft:
             )
     if not draft.options.size:
         draft = _largest_size(draft, kind)
-    draft = _with_discriminator(draft, kind)
-    draft = _largest_batch(_largest_width(draft, kind))
+    draft = _with_discriminator(_largest_batch(_largest_width(draft, kind)), kind)
     if (epochs := _epochs(draft)) > TOO_MANY_EPOCHS:
         draft = draft.note(
             f"in about {round(epochs, -3):,.0f} epochs the networks may memorise the images; check the report's copies"
@@ -157,10 +158,12 @@ def _largest_width(draft: Draft, kind: Kind) -> Draft:
 
 
 def _largest_batch(draft: Draft) -> Draft:
-    most = min(MAX_BATCH, MAX_TOTAL_BATCH // _sharers(draft), draft.shard_size)
-    batch = draft.settings.data.batch_size
-    while (batch := 2 * batch) <= most and _steps(draft) >= ENOUGH_STEPS:
-        if _steps(larger := draft.set({"data.batch_size": batch})) < ENOUGH_STEPS:
+    most = min(max(MIN_STEPS_WITH_BATCH), MAX_TOTAL_BATCH // _sharers(draft), draft.shard_size)
+    while (batch := 2 * draft.settings.data.batch_size) <= most:
+        needed = min(steps for size, steps in MIN_STEPS_WITH_BATCH.items() if size >= batch)
+        larger = draft.set({"data.batch_size": batch})
+        # The user's batch size stays, and a larger batch need not be timed if the smaller one is too slow.
+        if larger.settings.data.batch_size != batch or _steps(draft) < needed or _steps(larger) < needed:
             break
         draft = larger
     return draft

@@ -49,8 +49,11 @@ def test_the_team_has_the_weights_of_real_workers(tmp_path, exchange):
 @pytest.mark.parametrize(("part_bytes", "slack", "step_s"), [(10, 1, 0.2), (10, 0, 0.28), (100, 1, 0.4)])
 def test_a_slack_hides_the_delay_but_not_the_bytes(monkeypatch, part_bytes, slack, step_s):
     monkeypatch.setattr(timeline, "TRANSPORT_S", 0)
-    cpu_s = np.full((20, 4), 0.2)
-    assert np.diff(timeline.under_ssp(cpu_s, part_bytes, slack, Link(0.1, 1000)))[-1] == pytest.approx(step_s)
+    clock = timeline.SspClock(4, slack, Link(0.1, 1000))
+    for _ in range(20):
+        before_s = clock.now_s
+        clock.advance(np.full(4, 0.2), part_bytes)
+    assert clock.now_s - before_s == pytest.approx(step_s)
 
 
 @pytest.mark.parametrize("count", [32, 4000])

@@ -15,7 +15,8 @@ from pathlib import Path
 import torch
 
 from benchmarks.more_workers.gan_speed import real, results
-from benchmarks.more_workers.gan_speed.runs import CONTESTANTS, RACE, TUNED_ALONE, Judge, race, settings_of, values_of
+from benchmarks.more_workers.gan_speed.judge import Judge
+from benchmarks.more_workers.gan_speed.runs import CONTESTANTS, RACE, TUNED_ALONE, race, settings_of, values_of
 from benchmarks.support.namespaces import refuse_unless_possible
 from degan.utils.allocator import reuse_large_blocks
 

@@ -17,7 +17,8 @@ import numpy as np
 import config
 import degan.settings
 from benchmarks.more_workers.gan_speed import sleeping_gan, timeline
-from benchmarks.more_workers.gan_speed.runs import TUNED_ALONE, Judge, settings_of
+from benchmarks.more_workers.gan_speed.judge import Judge
+from benchmarks.more_workers.gan_speed.runs import TUNED_ALONE, settings_of
 from benchmarks.support import processes
 from benchmarks.support.namespaces import Namespaces, namespaces
 from degan.models.conditional import run_in_batches
@@ -139,6 +140,7 @@ def ddp(data: Path, steps: int) -> Iterator[Row]:
                 url = f"tcp://{wire.address(0)}:{GLOO_PORT}"
                 commands = [[*wire.prefix(n), *program, str(n), url, hook, str(steps)] for n in range(ranks)]
                 found = json.loads(_run(commands, folder).splitlines()[-1])
-            model_s = timeline.under_ddp(np.zeros((1, ranks)), 2 * found["values"], timeline.HOME)[0]
+            clock = timeline.DdpClock(timeline.HOME)
+            clock.advance(np.zeros(ranks), 2 * found["values"])
             real_s = found["with_s"] - found["without_s"]
-            yield {"ranks": ranks, "hook": hook, "real_s": round(real_s, 2), "simulated_s": round(model_s, 2)}
+            yield {"ranks": ranks, "hook": hook, "real_s": round(real_s, 2), "simulated_s": round(clock.now_s, 2)}

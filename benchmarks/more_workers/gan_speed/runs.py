@@ -9,33 +9,26 @@ more on a faster one, and races from different machines share a plot.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
-import torch
 
 import degan.settings
 from benchmarks.more_workers.gan_speed import timeline
+from benchmarks.more_workers.gan_speed.judge import Judge
 from benchmarks.more_workers.gan_speed.team import Team
-from degan.data.base import Source
-from degan.datasets import load
-from degan.metrics import utility
-from degan.metrics.dinov2 import FAST_INPUT_SIDE, Dinov2
-from degan.metrics.dinov2_metrics import Likeness
 from degan.planning import links
 from degan.planning.inputs import Options
 from degan.planning.survey import survey
 from degan.settings import Experiment
 from degan.settings.dotted import Blocks, Values, with_values
-from degan.storage.artifacts.image_grids import grid, save_png
 from degan.training import schedule
 
 PIXELS, MINUTES, WORKERS, STEPS, TURNS = 64, 2, 4, 350, 60
 # The lone worker's step after its warm start, on the core for which all times are given.
 REFERENCE_STEP_S = 0.115
-UTILITY_SAMPLES = 2000
 
 
 class Contestant(NamedTuple):
@@ -119,36 +112,6 @@ def values_of(assignments: list[str]) -> Values:
     return {key: degan.settings.parse(value) for key, value in (one.split("=", 1) for one in assignments)}
 
 
-def utility_of(samples: torch.Tensor, labels: utility.Labels, test: Source) -> float:
-    network = utility.train(samples, labels, len(test.classes))
-    return round(float((utility.predict(network, test.take(np.arange(len(test)))) == test.labels).mean()), 3)
-
-
-class Judge:
-    """Measures a generator on one set of images."""
-
-    def __init__(self, settings: Experiment, samples: int):
-        self.train, self._test = (load(settings.data, settings.image_size, part) for part in ("train", "test"))
-        network = Dinov2(torch.device("cpu"), FAST_INPUT_SIDE)
-        self._likeness = Likeness(network, self.train, None, count=samples)
-        self._count = samples
-        self._labels = torch.as_tensor(np.random.default_rng(0).choice(self.train.labels, UTILITY_SAMPLES))
-        self._latents = torch.randn(UTILITY_SAMPLES, settings.gan.latent, generator=torch.Generator().manual_seed(0))
-
-    def measure(
-        self, sample: Callable[[torch.Tensor, torch.Tensor], torch.Tensor], final_image: Path | None
-    ) -> dict[str, float]:
-        """The metrics by name. The final measurement also has the utility, and saves samples."""
-        count = UTILITY_SAMPLES if final_image else self._count
-        samples, labels = sample(self._latents[:count], self._labels[:count]), self._labels[:count]
-        values = self._likeness.measure([samples[: self._count]])
-        metrics = {name.replace(str(self._count), ""): round(value, 3) for name, value in values.items()}
-        if final_image:
-            save_png(final_image, grid(torch.cat([samples[labels == label][:8] for label in labels.unique()]), 8))
-            metrics["utility"] = utility_of(samples, labels, self._test)
-        return metrics
-
-
 def race(
     data: Path, seed: int, contestants: Mapping[str, Contestant], judge: Judge, out: Path
 ) -> Iterator[dict[str, Any]]:
@@ -181,10 +144,9 @@ def race(
 
 def _seconds(settings: Experiment, cpu_s: np.ndarray, part_bytes: int) -> dict[str, float]:
     def on(link: timeline.Link) -> float:
-        if settings.workers == 1:
-            return cpu_s.sum()
-        if settings.mode.slack == 0:
-            return timeline.under_ddp(cpu_s, part_bytes, link)[-1]
-        return timeline.under_ssp(cpu_s, part_bytes, settings.mode.slack, link)[-1]
+        clock = timeline.clock_of(settings.workers, settings.mode.slack, link)
+        for step_s in cpu_s:
+            clock.advance(step_s, part_bytes)
+        return round(clock.now_s, 1)
 
-    return {"near": round(on(timeline.NEAR), 1), "home": round(on(timeline.HOME), 1)}
+    return {"near": on(timeline.NEAR), "home": on(timeline.HOME)}

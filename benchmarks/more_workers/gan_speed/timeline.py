@@ -15,30 +15,64 @@ HOME = Link(0.1, 10e6 / 8)
 TRANSPORT_S = 0.002
 
 
-def under_ssp(cpu_s: np.ndarray, part_bytes: int, slack: int, link: Link) -> np.ndarray:
-    """When the last worker ends each step, (steps,), from `cpu_s` (steps, workers).
+class Clock:
+    """The clock of a lone worker.
 
-    A reader asks for the next part when it has the previous one, so a part takes half a round trip at best.
+    Attributes:
+        now_s: when the last worker ended the latest step.
     """
-    workers = cpu_s.shape[1]
-    wire_s = (workers - 1) * part_bytes / link.bytes_s
-    one_way_s = link.round_trip_s / 2
-    clocks_s = np.zeros(workers)
-    arrived_s = np.full(workers, -one_way_s)
-    arrivals, ends_s = [], []
-    for step, spent_s in enumerate(cpu_s):
-        clocks_s = clocks_s + spent_s + workers * TRANSPORT_S
-        arrived_s = np.maximum(clocks_s, arrived_s + one_way_s) + wire_s + one_way_s
-        arrivals.append(arrived_s)
-        if step >= slack:
-            awaited_s = [np.delete(arrivals[step - slack], worker).max() for worker in range(workers)]
-            clocks_s = np.maximum(clocks_s, awaited_s)
-        ends_s.append(clocks_s.max())
-    return np.array(ends_s)
+
+    def __init__(self) -> None:
+        self.now_s = 0.0
+
+    def advance(self, cpu_s: np.ndarray, part_bytes: int) -> None:
+        """Add a step, in which each worker computed for `cpu_s` (workers,), and published `part_bytes`."""
+        self.now_s += float(cpu_s.max())
 
 
-def under_ddp(cpu_s: np.ndarray, gradient_bytes: int, link: Link) -> np.ndarray:
-    """The same for one ring all-reduce after each step, in 2 (n - 1) hops. A GAN under PyTorch's DDP needs two."""
-    workers = cpu_s.shape[1]
-    hop_s = link.round_trip_s / 2 + gradient_bytes / workers / link.bytes_s
-    return np.cumsum(cpu_s.max(axis=1) + 2 * (workers - 1) * hop_s)
+class SspClock(Clock):
+    """A reader asks for the next part when it has the previous one, so a part takes half a round trip at best."""
+
+    def __init__(self, workers: int, slack: int, link: Link):
+        super().__init__()
+        self._slack = slack
+        self._link = link
+        self._clocks_s = np.zeros(workers)
+        self._arrived_s = np.full(workers, -link.round_trip_s / 2)
+        self._in_flight: list[np.ndarray] = []
+
+    def advance(self, cpu_s: np.ndarray, part_bytes: int) -> None:
+        workers = len(cpu_s)
+        wire_s = (workers - 1) * part_bytes / self._link.bytes_s
+        one_way_s = self._link.round_trip_s / 2
+        self._clocks_s = self._clocks_s + cpu_s + workers * TRANSPORT_S
+        self._arrived_s = np.maximum(self._clocks_s, self._arrived_s + one_way_s) + wire_s + one_way_s
+        self._in_flight.append(self._arrived_s)
+
+        if len(self._in_flight) > self._slack:
+            due_s = self._in_flight.pop(0)
+            awaited_s = [np.delete(due_s, worker).max() for worker in range(workers)]
+            self._clocks_s = np.maximum(self._clocks_s, awaited_s)
+        self.now_s = float(self._clocks_s.max())
+
+
+class DdpClock(Clock):
+    """One ring all-reduce after each step, in 2 (n - 1) hops. A GAN under PyTorch's DDP needs two."""
+
+    def __init__(self, link: Link):
+        super().__init__()
+        self._link = link
+
+    def advance(self, cpu_s: np.ndarray, part_bytes: int) -> None:
+        workers = len(cpu_s)
+        hop_s = self._link.round_trip_s / 2 + part_bytes / workers / self._link.bytes_s
+        self.now_s += float(cpu_s.max()) + 2 * (workers - 1) * hop_s
+
+
+def clock_of(workers: int, slack: int, link: Link) -> Clock:
+    """A slack of 0 stands for DDP."""
+    if workers == 1:
+        return Clock()
+    if slack == 0:
+        return DdpClock(link)
+    return SspClock(workers, slack, link)

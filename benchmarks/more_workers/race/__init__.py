@@ -1,0 +1,1 @@
+"""One, two, four and eight workers, and DDP, in simulated time."""
