@@ -37,7 +37,8 @@ def test_the_test_of_each_promise_exists():
 
 
 def test_each_command_of_the_table_of_algorithms_has_its_own_run_folder():
-    commands = [one.split() for one in re.findall(r"`degan local (.+?)`", (ROOT / "README.md").read_text("utf-8"))]
+    page = (ROOT / "docs/modes/index.md").read_text("utf-8")
+    commands = [one.split() for one in re.findall(r"`degan local (.+?)`", page)]
     folders = [one[one.index("--out") + 1] if "--out" in one else f"runs/{one[0]}" for one in commands]
     assert len(set(folders)) == len(folders) > 1
 
