@@ -1,6 +1,6 @@
 """Fits a recipe's image size, width, batch and exchange to the images, and to the steps that the time allows.
 
-The measured runs are short and on CPUs (benchmarks/recipes/README.md). The thresholds for longer runs and for GPUs
+The measured runs take minutes, on CPUs (benchmarks/recipes/README.md). The thresholds for longer runs and for GPUs
 extend them by rules of thumb.
 """
 
@@ -19,11 +19,10 @@ from degan.settings.schema.experiment import Kind
 from degan.settings.schema.models import DINOV2
 from degan.utils.spelling import short_list
 
-# On a CPU, photos of 64 pixels or more gain more from many steps than from a large batch. At 32 pixels the workers
-# divide the larger batch. Below the smaller size a step is hardly shorter.
+# On a CPU, a short run on photos of 64 pixels or more gains more from many steps than from a large batch. At 32 pixels
+# the workers divide the larger batch. Below the smaller size a step is hardly shorter.
 BATCH, SMALL_BATCH = 16, 4
-# The steps that a run must keep for the batch to double to this size. A larger batch takes less time for each image,
-# and BatchNorm's statistics of four images tint the samples.
+# The steps that a run must keep for its batch to double, up to each size. A larger batch takes less time an image.
 MIN_STEPS_WITH_BATCH = {BATCH: 900, 32: 20_000}
 MAX_TOTAL_BATCH = 128
 # The steps that one worker needs for an image size. Workers that share a generator need fewer, by about the square
@@ -31,10 +30,12 @@ MAX_TOTAL_BATCH = 128
 MIN_STEPS: dict[Kind, dict[int, int]] = {"drawings": {64: 10_000}, "photos": {64: 1000, 128: 3000, 256: 30_000}}
 # Images of 60 pixels may train at 64.
 MAX_ENLARGEMENT = 1.1
-# A wider generator learns more in a step, but its step takes longer. Each width needs the time in which the previous
-# one would train on so many images, and must itself reach half of them.
+# A wider generator learns more in a step, but its step takes longer. Each width needs the time in which one worker
+# would take so many steps with the previous one, and must itself reach half of them. Workers need fewer, as above.
 WIDTH = 16
-MIN_IMAGES: dict[Kind, dict[int, int]] = {"drawings": {32: 2_000_000}, "photos": {32: 100_000, 64: 1_000_000}}
+MIN_STEPS_FOR_WIDTH: dict[Kind, dict[int, int]] = {"drawings": {32: 125_000}, "photos": {32: 2500, 64: 60_000}}
+# Width 32 and batches of 16 were measured at 64 pixels. Large images need so many times the steps.
+LARGE_IMAGE_FACTOR = 3
 # With fewer images the discriminator memorises them at once, and after more epochs the generator may.
 FEW_IMAGES, TOO_MANY_EPOCHS = 1000, 2000
 MIN_IMAGES_PER_CLASS = 5
@@ -149,9 +150,12 @@ def _largest_size(draft: Draft, kind: Kind) -> Draft:
 
 
 def _largest_width(draft: Draft, kind: Kind) -> Draft:
-    for width, needed in MIN_IMAGES[kind].items():
+    for width, steps in MIN_STEPS_FOR_WIDTH[kind].items():
+        needed = _at_image_size(draft, steps) / math.sqrt(_sharers(draft))
         wider = draft.set({"model.width": width})
-        if _images(draft) < needed or _images(wider) < needed / 2 or (_fits_links(draft) and not _fits_links(wider)):
+        if _steps(draft) < needed or _steps(wider) < needed / 2:
+            break
+        if _fits_links(draft) and not _fits_links(wider):
             break
         draft = wider
     return draft
@@ -159,14 +163,21 @@ def _largest_width(draft: Draft, kind: Kind) -> Draft:
 
 def _largest_batch(draft: Draft) -> Draft:
     most = min(max(MIN_STEPS_WITH_BATCH), MAX_TOTAL_BATCH // _sharers(draft), draft.shard_size)
-    while (batch := 2 * draft.settings.data.batch_size) <= most:
-        needed = min(steps for size, steps in MIN_STEPS_WITH_BATCH.items() if size >= batch)
+    batch = draft.settings.data.batch_size
+    while (batch := 2 * batch) <= most:
+        needed = min(_at_image_size(draft, steps) for size, steps in MIN_STEPS_WITH_BATCH.items() if size >= batch)
         larger = draft.set({"data.batch_size": batch})
-        # The user's batch size stays, and a larger batch need not be timed if the smaller one is too slow.
-        if larger.settings.data.batch_size != batch or _steps(draft) < needed or _steps(larger) < needed:
+        if _steps(draft) < needed or _steps(larger) < needed:
             break
         draft = larger
     return draft
+
+
+def _at_image_size(draft: Draft, steps: int) -> int:
+    """The steps that a choice needs at the draft's image size, if it needs `steps` at 64 pixels."""
+    if draft.settings.image_size in recipes.ONE_STAGE:
+        return LARGE_IMAGE_FACTOR * steps
+    return steps
 
 
 def _with_loaders(draft: Draft) -> Draft:
@@ -193,11 +204,6 @@ def _steps(draft: Draft) -> float:
 def _epochs(draft: Draft) -> float:
     """How often each worker sees its shard."""
     return _steps(draft) * draft.settings.data.batch_size / draft.shard_size
-
-
-def _images(draft: Draft) -> float:
-    """The images on which a generator trains."""
-    return _steps(draft) * draft.settings.data.batch_size * _sharers(draft)
 
 
 def _sharers(draft: Draft) -> int:

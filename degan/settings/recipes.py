@@ -161,8 +161,8 @@ BY_STEP: dict[Kind, Values] = {
     "drawings": {"optimiser.decay_after": 200},
     "photos": {"optimiser.decay_after": 1000},
 }
-# From so many workers on, with SOAP. Their rates begin higher.
-SOAP_DECAY: dict[int, Values] = {1: {}, 2: {"optimiser.decay_after": 700}, 4: {"optimiser.decay_after": 500}}
+# From so many workers on, with SOAP. Their rates begin higher, and are near a lone worker's from step 1,000 on.
+SOAP_DECAY: dict[int, Values] = {1: {}, 2: {"optimiser.decay_after": 400}, 4: {"optimiser.decay_after": 250}}
 # The rates of `UNTUNED` begin lower.
 UNTUNED_DECAY: Values = {"optimiser.decay_after": 1000}
 # Photos have it among their initial values.

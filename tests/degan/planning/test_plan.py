@@ -61,6 +61,29 @@ def test_a_mac_is_offered_its_gpu_and_gets_one_worker_on_it():
     assert (settings.device, settings.workers, settings.model.lean) == ("mps", 1, False)
 
 
+@pytest.mark.parametrize(
+    ("workers", "minutes", "size", "width", "batch"),
+    [
+        (1, 2, 64, 16, 4),
+        (1, 4, 64, 16, 8),
+        (1, 10, 64, 32, 16),
+        (4, 1, 64, 16, 4),
+        (4, 6, 64, 32, 8),
+        (1, 10, 128, 16, 8),
+        (1, 60, 128, 32, 16),
+    ],
+)
+def test_minutes_on_a_core_buy_a_wider_generator_and_a_larger_batch(workers, minutes, size, width, batch):
+    settings, _ = planned(Machine(workers, Speed()), workers=workers, minutes=minutes, size=size)
+    assert (settings.model.width, settings.data.batch_size) == (width, batch)
+
+
+def test_the_epochs_that_share_the_discriminator_are_those_of_the_final_batch():
+    # With batches of 4, a worker would see its 2,000 images only nine times.
+    settings, _ = planned(Machine(2, Speed(0.1, 0.001)), minutes=10.4, size=64)
+    assert settings.data.batch_size == 16 and not settings.has_local_discriminator
+
+
 def test_a_lone_worker_has_the_best_settings_of_the_benchmark():
     settings, _ = planned(workers=1, size=64, minutes=2)
     assert (settings.data.batch_size, settings.optimiser.generator_lr, settings.optimiser.discriminator_lr) == (
@@ -99,7 +122,7 @@ def test_the_size_follows_the_images_and_the_time(side, minutes, size):
 
 @pytest.mark.parametrize(("workers", "batch", "rate"), [(1, 16, 0.001), (2, 8, 0.0016), (8, 4, 0.0025)])
 def test_the_smallest_photos_have_the_batch_and_the_rate_of_their_benchmark(workers, batch, rate):
-    settings, _ = planned(dataset=images(side=32), workers=workers, minutes=2)
+    settings, _ = planned(dataset=images(side=32), workers=workers, minutes=1)
     assert (settings.data.batch_size, settings.optimiser.generator_lr) == (batch, rate)
 
 

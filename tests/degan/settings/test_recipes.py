@@ -201,7 +201,7 @@ def test_no_value_follows_the_planned_length_and_the_rates_follow_the_steps(tmp_
 
 @pytest.mark.parametrize(
     ("overrides", "steps"),
-    [(["peers=1"], 1000), (["peers=3"], 700), ([], 500), ([RAW], 1000), (["optimiser.algorithm=sgd"], 0)],
+    [(["peers=1"], 1000), (["peers=3"], 400), ([], 250), ([RAW], 1000), (["optimiser.algorithm=sgd"], 0)],
 )
 def test_rates_that_begin_higher_fall_sooner(tmp_path, overrides, steps):
     assert config.load(write(tmp_path), overrides).optimiser.decay_after == steps
