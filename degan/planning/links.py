@@ -123,9 +123,9 @@ def for_recipe(mode: PartialExchange, links: Collection[Link], values: int, step
         steps_s: the time of each worker's training step.
     """
 
-    def share_with(choice: tuple[int, int]) -> float:
+    def share_with(choice: tuple[int, int], workers: int = len(steps_s)) -> float:
         counted = replace(mode, parts=choice[0], slack=choice[1], local_time_s=None)
-        return useful_share(counted, links, values, steps_s) or 0.0
+        return useful_share(counted, links, values, steps_s[:workers]) or 0.0
 
     part_bytes = round_bytes(replace(mode, parts=PASS_PARTS), values)
     part_s = transfer_s(worst(links), len(steps_s), part_bytes, mode.traits.all_reduces)
@@ -144,6 +144,9 @@ def for_recipe(mode: PartialExchange, links: Collection[Link], values: int, step
         f"{share_with(choice):.0%} of the possible steps, so workers exchange every {pass_s:g} s, "
         f"after up to {pass_steps:,} steps"
     )
+    fitting = [workers for workers in range(2, len(steps_s)) if share_with(choice, workers) >= GOOD_SHARE]
+    if are_alike and fitting:
+        reason += f"; the links are too slow for {len(steps_s)} workers, and more than {fitting[-1]} may gain little"
     if pass_steps > MAX_PASS_STEPS:
         remedy = "use faster links" if part_s > max(steps_s) else "leave out the slowest host"
         reason += f"; above {MAX_PASS_STEPS}, the fastest host may do as well alone, so {remedy}"

@@ -149,6 +149,22 @@ def test_updates_keep_any_hosts_busy_and_a_long_pass_is_a_warning(link, steps_s,
     assert advice.may_not_pay == (round((advice.mode["local_time_s"] or 0) / min(steps_s)) > MAX_PASS_STEPS)
 
 
+@pytest.mark.parametrize(
+    ("link", "steps_s", "said"),
+    [
+        # A part takes 0.034 s to each peer, so six peers leave 84% of the steps, and seven 72%.
+        (Link(0.01, 1.25e6), [0.17] * 8, "; the links are too slow for 8 workers, and more than 7 may gain little"),
+        (Link(0.01, 1.25e6), [0.17] * 7, None),
+        (Link(0.01, 1.25e6), [0.17] * 7 + [0.5], None),
+        # Fewer workers would wait as long for the round trip.
+        (Link(1, 1e9), [0.17] * 8, None),
+    ],
+)
+def test_the_advice_says_for_how_many_workers_the_links_suffice(link, steps_s, said):
+    reason = for_recipe(PartialExchange(codec="sign"), [link], 1_300_000, steps_s).reason
+    assert reason.endswith(said) if said else "too slow" not in reason
+
+
 def doctored(source, overrides, steps_s):
     """The settings with the doctor's options, to which it then adds none."""
 
