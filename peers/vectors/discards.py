@@ -146,7 +146,7 @@ class DiscardWatch:
         if type(value) not in (self._types.tensor, self._types.parameter):
             return False
         try:
-            return value.is_floating_point() and value.data_ptr() != 0
+            return bool(value.is_floating_point()) and value.data_ptr() != 0
         except RuntimeError:
             return False
 

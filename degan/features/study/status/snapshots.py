@@ -128,7 +128,8 @@ def _site_entry(site: SiteRecord, status: NodeStatus) -> dict[str, Any]:
 
     fields: dict[str, object] = {"site": site.name, "report": site.report, "provenance": site.provenance}
     fields |= {"history": site.history, "by_class": site.by_class}
-    return entry | msgspec.to_builtins(fields)
+    entry.update(msgspec.to_builtins(fields))
+    return entry
 
 
 def _newer(reported: _Detail | None, live: _Detail | None) -> _Detail | None:
