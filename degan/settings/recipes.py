@@ -178,15 +178,15 @@ RANDOM_SHARDS: dict[Kind, Values] = {"drawings": {"class_statistics": False}, "p
 FADING_RECONSTRUCTION: Values = {"regularisation.reconstruction_fades_after": 400}
 # For unequal sites, or the user's gain. A high one speeds up the first steps, but collapses the classes later.
 FADING_CLASS_GAIN: Values = {"model.class_gain_fades_after": 300}
-# Only for the recipe's networks for photos. A lead of 0.8 comes long before the discriminator has memorised anything.
-ADAPTIVE_AUGMENTATION: Values = {"regularisation.augment": ["translation"], "regularisation.augment_target": 0.9}
+# Only for the recipe's networks for photos. It helps from the first steps, before the discriminator memorises anything.
+AUGMENTATION: Values = {"regularisation.augment": ["shift"]}
 
 LENGTH_KEYS = ("run.minutes", "run.steps")
 _FAMILIES = TRAINING, NETWORKS, WITH_CLASSES, ONE_STAGE, UNTUNED, UNTUNED_WITH_CLASSES, EXCHANGES, SEVERAL_WORKERS
 _TABLES = [table for family in _FAMILIES for table in family.values()]
 _TABLES += [SOAP, UNEQUAL_SITES, TWO_STAGES, ALTERNATING, ROUNDS_WITH_CLASSES, MD_GAN_WITH_CLASSES]
 _TABLES_BY_STEP = [*BY_STEP.values(), LATE_REFRESH, RAMPED_EMA, FADING_RECONSTRUCTION, FADING_CLASS_GAIN]
-_TABLES_BY_STEP += [ADAPTIVE_AUGMENTATION]
+_TABLES_BY_STEP += [AUGMENTATION]
 # Every setting that `initial_values`, or the whole recipe, gives to some run.
 INITIAL_KEYS = sorted({"mode.lookahead_scale", "mode.batches", *LENGTH_KEYS}.union(*_TABLES))
 KEYS = sorted(set(INITIAL_KEYS).union(*_TABLES_BY_STEP))
@@ -241,7 +241,7 @@ def _of_tables(settings: Experiment, given: Blocks) -> Values:
 
 
 def _by_step(kind: Kind, settings: Experiment, given: Blocks, initial: Values) -> Values:
-    """The values that lower the initial ones. An EMA or an augmentation that the user gives stays constant."""
+    """The values that lower the initial ones. An EMA that the user gives stays constant."""
 
     def final(key: str) -> object:
         return value_of(given, key, initial.get(key))
@@ -270,9 +270,8 @@ def _by_step(kind: Kind, settings: Experiment, given: Blocks, initial: Values) -
         values |= RANDOM_SHARDS[kind]
     if "model.class_gain" in initial:
         values |= FADING_CLASS_GAIN
-    gives_augmentation = value_of(given, "regularisation.augment") is not MISSING
-    if kind == "photos" and final("loss") != "own" and not gives_augmentation:
-        values |= ADAPTIVE_AUGMENTATION
+    if kind == "photos" and final("loss") != "own":
+        values |= AUGMENTATION
     return values
 
 

@@ -7,10 +7,12 @@ differentiable, so the generator trains through them and does not learn to repro
 | --- | --- |
 | color | random brightness, saturation and contrast |
 | translation | a shift of up to an eighth of its sides, padded with zeros |
+| shift | a shift of up to a sixteenth of its sides, padded with its mirror image |
 | cutout | a square of zeros, half as wide as the image |
 
-Augmentation slows early training, and harms data that is aligned, such as cells. So its probability can follow the
-discriminator's *lead*: the share of its logits in which a real image beats its fake, minus the share in which it loses.
+All but the shift slow early training, and zeros at the borders harm data that is aligned, such as cells. So their
+probability can follow the discriminator's *lead*: the share of its logits in which a real image beats its fake, minus
+the share in which it loses.
 
 Sources: Zhao et al., "Differentiable Augmentation for Data-Efficient GAN Training", NeurIPS 2020 (arXiv:2006.10738),
 section 4 and appendix; Karras et al., "Training Generative Adversarial Networks with Limited Data", NeurIPS 2020,
@@ -27,7 +29,8 @@ import torch
 from degan.models.logits import Logits, scales_of
 from degan.training.transfers import to_device
 
-MAX_SHIFT_FRACTION = 1 / 8
+# The longest move, as a share of the side.
+MAX_TRANSLATION, MAX_SHIFT = 1 / 8, 1 / 16
 # The change of the probability in one batch, for each unit by which the lead exceeds its target.
 ADAPTATION_RATE = 0.01
 
@@ -88,18 +91,31 @@ def _color(images: torch.Tensor, random: torch.Generator) -> torch.Tensor:
 
 
 def _translation(images: torch.Tensor, random: torch.Generator) -> torch.Tensor:
-    shifted = images
     for axis in (2, 3):
-        side = images.shape[axis]
-        max_shift = round(side * MAX_SHIFT_FRACTION)
-        shifts = _randint(-max_shift, max_shift + 1, images, random)
-        positions = torch.arange(side, device=images.device) - shifts
-        shape = [len(images), 1, 1, 1]
-        shape[axis] = side
-        is_inside = ((positions >= 0) & (positions < side)).view(shape)
-        index = positions.clamp(0, side - 1).view(shape).expand_as(shifted)
-        shifted = shifted.gather(axis, index) * is_inside
-    return shifted
+        last = images.shape[axis] - 1
+        positions = _moved_positions(images, axis, MAX_TRANSLATION, random)
+        is_inside = (positions >= 0) & (positions <= last)
+        images = images.gather(axis, positions.clamp(0, last).expand_as(images)) * is_inside
+    return images
+
+
+def _shift(images: torch.Tensor, random: torch.Generator) -> torch.Tensor:
+    for axis in (2, 3):
+        last = images.shape[axis] - 1
+        positions = _moved_positions(images, axis, MAX_SHIFT, random)
+        mirrored = last - (last - positions.abs()).abs()
+        images = images.gather(axis, mirrored.expand_as(images))
+    return images
+
+
+def _moved_positions(images: torch.Tensor, axis: int, fraction: float, random: torch.Generator) -> torch.Tensor:
+    """Where each image's pixels come from along an axis, after a random move. The result broadcasts to `images`."""
+    side = images.shape[axis]
+    longest = round(side * fraction)
+    positions = torch.arange(side, device=images.device) - _randint(-longest, longest + 1, images, random)
+    shape = [len(images), 1, 1, 1]
+    shape[axis] = side
+    return positions.view(shape)
 
 
 def _cutout(images: torch.Tensor, random: torch.Generator) -> torch.Tensor:
@@ -127,4 +143,4 @@ def _randint(low: int, high: int, images: torch.Tensor, random: torch.Generator)
     return to_device(drawn, images.device)
 
 
-_POLICIES = {"color": _color, "translation": _translation, "cutout": _cutout}
+_POLICIES = {"color": _color, "translation": _translation, "shift": _shift, "cutout": _cutout}

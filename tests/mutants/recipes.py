@@ -67,6 +67,13 @@ MUTANTS = (
         BY_STEP + "test_a_fading_class_gain_ends_as_a_gain_of_one_and_slows_no_other_weight",
     ),
     Mutant(
+        "a shift repeats the border instead of mirroring it",
+        "degan/training/augment.py",
+        "last - (last - positions.abs()).abs()",
+        "positions.clamp(0, last)",
+        "tests/degan/training/test_augment.py::test_a_shift_is_a_crop_of_each_image_with_mirrored_borders",
+    ),
+    Mutant(
         "a resume forgets the augmentation's probability",
         "degan/training/gan_pair.py",
         "and AUGMENT_PROBABILITY in moments:",

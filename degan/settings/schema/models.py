@@ -325,12 +325,12 @@ class Regularisation(Settings, frozen=True):
     `wasserstein_gp` and `own`."""
     spectral_norm: bool = False
     """Divide each weight matrix of the discriminator by its largest singular value."""
-    augment: tuple[Literal["color", "translation", "cutout"], ...] = ()
-    """Differentiable augmentation of the discriminator's inputs: a list of `color`, `translation` and `cutout`. The
-    generator's gradient flows through it. It helps with small datasets."""
+    augment: tuple[Literal["color", "translation", "cutout", "shift"], ...] = ()
+    """Differentiable augmentation of the discriminator's inputs: a list of `color`, `translation`, `cutout` and
+    `shift`, a shorter translation with mirrored borders. The generator's gradient flows through it."""
     augment_target: Added[Fraction] = 0.0
-    """Each worker augments only as many images as keep its discriminator's [lead](recipes.md#long-runs) at this value.
-    0: all images. Not with custom losses."""
+    """Each worker augments only as many images as keep its discriminator's [lead](recipes.md#augmentation) at this
+    value. 0: all images. Not with custom losses."""
     reconstruction: Added[Weight] = 0.0
     """Weight of the generator's loss for reconstructing each real image from a closed-form latent. 0: off. See [the
     recipe](gans.md#the-projected-gan)."""

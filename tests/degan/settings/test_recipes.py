@@ -25,8 +25,8 @@ from tests.support.tiers import at_release
 RAW = "recipe_exchange=gradient_parts"
 TIMED, COUNTED = (UNLIMITED_STEPS, 8, None), (5000, None, None)
 
-# Giving one of these turns its adaptation off, also if the value is the recipe's.
-MADE_CONSTANT = {"optimiser.ema_decay": "optimiser.ema_ramp", "regularisation.augment": "regularisation.augment_target"}
+# Giving this one turns its adaptation off, also if the value is the recipe's.
+MADE_CONSTANT = {"optimiser.ema_decay": "optimiser.ema_ramp"}
 
 
 def write(folder, kind="photos", size=32):
@@ -223,12 +223,24 @@ def test_only_unequal_sites_get_a_high_class_gain_and_it_fades(tmp_path, split, 
     assert model.class_gain == gain and model.class_gain_fades_after
 
 
-def test_an_ema_or_an_augmentation_that_the_user_gives_stays_constant(tmp_path):
-    plain = config.load(write(tmp_path))
-    assert plain.optimiser.ema_ramp and plain.regularisation.augment_target and plain.regularisation.augment
-    for augment in ("[]", "[color]"):
-        given = config.load(write(tmp_path), ["optimiser.ema_decay=0.999", f"regularisation.augment={augment}"])
-        assert given.optimiser.ema_ramp == given.regularisation.augment_target == 0
+def test_an_ema_that_the_user_gives_stays_constant(tmp_path):
+    assert config.load(write(tmp_path)).optimiser.ema_ramp
+    assert config.load(write(tmp_path), ["optimiser.ema_decay=0.999"]).optimiser.ema_ramp == 0
+
+
+@pytest.mark.parametrize(
+    ("kind", "overrides", "policies"),
+    [
+        ("photos", [], ("shift",)),
+        ("photos", ["regularisation.augment=[]"], ()),
+        ("photos", ["regularisation.augment=[color]"], ("color",)),
+        ("photos", ["recipe_version=3"], ()),
+        ("drawings", [], ()),
+    ],
+)
+def test_every_photo_is_shifted_unless_the_user_chooses_the_augmentation(tmp_path, kind, overrides, policies):
+    regularisation = config.load(write(tmp_path, kind), overrides).regularisation
+    assert (regularisation.augment, regularisation.augment_target) == (policies, 0)
 
 
 @pytest.mark.parametrize(

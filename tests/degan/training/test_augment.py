@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 import torch
+import torch.nn.functional as F
 
 from degan.training.augment import augment
 
 SIDE = 16
+POLICIES = "color", "translation", "cutout", "shift"
 
 
 def drawn(images, *policies, seed=3):
@@ -37,6 +39,23 @@ def test_a_translation_moves_each_image_by_itself_and_fills_with_zeros():
     assert len(shifts) > 15
 
 
+def test_a_shift_is_a_crop_of_each_image_with_mirrored_borders():
+    images = torch.rand(128, 2, 32, 48, generator=torch.Generator().manual_seed(0))
+    padded = F.pad(images, (3, 3, 2, 2), mode="reflect")
+    corners = [(top, left) for top in range(5) for left in range(7)]
+    taken = set()
+    for large, after in zip(padded, drawn(images, "shift"), strict=True):
+        (corner,) = [(top, left) for top, left in corners if torch.equal(after, large[:, top:, left:][:, :32, :48])]
+        taken.add(corner)
+    assert len(taken) > 30
+
+
+@pytest.mark.parametrize("side", [1, 8])
+def test_an_image_that_is_too_small_for_a_shift_stays(side):
+    images = torch.rand(4, 1, side, side)
+    assert torch.equal(drawn(images, "shift"), images)
+
+
 def test_a_cutout_is_a_square_of_half_the_side():
     found = drawn(torch.ones(200, 3, SIDE, SIDE), "cutout") == 0
     assert torch.equal(found[:, 0], found[:, 2])
@@ -57,7 +76,7 @@ def test_colours_change_within_their_bounds():
     assert 0.5 <= spread.min() < 0.55 and 1.45 < spread.max() <= 1.5 + 1e-5
 
 
-@pytest.mark.parametrize("policy", ["color", "translation", "cutout"])
+@pytest.mark.parametrize("policy", POLICIES)
 def test_gradients_pass_and_a_seed_repeats(policy):
     images = torch.rand(8, 3, SIDE, SIDE, requires_grad=True)
     found = drawn(images, policy)
@@ -68,4 +87,4 @@ def test_gradients_pass_and_a_seed_repeats(policy):
 
 def test_the_generator_may_be_on_another_device_than_the_images():
     images = torch.zeros(4, 1, 8, 8, device="meta")
-    assert augment(images, ["color", "translation", "cutout"], torch.Generator().manual_seed(1)).shape == images.shape
+    assert augment(images, POLICIES, torch.Generator().manual_seed(1)).shape == images.shape

@@ -35,7 +35,7 @@ OPTIONS = {
     "model": [MLP, DCGAN, PROJECTED, PROJECTED | {"pixel_head": 1}, DETAIL],
     "loss": ["non_saturating", "least_squares", "hinge", "wasserstein_gp"],
     "conditional": [False, True],
-    "augment": [(), ("color", "translation", "cutout")],
+    "augment": [(), ("color", "translation", "cutout", "shift")],
     "r1": [{}, {}, {"r1_gamma": 0.7}, {"r1_gamma": 0.7, "r1_every": 2}],
     "recipe": [{}, {"reconstruction": 0.6}, {"reconstruction": 0.6, "warm_start": 1}],
     "updates": ["simultaneous", "alternating"],
