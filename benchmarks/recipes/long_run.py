@@ -23,7 +23,7 @@ import torch.nn.functional as F
 
 import degan.settings
 from benchmarks.more_workers.gan_speed.judge import Judge
-from benchmarks.more_workers.gan_speed.runs import values_of
+from benchmarks.more_workers.gan_speed.runs import metrics_of, values_of
 from benchmarks.more_workers.gan_speed.team import Team
 from benchmarks.support import digits as of_digits
 from degan.data.base import Source
@@ -44,7 +44,6 @@ from degan.utils.allocator import reuse_large_blocks
 SCORED_IMAGES = 256
 # With 500 digits, two sets of samples of one generator differ by more than the recipes do.
 DIGIT_SAMPLES = 5000
-PHOTO_METRICS = "fd", "recall", "precision", "variety", "copies"
 
 Measure = Callable[[Team, Path], dict[str, float]]
 
@@ -53,8 +52,7 @@ def judge_of_photos(settings: Experiment, samples: int) -> Measure:
     judge = Judge(settings, samples)
 
     def measure(team: Team, image: Path) -> dict[str, float]:
-        metrics = judge.measure(team.sample, image)
-        return {name: metrics[f"{name}_dinov2_fast"] for name in PHOTO_METRICS} | {"utility": metrics["utility"]}
+        return metrics_of(judge.measure(team.sample, image))
 
     return measure
 

@@ -16,8 +16,8 @@ from pathlib import Path
 import torch
 
 from benchmarks.more_workers.gan_speed.judge import Judge
-from benchmarks.more_workers.gan_speed.results import DISTANCE
-from benchmarks.more_workers.gan_speed.runs import settings_of, values_of
+from benchmarks.more_workers.gan_speed.reference import fixed_settings
+from benchmarks.more_workers.gan_speed.runs import metrics_of, values_of
 from benchmarks.more_workers.gan_speed.team import Team
 from degan.training.names import AVERAGE, BATCHES, BUFFERS, DISCRIMINATOR, GENERATOR
 from degan.utils.allocator import reuse_large_blocks
@@ -25,11 +25,11 @@ from degan.utils.allocator import reuse_large_blocks
 
 def distances(team: Team, judge: Judge) -> dict[str, int]:
     learner = team.workers[0].learner
-    of_ema = judge.measure(team.sample, None)[DISTANCE]
+    of_ema = metrics_of(judge.measure(team.sample, None))["fd"]
     saved = [worker.learner.state([AVERAGE, f"{AVERAGE}.{BUFFERS}"]) for worker in team.workers]
     for worker in team.workers:
         worker.learner.load({name: learner.view(name.replace(AVERAGE, GENERATOR)) for name in saved[0][0]}, {})
-    of_weights = judge.measure(team.sample, None)[DISTANCE]
+    of_weights = metrics_of(judge.measure(team.sample, None))["fd"]
     for worker, state in zip(team.workers, saved, strict=True):
         worker.learner.load(*state)
     return {"ema": round(of_ema), "weights": round(of_weights)}
@@ -55,7 +55,7 @@ def main() -> None:
     torch.set_num_threads(1)
     reuse_large_blocks()
 
-    settings = settings_of(options.data, {"peers": options.workers, "seed": options.seed} | values_of(options.set))
+    settings = fixed_settings(options.data, {"peers": options.workers, "seed": options.seed} | values_of(options.set))
     judge = Judge(settings, options.samples)
     team = Team(settings, judge.train)
     last = team.workers[-1].learner

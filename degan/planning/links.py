@@ -50,9 +50,9 @@ GOOD_SHARE = 0.8
 MIN_SHARE = {"gradients": 0.5, "parameters": GOOD_SHARE}
 # A recipe's pass outlasts the slowest host's step, and a part's transfer, by this factor.
 PASS_MARGIN, PASS_PARTS, PASS_SLACK = 1.2, 2, 1
-# Four workers were better than one with passes of 10 steps, and worse with 25 (docs/results.md).
+# Four workers were better than one with passes of 10 steps, and worse with 25 (benchmarks/more_workers).
 MAX_PASS_STEPS = 12
-# Passes this short cost no quality (docs/results.md), so a smaller loss to unequal hosts is reason enough for them.
+# Passes this short cost no quality there, so a smaller loss to unequal hosts is reason enough for them.
 SHORT_PASS_STEPS, GOOD_SHARE_OF_HOSTS = 2, 0.9
 
 

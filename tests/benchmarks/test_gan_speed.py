@@ -11,12 +11,11 @@ from benchmarks.more_workers.gan_speed import results, runs, timeline
 from benchmarks.more_workers.gan_speed.team import Team
 from degan.compat import recipe_search
 from degan.datasets import load
-from degan.planning.plan import plan
 from degan.settings import dotted, recipes
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.training import schedule
 from peers.doctor.link import Link
-from tests.support.plans import MACHINES, images
+from tests.support.plans import Speed, images
 
 UPDATES = recipes.EXCHANGES["update_parts"] | recipes.SOAP | recipes.ALTERNATING
 
@@ -56,15 +55,30 @@ def test_a_slack_hides_the_delay_but_not_the_bytes(monkeypatch, part_bytes, slac
     assert clock.now_s - before_s == pytest.approx(step_s)
 
 
-@pytest.mark.parametrize("count", [32, 4000])
-def test_all_rivals_have_the_recipes_optimiser_and_send_no_discriminator(monkeypatch, tmp_path, count):
-    monkeypatch.setattr(runs, "survey", lambda options, has_data: plan(options, images(count), MACHINES["2 cores"]))
-    settings = {name: runs.settings_of(tmp_path, one.values) for name, one in runs.CONTESTANTS.items()}
-    for name in runs.RACE:
-        assert settings[name].optimiser.algorithm == "soap"
-        assert settings[name].has_local_discriminator == (name != "alone")
+def test_all_rivals_have_the_recipes_optimiser_and_ddp_sends_no_discriminator(monkeypatch, tmp_path):
+    monkeypatch.setattr(runs, "inspected", lambda options: (images(200), None))
+    monkeypatch.setattr(runs, "ReferenceStopwatch", lambda *given: Speed())
+    settings = {name: runs.settings_of(tmp_path, one, {}) for name, one in runs.CONTESTANTS.items()}
+    assert {one.optimiser.algorithm for one in settings.values()} == {"soap"}
+    assert [one.workers for one in settings.values()] == [1, 2, 4, 8, 4, 4]
+    assert [name for name, one in settings.items() if one.has_local_discriminator] == ["ddp_near", "ddp_home"]
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        # The lone worker has the levels 1, 3 and 5 after 2, 4 and 8 minutes.
+        ([1, 2, 4, 5], "1.6 to 2.0 (3 of 3)"),
+        ([0, 2, 3, 2], "1.3 to 1.3 (2 of 3)"),
+        # Nothing is assumed about the time before the first measurement.
+        ([9, 9, 9, 9], "2.0 to 8.0 (3 of 3)"),
+        ([0, 0, 0, 0], "none of 3"),
+    ],
+)
+def test_the_speed_up_is_a_range_over_the_lone_workers_improvements(values, expected):
+    lone = results.Curve(np.array([2, 4, 6, 8]), np.array([1, 3, 2, 5]))
+    assert results.speed_up(lone, results.Curve(np.array([1, 2, 3, 4]), np.array(values))) == expected
 
 
 def test_the_manual_has_the_table_of_the_stored_races():
-    for series in (results.SERIES, results.VARIANTS):
-        assert results.table(results.read(), series) in (ROOT / "docs" / "results.md").read_text(encoding="utf-8")
+    assert results.table(results.read()) in (ROOT / "docs" / "results.md").read_text(encoding="utf-8")

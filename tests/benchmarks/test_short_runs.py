@@ -116,14 +116,14 @@ RUNS = (
     Run("federated.round_time --turns 1 --rounds 2 --size 2 1000", check=a_round_of_degan_is_timed),
     Run("federated.slow_site --seeds 1 --rounds 1"),
     Run(
-        "more_workers.gan_speed --data {given.two_cells} --samples 8 --steps 2 --seeds 1 --results new.jsonl "
-        "--plot plot.png",
+        "more_workers.gan_speed --data {given.two_cells} --samples 8 --minutes 0.01 --points 2 --seeds 1 "
+        "--results new.jsonl --plot plot.png",
         weights=(RESNET, DINOV2),
     ),
     Run("more_workers.gan_speed --data {given.two_cells} --real ddp --steps 1", weights=(RESNET,), needs_root=True),
-    Run("more_workers.gan_speed --real useful-steps --seconds 1", needs_root=True),
+    Run("more_workers.gan_speed --real useful-steps --minutes 0.02", needs_root=True),
     Run(
-        "more_workers.gan_speed --data {given.two_cells} --real wall-time --seconds 1 --samples 8 --seeds 1",
+        "more_workers.gan_speed --data {given.two_cells} --real wall-time --minutes 0.02 --samples 8 --seeds 1",
         weights=(RESNET, DINOV2),
         needs_root=True,
     ),

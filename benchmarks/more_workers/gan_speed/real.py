@@ -13,16 +13,20 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import torch
 
 import config
 import degan.settings
-from benchmarks.more_workers.gan_speed import sleeping_gan, timeline
+from benchmarks.more_workers.gan_speed import runs, sleeping_gan, timeline
 from benchmarks.more_workers.gan_speed.judge import Judge
-from benchmarks.more_workers.gan_speed.runs import TUNED_ALONE, settings_of
+from benchmarks.more_workers.gan_speed.reference import fixed_settings
 from benchmarks.support import processes
 from benchmarks.support.namespaces import Namespaces, namespaces
 from degan.models.conditional import run_in_batches
 from degan.planning import links
+from degan.planning.inputs import Machine
+from degan.planning.plan import plan
+from degan.planning.stopwatch import Stopwatch
 from degan.settings import Experiment, recipes, yaml_text
 from degan.settings.dotted import Values, with_values
 from peers import timesheet
@@ -82,29 +86,34 @@ def _on_cores(*cores: int) -> list[str]:
     return ["taskset", "--cpu-list", ",".join(map(str, cores)), "env", *threads]
 
 
-def wall_time(data: Path, seed: int, seconds: float, judge: Judge, out: Path) -> Iterator[Row]:
-    """Two workers with a core each, against one worker on one core and on both, for the same time."""
+def wall_time(data: Path, seed: int, minutes: float, judge: Judge, out: Path) -> Iterator[Row]:
+    """Two workers with a core each, against one worker on one core and on both. Each has the plan for its cores."""
     first, second = sorted(os.sched_getaffinity(0))[:2]
-    teams = {"2x1": [_on_cores(first), _on_cores(second)], "1x2": [_on_cores(first, second)], "1x1": [_on_cores(first)]}
-    for name, wrappers in teams.items():
-        values = ONLY_TRAINING | {"peers": len(wrappers), "seed": seed, "run.minutes": seconds / 60}
-        values |= TUNED_ALONE.get(data.name, {}) if len(wrappers) == 1 else {}
-        with _trained(settings_of(data, values), wrappers) as (run, wall_s):
+    teams = {"2x1": [[first], [second]], "1x2": [[first, second]], "1x1": [[first]]}
+    for name, cores in teams.items():
+        options = runs.options_of(data, len(cores), minutes)
+        found, train = runs.inspected(options)
+        machine = Machine(sum(map(len, cores)), Stopwatch(train, found, torch.device("cpu")), (timeline.HOME,))
+        values = ONLY_TRAINING | {"seed": seed, "run.minutes": minutes}
+        settings = degan.settings.build(with_values(plan(options, found, machine).blocks, values))
+
+        with _trained(settings, [_on_cores(*own) for own in cores]) as (run, wall_s):
             row = {"workers x cores": name, "seed": seed, "steps": _stats(run, 0)[-1]["step"], "wall_s": round(wall_s)}
             sample = functools.partial(run_in_batches, degan.load(run).requires_grad_(False), size=SAMPLED_AT_ONCE)
-            yield row | judge.measure(sample, out / f"{data.name}-{name}-{seed}.png")
+            metrics = runs.metrics_of(judge.measure(sample, out / f"{data.name}-{name}-{seed}.png"))
+            yield row | metrics | {"plan": runs.choices_of(settings)}
 
 
-def useful_steps(seconds: float, machines: Sequence[str]) -> Iterator[Row]:
+def useful_steps(minutes: float, machines: Sequence[str]) -> Iterator[Row]:
     """The share of their possible steps that four workers take, with an exchange in every step and with the plan's.
 
     The clock ends each run, as in a file of `degan new`.
     """
-    recipe = ONLY_TRAINING | recipes.EXCHANGES["update_parts"] | {"run.minutes": seconds / 60}
+    recipe = ONLY_TRAINING | recipes.EXCHANGES["update_parts"] | {"run.minutes": minutes}
     for name in machines:
         steps_s = MACHINES[name]
-        plan = links.for_recipe(_sleeping(recipe).mode, [timeline.HOME], GENERATOR_VALUES, steps_s).mode
-        for changes in [{}, plan] if plan["local_time_s"] else [{}]:
+        planned = links.for_recipe(_sleeping(recipe).mode, [timeline.HOME], GENERATOR_VALUES, steps_s).mode
+        for changes in [{}, planned] if planned["local_time_s"] else [{}]:
             values = recipe | {f"mode.{key}": value for key, value in changes.items()}
             wrappers = [["env", f"STEP_S={step_s}"] for step_s in steps_s]
             with _trained(_sleeping(values), wrappers, "--code", sleeping_gan.__file__) as (run, _):
@@ -135,7 +144,7 @@ def ddp(data: Path, steps: int) -> Iterator[Row]:
         for hook in ("fp16", "PowerSGD"):
             with _hosts(ranks) as (folder, wire):
                 file = folder / "experiment.yaml"
-                file.write_text(degan.settings.dump(settings_of(data, {"peers": ranks})))
+                file.write_text(degan.settings.dump(fixed_settings(data, {"peers": ranks})))
                 program = [sys.executable, "-m", f"{__package__}.ddp", str(file)]
                 url = f"tcp://{wire.address(0)}:{GLOO_PORT}"
                 commands = [[*wire.prefix(n), *program, str(n), url, hook, str(steps)] for n in range(ranks)]

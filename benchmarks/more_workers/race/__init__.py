@@ -1,1 +1,0 @@
-"""One, two, four and eight workers, and DDP, in simulated time."""
