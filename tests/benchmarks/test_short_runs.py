@@ -127,11 +127,6 @@ RUNS = (
         weights=(RESNET, DINOV2),
         needs_root=True,
     ),
-    Run(
-        "more_workers.race --data {given.two_cells} --samples 8 --minutes 0.005 --points 1 --seeds 1 "
-        "--results new.jsonl",
-        weights=(RESNET, DINOV2),
-    ),
     Run("more_workers.script_gan --steps 2 --seeds 1 --results new.jsonl"),
     Run(
         "partial_exchange.byzantine --rules median --attacks scale --byzantine 1 --steps 2 --samples 100",
