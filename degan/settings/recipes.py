@@ -178,8 +178,9 @@ RANDOM_SHARDS: dict[Kind, Values] = {"drawings": {"class_statistics": False}, "p
 FADING_RECONSTRUCTION: Values = {"regularisation.reconstruction_fades_after": 400}
 # For unequal sites, or the user's gain. A high one speeds up the first steps, but collapses the classes later.
 FADING_CLASS_GAIN: Values = {"model.class_gain_fades_after": 300}
-# Only for the recipe's networks for photos. It helps from the first steps, before the discriminator memorises anything.
-AUGMENTATION: Values = {"regularisation.augment": ["shift"]}
+# Only for the recipe's networks for photos. It helps within 600 steps, before the discriminator memorises much.
+# The target is listed so that a resume keeps the one that a stored run was fitted with.
+AUGMENTATION: Values = {"regularisation.augment": ["shift"], "regularisation.augment_target": 0.0}
 
 LENGTH_KEYS = ("run.minutes", "run.steps")
 _FAMILIES = TRAINING, NETWORKS, WITH_CLASSES, ONE_STAGE, UNTUNED, UNTUNED_WITH_CLASSES, EXCHANGES, SEVERAL_WORKERS

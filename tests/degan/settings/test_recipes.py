@@ -322,6 +322,21 @@ def test_a_lone_workers_run_that_gains_peers_says_that_it_keeps_its_exchange(tmp
         assert ("recipe_exchange" in caplog.text) == (workers == 2)
 
 
+def test_a_run_that_was_fitted_with_an_adaptive_augmentation_resumes_with_it(tmp_path, monkeypatch):
+    file = write(tmp_path)
+    adaptive = {"regularisation.augment": ["translation"], "regularisation.augment_target": 0.9}
+    with monkeypatch.context() as earlier:
+        earlier.setattr(recipes, "AUGMENTATION", adaptive)
+        earlier.setattr(recipes, "KEYS", sorted({*recipes.KEYS, *adaptive}))
+        before = config.load(file)
+    run = store(tmp_path / "run", before)
+
+    for source in (file, run):
+        resumed = load_experiment(str(source), None, [], None, True, str(run))
+        assert (resumed.regularisation.augment, resumed.regularisation.augment_target) == (("translation",), 0.9)
+        check_same_settings(before, resumed, run)
+
+
 def test_a_stored_run_keeps_its_values_when_the_tables_change(tmp_path, monkeypatch):
     file = write(tmp_path)
     before = config.load(file)
