@@ -161,12 +161,15 @@ BY_STEP: dict[Kind, Values] = {
     "drawings": {"optimiser.decay_after": 200},
     "photos": {"optimiser.decay_after": 1000},
 }
-# From so many workers on, with SOAP. Their rates begin higher, and are near a lone worker's from step 1,000 on.
-SOAP_DECAY: dict[int, Values] = {1: {}, 2: {"optimiser.decay_after": 400}, 4: {"optimiser.decay_after": 250}}
+# Several workers' rates with SOAP begin higher than a lone worker's, and fall earlier.
+SOAP_DECAY: Values = {"optimiser.decay_after": 500}
 # The rates of `UNTUNED` begin lower.
 UNTUNED_DECAY: Values = {"optimiser.decay_after": 1000}
 # Photos have it among their initial values.
 FINAL_DECAY: Values = {"optimiser.schedule": "late_linear"}
+# For the recipe's networks for photos, with SOAP and `RAMPED_EMA`. The EMA averages the weights' oscillation out. A
+# final decay slows that oscillation until the EMA follows it, and the samples get worse.
+NO_FINAL_DECAY: Values = {"optimiser.schedule": None}
 # SOAP computes its eigenvectors beside the next steps, so that a GPU does not wait for them.
 LATE_REFRESH: Values = {"optimiser.refresh_delay": 5}
 # The EMA spans 4% of the steps so far, from 100 to 2,000.
@@ -254,17 +257,21 @@ def _by_step(kind: Kind, settings: Experiment, given: Blocks, initial: Values) -
             values |= BY_STEP[kind]
         else:
             values |= UNTUNED_DECAY
-        if has_exchange(settings) and initial.get("optimiser.algorithm") == "soap":
-            values |= _for_workers(SOAP_DECAY, settings.workers)
+        if has_exchange(settings) and settings.workers > 1 and initial.get("optimiser.algorithm") == "soap":
+            values |= SOAP_DECAY
     if kind == "drawings" and is_tuned(settings):
         values |= FINAL_DECAY
     if final("optimiser.algorithm") == "soap":
         values |= LATE_REFRESH
-    if value_of(given, "optimiser.ema_decay") is MISSING:
+    has_ramped_ema = value_of(given, "optimiser.ema_decay") is MISSING
+    if has_ramped_ema:
         values |= RAMPED_EMA
     if not _has_recipes_networks(kind, settings):
         return values
 
+    has_final_decay = initial.get("optimiser.schedule") == "late_linear"
+    if has_final_decay and has_ramped_ema and final("optimiser.algorithm") == "soap":
+        values |= NO_FINAL_DECAY
     if kind == "photos" and final("regularisation.reconstruction"):
         values |= FADING_RECONSTRUCTION
     if settings.conditional and isinstance(settings.data.split, Iid):

@@ -53,8 +53,8 @@ MUTANTS = (
     Mutant(
         "the decay of SOAP's rates follows the room for newcomers",
         "degan/settings/recipes.py",
-        "SOAP_DECAY, settings.workers)",
-        "SOAP_DECAY, settings.max_workers)",
+        "and settings.workers > 1 and",
+        "and settings.max_workers > 1 and",
         ROOM,
     ),
     Mutant(

@@ -41,7 +41,9 @@ def test_room_changes_no_value_of_a_recipe(kind, version):
 @pytest.mark.parametrize("workers", [1, 2, 3, 5])
 def test_with_room_a_recipe_has_its_exchange_and_the_rates_of_the_planned_workers(workers):
     expected = recipes.EXCHANGES["update_parts"] | recipes.BY_STEP["photos"]
-    expected |= for_workers(recipes.SOAP_RATES, workers) | for_workers(recipes.SOAP_DECAY, workers)
+    expected |= for_workers(recipes.SOAP_RATES, workers)
+    if workers > 1:
+        expected |= recipes.SOAP_DECAY
     blocks = dotted.blocks_of(of_recipe("photos", "update_parts", workers, ROOM))
     del expected["keep_local"]
     assert {key: dotted.value_of(blocks, key) for key in expected} == expected

@@ -27,7 +27,7 @@ LONE_WORKER: Values = {"peers": 1, "regularisation.warm_start": 0}
 STEP_S = 0.115
 # One of so many steps computes eigenvectors.
 TIMED_STEPS = 10
-# The factor follows so many of the latest timings.
+# The factor follows the median of so many of the latest timings.
 TIMINGS = 5
 
 
@@ -70,7 +70,8 @@ class Scale:
         self.steps_s: list[float] = []
         # The first steps prepare the kernels.
         self._time()
-        self.renew()
+        for _ in range(TIMINGS):
+            self.renew()
 
     def _time(self) -> float:
         return float(np.mean([self._team.step(1.0) for _ in range(TIMED_STEPS)]))
@@ -80,4 +81,4 @@ class Scale:
 
     @property
     def factor(self) -> float:
-        return STEP_S / float(np.mean(self.steps_s[-TIMINGS:]))
+        return STEP_S / float(np.median(self.steps_s[-TIMINGS:]))

@@ -106,7 +106,7 @@ def points_of(
     scale = Scale(Path(settings.data.root), judge.train)
     length_s = 60 * contestant.minutes
     pass_s = settings.mode.local_time_s
-    in_pass, batches, computed_s = 1, 0, 0.0
+    in_pass, batches, timed_at, computed_s = 1, 0, 0, 0.0
 
     for point in range(1, count + 1):
         while clock.now_s < length_s * point / count:
@@ -117,8 +117,9 @@ def points_of(
             computed_s += cpu_s.mean()
             if pass_s:
                 in_pass = max(1, round(pass_s * batches / computed_s))
-            if batches * settings.workers >= len(scale.steps_s) * BATCHES_PER_TIMING:
+            if (batches - timed_at) * settings.workers >= BATCHES_PER_TIMING:
                 scale.renew()
+                timed_at = batches
 
         found = {"step": batches, "seconds": round(clock.now_s, 1), "computed_s": round(computed_s)}
         yield found | metrics_of(judge.measure(team.sample, image if point == count else None))

@@ -201,10 +201,30 @@ def test_no_value_follows_the_planned_length_and_the_rates_follow_the_steps(tmp_
 
 @pytest.mark.parametrize(
     ("overrides", "steps"),
-    [(["peers=1"], 1000), (["peers=3"], 400), ([], 250), ([RAW], 1000), (["optimiser.algorithm=sgd"], 0)],
+    [(["peers=1"], 1000), (["peers=2"], 500), ([], 500), ([RAW], 1000), (["optimiser.algorithm=sgd"], 0)],
 )
 def test_rates_that_begin_higher_fall_sooner(tmp_path, overrides, steps):
     assert config.load(write(tmp_path), overrides).optimiser.decay_after == steps
+
+
+@pytest.mark.parametrize(
+    ("kind", "overrides", "schedule"),
+    [
+        ("photos", [], None),
+        ("photos", ["peers=1"], None),
+        ("photos", ["model.image_size=128", "model.two_stages=false"], None),
+        ("photos", ["model.image_size=128"], "two_stages"),
+        ("photos", ["optimiser.schedule=cosine"], "cosine"),
+        ("photos", ["optimiser.ema_decay=0"], "late_linear"),
+        ("photos", ["optimiser.algorithm=adam"], "late_linear"),
+        ("photos", [RAW], "late_linear"),
+        ("photos", ["model.name=own"], "late_linear"),
+        ("photos", ["recipe_version=3"], "late_linear"),
+        ("drawings", [], "late_linear"),
+    ],
+)
+def test_only_the_recipes_photos_with_soap_and_its_ema_have_no_final_decay(tmp_path, kind, overrides, schedule):
+    assert config.load(write(tmp_path, kind), overrides).optimiser.schedule == schedule
 
 
 @pytest.mark.parametrize(("version", "split", "is_calibrated"), [(4, "iid", False), (4, "own", True), (3, "iid", True)])
@@ -334,6 +354,19 @@ def test_a_run_that_was_fitted_with_an_adaptive_augmentation_resumes_with_it(tmp
     for source in (file, run):
         resumed = load_experiment(str(source), None, [], None, True, str(run))
         assert (resumed.regularisation.augment, resumed.regularisation.augment_target) == (("translation",), 0.9)
+        check_same_settings(before, resumed, run)
+
+
+def test_a_run_that_was_fitted_with_a_final_decay_resumes_with_it(tmp_path, monkeypatch):
+    file = write(tmp_path)
+    with monkeypatch.context() as earlier:
+        earlier.setattr(recipes, "NO_FINAL_DECAY", {})
+        before = config.load(file)
+    run = store(tmp_path / "run", before)
+
+    for source in (file, run):
+        resumed = load_experiment(str(source), None, [], None, True, str(run))
+        assert resumed.optimiser.schedule == "late_linear"
         check_same_settings(before, resumed, run)
 
 
