@@ -193,6 +193,8 @@ def training_share(mode: Mode, links: Collection[Link], workers: int, values: in
         return pass_s / (pass_s + round_s * (1 if all_reduces else 2))
     if mode.slack == 0:
         return pass_s / (pass_s + round_s)
-    # The slack hides the round trips, but not the bytes.
+    if mode.slack is None:
+        return 1.0
+    # A reader fetches up to `slack` parts in one round trip. That divides the round trips, but not the bytes.
     wire_s = transfer_s(link._replace(round_trip_s=0), workers, round_bytes(mode, values), all_reduces)
-    return 1.0 if mode.slack is None else pass_s / max(pass_s, wire_s, round_s / mode.slack)
+    return pass_s / max(pass_s, wire_s + (round_s - wire_s) / mode.slack)

@@ -39,8 +39,8 @@ LARGE_IMAGE_FACTOR = 3
 # With fewer images the discriminator memorises them at once, and after more epochs the generator may.
 FEW_IMAGES, TOO_MANY_EPOCHS = 1000, 2000
 MIN_IMAGES_PER_CLASS = 5
-# A shared discriminator begins worse than local ones, and sends more. It had caught up after 4 epochs over a
-# shard, and was better after 17.
+# A shared discriminator begins worse than local ones, and sends more. It had caught up after 9 to 11 epochs over a
+# shard, and was better after 14 to 17.
 SHARED_FROM_EPOCHS = 10
 GENERATOR_LR = "optimiser.generator_lr"
 

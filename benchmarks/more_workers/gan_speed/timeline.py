@@ -31,7 +31,7 @@ class Clock:
 
 
 class SspClock(Clock):
-    """A reader asks for the next part when it has the previous one, so a part takes half a round trip at best."""
+    """A part takes half a round trip at best. A reader that is behind fetches `slack` parts in one round trip."""
 
     def __init__(self, workers: int, slack: int, link: Link):
         super().__init__()
@@ -46,7 +46,8 @@ class SspClock(Clock):
         wire_s = (workers - 1) * part_bytes / self._link.bytes_s
         one_way_s = self._link.round_trip_s / 2
         self._clocks_s = self._clocks_s + cpu_s + workers * TRANSPORT_S
-        self._arrived_s = np.maximum(self._clocks_s, self._arrived_s + one_way_s) + wire_s + one_way_s
+        turn_s = self._link.round_trip_s / max(1, self._slack)
+        self._arrived_s = np.maximum(self._clocks_s + one_way_s, self._arrived_s + turn_s) + wire_s
         self._in_flight.append(self._arrived_s)
 
         if len(self._in_flight) > self._slack:

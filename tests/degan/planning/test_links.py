@@ -87,8 +87,8 @@ def test_a_fast_near_link_changes_nothing_but_one_far_host_does(is_gan):
     [
         # A step takes 0.02 s. A whole model in float16 takes 0.04 s from each of three peers.
         ({"name": "partial_exchange", "parts": 1, "slack": 0}, 0.02 / (0.02 + 0.1 + 0.12)),
-        ({"name": "partial_exchange", "parts": 4, "slack": 2}, 0.02 / ((0.1 + 0.03) / 2)),
-        ({"name": "partial_exchange", "parts": 4, "slack": 50}, 0.02 / 0.03),
+        ({"name": "partial_exchange", "parts": 4, "slack": 2}, 0.02 / (0.1 / 2 + 0.03)),
+        ({"name": "partial_exchange", "parts": 4, "slack": 50}, 0.02 / (0.1 / 50 + 0.03)),
         ({"name": "streaming_diloco", "local_steps": 25}, 1),
         ({"name": "diloco", "local_steps": 50, "codec": "float16"}, 1 / (1 + 2 * 0.22)),
         ({"name": "diloco", "local_steps": 50, "codec": "float16", "route": "all_reduce"}, 1 / (1 + 0.3 + 0.06)),
@@ -155,6 +155,8 @@ def test_updates_keep_any_hosts_busy_and_a_long_pass_is_a_warning(link, steps_s,
         # A part takes 0.034 s to each peer, so six peers leave 84% of the steps, and seven 72%.
         (Link(0.01, 1.25e6), [0.17] * 8, "; the links are too slow for 8 workers, and more than 7 may gain little"),
         (Link(0.01, 1.25e6), [0.17] * 7, None),
+        # Half a round trip adds to each step: four peers leave 91%, and five 78%.
+        (Link(0.1, 1.25e6), [0.17] * 8, "; the links are too slow for 8 workers, and more than 5 may gain little"),
         (Link(0.01, 1.25e6), [0.17] * 7 + [0.5], None),
         # Fewer workers would wait as long for the round trip.
         (Link(1, 1e9), [0.17] * 8, None),

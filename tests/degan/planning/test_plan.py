@@ -84,8 +84,8 @@ def test_the_epochs_that_share_the_discriminator_are_those_of_the_final_batch():
     assert settings.data.batch_size == 16 and not settings.has_local_discriminator
 
 
-@pytest.mark.parametrize(("count", "is_shared"), [(3000, False), (2800, True)])
-def test_the_discriminator_is_shared_from_25_epochs(count, is_shared):
+@pytest.mark.parametrize(("count", "is_shared"), [(7400, False), (7000, True)])
+def test_the_discriminator_is_shared_from_10_epochs(count, is_shared):
     # Each of two workers takes at least 2,250 steps, and sees 36,000 images.
     settings, _ = planned(Machine(2, Speed(0.2, 0)), images(count), minutes=10, size=64)
     assert settings.has_local_discriminator != is_shared
