@@ -27,7 +27,7 @@ def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--data", type=Path)
     parser.add_argument("--results", type=Path, help="the file to which races are added; default: the stored ones")
-    parser.add_argument("--seeds", type=int, nargs="+", default=[32, 33])
+    parser.add_argument("--seeds", type=int, nargs="+", default=[33, 34])
     parser.add_argument("--only", nargs="+", choices=runs.CONTESTANTS, default=list(runs.CONTESTANTS))
     parser.add_argument("--set", action="append", default=[], metavar="a.b=c", help="a setting for all contestants")
     parser.add_argument("--minutes", type=float, help="for all contestants, or of each real run")
