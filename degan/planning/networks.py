@@ -26,8 +26,9 @@ BATCH, SMALL_BATCH = 16, 4
 MIN_STEPS_WITH_BATCH = {BATCH: 900, 32: 20_000}
 MAX_TOTAL_BATCH = 128
 # The steps that one worker needs for an image size. Workers that share a generator need fewer, by about the square
-# root of their number.
-MIN_STEPS: dict[Kind, dict[int, int]] = {"drawings": {64: 10_000}, "photos": {64: 1000, 128: 3000, 256: 30_000}}
+# root of their number. Photos get 128 pixels only if the time also allows a width of 32: before that, samples of 64
+# pixels are nearer to the large images even when they are merely enlarged.
+MIN_STEPS: dict[Kind, dict[int, int]] = {"drawings": {64: 10_000}, "photos": {64: 1000, 128: 7500, 256: 30_000}}
 # Images of 60 pixels may train at 64.
 MAX_ENLARGEMENT = 1.1
 # A wider generator learns more in a step, but its step takes longer. Each width needs the time in which one worker

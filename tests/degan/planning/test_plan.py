@@ -127,6 +127,15 @@ def test_the_size_follows_the_images_and_the_time(side, minutes, size):
     assert ("more detail" in said) == (minutes == 1)
 
 
+@pytest.mark.parametrize("workers", [1, 2, 4])
+def test_more_time_buys_a_larger_size_only_with_the_wider_generator(workers):
+    plans = [
+        planned(Machine(workers, Speed()), images(side=200), workers=workers, minutes=minutes)[0]
+        for minutes in (2, 5, 8, 10, 12, 15, 20, 30, 60)
+    ]
+    assert {(one.image_size, one.model.width) for one in plans} - {(32, 16)} == {(64, 16), (64, 32), (128, 32)}
+
+
 @pytest.mark.parametrize(("workers", "batch", "rate"), [(1, 16, 0.001), (2, 8, 0.0016), (8, 4, 0.0025)])
 def test_the_smallest_photos_have_the_batch_and_the_rate_of_their_benchmark(workers, batch, rate):
     settings, _ = planned(dataset=images(side=32), workers=workers, minutes=1)
