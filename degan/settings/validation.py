@@ -107,6 +107,9 @@ def _check_choice(kind: Any, value: Any, path: str) -> None:
     choices = [choice for member in members if get_origin(member) is Literal for choice in get_args(member)]
     if value is None and type(None) in members:
         return
+    if isinstance(value, list | tuple) and (item_type := _item_type(members)):
+        for item in value:
+            _check_choice(item_type, item, path)
     has_only_literals = all(get_origin(member) is Literal or member is type(None) for member in members)
     if not choices or isinstance(value, list | dict) or not (has_only_literals or isinstance(value, str)):
         return
@@ -116,6 +119,14 @@ def _check_choice(kind: Any, value: Any, path: str) -> None:
         raise SettingsError(
             f"{path}: unknown value {format_value(value).removeprefix('text ')}{choices_hint(value, known)}"
         )
+
+
+def _item_type(members: list[Any]) -> Any:
+    """The type of the items, if exactly one member of a union is a sequence, of any length; else None."""
+    sequences = [get_args(member) for member in members if get_origin(member) in (list, tuple)]
+    if len(sequences) == 1 and sequences[0][1:] in ((), (...,)):
+        return sequences[0][0]
+    return None
 
 
 def _key_hint(key_path: str, key: str, allowed: set[str]) -> str:

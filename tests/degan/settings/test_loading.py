@@ -98,6 +98,7 @@ WRONG = {
     "mode: {name: partial_exchange, parts: 0}": "mode.parts: expected whole number >= 1",
     "mode: {name: partial_exchange, slack: -1}": "mode.slack: expected whole number >= 0",
     "mode: partial_exchange": "mode: expected block; write mode: {name: partial_exchange}",
+    "regularisation: {augment: [shfit]}": "regularisation.augment: unknown value 'shfit'; did you mean 'shift'?",
     "loss: hinges": "loss: unknown value 'hinges'; did you mean 'hinge'?",
     "seed: one": "seed: expected whole number, got text 'one'",
     "seed: -1": "seed: expected whole number >= 0",
