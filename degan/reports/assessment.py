@@ -23,7 +23,7 @@ from degan.utils.durations import duration
 DISTANCE_TOLERANCE, TOLERANCE = 0.05, 0.01
 # A run is still improving if its best value falls into this last fraction of its steps.
 RECENT_FRACTION = 0.25
-# Fewer evaluations show no trend; the first is usually that of the untrained model.
+# Fewer evaluations show no trend; the first may be that of the untrained model.
 MIN_TREND_POINTS = 5
 
 
@@ -97,19 +97,19 @@ def assess_curve(
 
     if chosen is not None and chosen.step != last.step:
         return Assessment(f"best on validation data at {unit} {count(chosen.step)}", "plain")
-    if chosen is not None:
-        return IMPROVING if has_trend else last_value
+    if chosen is not None and not has_trend:
+        return last_value
 
-    best = best_point(name, finite)
+    best = best_point(name, finite) if chosen is None else last
     margin = abs(best.value) * (DISTANCE_TOLERANCE if metrics.is_distance(name) else TOLERANCE)
     near_best = [point for point in finite if abs(point.value - best.value) <= margin]
     if has_trend and near_best[-1] is not last:
         return Assessment(f"best at {unit} {count(best.step)}, worse since", "doubt")
-    if near_best[0] is finite[0]:
+    if near_best[0] is finite[0] and finite[0].step == 0:
         return Assessment("no better than at the start", "doubt")
     if not has_trend:
         return last_value
-    if near_best[0].step > (1 - RECENT_FRACTION) * last.step:
+    if near_best[0] is not finite[0] and near_best[0].step > (1 - RECENT_FRACTION) * last.step:
         return IMPROVING
     return Assessment(f"no better since {unit} {count(near_best[0].step)}", "plain")
 

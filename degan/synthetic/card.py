@@ -150,7 +150,7 @@ class DatasetCard:
     def _utility(self) -> Iterator[str]:
         result = self.utility
         if result is None:
-            requirement = "It needs two or more classes, and real images of them."
+            requirement = "It needs two or more classes, and held-out real images of them."
             yield f"**Not measured.** {_NO_DATA if self.reals is None else requirement}"
             return
 

@@ -45,7 +45,9 @@ def test_the_team_has_the_weights_of_real_workers(tmp_path, exchange):
     torch.testing.assert_close(team.workers[2].learner.live_tensors(), real, rtol=0, atol=0)
 
 
-@pytest.mark.parametrize(("part_bytes", "slack", "step_s"), [(10, 1, 0.2), (10, 0, 0.28), (100, 1, 0.4), (100, 2, 0.35)])
+@pytest.mark.parametrize(
+    ("part_bytes", "slack", "step_s"), [(10, 1, 0.2), (10, 0, 0.28), (100, 1, 0.4), (100, 2, 0.35)]
+)
 def test_a_slack_hides_the_delay_but_not_the_bytes(monkeypatch, part_bytes, slack, step_s):
     monkeypatch.setattr(timeline, "TRANSPORT_S", 0)
     clock = timeline.SspClock(4, slack, Link(0.1, 1000))

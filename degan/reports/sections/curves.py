@@ -60,7 +60,7 @@ def quality(run: Run) -> list[Block]:
         subject = f"Each {labels.worker} has" if len(values) == 1 else f"The worst {labels.worker} has"
     caption = f"{metrics.kind_of(name).better.capitalize()} is better. {subject} {finite(last.value)}"
     if best is not None and finite(best.value) != finite(last.value):
-        chosen = "chosen on validation data" if run.best_steps else "optimistic: chosen on the test data"
+        chosen = "chosen on validation data" if run.best_steps else "optimistic: chosen by these values"
         caption += f"; the best was {short(best.value)} at {labels.step} {count(best.step)} ({chosen})"
     caption += f"{_baseline_clause(run, name)}."
     floor = facts.floor(run, name)

@@ -46,7 +46,7 @@ def _copies(run: Run) -> str | None:
     flagged = f"{count(round(share * samples))} of {count(samples)} samples"
     floor = facts.summarise_metric(run, name + metrics.FLOOR, worker).last
     if share and floor is not None and not symptoms.shows_copies(run, name, worker):
-        outcome = f"{flagged} are flagged, which false alarms explain ({short(100 * floor)}% of held-out images are)"
+        outcome = f"{flagged} are flagged, which false alarms explain ({short(100 * floor)}% of real images are)"
     else:
         outcome = f"{flagged} copy a training image"
 

@@ -186,7 +186,7 @@ def best_note(records: Records) -> str:
         unit = "round" if has_rounds(records) else "step"
         return f"the best is the test value of the {unit} that was best on validation data"
     if any(len(steps) > 2 for steps in records.measures.get(primary_metric(records) or "", {}).values()):
-        return "the best is chosen on the test data, so it is optimistic; no data.validation is held out"
+        return "the best is chosen by the same measurements, so it is optimistic; no data.validation is held out"
     return ""
 
 

@@ -156,7 +156,7 @@ def _memorisation(records: Records) -> dict[int, str]:
         # The baseline copy rate differs between sites with different data.
         floor = facts.summarise_metric(records, name + metrics.FLOOR, worker).last
         if share is not None and floor is not None and shows_copies(records, name, worker):
-            evidence[worker] = f"{100 * share:.3g}% of the samples, {100 * floor:.3g}% of held-out images"
+            evidence[worker] = f"{100 * share:.3g}% of the samples, {100 * floor:.3g}% of other real images"
     return evidence
 
 

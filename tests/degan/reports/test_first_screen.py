@@ -62,6 +62,24 @@ def test_the_best_step_is_that_of_the_validation_data():
     assert assess_curve("accuracy", points[:3], points[2]).text == "accuracy 0.7"
 
 
+@pytest.mark.parametrize(
+    ("values", "assessment"),
+    [([0.2, 0.5, 0.65, 0.65, 0.65], "no better since step 3"), ([0.2, 0.3, 0.4, 0.5, 0.6], "still improving")],
+)
+def test_a_last_step_that_is_best_in_validation_improves_only_if_the_curve_does(values, assessment):
+    points = [EvaluationPoint(step, None, None, None, value) for step, value in enumerate(values, 1)]
+    assert assess_curve("accuracy", points, points[-1]).text == assessment
+
+
+@pytest.mark.parametrize(
+    ("values", "assessment"),
+    [([90, 89], "classifier distance 89"), ([90, 89, 91, 90, 89], "no better since step 1,000")],
+)
+def test_a_start_that_was_not_measured_is_not_compared(values, assessment):
+    points = [EvaluationPoint(1000 + place, None, None, None, value) for place, value in enumerate(values)]
+    assert assess_curve(DISTANCE, points).text == assessment
+
+
 SEEN = "Each worker saw only 1 or 2 of the 3 digits"
 APART = [[5, 0, 0], [0, 4, 3]]
 

@@ -35,7 +35,7 @@ VALUES = {
     "searched_dinov2": 0.25,
 }
 COPIES = (
-    "Samples are copies of training images on worker 0 and 1 more (5% of the samples, 1% of held-out images): "
+    "Samples are copies of training images on worker 0 and 1 more (5% of the samples, 1% of other real images): "
     "do not publish them or the generator; train on more images, set regularisation.augment, "
     "or take an earlier checkpoint."
 )
