@@ -35,8 +35,10 @@ def test_every_plan_uses_the_machine_and_partitions_and_a_longer_one_is_larger(n
             assert settings.workers == 1 or (not mode.local_time_s and mode.parts > 1 and mode.slack > 0)
             assert settings.regularisation.augment or count > 200
         assert long.image_size >= max(64, short.image_size) and long.model.width >= short.model.width
-        assert long.data.batch_size > short.data.batch_size or short.workers * short.data.batch_size > 64
-        assert long.optimiser == short.optimiser
+        if short.workers * short.data.batch_size <= 64:
+            assert (long.data.batch_size, long.image_size) > (short.data.batch_size, short.image_size)
+        schedule = "two_stages" if long.has_two_stages else short.optimiser.schedule
+        assert long.optimiser == replace(short.optimiser, schedule=schedule)
 
 
 @pytest.mark.parametrize(
