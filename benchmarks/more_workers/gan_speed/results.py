@@ -118,7 +118,7 @@ def table(rows: list[Row]) -> str:
 def plot(rows: list[Row], file: Path) -> None:
     """A column for each set of images. A line joins the means, and each seed has a small mark."""
     from matplotlib.figure import Figure
-    from matplotlib.ticker import NullFormatter, ScalarFormatter
+    from matplotlib.ticker import LogLocator, NullFormatter, ScalarFormatter
 
     all_data = sorted({row["data"] for row in rows})
     figure = Figure(figsize=(5 * len(all_data), 7), layout="constrained")
@@ -136,6 +136,7 @@ def plot(rows: list[Row], file: Path) -> None:
 
         distance.set(title=data.replace("-", " "), ylabel="DINOv2 distance", xscale="log", yscale="log")
         distance.yaxis.set_major_formatter(ScalarFormatter())
+        distance.yaxis.set_minor_locator(LogLocator(subs=(1.5, 2, 3, 5, 7)))
         distance.yaxis.set_minor_formatter(ScalarFormatter())
         recall.set(xlabel="simulated minutes", ylabel="recall", ylim=0)
         recall.set_xticks([1, 2, 5, 10, 20], ["1", "2", "5", "10", "20"])
