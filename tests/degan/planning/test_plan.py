@@ -35,8 +35,12 @@ def test_every_plan_uses_the_machine_and_partitions_and_a_longer_one_is_larger(n
             assert settings.workers == 1 or (not mode.local_time_s and mode.parts > 1 and mode.slack > 0)
             assert settings.regularisation.augment or count > 200
         assert long.image_size >= max(64, short.image_size) and long.model.width >= short.model.width
-        if short.workers * short.data.batch_size <= 64:
-            assert (long.data.batch_size, long.image_size) > (short.data.batch_size, short.image_size)
+        if (kind, name) == ("photos", "2 cores"):
+            # The short plan already has batches of 16, so the time goes into the size and the width.
+            sizes = [(one.image_size, one.model.width, one.data.batch_size) for one in (short, long)]
+            assert sizes == [(64, 32, 16), (256, 64, 16)]
+        else:
+            assert long.data.batch_size > short.data.batch_size or short.workers * short.data.batch_size > 64
         schedule = "two_stages" if long.has_two_stages else short.optimiser.schedule
         assert long.optimiser == replace(short.optimiser, schedule=schedule)
 
