@@ -364,4 +364,4 @@ def doubt(values: Mapping[str, object], name: str) -> str:
         values: the newest value of each metric by its name.
     """
     count = values.get(TEST_SAMPLES + parse(name).source) if is_distance(name) else None
-    return "" if count is None else f"means little with only {count:,.0f} test samples"
+    return "" if count is None else f"means little with only {count:,.0f} real samples"

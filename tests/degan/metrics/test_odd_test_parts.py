@@ -110,12 +110,12 @@ def test_the_remark_stands_beside_each_distance(capsys):
         "w0", 0, 20, [*metrics, Metric("test_samples_classifier", 20.0, 0.0)], is_json=False
     )
     fid, floor, rest = capsys.readouterr().out.splitlines()
-    assert fid.endswith("12.5  (means little with only 20 test samples)") and floor.endswith("20 test samples)")
+    assert fid.endswith("12.5  (means little with only 20 real samples)") and floor.endswith("20 real samples)")
     assert rest.endswith("0.5")
     line = {"step": 1, "steps": 9, "losses": {}, "metric": "fid64_classifier", "fid": 12.5}
     assert text_of(line).endswith("classifier distance 12.5")
     assert text_of(line | {"test_samples_classifier": 20.0}).endswith(
-        "classifier distance 12.5 (means little with only 20 test samples)"
+        "classifier distance 12.5 (means little with only 20 real samples)"
     )
 
 

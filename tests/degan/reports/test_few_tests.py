@@ -13,7 +13,7 @@ from launch.status import table
 from launch.status.progress import WorkerRow
 from tests.support.run_folders import Page, make_run
 
-REMARK = "means little with only 20 test samples"
+REMARK = "means little with only 20 real samples"
 
 
 def runs(tmp_path):
