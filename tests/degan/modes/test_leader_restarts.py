@@ -6,6 +6,8 @@ import threading
 
 import pytest
 
+from degan.settings.schema.modes.leader import MAX_PASS_S
+from peers.errors import BusError, LeaseExpiredError
 from tests.support import multi_discriminators
 from tests.support.federations import Fleet, assert_same_model, experiment, stream
 from tests.support.fleets import in_threads, memory_buses
@@ -126,3 +128,54 @@ def test_the_swap_of_a_repeated_round_is_not_repeated():
         (0, 3, 0),
         (0, 3, 0),
     ]
+
+
+def pair_without_a_deadline():
+    deadline = {"floor_s": MAX_PASS_S, "ceiling_s": MAX_PASS_S}
+    settings = experiment(2, local_steps=1, leaders=2, deadline=deadline, more={"bus": {"lease_s": 2}})
+    return Fleet(settings, memory_buses(2))
+
+
+def fail_to_read(*_):
+    raise BusError("the node of worker 0 does not respond")
+
+
+@pytest.mark.parametrize("has_node", [True, False])
+def test_the_survivor_leads_on_if_the_leader_dies_before_its_model_is_read(has_node):
+    """A member that rejoined would wait for the dead leader. A dead node shows before the leader's lease expires."""
+    fleet = pair_without_a_deadline()
+    leader, member = fleet.modes
+    if not has_node:
+        member.meeting.pattern.look_up = fail_to_read
+
+    def die(*_):
+        leader.meeting.pattern.session.drain()
+        raise InterruptedError
+
+    def live(worker, steps):
+        if worker:
+            return fleet.live(worker, steps)
+        leader.begin([], {}, None)
+        leader.step(1, stream(0), False)
+        leader.meeting.pattern.post = die
+        with pytest.raises(InterruptedError):
+            leader.step(2, stream(0), False)
+        leader.close()
+
+    fleet.run(4, live)
+    assert fleet.drawn[1] == [1, 0, 1, 1] and fleet.stats[1]["leader"] == 1
+
+
+def test_a_member_rejoins_if_it_cannot_read_the_model_of_a_leader_that_waits_for_it():
+    fleet = pair_without_a_deadline()
+    fleet.modes[1].meeting.pattern.look_up = fail_to_read
+
+    def live(worker, steps):
+        if not worker:
+            return fleet.live(worker, steps)
+        with pytest.raises(LeaseExpiredError, match="round 2: the node of worker 0"):
+            fleet.live(worker, steps)
+        fleet.modes[1].close()
+
+    fleet.run(3, live)
+    assert fleet.drawn[0] == [1, 1, 1]

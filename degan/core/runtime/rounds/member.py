@@ -22,12 +22,15 @@ from degan.core.runtime.trained_averages import uses_trained_averages
 from degan.data.base import Batch
 from degan.outgoing.fields import UNTRAINED, WORK
 from peers.chaos.attacks import Attack
-from peers.errors import LeaseExpiredError
+from peers.errors import LeaseExpiredError, StalledError
+from peers.membership.roster import no_progress
 from peers.rounds.rounds import KEPT_VECTORS
 from peers.types import PeerMessage
 
 # With a large model, the field of a round's announcement with the members whose newest answer has not arrived.
 UNREAD = "unread"
+# One lease until a dead peer is dropped, and a margin for the last attempt to reach its node.
+LEASES_TO_NOTICE_DEATH = 2
 
 
 class RoundParts(NamedTuple):
@@ -78,8 +81,7 @@ class Member:
             elif self._shared.is_standby(step) and not self._shared.is_separate:
                 self._shared.read(received)
         except FETCH_ERRORS as error:
-            if not self._link.has_deadline:
-                # Without a deadline the leader waits for as long as this incarnation lives.
+            if self._is_awaited_forever(received):
                 raise LeaseExpiredError(f"round {step}: {error}") from None
             self._log(f"round {step}: {error}; not taking part in it")
             self._skip_round(sender, received)
@@ -94,6 +96,25 @@ class Member:
                 self._log(f"round {step}: {error}")
         self._swaps.wait(step)
         return losses
+
+    def _is_awaited_forever(self, announcement: PeerMessage) -> bool:
+        """Whether the leader waits for an answer for as long as this incarnation lives, which must then rejoin.
+
+        A read also fails if the leader's host has died, and then there may be nobody to rejoin. That death shows only
+        when the leader's lease expires, so this waits for it.
+        """
+        if self._link.has_deadline:
+            return False
+        try:
+            self._rounds.roster.until(
+                lambda: self._rounds.is_superseded(announcement),
+                lambda: f"the lease of worker {announcement.sender}, whose model cannot be read",
+                LEASES_TO_NOTICE_DEATH * self._link.settings.bus.lease_s,
+                no_progress,
+            )
+        except StalledError:
+            return True
+        return False
 
     def _skip_round(self, sender: int, received: PeerMessage) -> None:
         """Skip a round. Nothing is sent: the leader notices at the deadline."""

@@ -117,3 +117,14 @@ def _run_plainly(script: str) -> None:
 
 def assert_equal(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> None:
     torch.testing.assert_close(one, other, rtol=0, atol=0)
+
+
+def kill_both_in(epoch):
+    """Lines that kill two workers in this pass if the file `kill` exists. Killed too early, one leaves a survivor."""
+    return f"""\
+if epoch == {epoch} and os.path.exists(HERE + "/kill"):
+    import time
+    open(HERE + "/doomed" + str(W), "w").close()
+    while not (os.path.exists(HERE + "/doomed0") and os.path.exists(HERE + "/doomed1")):
+        time.sleep(0.01)
+    os.kill(os.getpid(), signal.SIGKILL)"""

@@ -8,7 +8,7 @@ from safetensors.torch import load_file
 
 from degan.cli import export
 from degan.features.verdict import records
-from tests.degan.features.script.scripts import assert_equal
+from tests.degan.features.script.scripts import assert_equal, kill_both_in
 from tests.degan.features.script.test_workers import sites  # noqa: F401
 from tests.support.workers import wait_for
 
@@ -26,8 +26,9 @@ GAN_STYLE = {
 model.requires_grad_(False)
 for slow, fast in zip(ema.parameters(), model.parameters()): slow.lerp_(fast, 0.3)
 save_ema(f"end{epoch}")
-if epoch == 5 and os.path.exists(f"{HERE}/kill"): os.kill(os.getpid(), signal.SIGKILL)
-if epoch == 7: break""",
+if epoch == 7: break
+"""
+    + kill_both_in(5),
     "after": "save_ema('final')",
 }
 

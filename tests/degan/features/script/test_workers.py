@@ -12,7 +12,7 @@ from degan.cli import export
 from degan.reports.pages.run_page import write_report
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.metrics import kind_of
-from tests.degan.features.script.scripts import Sites, assert_equal
+from tests.degan.features.script.scripts import Sites, assert_equal, kill_both_in
 from tests.support.workers import wait_for
 
 pytestmark = pytest.mark.slow
@@ -120,10 +120,7 @@ def test_the_initial_weights_spread_over_a_graph(sites):
 
 @pytest.mark.parametrize(("dtype", "mode"), [("float32", "federated"), ("bfloat16", "diloco")])
 def test_a_killed_run_resumes_bitwise(sites, dtype, mode):
-    lines = {
-        "before": f"model, x, y = (one.to(torch.{dtype}) for one in (model, x, y))",
-        "inside": "if epoch == 2 and os.path.exists(f'{HERE}/kill'): os.kill(os.getpid(), signal.SIGKILL)",
-    }
+    lines = {"before": f"model, x, y = (one.to(torch.{dtype}) for one in (model, x, y))", "inside": kill_both_in(2)}
     whole, killed = (sites(2, f"mode.name={mode}", **lines) for _ in range(2))
     (killed.folder / "kill").touch()
     assert whole.train() == [0, 0] and killed.train() == [-signal.SIGKILL] * 2
@@ -150,6 +147,22 @@ if os.path.exists(f"{HERE}/kill") and (W, epoch) in ((0, 3), (1, 1)):
     assert killed.train("--resume", "latest") == [0, 0]
     assert not any(killed.has_saved("top2", worker) for worker in (0, 1)) and killed.has_saved("top3", 1)
     assert_equal(killed.saved("final", 0), killed.saved("final", 1))
+
+
+def test_the_other_of_two_finishes_if_the_leader_dies_before_it_has_posted_a_round(sites):
+    before = """\
+from peers.rounds.rounds import LeaderRounds
+post = LeaderRounds.post
+def post_or_die(rounds, board, round, *rest):
+    if (W, board, round) == (0, "round_start", 3):
+        rounds.session.drain()
+        os.kill(os.getpid(), signal.SIGKILL)
+    post(rounds, board, round, *rest)
+LeaderRounds.post = post_or_die"""
+    run = sites(2, "mode.name=diloco", "bus.lease_s=3", before=before)
+    # A worker that ends alone exits with code 3.
+    assert run.train() == [-signal.SIGKILL, 3]
+    assert "finished after 4 rounds" in run.started[1].text and "rejoining" not in run.started[1].text
 
 
 def test_another_worker_leads_after_the_leaders_death_and_all_stop_together(sites):
