@@ -117,7 +117,7 @@ class Member:
         return False
 
     def _skip_round(self, sender: int, received: PeerMessage) -> None:
-        """Skip a round. Nothing is sent: the leader notices at the deadline."""
+        """Skip a round. Nothing is sent: a leader that still waits notices at the deadline."""
 
     def _take_part(self, sender: int, received: PeerMessage, cohort: list[int], asked: Vectors) -> dict[str, float]:
         """Answer a leader, and then swap a network if the leader requests it; returns the losses."""
