@@ -232,13 +232,16 @@ def _warn_of_ignored_options(experiment: Experiment, overrides: Sequence[str]) -
     if type(mode) is not PartialExchange or mode.exchange == "gradients" or experiment.max_workers == 1:
         return
 
+    overridden = {item.partition("=")[0].strip() for item in overrides}
     ignored: dict[str, str] = {}
     if mode.reduce == "sum":
         ignored["mode.reduce"] = mode.reduce
     if mode.own != "immediate" and "mode.own" not in (experiment.fitted or ()):
         ignored["mode.own"] = mode.own
+    elif experiment.recipe and "mode.own" in overridden and "mode.exchange" not in overridden:
+        # Every stored run lists the default. An override with it expects gradients, which earlier plans exchanged.
+        ignored["mode.own"] = mode.own
 
-    overridden = {item.partition("=")[0].strip() for item in overrides}
     for key, value in ignored.items():
         # Whoever overrides the exchange of a file for gradients expects its other options to lapse.
         if key in overridden or "mode.exchange" not in overridden:

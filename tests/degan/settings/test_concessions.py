@@ -39,7 +39,7 @@ def test_a_new_file_accepts_the_overrides_that_those_of_earlier_releases_accepte
         ("shared_gradient_parts", "discriminator_steps=2", {"keep_local": ["discriminator"]}),
         ("shared_gradient_parts", "mode.own=delayed", {"keep_local": ["discriminator"]}),
         ("shared_gradient_parts", "mode.reduce=median", {}),
-        ("shared_update_parts", "mode.own=immediate discriminator_steps=2", {}),
+        ("shared_update_parts", "mode.exchange=parameters mode.own=immediate discriminator_steps=2", {}),
     ],
 )
 def test_a_concession_is_announced_and_equals_giving_its_values(tmp_path, caplog, exchange, overrides, conceded):
@@ -63,6 +63,8 @@ def test_a_concession_is_announced_and_equals_giving_its_values(tmp_path, caplog
     [
         (["mode.exchange=parameters", "mode.reduce=sum"], "mode.reduce"),
         (["mode.exchange=parameters", "mode.own=delayed"], "mode.own"),
+        (["mode.own=immediate"], "mode.own"),
+        (["mode.own=immediate", "mode.updates=simultaneous"], "mode.own"),
         (["mode.local_time_s=2", "mode.reduce=sum"], "mode.reduce"),
         (["recipe=null", "mode.reduce=sum"], "mode.reduce"),
         (["recipe_version=3", "mode.reduce=sum"], "mode.reduce"),
