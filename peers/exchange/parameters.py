@@ -19,7 +19,8 @@ exact codec publishes the weights themselves, so the filter measures their dista
 which all workers share. (They also share the median of the round's contributions, but that requires a sort.)
 
 Each part carries the checksum of its reference. If references differ (because workers received different final messages
-from a dying peer), all workers notice and send that part raw next time, which realigns the references. An exact codec
+from a dying peer), all workers notice and send that part raw next time, which realigns the references. A plain mean
+skips the round, because a difference from an older reference repeats steps that the others have applied. An exact codec
 needs no reference.
 
 Without a bound (slack None) there is no common round in which to apply. Each contribution is applied on arrival,
@@ -341,6 +342,9 @@ class ParameterRule(ExchangeRule):
         is_skipped = self._note_senders(round, sorted(by_worker))
         part = mine.slice
         usable, max_norm = self._filter_contributions(part, self._aligned(round, mine, by_worker))
+        # Robust aggregation must not let one worker stop it, and its rounding can differ between processors.
+        if self._reduce is mean and _have_different_references(usable):
+            is_skipped = True
         self.contributors = tuple([message.sender for message in usable])
         terms = [(message.values, message.is_whole) for message in usable]
         # If this worker's weights are no longer finite, adopt the average of the others.
@@ -600,6 +604,10 @@ def _fill_outgoing(
         return
     extras["b"] = float(checksum(as_bytes(reference)))
     np.subtract(weights, reference, out=buffer)
+
+
+def _have_different_references(messages: list[PeerMessage]) -> bool:
+    return len({message.extras.get("b") for message in messages if not message.is_whole}) > 1
 
 
 def _has_overflowed(average: np.ndarray, norm_sum: float) -> bool:

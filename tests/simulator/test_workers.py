@@ -21,6 +21,7 @@ from peers.exchange.parameters import ParameterRule
 from peers.membership.join import Handshake
 from tests.simulator.scenario import Fault, Scenario
 from tests.simulator.simulation import Simulation, ViolationError
+from tests.simulator.worker_host import KNOWN_STEP
 
 pytestmark = pytest.mark.slow
 STREAM = {"name": "streaming_diloco", "local_steps": 1, "parts": 2, "slack": 2}
@@ -62,6 +63,16 @@ def test_a_diverging_gradient_is_left_out_of_an_all_reduce():
 def test_the_limit_0_turns_the_check_off(mode):
     with pytest.raises(ViolationError, match="ruined"):
         simulated(mode, (5, "diverge", (0,)), norm_gate=0, divergence_limit=0)
+
+
+@pytest.mark.parametrize("link", [(2, 0), (0, 1)])
+def test_steps_count_once_although_a_cut_link_has_left_the_workers_with_different_references(link):
+    mode = WEIGHTS | {"route": "direct", "slack": 2, "codec": "int8"}
+    faults = [Fault(5.32, "cut", link, 22)]
+    scenario = Scenario(mode, (0.7, 0.7, 0.6), faults, delay_s=0.05, has_known_steps=True, calm_rounds=24)
+    simulation = Simulation(scenario).run()
+    for host in simulation.hosts:
+        assert (host.weights - host.initial)[3] / KNOWN_STEP < simulation.steps + 0.01
 
 
 def test_a_lone_leaders_higher_term_does_not_erase_the_others_work():
