@@ -1,11 +1,11 @@
-"""The soak: a random fault a minute for an hour; the run must end as well, and as small, as an undisturbed one.
+"""The soak: a random fault a minute for an hour; the run must end as well, and as small, as undisturbed ones.
 
     python -m tests.chaos.soak [--minutes 60] [--workers 4] [--seed 7] [--every S] [--out DIR]
 
 The fault injector kills, freezes or sends away a worker, or restarts, kills or freezes a Redis (which has an
 append-only file), drawn by the seed; a worker that has ended is started again with --resume latest. Every second the
 soak reads the memory, threads and descriptors of each worker and the memory of each Redis. In the end it compares the
-classifier distance with that of an undisturbed run of as many steps. The soak writes soak.json and soak.svg.
+classifier distance with the mean of three undisturbed runs of as many steps. The soak writes soak.json and soak.svg.
 """
 
 from __future__ import annotations
@@ -41,10 +41,13 @@ STABLE_MINUTES = 30
 CALM_S = PREVIOUS_INCARNATION_TTL_S + 30
 LAST_READINGS = 5
 FID = 1.3
+# Any fault sends a GAN along another trajectory, as another seed does, and the distances of two seeds can differ by
+# more than that limit. The reference is therefore a mean of seeds. The first is the soak's own.
+UNDISTURBED_SEEDS = (3, 4, 5)
 AWAY_S = 3.0
 LEASE_S = 5.0
 START_S = 120.0
-# At this pace an hour has a number of steps that the undisturbed run does in minutes.
+# At this pace an hour has a number of steps that an undisturbed run does in minutes.
 PACE = 15
 
 
@@ -167,14 +170,15 @@ def evaluate(fleet: Fleet) -> dict[int, float]:
     }
 
 
-def undisturbed(folder: Path, workers: int, steps: int) -> dict[int, float]:
-    """The classifier distance of an undisturbed run of `steps` steps at full speed."""
-    with Fleet(folder, workers, settings=(f"run.steps={steps}", "run.log_every=10"), pace=1, by_command=True) as fleet:
+def undisturbed(folder: Path, workers: int, steps: int, seed: int) -> float:
+    """The workers' mean classifier distance after an undisturbed run of `steps` steps at full speed."""
+    settings = (f"seed={seed}", f"run.steps={steps}", "run.log_every=10", "run.checkpoint_every=100")
+    with Fleet(folder / f"undisturbed{seed}", workers, settings=settings, pace=1, by_command=True) as fleet:
         incarnations = [fleet.start(number) for number in range(workers)]
         codes = [incarnation.end(4 * 3600) for incarnation in incarnations]
         if any(codes):
             raise SystemExit(f"the undisturbed run ended with {codes}: {fleet.text(0)[-500:]}")
-        return evaluate(fleet)
+        return statistics.mean(evaluate(fleet).values())
 
 
 def picture(soak: Soak) -> str:
@@ -214,7 +218,7 @@ def main(argv: list[str]) -> int:
             steps = [(fleet.checkpoints(number) or [0])[-1] for number in range(words.workers)]
             fids = evaluate(fleet)
         print(f"  {steps} steps, exit codes {codes}; now as many without a fault", flush=True)
-        clean = undisturbed(Path(folder) / "clean", words.workers, max(steps))
+        clean = {seed: undisturbed(Path(folder), words.workers, max(steps), seed) for seed in UNDISTURBED_SEEDS}
     (words.out / "soak.svg").write_text(picture(soak), encoding="utf-8")
     print("\n".join(f"  {line}" for line in soak.log))
     return _finish(words, soak, codes, steps, fids, clean)
@@ -233,7 +237,7 @@ def _finish(words, soak: Soak, codes: list[int], steps: list[int], fids: dict[in
         bars.append((f"{name}, last third over middle third", worst, GROWTH, is_flat))
     show(f"soak of {words.minutes:g} minutes, {len(soak.log)} events, {soak.resumed} restarts", rows)
     ratio = statistics.mean(fids.values()) / statistics.mean(clean.values())
-    bars.append(("classifier distance at the end over that of an undisturbed run", ratio, FID, ratio <= FID))
+    bars.append(("classifier distance at the end over that of undisturbed runs", ratio, FID, ratio <= FID))
     found = {"seed": words.seed, "minutes": words.minutes, "steps": steps, "restarts": soak.resumed, "log": soak.log}
     found |= {"fid": fids, "clean_fid": clean, "figures": rows}
     (words.out / "soak.json").write_text(json.dumps(found | {"bars": [list(bar) for bar in bars]}, indent=1))
