@@ -1,5 +1,5 @@
 # Each target sets itself up in .venv on a fresh machine.
-PYTHON ?= python3
+PYTHON ?= $(shell command -v python$$(cat .python-version) || echo python3)
 VENV ?= .venv
 BIN := $(VENV)/bin
 OLDEST ?= build/oldest
@@ -7,8 +7,6 @@ NEWEST ?= build/newest
 # A file of exact versions, as .ci/run passes; without it pip takes the newest ones.
 CONSTRAINTS ?=
 INSTALL = $(BIN)/python -m pip install --quiet $(PIP_OPTIONS) $(addprefix --constraint ,$(CONSTRAINTS))
-# Or mamba, or conda.
-CONDA ?= micromamba
 RUN ?= runs/demo
 export OMP_NUM_THREADS ?= 1
 # A test run starts many processes; without bytecode on disk each of them compiles everything again.
@@ -43,7 +41,7 @@ help:
 	@echo "make constraints write the versions of the last make test-newest into the constraints of CI"
 	@echo "make audit       look for known vulnerabilities in the installed libraries"
 	@echo "make test-device the tests on an accelerator: a simulated one, or with DEVICE=cuda (or mps, xpu) a real one"
-	@echo "make test-oldest training and some tests with the oldest Python and libraries of setup.cfg (needs $(CONDA))"
+	@echo "make test-oldest training and some tests with the oldest Python and libraries of setup.cfg"
 	@echo "make properties  the property tests with four times the examples"
 	@echo "make check       make lint, make docs and make test"
 	@echo "make lint        formatting, lint, types and import contracts"
@@ -77,10 +75,9 @@ $(VENV)/bench-ready: $(VENV)/ready
 $(OLDEST)/ready: setup.cfg tests/support/oldest.py
 	@echo "== setting up $(OLDEST): the oldest Python and libraries that setup.cfg allows"
 	rm -rf $(OLDEST)
-	set -f; pins=$$($(PYTHON) -m tests.support.oldest conda) && \
-	$(CONDA) create --yes --quiet --prefix $(abspath $(OLDEST)) --override-channels --channel conda-forge pip $$pins
+	$(PYTHON) -m venv $(OLDEST)
 	$(OLDEST)/bin/python -m pip install --quiet --prefer-binary --editable '.[demo,export]' \
-		$$($(PYTHON) -m tests.support.oldest pip) pytest pytest-timeout hypothesis
+		$$($(PYTHON) -m tests.support.oldest pins) pytest pytest-timeout hypothesis
 	$(OLDEST)/bin/python -m tests.support.oldest check
 	@touch $@
 
@@ -123,7 +120,7 @@ test-newest:
 # PyTorch's build depends on the machine, and brings its own CUDA libraries. So it only gets an upper bound.
 constraints:
 	@test -e $(NEWEST)/ready || { echo "$(NEWEST) is not set up; run make test-newest first"; exit 2; }
-	{ echo "# The versions that CI installs, for Python 3.11 on Linux. Written by make constraints."; \
+	{ echo "# The versions that CI installs, for Python $$(cat .python-version) on Linux. Written by make constraints."; \
 	$(NEWEST)/bin/python -m pip list --format freeze --exclude degan | \
 	sed -E '/^(nvidia-|cuda-|triton=)/d; s/^(torch|torchvision)==([^+]*).*/\1<=\2/'; } > .ci/constraints.txt
 
@@ -155,9 +152,8 @@ lint: $(VENV)/ready
 	@echo "== formatting and lint"
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
-	@echo "== types, for the oldest Python and for this one"
+	@echo "== types"
 	$(BIN)/mypy
-	$(BIN)/mypy --warn-return-any --python-version $$($(BIN)/python -c 'import sys; print(*sys.version_info[:2], sep=".")')
 	@echo "== import contracts"
 	$(BIN)/lint-imports
 	@echo "== the mutants still fit the code"

@@ -13,7 +13,7 @@ from typing import Any
 from degan.compat.moved_modules import MovedModules
 from degan.utils.command_modules import CommandModules
 from degan.utils.import_names import HOME as HOME
-from degan.utils.import_names import avoid_name_clashes, honour_safe_path
+from degan.utils.import_names import avoid_name_clashes
 
 __all__ = [
     "ProjectedDiscriminator",
@@ -79,7 +79,6 @@ def __dir__() -> list[str]:
 
 sys.meta_path.insert(0, CommandModules())
 sys.meta_path.append(MovedModules())
-honour_safe_path()
 avoid_name_clashes()
 if "DEGAN_GUARD" in os.environ:
     importlib.import_module("degan.features.script.files.rerun").inherit_guard()

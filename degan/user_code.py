@@ -62,7 +62,6 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import OwnClassifier, OwnModel
 from degan.settings.schema.modes.base import ModeSettings
 from degan.utils.atomic import write_atomically
-from degan.utils.heap import collector_paused
 from degan.utils.import_names import importing_from
 from degan.utils.seeds import libraries_seeded
 
@@ -406,9 +405,7 @@ def result_error(name: str, function: Any, why: str) -> UsageError:
     """Build an error about a function's result that quotes its last `return`: `your loss (my.py, line 9: ...)`."""
     try:
         function = getattr(function, "func", getattr(function, "forward", function))
-        # For a class, `getsourcelines` parses the file; see `syntax_trees.parse_source`.
-        with collector_paused():
-            lines, first = inspect.getsourcelines(function)
+        lines, first = inspect.getsourcelines(function)
         file = inspect.getfile(inspect.unwrap(function))
     except (OSError, TypeError, SyntaxError):
         return UsageError(f"your {name} {why}")

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 import subprocess
 import sys
@@ -50,12 +51,20 @@ def test_the_tools_and_the_pages_name_the_oldest_versions():
     assert set(re.findall(r"Python ([\d.]+) or newer", pages)) == {python}
     assert set(re.findall(r"PyTorch ([\d.]+) or newer", pages)) == {bounds["torch"]}
     assert set(re.findall(r"Lightning ([\d.]+) or newer", pages)) == {bounds[oldest.LIGHTNING]}
+    assert (ROOT / ".python-version").read_text() == f"{python}\n"
+    images = [*ROOT.glob("deploy/*/Dockerfile"), ROOT / "launch/cluster/templates/Dockerfile.j2"]
+    for file in [*images, ROOT / ".github/workflows/ci.yml"]:
+        assert re.findall(r"python:([\d.]+)", file.read_text()) == [python], file
 
 
-def test_an_older_lightning_is_refused_with_the_oldest_version(monkeypatch):
+def test_an_old_python_can_parse_the_program_that_refuses_it():
+    ast.parse(Path(boot.__file__).read_text(), feature_version=(3, 7))
+
+
+def test_an_older_lightning_is_refused(monkeypatch):
     monkeypatch.delitem(sys.modules, "lightning.pytorch", raising=False)
     monkeypatch.setitem(sys.modules, "pytorch_lightning", SimpleNamespace(__version__="1.9.5"))
-    with pytest.raises(degan.UsageError, match=f"Lightning {oldest.lower_bounds()[oldest.LIGHTNING]} .*1.9.5"):
+    with pytest.raises(degan.UsageError, match="Lightning 2.0 .*1.9.5"):
         degan.lightning_callback()
 
 
@@ -65,8 +74,7 @@ def test_every_requirement_is_pinned_to_its_lower_bound(tmp_path):
     text += "[options]\npython_requires = >=3.9\ninstall_requires =\n torch>=2.1\n torchvision\n a[b]<4,>=1.2.3\n"
     setup.write_text(text)
     bounds = oldest.lower_bounds(setup)
-    assert oldest.pins("conda", bounds) == ["python=3.9", "pytorch==2.1=cpu*", "torchvision=*=cpu*", "setuptools<80"]
-    assert oldest.pins("pip", bounds) == ["pytorch-lightning==1.5", "a==1.2.3"]
+    assert oldest.pins(bounds) == ["pytorch-lightning==1.5", "torch==2.1", "a==1.2.3"]
 
     setup.write_text(text + ' numpy; python_version >= "3"')
     with pytest.raises(ValueError, match="numpy"):

@@ -18,9 +18,10 @@ jobs:
   ci:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
-    # The script needs Python 3.11, and root for apt-get. The tests need privileges for their network namespaces.
+    # The script needs the Python of .python-version, and root for apt-get.
+    # The tests need privileges for their network namespaces.
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init --shm-size 8g
     steps:
       - uses: actions/checkout@v4

@@ -7,7 +7,6 @@ import shutil
 from pathlib import Path
 
 from degan.errors import UsageError
-from degan.parsing.syntax_trees import parse_source
 from degan.utils import console
 
 # In a source checkout, this is a symlink to `examples`.
@@ -39,6 +38,6 @@ def main(argv: list[str]) -> int:
     for file in files:
         (folder / file).parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(EXAMPLES_DIR / file, folder / file)
-        docstring = ast.get_docstring(parse_source((EXAMPLES_DIR / file).read_bytes())) or ""
+        docstring = ast.get_docstring(ast.parse((EXAMPLES_DIR / file).read_bytes())) or ""
         print(f"{folder / file}: {'The same without degan.' if file.parent.name else docstring.splitlines()[0]}")
     return 0

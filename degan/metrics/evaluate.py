@@ -8,6 +8,7 @@ Frechet distance decreases with that number.
 
 from __future__ import annotations
 
+from functools import cached_property
 import logging
 import math
 import time
@@ -33,7 +34,6 @@ from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import metrics as table
 from degan.storage.runs.metrics import MetricKind, Network
 from degan.training import device_memory
-from degan.training.random_generators import lazy_property
 from degan.training.transfers import to_device
 from degan.utils.advancing import advance, counted
 
@@ -129,7 +129,7 @@ class Evaluator:
         """Whether half of the training set stands in for the test set, and the other half gives the floor."""
         return self._settings.data.train_on_all and not self._settings.data.is_external
 
-    @lazy_property
+    @cached_property
     def _test(self) -> Source:
         data = self._settings.data
         test = load_part(self._reader, data, self._settings.image_size, "train" if data.is_one_part else "test")
@@ -141,12 +141,12 @@ class Evaluator:
             )
         return test
 
-    @lazy_property
+    @cached_property
     def sample_shape(self) -> tuple[int, ...]:
         """The shape of one sample of the dataset, (C, H, W) or (2,)."""
         return self._test.sample_shape
 
-    @lazy_property
+    @cached_property
     def classes(self) -> int:
         return len(self._test.classes)
 
@@ -263,7 +263,7 @@ class Evaluator:
 
     # --- features -------------------------------------------------------------------------------
 
-    @lazy_property
+    @cached_property
     def _real_features(self) -> dict[Network, RealFeatures]:
         """The features of the test set and of the training samples, from each network."""
         data, test = self._settings.data, self._test

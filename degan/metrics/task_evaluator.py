@@ -6,6 +6,7 @@ whole test set of its data, or `run.evaluate_samples` samples of it, regardless 
 
 from __future__ import annotations
 
+from functools import cached_property
 import contextlib
 import dataclasses
 import math
@@ -31,7 +32,7 @@ from degan.settings.schema.models import AnyOwn, MatrixFactorisation
 from degan.storage.runs import metrics as table
 from degan.training import device_memory
 from degan.training.precision import for_evaluation
-from degan.training.random_generators import lazy_property, seeded
+from degan.training.random_generators import seeded
 from degan.training.task import has_classes
 from degan.utils.advancing import counted
 from degan.utils.seeds import generators_seeded, libraries_seeded, spawn_seed
@@ -65,7 +66,7 @@ class TaskEvaluator:
         self._custom = CustomMetrics(settings, lambda: read(settings.data).read("train"))
         self.newest_confusion: list[list[int]] | None = None
 
-    @lazy_property
+    @cached_property
     def _parts(self) -> tuple[Source, Source | None]:
         with self.isolated():
             data_set = self._reader(self._settings.data)
@@ -74,14 +75,14 @@ class TaskEvaluator:
             test.check_unchanged(self._digest)
             return test.resized(size), None if data_set.valid is None else data_set.valid.resized(size)
 
-    @lazy_property
+    @cached_property
     def test(self) -> Cases:
         """The test cases, possibly empty; for external data, all cases. Raises DataError if they are unreadable."""
         source = self._parts[0]
         order = np.random.default_rng(_SEED).permutation(len(source))
         return Cases(source, np.sort(order[: self._settings.run.evaluate_samples]))
 
-    @lazy_property
+    @cached_property
     def valid(self) -> Cases | None:
         """The validation cases, if any. Raises like `test`."""
         source = self._parts[1]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 import contextlib
 import dataclasses
 import math
@@ -22,7 +23,7 @@ from degan.metrics.metric import Metric
 from degan.metrics.rows import Cases
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import metrics as table
-from degan.training.random_generators import CPU, lazy_property, seeded
+from degan.training.random_generators import CPU, seeded
 from degan.utils.seeds import libraries_seeded, spawn_seed
 
 # The number of samples per class, and the bounds on the total over all classes.
@@ -74,7 +75,7 @@ class UtilityEvaluator:
         self._settings, self._digest, self._valid = settings, digest, valid
         self._alone: weakref.WeakKeyDictionary[Shard, dict[int, nn.Module]] = weakref.WeakKeyDictionary()
 
-    @lazy_property
+    @cached_property
     def test(self) -> Source:
         """The test set. Raises DataError if it cannot be read, or the data has changed."""
         data = self._settings.data

@@ -9,7 +9,7 @@ from typing import Any, Literal, NamedTuple
 import msgspec
 
 from degan.errors import UsageError
-from degan.parsing.syntax_trees import ClassSource, parse_source
+from degan.parsing.syntax_trees import ClassSource
 
 
 class Assignment(NamedTuple):
@@ -84,7 +84,7 @@ def _resolve_annotation(node: ast.expr, types: Mapping[str, Any]) -> Any:
         case ast.Constant(value=None):
             return None
         case ast.Constant(value=str(text)):
-            match parse_source(text).body:
+            match ast.parse(text).body:
                 case [ast.Expr(value=inner)]:
                     return resolve(inner)
         case ast.Name(id=word) | ast.Attribute(attr=word) if word in types:

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from degan.errors import UsageError
-from degan.utils.heap import collector_paused
 
 SUFFIX = ".py"
 # The folder that has degan's packages.
@@ -80,9 +79,7 @@ def locate_class(loaded: type) -> tuple[Path, str, int]:
     members = (one for one in vars(loaded).values() if getattr(one, "__qualname__", "").startswith(loaded.__qualname__))
     # A method records its notebook cell; a class does not.
     anchor: Any = next(filter(inspect.isfunction, members), loaded)
-    # `findsource` may parse the file; see `parse_source`.
-    with collector_paused():
-        lines, index = inspect.findsource(anchor)
+    lines, index = inspect.findsource(anchor)
     file = Path(inspect.getfile(anchor))
     return file.resolve() if file.exists() else file, "".join(lines), index + 1
 
@@ -93,22 +90,12 @@ def source_of(loaded: type) -> ClassSource | None:
         file, text, line = locate_class(loaded)
     except (OSError, TypeError):
         return None
-    tree = parse_source(text)
+    tree = ast.parse(text)
     nodes = [node for node in ast.walk(tree) if isinstance(node, ast.ClassDef) and node.name == loaded.__name__]
     enclosing = [node for node in nodes if node.lineno <= line <= (node.end_lineno or 0)]
     # The line may be that of a decorator, which precedes the class.
     node = enclosing[-1] if enclosing else min((one for one in nodes if one.lineno > line), key=lambda one: one.lineno)
     return ClassSource(file, tree, node, loaded)
-
-
-def parse_source(source: str | bytes, file: str = "<unknown>") -> ast.Module:
-    """A thread-safe `ast.parse`.
-
-    In Python 3.11 a call fails with "AST constructor recursion depth mismatch" if a garbage collection lets another
-    thread parse in the meantime.
-    """
-    with collector_paused():
-        return ast.parse(source, file)
 
 
 def parse_file(file: str | Path) -> ast.Module:
@@ -125,7 +112,7 @@ def parse_file(file: str | Path) -> ast.Module:
 @functools.lru_cache(maxsize=64)
 def _parse_cached(content: bytes, file: str) -> ast.Module:
     """The syntax tree of a file's content; callers must not modify it."""
-    return parse_source(content, file)
+    return ast.parse(content, file)
 
 
 def top_level_statements(tree: ast.AST) -> Iterator[ast.stmt]:

@@ -31,7 +31,7 @@ from typing import NamedTuple
 
 from degan.errors import UsageError
 from degan.parsing import siblings
-from degan.parsing.syntax_trees import HOME, SUFFIX, parse_source
+from degan.parsing.syntax_trees import HOME, SUFFIX
 from degan.project import file_kinds, remote_copy
 from degan.project.file_kinds import (
     HIDDEN,
@@ -473,7 +473,7 @@ def _references(path: Path) -> tuple[set[str], set[str]]:
     modules, names = set[str](), set[str]()
     # A package may have a file that nothing imports, and that does not parse.
     with contextlib.suppress(SyntaxError, ValueError):
-        for node in ast.walk(parse_source(path.read_bytes() if path.suffix == SUFFIX else "")):
+        for node in ast.walk(ast.parse(path.read_bytes() if path.suffix == SUFFIX else "")):
             match node:
                 case ast.Import(names=aliases):
                     modules.update(one.name for one in aliases)

@@ -214,7 +214,7 @@ def overridden_defaults(struct: type) -> set[str]:
     overridden: set[str] = set()
     for cls in struct.__mro__:
         if cls.__base__ is not None and issubclass(cls.__base__, ModeSettings):
-            overridden.update(name for name in cls.__base__.__struct_fields__ if name in vars(cls)["__annotations__"])
+            overridden.update(name for name in cls.__base__.__struct_fields__ if name in cls.__annotations__)
     return overridden
 
 

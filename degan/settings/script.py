@@ -6,6 +6,7 @@ no round has a deadline, no update is refused for its size, and a worker is drop
 
 from __future__ import annotations
 
+import ast
 import json
 import math
 import re
@@ -16,7 +17,6 @@ from typing import Any
 import msgspec
 
 from degan.errors import SettingsError, UsageError
-from degan.parsing.syntax_trees import parse_source
 from degan.settings.schema.base import kind_of
 from degan.settings.schema.data import Data, Own
 from degan.settings.schema.experiment import Experiment
@@ -62,7 +62,7 @@ def with_initial_defaults(data: dict[str, Any], file: str) -> dict[str, Any]:
         UsageError: the script cannot be read, or is not valid Python.
     """
     try:
-        parse_source(Path(file).read_bytes(), file)
+        ast.parse(Path(file).read_bytes(), file)
     except OSError as error:
         raise UsageError(f"--script {file}: {error.strerror or error}") from None
     except (SyntaxError, ValueError) as error:

@@ -98,8 +98,6 @@ def _write_and_run(network: nn.Module, inputs: Inputs, file: Path, out: Path, me
         reason = f"{type(error).__name__}: {first_line}"
         if out.suffix == ".pt" and not hasattr(torch.jit, "trace"):
             reason = f"PyTorch {torch.__version__} no longer writes TorchScript"
-        elif out.suffix == ".pt" and sys.version_info >= (3, 14):
-            reason = "PyTorch does not support TorchScript on Python 3.14 and later"
         alternative = out.with_suffix(".safetensors" if out.suffix == ".onnx" else ".onnx")
         raise UsageError(f"cannot write this network as {out.suffix} ({reason}); use --out {alternative}") from None
 
@@ -117,28 +115,9 @@ def _write_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metada
         # torch's exporter would end this process with a segmentation fault.
         raise UsageError("ONNX cannot hold a network that replaces its parameters in forward; use .safetensors")
 
-    # torch's default exporter is that of dynamo from 2.9, and the tracer before.
-    is_traced = torch.__version__ < "2.9"
-    (_trace_to_onnx if is_traced else _compile_to_onnx)(network, inputs, file, metadata)
+    _compile_to_onnx(network, inputs, file, metadata)
     session = onnxruntime.InferenceSession(file, providers=["CPUExecutionProvider"])
     return torch.as_tensor(session.run(None, {name: tensor.numpy() for name, tensor in inputs.items()})[0])
-
-
-def _trace_to_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> None:
-    import onnx
-
-    batched = [name for name, tensor in inputs.items() if tensor.dim()]
-    torch.onnx.export(
-        network,
-        tuple(inputs.values()),
-        str(file),
-        input_names=list(inputs),
-        output_names=["outputs"],
-        dynamic_axes={name: {0: "batch"} for name in [*batched, "outputs"]},
-    )
-    model = onnx.load_from_string(file.read_bytes())
-    onnx.helper.set_model_props(model, dict(metadata))
-    file.write_bytes(model.SerializeToString())
 
 
 def _compile_to_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> None:

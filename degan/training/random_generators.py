@@ -30,17 +30,6 @@ CPU = torch.device("cpu")
 T = TypeVar("T")
 
 
-class lazy_property(functools.cached_property[T]):
-    """A `cached_property` whose function may need `RNG_LOCK`.
-
-    Before Python 3.12 all instances share one lock, which another worker's thread may want while it holds `RNG_LOCK`.
-    """
-
-    def __init__(self, function: Callable[[Any], T]):
-        super().__init__(function)
-        vars(self)["lock"] = contextlib.nullcontext()
-
-
 class _DeviceGenerator:
     """The global generator of an accelerator, through the functions that every backend of torch has."""
 

@@ -112,7 +112,7 @@ def to_host_async(values: torch.Tensor) -> Callable[[], np.ndarray]:
         return lambda: host
     device = values.device
     # A plug-in has only the generic classes. On CUDA, freeing a generic event opens a context on the current GPU.
-    is_generic = device.type != "cuda" and device_backend.HAS_GENERIC_API
+    is_generic = device.type != "cuda"
     backend: Any = torch if is_generic else device_backend.module()
     if is_generic:
         ready = torch.Event(device)

@@ -25,9 +25,7 @@ NO_GPU_CODES = 34, 100
 # On MPS, pooling and BatchNorm of channels-last maps crash, or give wrong values or gradients without an error
 # (pytorch/pytorch#174345, #175189, #175190). Only some versions have the fixes, such as #181411.
 WITHOUT_CHANNELS_LAST = ("mps",)
-# `torch.accelerator` is complete from torch 2.8.
-HAS_GENERIC_API = hasattr(getattr(torch, "accelerator", None), "device_index")
-# The method's name depends on the version of torch.
+# Torch's optimisers call the first; those of other libraries may still call the second.
 CAPTURE_CHECKS = "_accelerator_graph_capture_health_check", "_cuda_graph_capture_health_check"
 
 Optimiser = TypeVar("Optimiser", bound=torch.optim.Optimizer)
@@ -35,11 +33,8 @@ Optimiser = TypeVar("Optimiser", bound=torch.optim.Optimizer)
 
 def kind() -> str | None:
     """The type of the accelerator, such as cuda, mps or a plug-in's, whether or not this host has one."""
-    if HAS_GENERIC_API:
-        device = torch.accelerator.current_accelerator()
-        return None if device is None else device.type
-    is_built = {"cuda": torch.backends.cuda.is_built(), "xpu": torch._C._has_xpu, "mps": torch.mps.device_count()}
-    return next((name for name in is_built if is_built[name]), None)
+    device = torch.accelerator.current_accelerator()
+    return None if device is None else device.type
 
 
 def module() -> Any:
@@ -86,9 +81,7 @@ def _without_driver_warning() -> Iterator[None]:
 
 def listed() -> int:
     """The number of devices, usable or not. May start the driver."""
-    if HAS_GENERIC_API:
-        return torch.accelerator.device_count()
-    return int(module().device_count()) if kind() else 0
+    return torch.accelerator.device_count()
 
 
 def usable() -> int:
@@ -98,9 +91,7 @@ def usable() -> int:
     if _start_cuda():
         # Afterwards torch counts by the driver, which may offer fewer GPUs than NVML lists.
         torch.cuda.init()
-    if HAS_GENERIC_API:
-        return listed() if torch.accelerator.current_accelerator(check_available=True) else 0
-    return listed() if kind() and module().is_available() else 0
+    return listed() if torch.accelerator.current_accelerator(check_available=True) else 0
 
 
 @functools.cache
@@ -145,12 +136,12 @@ def in_image_format(maps: torch.Tensor) -> torch.Tensor:
 
 def current_index() -> int:
     """The calling thread's current device. Starts the driver."""
-    return torch.accelerator.current_device_index() if HAS_GENERIC_API else int(module().current_device())
+    return torch.accelerator.current_device_index()
 
 
 def set_index(index: int) -> None:
     """Set the calling thread's current device, which opens a context on it. Starts the driver."""
-    (torch.accelerator.set_device_index if HAS_GENERIC_API else module().set_device)(index)
+    torch.accelerator.set_device_index(index)
 
 
 def current(device: torch.device) -> contextlib.AbstractContextManager[Any]:
@@ -160,7 +151,7 @@ def current(device: torch.device) -> contextlib.AbstractContextManager[Any]:
     """
     if device.type != kind() or device.index is None or not hasattr(module(), "set_device"):
         return contextlib.nullcontext()
-    return torch.accelerator.device_index(device.index) if HAS_GENERIC_API else module().device(device.index)
+    return torch.accelerator.device_index(device.index)
 
 
 def without_capture_check(optimiser: Optimiser) -> Optimiser:

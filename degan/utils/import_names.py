@@ -31,13 +31,6 @@ def import_name(module: str) -> str:
     return f"degan._{module}" if module.partition(".")[0] in _moved else module
 
 
-def honour_safe_path() -> None:
-    """Do what `PYTHONSAFEPATH` does from Python 3.11 on: keep the working directory off the path of `-m` and `-c`."""
-    is_ignored = os.environ.get("PYTHONSAFEPATH") and not hasattr(sys.flags, "safe_path")
-    if is_ignored and sys.argv[:1] in (["-m"], ["-c"]) and sys.path[0] in ("", os.getcwd()):
-        del sys.path[0]
-
-
 def avoid_name_clashes() -> None:
     """Rename degan's packages that clash with a user module that is imported or comes first on `sys.path`."""
     for name in IMPORTED:

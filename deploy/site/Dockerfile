@@ -1,5 +1,5 @@
 # A site of a study. In a clone of degan: docker build -f deploy/site/Dockerfile -t degan-site .
-FROM python:3.11-slim
+FROM python:3.14-slim
 ARG TORCH=cpu
 RUN pip install --no-cache-dir --index-url https://download.pytorch.org/whl/${TORCH} torch torchvision
 COPY setup.cfg pyproject.toml README.md LICENSE /opt/degan/

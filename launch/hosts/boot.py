@@ -22,7 +22,7 @@ from typing import Any
 # A write of up to 4,096 bytes to a pipe is atomic.
 MAX_FRAME_BYTES = 4000
 PACKAGES = ("config", "degan", "launch", "peers")
-MIN_PYTHON = (3, 10)
+MIN_PYTHON = (3, 14)
 
 
 class Message:

@@ -131,8 +131,6 @@ class Host:
                 packed: Any = SimpleNamespace(read=lambda size: next(frames, b""))
                 try:
                     with tarfile.open(fileobj=packed, mode="r|") as archive:
-                        # Python has a built-in filter since 3.10.12 and 3.11.4, and warns if none is set.
-                        archive.extraction_filter = getattr(tarfile, "data_filter", None)
                         archive.extractall(target, _safe_members(archive))
                 except (OSError, tarfile.TarError) as error:
                     problem = error if is_out_of_space(error) else UsageError(f"{self.target}: {error}")

@@ -49,7 +49,6 @@ class Commands:
     worker: tuple[str, ...] = (sys.executable, "-m", "degan.worker")
     prepare: tuple[str, ...] = (sys.executable, "-m", "degan.worker.prepare")
     forks: tuple[str, ...] = (sys.executable, "-m", "degan.worker.fork_server")
-    # Not `-m launch`: Python 3.10 has no PYTHONSAFEPATH, and would run a launch.py of the current folder.
     launch: tuple[str, ...] = (sys.executable, "-m", "degan")
 
 

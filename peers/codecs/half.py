@@ -32,7 +32,7 @@ def numpy_cast(source: np.ndarray, target: np.ndarray) -> None:
         if np.isnan(source.max(initial=0)):
             target[np.isnan(source)] = 0x7FC0
     elif source.dtype == BFLOAT16:
-        # Without `dtype`, NumPy 1 shifts in 16 bits, whatever the type of a scalar.
+        # Without `dtype`, NumPy shifts in 16 bits.
         np.left_shift(source, 16, out=target.view(np.uint32), dtype=np.uint32)
     else:
         with np.errstate(over="ignore", invalid="ignore"):

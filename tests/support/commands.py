@@ -206,7 +206,7 @@ def _run_command() -> int:
     """Run `python -m MODULE` or `python SCRIPT`, with its exit handlers; returns the exit code."""
     main = sys.modules["__main__"] = sys.modules["__mp_main__"] = types.ModuleType("__main__")
     is_module = sys.argv[0] == "-m"
-    if not os.environ.get("PYTHONSAFEPATH") or sys.version_info < (3, 11):
+    if not os.environ.get("PYTHONSAFEPATH"):
         sys.path.insert(0, os.getcwd() if is_module else str(Path(sys.argv[0]).resolve().parent))
 
     code = 0

@@ -1,9 +1,8 @@
-"""`python -m tests.support.oldest conda|pip` prints the lower bounds of setup.cfg as exact versions.
+"""`python -m tests.support.oldest pins` prints the lower bounds of setup.cfg as exact versions.
 
 `python -m tests.support.oldest check` fails unless the environment has these versions.
 
-Python and PyTorch come from conda-forge, whose builds for the CPU are a tenth of the size of PyPI's. This module needs
-only the standard library.
+This module needs only the standard library.
 """
 
 from __future__ import annotations
@@ -20,8 +19,6 @@ SETUP = Path(__file__).resolve().parents[2] / "setup.cfg"
 FOLLOWER = "torchvision"
 # The same code as the extra `lightning`, without a web server, and by the name that the other tests do not import.
 LIGHTNING = "pytorch-lightning"
-# Lightning 2.0 imports pkg_resources.
-SETUPTOOLS = "setuptools<80"
 
 
 def lower_bounds(setup: Path = SETUP) -> dict[str, str]:
@@ -41,10 +38,8 @@ def lower_bounds(setup: Path = SETUP) -> dict[str, str]:
     return bounds
 
 
-def pins(installer: str, bounds: dict[str, str]) -> list[str]:
-    if installer == "conda":
-        return [f"python={bounds['python']}", f"pytorch=={bounds['torch']}=cpu*", f"{FOLLOWER}=*=cpu*", SETUPTOOLS]
-    return [f"{name}=={version}" for name, version in bounds.items() if name not in ("python", "torch")]
+def pins(bounds: dict[str, str]) -> list[str]:
+    return [f"{name}=={version}" for name, version in bounds.items() if name != "python"]
 
 
 def others(bounds: dict[str, str]) -> list[str]:
@@ -55,6 +50,6 @@ def others(bounds: dict[str, str]) -> list[str]:
 
 if __name__ == "__main__":
     if sys.argv[1] != "check":
-        print(*pins(sys.argv[1], lower_bounds()), sep="\n")
+        print(*pins(lower_bounds()), sep="\n")
     elif wrong := others(lower_bounds()):
         sys.exit(f"not the oldest versions of setup.cfg: {', '.join(wrong)}")

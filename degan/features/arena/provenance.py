@@ -27,7 +27,6 @@ import numpy as np
 import torch
 
 from degan import HOME
-from degan.parsing.syntax_trees import parse_source
 
 # A larger file is identified by its size and modification time.
 MAX_HASHED_BYTES = 64 * 1024**2
@@ -179,7 +178,7 @@ def _ignored_folders() -> list[Path]:
 def _ast_nodes(file: Path) -> list[ast.AST]:
     """All AST nodes of a Python file; empty for any other file."""
     try:
-        return list(ast.walk(parse_source(file.read_bytes()))) if file.suffix == ".py" else []
+        return list(ast.walk(ast.parse(file.read_bytes()))) if file.suffix == ".py" else []
     except (OSError, SyntaxError, ValueError):
         return []
 

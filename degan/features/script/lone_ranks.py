@@ -39,8 +39,7 @@ class LoneRounds(Rounds):
             return False
         # The stages of a pipeline have other weights, and usually other names.
         names = [name for network in self.networks.values() for name, _ in network.named_parameters()]
-        # PyTorch before 2.6 does not expose the store.
-        with contextlib.suppress(AttributeError, RuntimeError):
+        with contextlib.suppress(RuntimeError):
             own, key = _digest(list(map(bit_checksum, weights))), f"degan/{_digest(names)}/{next(_COMPARISONS)}"
             group = dist.group.WORLD
             return group is not None and group.get_group_store().compare_set(_of_start(key), "", own).decode() != own

@@ -30,21 +30,13 @@ def refused(capsys, out) -> str:
     return said
 
 
-@pytest.mark.parametrize(
-    ("version", "reason"),
-    [
-        ((3, 13), "RuntimeError: no such graph"),
-        ((3, 14), "PyTorch does not support TorchScript on Python 3.14 and later"),
-    ],
-)
-def test_a_network_that_torchscript_cannot_hold_goes_to_onnx(monkeypatch, capsys, tmp_path, version, reason):
+def test_a_network_that_torchscript_cannot_hold_goes_to_onnx(monkeypatch, capsys, tmp_path):
     def fail(*arguments):
         raise RuntimeError("no such graph\nand a long story")
 
     monkeypatch.setattr(torch.jit, "trace", fail, raising=False)
-    monkeypatch.setattr(sys, "version_info", version)
     out = tmp_path / "generator.pt"
-    assert f"({reason}); use --out {tmp_path / 'generator.onnx'}\n" in refused(capsys, out)
+    assert f"(RuntimeError: no such graph); use --out {tmp_path / 'generator.onnx'}\n" in refused(capsys, out)
     assert list(tmp_path.iterdir()) == []
 
 

@@ -10,7 +10,7 @@ from degan.utils.installing import EXTRAS, install_command
 from tests.support.wheels import ROOT
 
 
-@pytest.mark.parametrize("extra", [*EXTRAS, "tensorboard", "wandb", "mlflow"])
+@pytest.mark.parametrize("extra", EXTRAS)
 def test_a_hint_installs_the_packages_of_its_extra_into_this_environment(extra, monkeypatch):
     monkeypatch.setattr(sys, "executable", "/my env/python")
     setup = configparser.ConfigParser()

@@ -69,8 +69,6 @@ def test_each_worker_has_gpus_of_its_own_and_one_builds_the_image(tmp_path):
 def test_the_packages_are_a_whole_degan(tmp_path):
     assert write(tmp_path / "run") == 0
     with tarfile.open(tmp_path / "run" / "degan.tar.gz") as archive:
-        # Python has the filters since 3.11.4.
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(tmp_path / "there")
     code = "import importlib.metadata as m, degan, launch.hosts.agent as a; print(m.version('degan'), a.__file__)"
     there = os.environ | {"PYTHONPATH": str(tmp_path / "there"), "PYTHONSAFEPATH": "1"}

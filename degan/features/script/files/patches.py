@@ -94,10 +94,6 @@ def wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
     for abilities in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks, os.supports_effective_ids):
         if original in abilities:
             abilities.add(patched)
-    # Python 3.10 copies these functions when it imports pathlib.
-    accessor = getattr(pathlib, "_NormalAccessor", None)
-    if getattr(accessor, name, None) is original:
-        setattr(accessor, name, patched)
 
 
 def redirect_files(redirect: Redirect) -> None:

@@ -32,7 +32,6 @@ from degan.features.study.site import allowed, seat
 from degan.features.study.site.policy import Policy, data_sent, min_summands, policy_violations
 from degan.features.study.study_code import StudyCode
 from degan.features.study.submission import Submission
-from degan.parsing.syntax_trees import parse_source
 from degan.settings import Experiment
 from degan.settings.schema.models import AnyOwn
 from degan.storage.runs.absence import sites_in_a_round
@@ -329,7 +328,7 @@ def missing_packages(code: StudyCode) -> list[str]:
         if Path(name) != main and (Path(name).parent != main.parent or not name.endswith(".py")):
             continue
         try:
-            imported.update(_imports(parse_source(content)))
+            imported.update(_imports(ast.parse(content)))
         except (SyntaxError, ValueError) as error:
             raise DeclinedError(f"its file {name} is not valid in the site's version of Python", str(error)) from None
     importlib.invalidate_caches()
