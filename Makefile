@@ -4,6 +4,7 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 OLDEST ?= build/oldest
 NEWEST ?= build/newest
+NEWEST_PYTHON ?= python3.15
 # A file of exact versions, as .ci/run passes; without it pip takes the newest ones.
 CONSTRAINTS ?=
 INSTALL = $(BIN)/python -m pip install --quiet $(PIP_OPTIONS) $(addprefix --constraint ,$(CONSTRAINTS))
@@ -37,8 +38,8 @@ help:
 	@echo "make release     CI, all learning tests and a share of each longer check, or only STAGES='mutants audit' (hours; run it again to continue)"
 	@echo "make test-release the tests that are marked release, without the benchmarks"
 	@echo "make test-benchmarks a short run of every benchmark"
-	@echo "make test-newest lint and CI's tests with the newest libraries"
-	@echo "make constraints write the versions of the last make test-newest into the constraints of CI"
+	@echo "make test-newest lint and CI's tests with $(NEWEST_PYTHON) and the newest libraries"
+	@echo "make constraints write the newest versions of the libraries into the constraints of CI"
 	@echo "make audit       look for known vulnerabilities in the installed libraries"
 	@echo "make test-device the tests on an accelerator: a simulated one, or with DEVICE=cuda (or mps, xpu) a real one"
 	@echo "make test-oldest training and some tests with the oldest Python and libraries of setup.cfg"
@@ -113,13 +114,14 @@ test-benchmarks: $(VENV)/bench-ready
 
 test-newest: TIER = ci
 test-newest:
-	@echo "== the newest libraries, in $(NEWEST)"
+	@echo "== $(NEWEST_PYTHON) and the newest libraries, in $(NEWEST)"
 	rm -rf $(NEWEST)
-	$(MAKE) --keep-going VENV=$(NEWEST) CONSTRAINTS= PIP_OPTIONS=--no-compile TIER=$(TIER) lint docs test
+	$(MAKE) --keep-going PYTHON=$(NEWEST_PYTHON) VENV=$(NEWEST) CONSTRAINTS= PIP_OPTIONS=--no-compile TIER=$(TIER) lint docs test
 
 # PyTorch's build depends on the machine, and brings its own CUDA libraries. So it only gets an upper bound.
 constraints:
-	@test -e $(NEWEST)/ready || { echo "$(NEWEST) is not set up; run make test-newest first"; exit 2; }
+	rm -rf $(NEWEST)
+	$(MAKE) VENV=$(NEWEST) CONSTRAINTS= PIP_OPTIONS=--no-compile $(NEWEST)/ready
 	{ echo "# The versions that CI installs, for Python $$(cat .python-version) on Linux. Written by make constraints."; \
 	$(NEWEST)/bin/python -m pip list --format freeze --exclude degan | \
 	sed -E '/^(nvidia-|cuda-|triton=)/d; s/^(torch|torchvision)==([^+]*).*/\1<=\2/'; } > .ci/constraints.txt

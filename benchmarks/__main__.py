@@ -36,7 +36,7 @@ def bars_of(name: str) -> list[dict[str, object]]:
                 print(line, end="", flush=True)
     try:
         bars = json.loads(last)["bars"]
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return [{"benchmark": name, "bar": f"it ended with {child.returncode}", "": "MISSED"}]
     return [{"benchmark": name, **bar, "ok": "ok" if bar["ok"] else "MISSED"} for bar in bars]
 

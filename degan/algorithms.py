@@ -41,7 +41,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from types import FrameType
-from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar, overload
+from typing import Any, ClassVar, NamedTuple, Protocol, overload
 
 import numpy as np
 
@@ -76,8 +76,6 @@ DETAILS = "details"
 # gradient to apply.
 Correct = Callable[[Any, Any, slice], Any]
 
-Value = TypeVar("Value")
-
 
 class Layer(NamedTuple):
     """A trainable tensor: `self.model[layer.part].reshape(layer.shape)`.
@@ -91,7 +89,7 @@ class Layer(NamedTuple):
     shape: tuple[int, ...]
 
 
-class Provided(Generic[Value]):
+class Provided[Value]:
     """Like `property`, but an algorithm can override it with a setting or attribute of the same name."""
 
     def __init__(self, read: Callable[[Any], Value]):

@@ -211,7 +211,7 @@ class Run:
 
         try:
             return cell_output(read_run(self.folder))
-        except (UsageError, OSError):
+        except UsageError, OSError:
             return None
 
 

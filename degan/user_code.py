@@ -210,7 +210,7 @@ def use(given: str | None) -> None:
 def _takes_gan(function: Any) -> bool:
     try:
         parameters = inspect.signature(getattr(function, "forward", function)).parameters
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return list(parameters)[:1] == [helper_names.GAN_PARAMETER]
 
@@ -267,7 +267,7 @@ def signature_problem(name: str, parts: Mapping[str, Any]) -> str:
         return fix
     try:
         signature = inspect.signature(getattr(function, "forward", function))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return ""  # Built-in torch functions have no signature.
     lr_kwargs = {"lr": None} if name == "optimiser" and "lr" in list(signature.parameters)[1:] else {}
     try:
@@ -407,7 +407,7 @@ def result_error(name: str, function: Any, why: str) -> UsageError:
         function = getattr(function, "func", getattr(function, "forward", function))
         lines, first = inspect.getsourcelines(function)
         file = inspect.getfile(inspect.unwrap(function))
-    except (OSError, TypeError, SyntaxError):
+    except OSError, TypeError, SyntaxError:
         return UsageError(f"your {name} {why}")
     if _is_internal_file(file) or "site-packages" in Path(file).parts:
         return UsageError(f"your {name} {why}")
@@ -583,7 +583,7 @@ def _split_loader(function: Callable[..., Any]) -> Callable[[str], Any] | None:
     """
     try:
         parameters = inspect.signature(function).parameters
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None  # Some extension types have no signature.
     named = [one for one in parameters.values() if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]
     required = [one for one in named if one.default is one.empty]

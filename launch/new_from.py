@@ -48,7 +48,7 @@ def read(path: str) -> EarlierRun:
     try:
         with safe_open(file, "numpy") as weights:
             description = json.loads((weights.metadata() or {}).get(DESCRIPTION, "null"))
-    except (OSError, SafetensorError, ValueError):
+    except OSError, SafetensorError, ValueError:
         raise UsageError(f"--from {path}: not a .safetensors file; name a run folder") from None
     if description is not None:
         settings = degan.settings.build({"name": "model", **description["settings"]}, is_start=False)

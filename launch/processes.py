@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import IO, NamedTuple, Protocol, TypeVar
+from typing import IO, NamedTuple, Protocol
 
 from degan.errors import UsageError
 from degan.utils.console import USAGE_ERROR
@@ -43,9 +43,6 @@ class Process(Protocol):
     def send_signal(self, number: int, /) -> None: ...
 
     def kill(self) -> None: ...
-
-
-P = TypeVar("P", bound=Process)
 
 
 class Lifetime(enum.Enum):
@@ -152,7 +149,7 @@ def environment_for_degan(one_thread: bool = False) -> dict[str, str]:
     return environment
 
 
-def stop(
+def stop[P: Process](
     processes: Iterable[P],
     number: signal.Signals | None,
     grace_s: float,
@@ -198,7 +195,7 @@ def kill(process: Process) -> None:
     if process.poll() is None:
         try:
             os.killpg(process.pid, signal.SIGKILL)
-        except (ProcessLookupError, PermissionError):
+        except ProcessLookupError, PermissionError:
             # The child has not made its own session yet, or the session has ended already.
             process.kill()
 

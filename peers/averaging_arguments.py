@@ -127,7 +127,7 @@ def find_place(
         try:
             saved = msgspec.json.decode(state["directory"], type=Listing)
             worker = int(state["worker"]) if worker is None else worker
-        except (msgspec.MsgspecError, KeyError, TypeError, ValueError):
+        except msgspec.MsgspecError, KeyError, TypeError, ValueError:
             raise SetupError(INVALID_STATE) from None
     if contact is not None:
         return enrol(contact, log, worker, saved)
@@ -163,7 +163,7 @@ def parse_shared(state: Mapping[str, Any] | None, size: int) -> dict[str, np.nda
         saved = {} if state is None else state.get("shared", {})
         arrays = {name: one.cpu() if hasattr(one, "cpu") else one for name, one in saved.items()}
         return {name: np.asarray(one, np.float32).reshape(size) for name, one in arrays.items()}
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         raise SetupError(INVALID_STATE) from None
 
 

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import Annotated, Any, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 import numpy as np
 
 Buffer = bytes | bytearray | memoryview
-Record = TypeVar("Record", bound=msgspec.Struct)
 
 # A wait that takes longer than this logs a line.
 LOG_AFTER_S = 5.0
@@ -154,11 +153,11 @@ class Lease(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return self.phase == "hung"
 
 
-def decode_record(value: Buffer | None, kind: type[Record]) -> Record | None:
+def decode_record[Record: msgspec.Struct](value: Buffer | None, kind: type[Record]) -> Record | None:
     """Decode a lease or another record that a peer has written; None if it is missing or invalid."""
     try:
         return None if value is None else msgspec.msgpack.decode(value, type=kind)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return None
 
 

@@ -15,8 +15,6 @@ from urllib.parse import urlsplit
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-import ast
-import threading
 
 import hypothesis
 import numpy as np

@@ -95,7 +95,7 @@ def set_links(wire: Namespaces, options: argparse.Namespace, round_trip_ms: floa
 
 def certify(wire: Namespaces, folder: Path) -> Access:
     """Write one certificate for all servers and workers."""
-    authority = Authority("benchmark", 1, datetime.datetime.now(datetime.timezone.utc))
+    authority = Authority("benchmark", 1, datetime.datetime.now(datetime.UTC))
     certificate, key = authority.issue("host", [wire.address(k) for k in range(wire.count)])
     contents = {"ca": authority.certificate, "certificate": certificate, "key": key}
     for name, content in contents.items():

@@ -267,7 +267,7 @@ def _measure_on_test_set(saved: Saved) -> list[str]:
         rows = evaluator.rows(saved.network, evaluator.test, for_interval=True)
         with evaluator.isolated(saved.network):
             table = list(_metric_rows(rows))
-    except (UsageError, ValueError, OSError):
+    except UsageError, ValueError, OSError:
         return []
 
     counts, whose = rows.cases.counts, "the dataset" if settings.splits_one_dataset else "this site"

@@ -38,7 +38,7 @@ def unrecorded_classes(data: Data) -> tuple[str, ...] | None:
         return None
     try:
         return tuple(json.loads((run / _SHARDS).read_bytes())["classes"])
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return None
 
 

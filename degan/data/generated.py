@@ -41,7 +41,7 @@ def read(folder: Path) -> dict[str, int]:
     """The recorded files that are still there: their sizes, by their paths relative to the folder."""
     try:
         recorded = dict(json.loads((folder / RECORD).read_bytes()))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return {}
 
     sizes = {}

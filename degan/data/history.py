@@ -140,7 +140,7 @@ def load_for_worker(home: Path) -> History | None:
     file = home / FILE
     try:
         return msgspec.json.decode(file.read_bytes(), type=History)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except (OSError, msgspec.MsgspecError) as error:
         raise DataError(

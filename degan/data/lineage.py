@@ -120,5 +120,5 @@ def _is_same_model(stored: Path, file: Path) -> bool:
                     return False
                 compared += 1
             return compared > 0
-    except (OSError, SafetensorError):
+    except OSError, SafetensorError:
         return False

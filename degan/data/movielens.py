@@ -136,7 +136,7 @@ def _parse_ratings(rows: Iterable[tuple[int, list[str]]]) -> Iterator[tuple[int,
             user, film, rating = (row[column] for column in columns)
             # If a column has empty cells, pandas writes 7 as 7.0.
             yield int(user.removesuffix(".0")), int(film.removesuffix(".0")), _LABELS[float(rating.replace(",", "."))]
-        except (ValueError, KeyError, IndexError):
+        except ValueError, KeyError, IndexError:
             raise ValueError(
                 f"line {line} is not a user, a film and a rating from 0.5 to 5 in half stars: {', '.join(row)[:60]!r}"
             ) from None

@@ -152,7 +152,11 @@ class Assignment:
 
     @property
     def entries(self) -> list[SampleRecord]:
-        return list(map(SampleRecord, self.samples.names, self.samples.contents, self.samples.labels, self.is_test))
+        return list(
+            map(
+                SampleRecord, self.samples.names, self.samples.contents, self.samples.labels, self.is_test, strict=False
+            )
+        )
 
     @property
     def trained(self) -> set[str]:

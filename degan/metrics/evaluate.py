@@ -8,12 +8,12 @@ Frechet distance decreases with that number.
 
 from __future__ import annotations
 
-from functools import cached_property
 import logging
 import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -214,7 +214,7 @@ def _replay(
     leaves, structure = tree_flatten(inputs)
     for number, call in enumerate(calls):
         is_match = call.module is module and call.inputs.structure == structure
-        if is_match and all(map(_are_equal, tree_leaves(call.inputs.at(indices)), leaves)):
+        if is_match and all(map(_are_equal, tree_leaves(call.inputs.at(indices)), leaves, strict=False)):
             del calls[number]
             return call.outputs.at(indices, next(one.device for one in leaves if isinstance(one, torch.Tensor)))
     return forward()

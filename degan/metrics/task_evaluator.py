@@ -6,12 +6,12 @@ whole test set of its data, or `run.evaluate_samples` samples of it, regardless 
 
 from __future__ import annotations
 
-from functools import cached_property
 import contextlib
 import dataclasses
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property
 from typing import Any
 
 import numpy as np

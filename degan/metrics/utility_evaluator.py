@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from functools import cached_property
 import contextlib
 import dataclasses
 import math
 import weakref
 from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property
 from typing import NamedTuple
 
 import numpy as np

@@ -250,7 +250,7 @@ class _Measurement:
                     for item in _crop_to_common_shape(self._function.items(self._cases.numbers[pair]))
                 ]
                 results = [one() for one in passes], passes[0].joined(passes)()
-            except (UsageError, CollationError):
+            except UsageError, CollationError:
                 # If no pair can be tested, the only evidence is per-case values, or batches of several cases.
                 return key in batches.are_explicit or (min(batches.sizes) > 1 and not _is_constant(values))
             singles = np.array([self._function.values(result, 1)[key].item() for result in results[0]])

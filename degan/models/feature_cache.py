@@ -69,7 +69,7 @@ def _load_or_compute(
             path = cache_folder(FOLDER) / f"resnet-{key.hexdigest()}.safetensors"
             if not path.exists() and (lock := acquire(path.with_suffix(".lock"), LOCK_TIMEOUT_S, lambda: None)):
                 stack.enter_context(lock)
-        except (UsageError, NoLocksError, OSError):
+        except UsageError, NoLocksError, OSError:
             return backbone(images)
 
         with contextlib.suppress(OSError, KeyError, safetensors.SafetensorError):

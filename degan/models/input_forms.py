@@ -37,7 +37,7 @@ def second_parameter(network: nn.Module) -> inspect.Parameter | None:
     """Return the second positional parameter of `forward`, if it has one."""
     try:
         parameters = inspect.signature(network.forward).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None  # TorchScript has no signature.
     positional = [one for one in parameters if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD)]
     return positional[1] if len(positional) > 1 else None

@@ -38,7 +38,7 @@ class Assignment(NamedTuple):
         assert self.value is not None
         try:
             return ast.literal_eval(self.value)
-        except (ValueError, TypeError, SyntaxError, MemoryError, RecursionError):
+        except ValueError, TypeError, SyntaxError, MemoryError, RecursionError:
             text = ast.unparse(self.value)[:40]
             raise self.error(f"its default is {text}; write a plain value, such as 0.5 or 'mean'") from None
 
@@ -49,7 +49,7 @@ class Assignment(NamedTuple):
             kind = _resolve_annotation(self.annotation, types)
             # msgspec rejects unions that are ambiguous in a file.
             msgspec.json.Decoder(kind)
-        except (TypeError, ValueError, SyntaxError):
+        except TypeError, ValueError, SyntaxError:
             known = ", ".join(["Literal", *types])
             problem = f"{ast.unparse(self.annotation)} is not a valid type for a setting; known: {known}, and | None"
             raise self.error(f"{problem}. Create arrays and other state in start()") from None

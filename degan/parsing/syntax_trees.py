@@ -88,7 +88,7 @@ def source_of(loaded: type) -> ClassSource | None:
     """The source of a loaded class; None if it is not available."""
     try:
         file, text, line = locate_class(loaded)
-    except (OSError, TypeError):
+    except OSError, TypeError:
         return None
     tree = ast.parse(text)
     nodes = [node for node in ast.walk(tree) if isinstance(node, ast.ClassDef) and node.name == loaded.__name__]

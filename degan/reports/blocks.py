@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from markupsafe import Markup
 
@@ -70,7 +70,7 @@ class Cell:
     css: str = ""
 
 
-Row: TypeAlias = Sequence[Cell | str]
+type Row = Sequence[Cell | str]
 
 
 @dataclass(frozen=True)
@@ -191,7 +191,7 @@ class Fold:
 
 
 # None stands for a block that this run does not have, and is skipped.
-Block: TypeAlias = (
+type Block = (
     str
     | Heading
     | Alert

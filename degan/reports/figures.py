@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from markupsafe import Markup
 
@@ -18,7 +18,7 @@ from degan.storage.runs.records import SeriesPoint
 from degan.utils.grouping import grouped
 
 # The points of each curve, by the curve's index.
-Series: TypeAlias = Mapping[int, Sequence[SeriesPoint]]
+type Series = Mapping[int, Sequence[SeriesPoint]]
 
 # With more workers, a chart shows their median and the band from minimum to maximum.
 MAX_CURVES = 12

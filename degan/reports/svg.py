@@ -9,15 +9,14 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from html import escape
-from typing import TypeAlias
 
 from markupsafe import Markup
 
-Point: TypeAlias = tuple[float, float | None]
+type Point = tuple[float, float | None]
 # (index, name, points) for each curve.
-Curves: TypeAlias = Sequence[tuple[int, str, Sequence[Point]]]
+type Curves = Sequence[tuple[int, str, Sequence[Point]]]
 # A band: (x, low, high).
-Area: TypeAlias = Sequence[tuple[float, float, float]]
+type Area = Sequence[tuple[float, float, float]]
 
 WIDTH, HEIGHT = 400, 236
 LEFT, RIGHT, TOP, BOTTOM = 50, 10, 12, 38

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -53,7 +53,6 @@ log = logging.getLogger(__name__)
 FILE = "experiment.yaml"
 EXPERIMENTS = Path(__file__).parents[2] / "config" / "experiments"
 
-Name = TypeVar("Name", bound=str | Path | None)
 
 NO_ALGORITHMS: algorithms.CustomSettings = MappingProxyType({})
 
@@ -106,7 +105,7 @@ def find_experiment(name: str | Path) -> Path:
     raise UsageError(f"no experiment file {path}{what}; built-in experiments: {known}")
 
 
-def version_for(
+def version_for[Name: str | Path | None](
     name: Name,
     overrides: Sequence[str],
     code: str | None,

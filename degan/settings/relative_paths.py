@@ -69,7 +69,7 @@ def _from_here(run: Path, is_start: bool) -> dict[str, str]:
             return {}
         # A run that was moved or copied with its project reads the data that came along.
         moved = os.path.normpath(run.resolve() / os.path.relpath(start.directory, start.run))
-    except (OSError, ValueError, msgspec.ValidationError):
+    except OSError, ValueError, msgspec.ValidationError:
         return {}
 
     paths = {}

@@ -12,7 +12,7 @@ import re
 import types
 import typing
 from collections.abc import Iterable, Iterator
-from typing import Annotated, Any, Literal, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, NamedTuple, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -42,7 +42,6 @@ _YAML_TYPE_NAMES = {
 
 # The tag field of a union of structs, and the structs by tag.
 TaggedUnion = tuple[str, dict[str, type[msgspec.Struct]]]
-Block = TypeVar("Block", bound=msgspec.Struct)
 
 
 class SettingPath(NamedTuple):
@@ -52,7 +51,7 @@ class SettingPath(NamedTuple):
     kind: str
 
 
-def to_struct(data: Any, struct: type[Block]) -> Block:
+def to_struct[Block: msgspec.Struct](data: Any, struct: type[Block]) -> Block:
     """Convert plain values to a struct. Raises SettingsError: names the key, and suggests a correction."""
     check_keys(struct, data)
     try:
@@ -326,6 +325,6 @@ def _value_at(data: Any, path: str) -> Any:
     for name, index in re.findall(r"([^.\[\]]+)|\[([0-9]+)\]", path):
         try:
             data = data[int(index)] if index else data[name]
-        except (LookupError, TypeError):
+        except LookupError, TypeError:
             return None
     return data

@@ -54,7 +54,7 @@ class _Loader(yaml.SafeLoader):
     def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
         try:
             return super().construct_object(node, deep)
-        except (ValueError, IndexError, KeyError, AttributeError, TypeError, OverflowError):
+        except ValueError, IndexError, KeyError, AttributeError, TypeError, OverflowError:
             # PyYAML does not catch the errors of its own constructors: `!!int ""` is an IndexError.
             raise _UnsupportedYamlError(f"not a value of the kind {node.tag.removeprefix(_TAG_PREFIX)}", node) from None
 

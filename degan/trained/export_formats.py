@@ -12,7 +12,6 @@ import copy
 import inspect
 import io
 import json
-import sys
 import warnings
 import zipfile
 from collections.abc import Mapping
@@ -91,7 +90,7 @@ def _write_and_run(network: nn.Module, inputs: Inputs, file: Path, out: Path, me
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             return writer(network, inputs, file, metadata)
-    except (UsageError, OSError):
+    except UsageError, OSError:
         raise
     except Exception as error:
         first_line, _, _ = str(error).strip().partition("\n")

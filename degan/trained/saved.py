@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -40,7 +40,6 @@ from degan.training.names import MIXTURE
 from degan.training.task import has_classes
 from degan.user_code import warn
 
-Metrics = TypeVar("Metrics")
 _BATCH_SIZE = 256
 _RESTORE_HINT = "use the run's own experiment.yaml and code"
 
@@ -370,7 +369,9 @@ class Saved:
         )
 
     @torch.no_grad()
-    def measure(self, evaluate: Callable[[Callable[[Any], torch.Tensor]], Metrics], random: torch.Generator) -> Metrics:
+    def measure[Metrics](
+        self, evaluate: Callable[[Callable[[Any], torch.Tensor]], Metrics], random: torch.Generator
+    ) -> Metrics:
         """Evaluate the network, like `degan.training.protocol.SteppedLearner.measure`.
 
         Args:

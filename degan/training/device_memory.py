@@ -7,7 +7,6 @@ import copy
 import functools
 import gc
 from collections.abc import Callable, Iterator
-from typing import ParamSpec, TypeVar
 
 import torch
 from torch import nn
@@ -25,9 +24,6 @@ TRAINING_HINT = (
 )
 EVALUATING_HINT = "lower run.evaluate_batch_size"
 
-Arguments = ParamSpec("Arguments")
-Result = TypeVar("Result")
-
 
 def oom_cause(error: BaseException) -> str:
     """The start of torch's message if the error is a device running out of memory, even in user code; else ""."""
@@ -40,7 +36,9 @@ def oom_cause(error: BaseException) -> str:
     return ". ".join(str(original).splitlines()[0].split(". ")[:3]).rstrip(".")
 
 
-def explain_oom(activity: str, fix: str) -> Callable[[Callable[Arguments, Result]], Callable[Arguments, Result]]:
+def explain_oom[**Arguments, Result](
+    activity: str, fix: str
+) -> Callable[[Callable[Arguments, Result]], Callable[Arguments, Result]]:
     """A decorator that turns a device's out-of-memory error into a DeviceMemoryError with the fix."""
 
     def decorate(function: Callable[Arguments, Result]) -> Callable[Arguments, Result]:

@@ -26,7 +26,7 @@ import itertools
 import math
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -37,8 +37,6 @@ from degan.errors import UsageError
 from degan.models import spectral
 from degan.models.evaluating import preserve_modes
 from degan.training.transfers import to_device
-
-Result = TypeVar("Result")
 
 
 @dataclass(slots=True)
@@ -263,7 +261,7 @@ class Flat(Group):
         outputs: torch.Tensor = self.run(self.call_fn, *inputs)
         return outputs
 
-    def run(self, function: Callable[..., Result], *arguments: Any) -> Result:
+    def run[Result](self, function: Callable[..., Result], *arguments: Any) -> Result:
         """Call `function(module, *arguments)`, which runs the module, and restore the views afterwards."""
         self._detach_statistics()
         outputs = function(self.module, *arguments)
@@ -310,7 +308,7 @@ class Flat(Group):
         """
         for slot in self._slots:
             # A ScriptModule's mapping has no `get`.
-            current = slot.owner[slot.key] if slot.key in slot.owner else None  # noqa: SIM401
+            current = slot.owner[slot.key] if slot.key in slot.owner else None
             if current is not slot.parameter or current.data_ptr() != slot.values.data_ptr():
                 self._rebind(slot, current)
 

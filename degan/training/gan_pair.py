@@ -29,7 +29,7 @@ from degan.training.class_means import ClassMeans
 from degan.training.flat import Flat
 from degan.training.gan_losses import OWN, Side
 from degan.training.names import AUGMENT_PROBABILITY, AVERAGE, DISCRIMINATOR, GENERATOR, MIXTURE
-from degan.training.protocol import ConditionalSampler, Counters, Metrics, Section, State
+from degan.training.protocol import ConditionalSampler, Counters, Section, State
 from degan.training.random_generators import seeded
 from degan.training.schedule import fade
 from degan.training.transfers import to_device
@@ -248,7 +248,7 @@ class GanPair(AdversarialLearner):
         latents = torch.Generator().manual_seed(spawn_seed(self.settings.seed, "grid"))
         return self.sample(torch.randn(count, self.latent, generator=latents))
 
-    def measure(self, evaluate: Callable[[Callable[[Any], torch.Tensor]], Metrics]) -> Metrics:
+    def measure[Metrics](self, evaluate: Callable[[Callable[[Any], torch.Tensor]], Metrics]) -> Metrics:
         """The metrics of the EMA generator's samples, for the same latents at each call."""
         latents = torch.Generator().manual_seed(spawn_seed(self.settings.seed, "evaluation"))
         drawn = self.drawn_classes if self.settings.conditional else []
@@ -283,7 +283,7 @@ class GanPair(AdversarialLearner):
             return self.ema
         # An evaluation samples several times, and a calibration takes a pass for each class.
         tensors = list(self.modules[AVERAGE].state_dict().values())
-        if self._sampling_cache is None or not all(map(torch.equal, tensors, self._sampling_cache[1])):
+        if self._sampling_cache is None or not all(map(torch.equal, tensors, self._sampling_cache[1], strict=True)):
             self._sampling_cache = (
                 prepare_for_sampling(self._mixture or self.ema.module, self.latent),
                 [one.clone() for one in tensors],

@@ -35,7 +35,7 @@ from degan.training.names import AVERAGE, BUFFERS, LOCAL, MOMENTS, network_of
 from degan.training.optimisers import Descent, optimiser_of
 from degan.training.passes import Passes
 from degan.training.preconditioner import state_size
-from degan.training.protocol import Counters, Metrics, Part, Place, Section, State, Step, SteppedLearner, Vectors
+from degan.training.protocol import Counters, Place, Section, State, Step, SteppedLearner, Vectors
 from degan.training.random_generators import generators_of, seeded, swap_states
 from degan.training.transfers import copy_into
 from degan.user_code import Custom
@@ -137,7 +137,7 @@ class GradientLearner(SteppedLearner):
         self._wrappers.append(wrapper)
         wrapper(self)
 
-    def extend(self, build: Callable[[Any], Part]) -> Part:
+    def extend[Part](self, build: Callable[[Any], Part]) -> Part:
         part = build(self)
         for wrapper in self._wrappers:
             wrapper(part)
@@ -336,7 +336,7 @@ class GradientLearner(SteppedLearner):
         raise NotImplementedError
 
     @torch.no_grad()
-    def measure(self, evaluate: Callable[[Any], Metrics]) -> Metrics:
+    def measure[Metrics](self, evaluate: Callable[[Any], Metrics]) -> Metrics:
         """Call an evaluator on the first network in evaluation mode."""
 
         def in_format(network: nn.Module) -> Metrics:

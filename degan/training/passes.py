@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -16,8 +16,6 @@ from degan.training.precision import LossScale
 
 # In a checkpoint, the prefix of a loss scale's key.
 SCALE_PREFIX = "loss_scale."
-
-Result = TypeVar("Result")
 
 
 class Passes:
@@ -42,7 +40,7 @@ class Passes:
         self._scales: dict[str, LossScale] = {}
         self._initial_scale = precision.INITIAL_SCALE
 
-    def forward(self, function: Callable[..., Result]) -> Callable[..., Result]:
+    def forward[Result](self, function: Callable[..., Result]) -> Callable[..., Result]:
         """Wrap a function that runs forward passes in autocast and channels-last; its results are float32."""
         if self.dtype is None and not self.channels_last:
             return function

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast
 
 import numpy as np
 import torch
@@ -44,9 +44,6 @@ OwnPass = Callable[[float | None, Callable[[], bool]], tuple[dict[str, float], i
 DISCRIMINATOR_ONLY = "discriminator_only"
 # For `SteppedLearner.sections`: alternating updates as one gradient, by a trial step of the discriminator.
 ALTERNATING_BY_TRIAL = "alternating_by_trial"
-
-Metrics = TypeVar("Metrics")
-Part = TypeVar("Part")
 
 
 class LeftError(UsageError):
@@ -301,7 +298,7 @@ class SteppedLearner(Learner):
 
     has_skipped = False
 
-    def extend(self, build: Callable[[Any], Part]) -> Part:
+    def extend[Part](self, build: Callable[[Any], Part]) -> Part:
         """Build an object of a mode that computes with this learner's networks, wrapped as the learner is."""
         raise NotImplementedError
 
@@ -356,7 +353,7 @@ class SteppedLearner(Learner):
         """Reset the optimisers to their state before the first step."""
         raise NotImplementedError
 
-    def measure(self, evaluate: Callable[[Callable[[Any], torch.Tensor]], Metrics]) -> Metrics:
+    def measure[Metrics](self, evaluate: Callable[[Callable[[Any], torch.Tensor]], Metrics]) -> Metrics:
         """An evaluator's metrics of this learner."""
         raise NotImplementedError
 

@@ -14,7 +14,7 @@ import functools
 import inspect
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -27,7 +27,6 @@ RNG_LOCK = _LOCK
 
 
 CPU = torch.device("cpu")
-T = TypeVar("T")
 
 
 class _DeviceGenerator:

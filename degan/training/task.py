@@ -228,7 +228,7 @@ def _takes_outputs(name: str, user_fn: Callable[..., Any], is_by_default: bool) 
         raise UsageError(f"your {name} is {what}, not a function; {forms}")
     try:
         signature = inspect.signature(user_fn.forward if isinstance(user_fn, nn.Module) else user_fn)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return True  # One of torch's functions that are written in C.
     try:
         first, second, *_ = *signature.bind(None, None).arguments, ""

@@ -61,7 +61,7 @@ class Total(NamedTuple):
         try:
             with safetensors.safe_open(home / FILE, "np") as file:
                 return cls(file.get_tensor("total"), json.loads(file.metadata()["terms"]))
-        except (OSError, KeyError, TypeError, ValueError, safetensors.SafetensorError):
+        except OSError, KeyError, TypeError, ValueError, safetensors.SafetensorError:
             return None
 
 

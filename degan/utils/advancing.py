@@ -7,9 +7,6 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sized
-from typing import TypeVar
-
-_Item = TypeVar("_Item")
 
 
 class _Thread(threading.local):
@@ -38,9 +35,9 @@ def reported_to(listener: Callable[[], None] | None) -> Iterator[None]:
         _thread.listener = before
 
 
-def counted(
-    items: Iterable[_Item], part: str, total: int = 0, size: Callable[[_Item], int] = lambda _: 1
-) -> Iterator[_Item]:
+def counted[Item](
+    items: Iterable[Item], part: str, total: int = 0, size: Callable[[Item], int] = lambda _: 1
+) -> Iterator[Item]:
     """Yield the items of a part of the work, and note the fraction done: the sum of their sizes over `total`."""
     total = len(items) if isinstance(items, Sized) else total
     done = 0

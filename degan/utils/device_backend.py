@@ -13,7 +13,7 @@ import functools
 import os
 import warnings
 from collections.abc import Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -27,8 +27,6 @@ NO_GPU_CODES = 34, 100
 WITHOUT_CHANNELS_LAST = ("mps",)
 # Torch's optimisers call the first; those of other libraries may still call the second.
 CAPTURE_CHECKS = "_accelerator_graph_capture_health_check", "_cuda_graph_capture_health_check"
-
-Optimiser = TypeVar("Optimiser", bound=torch.optim.Optimizer)
 
 
 def kind() -> str | None:
@@ -154,7 +152,7 @@ def current(device: torch.device) -> contextlib.AbstractContextManager[Any]:
     return torch.accelerator.device_index(device.index)
 
 
-def without_capture_check(optimiser: Optimiser) -> Optimiser:
+def without_capture_check[Optimiser: torch.optim.Optimizer](optimiser: Optimiser) -> Optimiser:
     """Turn off an optimiser's check for a CUDA graph, which degan never captures.
 
     The check opens a context on the current GPU even for parameters on the CPU, and fails if that GPU is taken.

@@ -11,17 +11,24 @@ import sys
 
 # As in setup.cfg.
 EXTRAS = {
-    "dashboard": ('starlette>=1.11', 'uvicorn>=0.59'),
-    "export": ('onnx>=1.24', 'onnxscript>=0.7', 'onnxruntime>=1.32'),
-    "gossip": ('PyWavelets>=1.10',),
-    "heic": ('pillow-heif>=1.10',),
-    "inception": ('torch-fidelity>=0.4',),
-    "local": ('fakeredis>=2.42',),
-    "medical": ('pydicom>=3.0.1', 'imagecodecs>=2027.1', 'pylibjpeg>=2.1', 'pylibjpeg-openjpeg>=2.6', 'nibabel>=5.5', 'openpyxl>=3.1'),
-    "mlflow": ('mlflow>=3.19',),
-    "parquet": ('pyarrow>=27.0',),
-    "tensorboard": ('tensorboard>=2.22',),
-    "wandb": ('wandb>=0.32',),
+    "dashboard": ("starlette>=1.11", "uvicorn>=0.59"),
+    "export": ("onnx>=1.24", "onnxscript>=0.7", "onnxruntime>=1.32"),
+    "gossip": ("PyWavelets>=1.10",),
+    "heic": ("pillow-heif>=1.10",),
+    "inception": ("torch-fidelity>=0.4",),
+    "local": ("fakeredis>=2.42",),
+    "medical": (
+        "pydicom>=3.0.1",
+        "imagecodecs>=2027.1",
+        "pylibjpeg>=2.1",
+        "pylibjpeg-openjpeg>=2.6",
+        "nibabel>=5.5",
+        "openpyxl>=3.1",
+    ),
+    "mlflow": ("mlflow>=3.19",),
+    "parquet": ("pyarrow>=27.0",),
+    "tensorboard": ("tensorboard>=2.22",),
+    "wandb": ("wandb>=0.32",),
 }
 
 

@@ -9,15 +9,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import TypeVar, cast
+from typing import cast
 
 import numpy as np
 
 from peers.codecs.octets import to_floats, to_octets
 
 NAME = re.compile(r"(.*):(bool|u?int(?:8|16|32|64)):(\d+)", re.DOTALL)
-
-Named = TypeVar("Named", bound=Mapping[str, np.ndarray])
 
 
 def holds_integers(name: str) -> bool:
@@ -28,7 +26,7 @@ def _is_integer(vector: object) -> bool:
     return isinstance(vector, np.ndarray) and vector.dtype.kind in "biu" and vector.ndim == 1
 
 
-def pack_integers(vectors: Named) -> Named:
+def pack_integers[Named: Mapping[str, np.ndarray]](vectors: Named) -> Named:
     """Replace the integer vectors with carriers; returns the argument itself if it has none."""
     if not isinstance(vectors, Mapping) or not any(map(_is_integer, vectors.values())):
         return vectors
@@ -42,7 +40,7 @@ def pack_integers(vectors: Named) -> Named:
     return cast(Named, result)
 
 
-def unpack_integers(vectors: Named) -> Named:
+def unpack_integers[Named: Mapping[str, np.ndarray]](vectors: Named) -> Named:
     """The inverse of `pack_integers`."""
     if not any(map(holds_integers, vectors)):
         return vectors

@@ -147,7 +147,7 @@ def ignoring_write_errors(stream: TextIO) -> Iterator[None]:
     """A context for writing to a stream. If the write fails, the stream is redirected to /dev/null."""
     try:
         yield
-    except (OSError, ValueError):
+    except OSError, ValueError:
         with contextlib.suppress(OSError, ValueError):
             redirect_to_devnull(stream)
 

@@ -24,7 +24,7 @@ def free_bytes() -> int | None:
         folder = CGROUP_ROOT / cgroup.strip("/")
         limits = [each / "memory.max" for each in (folder, *folder.parents) if each.is_relative_to(CGROUP_ROOT)]
         bounds += [int(text) for file in limits if file.is_file() and (text := file.read_text().strip()).isdigit()]
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         pass
     return min(bounds, default=None)
 

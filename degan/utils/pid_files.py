@@ -49,7 +49,7 @@ def holder(path: Path) -> int | None:
     """The PID of the local process that holds a file; None if there is none."""
     try:
         pid, held = int(path.read_text(encoding="ascii")), path.stat()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     try:
         # Without /proc, or for another user's process, only the lock can be checked.

@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
-T = TypeVar("T")
 
-
-def convert_or_none(plain: object, kind: type[T], str_keys: bool = False) -> T | None:
+def convert_or_none[T](plain: object, kind: type[T], str_keys: bool = False) -> T | None:
     try:
         return msgspec.convert(plain, kind, str_keys=str_keys)
     except msgspec.ValidationError:
         return None
 
 
-def read_json_or_none(path: Path, kind: type[T]) -> T | None:
+def read_json_or_none[T](path: Path, kind: type[T]) -> T | None:
     try:
         return msgspec.json.decode(path.read_bytes(), type=kind)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None

@@ -150,7 +150,7 @@ def is_here(url: str) -> bool:
         return True
     try:
         addresses = socket.getaddrinfo(place.host, 0, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError, ValueError):
+    except OSError, UnicodeError, ValueError:
         return False
     for family, kind, protocol, _, address in addresses:
         try:

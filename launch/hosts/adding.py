@@ -51,7 +51,7 @@ def add(
         own = place.url if host.has_redis else None
         for _ in range(plan.hosts.count(host)):
             place.workers.append(place.ask("enrol", override=override, member=member, own=own)["number"])
-    except (ConnectionLostError, UsageError):
+    except ConnectionLostError, UsageError:
         with contextlib.suppress(ConnectionLostError, UsageError):
             place.ask("end", is_done=True)
         raise

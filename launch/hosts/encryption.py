@@ -70,7 +70,7 @@ def send_secrets(
         # The port is not known yet, and the address is one of the candidates.
         addresses = [nodes.NodeAddress(host.redis_host, 0) for host in workers]
         servers = {workers.index(host): candidates(host, hosts, host_info) for host in hosts if host.has_redis}
-        now = datetime.datetime.now(datetime.timezone.utc)
+        now = datetime.datetime.now(datetime.UTC)
         authority = Authority(f"degan {experiment.name}", secure.MAX_DAYS, now)
         try:
             files, newcomer = secure.worker_files(experiment, authority, addresses, servers)

@@ -111,7 +111,7 @@ def record(folder: Path, names: Sequence[Path]) -> None:
         for name in names:
             try:
                 content = (folder / name).read_bytes()
-            except (FileNotFoundError, IsADirectoryError):
+            except FileNotFoundError, IsADirectoryError:
                 continue
             kind = kind_of_file(name)
             audit_log.note(kind, "launcher", BY_NAME[kind].what, content)

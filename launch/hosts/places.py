@@ -160,7 +160,7 @@ def read(run: Path) -> list[Place]:
             )
             for target, record in ({} if original_of(run) else read_object(run / FILE)).items()
         ]
-    except (AttributeError, KeyError, TypeError):
+    except AttributeError, KeyError, TypeError:
         raise UsageError(
             f"{run / FILE} is damaged, or from another version of degan; delete it to keep only the local copy of the "
             "run"

@@ -13,14 +13,13 @@ import socket
 import ssl
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
-from typing import Any, TypeVar
+from typing import Any
 
 from degan.errors import UsageError
 from degan.settings.security import Secrets, read_secrets, user_of
 from launch import processes
 from launch.hosts.ssh import Host
 
-T = TypeVar("T")
 TIMEOUT_S = 5.0
 # Larger than any network's MTU.
 LARGE_PROBE_BYTES = 20_000
@@ -29,7 +28,7 @@ CLOCK_ERRORS = (9, 10)
 LOOPBACK_PREFIXES = ("localhost", "127.", "::1")
 
 
-def on_all(hosts: Sequence[Host], do: Callable[[Host], T], is_over: Callable[[], bool] = lambda: False) -> list[T]:
+def on_all[T](hosts: Sequence[Host], do: Callable[[Host], T], is_over: Callable[[], bool] = lambda: False) -> list[T]:
     """Call `do` for all hosts in parallel. Once `is_over` is true, the connections are cut, which raises LostError."""
     with ThreadPoolExecutor(len(hosts) or 1) as pool:
         futures = [pool.submit(do, host) for host in hosts]

@@ -65,7 +65,7 @@ def run(file: str, out: str, days: int, hosts: str, log: Log) -> int:
     # The settings are checked before anything is written.
     security = {"folder": f"{folder}/w{{worker}}"}
     settings = degan.settings.changed(experiment, peers=[node.url for node in addresses], security=security)
-    authority = Authority(f"degan {experiment.name}", days, datetime.datetime.now(datetime.timezone.utc))
+    authority = Authority(f"degan {experiment.name}", days, datetime.datetime.now(datetime.UTC))
     try:
         nodes.write_secrets(folder, {CA: authority.certificate, CA_KEY: authority.key})
         folder.chmod(0o700)

@@ -112,7 +112,7 @@ def main(argv: list[str]) -> int:
     except OSError as error:
         print(f"cannot serve on 127.0.0.1:{argv[0]}: {error.strerror or error}", file=sys.stderr)
         return 1
-    except (IndexError, ValueError, OverflowError):
+    except IndexError, ValueError, OverflowError:
         print("usage: python -m launch.local.fake PORT", file=sys.stderr)
         return 2
     return 0

@@ -7,7 +7,7 @@ import signal
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import IO, Generic, TypeVar
+from typing import IO
 
 from degan.errors import UsageError
 from degan.storage.runs import events
@@ -106,33 +106,34 @@ class WorkerProcess:
         return processes.last_lines(self.log, start=self._log_start)
 
 
-W_co = TypeVar("W_co", bound=WorkerProcess, covariant=True)
-
-
-class BaseFleet(abc.ABC, Generic[W_co]):
+class BaseFleet[W: WorkerProcess](abc.ABC):
     """All workers of a run, local or remote."""
 
-    def __init__(self, workers: Sequence[W_co] = ()) -> None:
-        self.workers = workers
+    def __init__(self, workers: Sequence[W] = ()) -> None:
+        self._workers = workers
         self._reaped: set[int] = set()
 
     @property
-    def running(self) -> list[W_co]:
+    def workers(self) -> Sequence[W]:
+        return self._workers
+
+    @property
+    def running(self) -> list[W]:
         """The launcher's workers that have not ended."""
         return [worker for worker in self.workers if worker.code is None]
 
     @property
-    def adopted(self) -> list[W_co]:
+    def adopted(self) -> list[W]:
         """The running workers that were restarted by hand after they exited."""
         return [worker for worker in self.workers if worker.adopted_pid is not None]
 
-    def newly_ended(self) -> list[W_co]:
+    def newly_ended(self) -> list[W]:
         """The launcher's workers that have ended since the last call."""
         ended = [worker for worker in self.workers if worker.code is not None and worker.number not in self._reaped]
         self._reaped.update(worker.number for worker in ended)
         return ended
 
-    def stop_together(self, grace_s: float, tick: Callable[[], bool]) -> list[W_co]:
+    def stop_together(self, grace_s: float, tick: Callable[[], bool]) -> list[W]:
         """Ask all workers to agree on a last step, save and exit; kill those still running after `grace_s`.
 
         The signal would kill a worker that has no handler yet, and the others would wait for it. While any worker is
@@ -144,7 +145,7 @@ class BaseFleet(abc.ABC, Generic[W_co]):
         can_stop_together = all(worker.live_pid is not None for worker in self.running)
         return self._stop(signal.SIGUSR2 if can_stop_together else signal.SIGTERM, grace_s, tick)
 
-    def terminate(self, grace_s: float, tick: Callable[[], bool]) -> list[W_co]:
+    def terminate(self, grace_s: float, tick: Callable[[], bool]) -> list[W]:
         """Ask each worker to exit on its own; kill those still running after `grace_s`.
 
         Returns:
@@ -153,7 +154,7 @@ class BaseFleet(abc.ABC, Generic[W_co]):
         return self._stop(signal.SIGTERM, grace_s, tick)
 
     @abc.abstractmethod
-    def _stop(self, number: signal.Signals, grace_s: float, tick: Callable[[], bool]) -> list[W_co]:
+    def _stop(self, number: signal.Signals, grace_s: float, tick: Callable[[], bool]) -> list[W]:
         """Signal all workers, then kill and return those still running after `grace_s`."""
 
 
@@ -183,7 +184,7 @@ class Fleet(BaseFleet[WorkerProcess]):
                 worker.process = process
         except OSError as error:
             raise UsageError(f"cannot start the workers: {error}") from None
-        self.workers = workers
+        self._workers = workers
 
     def kill(self) -> None:
         self._starter.close()

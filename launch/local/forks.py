@@ -61,7 +61,7 @@ class Client:
                 # For a worker that is a thread, the server also reports its process's exit; keep the first code.
                 forked.returncode = message.get("code") if forked.returncode is None else forked.returncode
                 timeout_s = 0.0
-        except (EOFError, OSError):
+        except EOFError, OSError:
             # The server has ended, and no fork outlives it.
             for forked in self._forked:
                 forked.returncode = -signal.SIGKILL if forked.returncode is None else forked.returncode

@@ -64,7 +64,7 @@ class PlannedWorker(NamedTuple):
 def format_plan(tasks: Sequence[PlannedWorker]) -> str:
     rows = [("worker", "host", "Redis", "command"), *((f"w{one.worker}", *one[1:]) for one in tasks)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)][:-1]
-    return "\n".join("  ".join([*map(str.ljust, row, widths), row[-1]]) for row in rows)
+    return "\n".join("  ".join([*map(str.ljust, row, widths, strict=False), row[-1]]) for row in rows)
 
 
 @dataclass(frozen=True)

@@ -27,7 +27,7 @@ from peers.exchange.options import Options
 from peers.membership.rendezvous import Start
 from peers.rules.contributions import Contributions
 from peers.rules.gradients import GradientRule
-from peers.rules.remote import Vector
+from peers.rules.remote import Remote
 from peers.rules.weights import Sent, WeightRule
 from peers.vectors.buffers import BufferPool
 from peers.vectors.reduce import weighted_mean
@@ -178,7 +178,9 @@ class ReducedExchange:
 
     # --- one round ----------------------------------------------------------------------------
 
-    def exchange(self, values: Vector, is_sync_point: Callable[[], bool] = lambda: False) -> Vector:
+    def exchange[Vector: np.ndarray | Remote](
+        self, values: Vector, is_sync_point: Callable[[], bool] = lambda: False
+    ) -> Vector:
         """`is_sync_point` marks the last round, which admits nobody; it must give the same answer at all workers."""
         round = self._round = self._round + 1
         if self._stream:
@@ -238,7 +240,7 @@ class ReducedExchange:
 
     # --- end ----------------------------------------------------------------------------------
 
-    def finish(self, values: Vector) -> Vector | None:
+    def finish[Vector: np.ndarray | Remote](self, values: Vector) -> Vector | None:
         needs_flush = self._rule.needs_flush or bool(self._group.pending)
         if needs_flush:
             self._round += 1

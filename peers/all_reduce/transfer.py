@@ -241,7 +241,7 @@ class Transfer:
             raise InvalidChunkError(sender, error) from None
         return out
 
-    def _read(self, wanted: list[ChunkQuery]) -> Generator[_Arrived, None, None]:
+    def _read(self, wanted: list[ChunkQuery]) -> Generator[_Arrived]:
         """Yield each chunk once: the contributions in order, and then the means as they become available."""
         round, terms_board = self._operation.round, board_of(TERM, self._operation)
         while wanted:

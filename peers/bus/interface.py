@@ -197,7 +197,7 @@ class Bus(Protocol):
 
     def get_chunks(
         self, round: int, wanted: Sequence[ChunkQuery], entry_bytes: int, wait_s: float, check: Callable[[], None]
-    ) -> Generator[tuple[ChunkQuery, StreamEntry | None], None, None]:
+    ) -> Generator[tuple[ChunkQuery, StreamEntry | None]]:
         """Read chunks from all their nodes at once, and yield them in order. Several threads may call this.
 
         The entry is None if the chunk is not there after `wait_s`, or if its node does not respond; ask again.

@@ -5,13 +5,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future, wait
-from typing import TypeVar
-
-Item = TypeVar("Item")
-Answer = TypeVar("Answer")
 
 
-def ask_all(ask: Callable[[Item], Answer], items: Iterable[Item]) -> list[Answer]:
+def ask_all[Item, Answer](ask: Callable[[Item], Answer], items: Iterable[Item]) -> list[Answer]:
     """Return `[ask(item) for item in items]`, with all calls at once. Raises the first item's error once all ended."""
     jobs = [(item, Future[Answer]()) for item in items]
     if len(jobs) < 2:

@@ -45,7 +45,7 @@ def mode(node: InspectedNode) -> Finding:
         hello = node.hello()
         name = hello["mode"]
         role = hello.get("role", "")
-    except (NotReportedError, KeyError):
+    except NotReportedError, KeyError:
         # A server before Redis 6 does not know HELLO.
         name, role = str(node.info()["redis_mode"]), str(node.info()["role"])
     if name == "sentinel":

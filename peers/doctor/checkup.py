@@ -130,6 +130,6 @@ def _run_check(check: Check, node: InspectedNode) -> list[Finding]:
         answer = check(node)
     except NotReportedError as error:
         return [Finding(name, WARN, printable(f"cannot be checked ({error})"))]
-    except (KeyError, ValueError, TypeError, IndexError, AttributeError):
+    except KeyError, ValueError, TypeError, IndexError, AttributeError:
         return [Finding(name, WARN, "cannot be checked (not a valid Redis reply)")]
     return [answer] if isinstance(answer, Finding) else answer

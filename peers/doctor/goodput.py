@@ -73,7 +73,7 @@ def _low_memory_reason(node: InspectedNode) -> str:
     """Return why the test must not write (it could fill a node that is in use), or "" if there is room."""
     try:
         limit_bytes, used_bytes = int(node.info()["maxmemory"]), int(node.info()["used_memory"])
-    except (NotReportedError, KeyError, ValueError):
+    except NotReportedError, KeyError, ValueError:
         return ""
     return "it is almost full" if limit_bytes and limit_bytes - used_bytes < 4 * MAX_TRANSFER_BYTES else ""
 

@@ -6,7 +6,7 @@ import functools
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import redis
 
@@ -19,8 +19,6 @@ from peers.errors import NotReportedError
 from peers.types import Lease
 
 PROBE_TTL_S = 60
-
-Answer = TypeVar("Answer")
 
 
 @dataclass(frozen=True)
@@ -105,7 +103,7 @@ class InspectedNode:
         if self.gone:
             raise NotReportedError(self.gone)
 
-    def use(self, query: Callable[[redis.Redis], Answer]) -> Answer:
+    def use[Answer](self, query: Callable[[redis.Redis], Answer]) -> Answer:
         """Call `query` with the client, and convert its errors to NotReportedError."""
         self.check()
         try:

@@ -48,7 +48,7 @@ from peers.membership.join import SECOND, Joiner, JoinState
 from peers.membership.rendezvous import Start
 from peers.membership.roster import Roster
 from peers.rules.gradients import GradientRule
-from peers.rules.remote import Remote, Vector
+from peers.rules.remote import Remote
 from peers.rules.weights import Sent, WeightRule
 from peers.session.session import Session
 from peers.types import Buffer, Cursor, PeerMessage
@@ -332,7 +332,9 @@ class Exchange:
 
     # --- one round ----------------------------------------------------------------------------
 
-    def exchange(self, values: Vector, is_sync_point: Callable[[], bool] = lambda: False) -> Vector:
+    def exchange[Vector: np.ndarray | Remote](
+        self, values: Vector, is_sync_point: Callable[[], bool] = lambda: False
+    ) -> Vector:
         """Run one round: publish a part of the values, apply the received parts in place, and return the values.
 
         Args:
@@ -439,7 +441,7 @@ class Exchange:
             )
         return through, len(contributors)
 
-    def _collect(self, through: int, peer_count: int, values: Vector) -> Vector:
+    def _collect[Vector: np.ndarray | Remote](self, through: int, peer_count: int, values: Vector) -> Vector:
         self.roster.check()
         items = self._inbox.take("part", through)
         for item in items:
@@ -519,7 +521,7 @@ class Exchange:
 
     # --- end ----------------------------------------------------------------------------------
 
-    def finish(self, values: Vector, may_batch: bool = True) -> Vector | None:
+    def finish[Vector: np.ndarray | Remote](self, values: Vector, may_batch: bool = True) -> Vector | None:
         """Publish the unsent values, collect the peers' remaining ones, and return what is left to apply or load.
 
         Waits up to `finish_timeout_s` for the members to finish. Those that have not are counted as `unfinished`.

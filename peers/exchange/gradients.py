@@ -26,7 +26,7 @@ from peers.exchange.rule import ExchangeRule, OutgoingPart, Owner, PublishedRoun
 from peers.membership.roster import Roster
 from peers.rules import remote
 from peers.rules.gradients import GradientRule
-from peers.rules.remote import Remote, Vector
+from peers.rules.remote import Remote
 from peers.types import Buffer, PeerMessage, Slice
 from peers.vectors.buffers import BufferPool
 from peers.vectors.pool import POOL, SLICE_VALUES
@@ -155,7 +155,9 @@ class GradientMessages(ExchangeRule):
             return True
         return self._outgoing.newest >= self._newest - self._lag
 
-    def collect(self, through: int, values: Vector, items: list[PeerMessage], sharers: int) -> Vector:
+    def collect[Vector: np.ndarray | Remote](
+        self, through: int, values: Vector, items: list[PeerMessage], sharers: int
+    ) -> Vector:
         if self._rule.is_delayed:
             self._collect_delayed(through, values, items)
         else:

@@ -46,7 +46,7 @@ from peers.exchange.early_sums import EarlySums
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.rule import ExchangeRule, OutgoingPart, Owner, PublishedRounds, State
 from peers.rules import remote
-from peers.rules.remote import Gathered, Remote, Vector
+from peers.rules.remote import Gathered, Remote
 from peers.rules.weights import Sent, WeightRule
 from peers.types import Buffer, PeerMessage, Slice
 from peers.vectors.buffers import BufferPool
@@ -310,7 +310,9 @@ class ParameterRule(ExchangeRule):
             return self._outgoing.newest
         return round if is_synchronous else round - self._lag
 
-    def collect(self, through: int, values: Vector, items: list[PeerMessage], sharers: int) -> Vector:
+    def collect[Vector: np.ndarray | Remote](
+        self, through: int, values: Vector, items: list[PeerMessage], sharers: int
+    ) -> Vector:
         for item in items:
             self._add_origin(item)
         if self._lag is None and not self._is_flushing:

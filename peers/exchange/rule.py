@@ -20,7 +20,7 @@ import numpy as np
 
 from peers.exchange import in_flight
 from peers.exchange.layout import ExchangeLayout
-from peers.rules.remote import Remote, Vector
+from peers.rules.remote import Remote
 from peers.types import Buffer, PeerMessage, Slice
 from peers.vectors.buffers import BufferPool
 from peers.vectors.partition import Schedule
@@ -186,7 +186,9 @@ class ExchangeRule(ABC):
         return self._outgoing.newest >= min(through, self._newest)
 
     @abstractmethod
-    def collect(self, through: int, values: Vector, items: list[PeerMessage], sharers: int) -> Vector:
+    def collect[Vector: np.ndarray | Remote](
+        self, through: int, values: Vector, items: list[PeerMessage], sharers: int
+    ) -> Vector:
         """Apply the received contributions.
 
         Args:

@@ -106,7 +106,7 @@ class Comparison:
         own = self._own
         try:
             theirs = {**own.implied, **hello["agreed"], **hello.get("also_agreed", own.also_agreed or {})}
-        except (KeyError, TypeError):
+        except KeyError, TypeError:
             return False
         if not all(isinstance(key, str) for key in theirs):
             return False

@@ -16,7 +16,7 @@ import contextlib
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from peers import activity
 from peers.bus.interface import Bus
@@ -43,16 +43,12 @@ class HasRoster(Protocol):
     def close(self) -> None: ...
 
 
-Pattern = TypeVar("Pattern", bound=HasRoster)
-Result = TypeVar("Result")
-
-
 def can_heal(error: BaseException) -> bool:
     """Whether a new incarnation can continue, once this worker's own Redis answers."""
     return isinstance(error, LeaseExpiredError) or (isinstance(error, BusError) and error.code != TAKEN_OVER)
 
 
-def heal(
+def heal[Result](
     attempt: Callable[[], Result],
     renew: Callable[[PeersError], None],
     may_heal: Callable[[PeersError], bool] = can_heal,
@@ -69,7 +65,7 @@ def heal(
             renew(error)
 
 
-class Lifecycle(Generic[Pattern]):
+class Lifecycle[Pattern: HasRoster]:
     """One incarnation. It closes its bus and its pattern. See `Rendezvous` for the arguments."""
 
     def __init__(self, bus: Bus, agreed: dict[str, Any], options: Options, log: Callable[[str], None], policy: Policy):

@@ -16,7 +16,7 @@ def process_birth(pid: int) -> str:
         with open(f"/proc/{pid}/stat", encoding="ascii", errors="replace") as file:
             fields = file.read().rpartition(")")[2].split()
         return "gone" if fields[0] == "Z" else fields[19]
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return ""
 
 

@@ -699,7 +699,7 @@ class Rendezvous:
         """Return the hello of a peer with this lease; empty if it cannot be read yet."""
         try:
             return self._read_hello(holder[0], holder[1].incarnation)
-        except (BusError, MessageError):
+        except BusError, MessageError:
             return {}
 
     def _check(self, peer: int, lease: Lease, hello: dict[str, Any]) -> list[int] | None:
@@ -709,7 +709,7 @@ class Rendezvous:
             self._peer_infos[peer] = dict(hello["peer_info"])
             self._is_interim[peer] = "is_interim" in hello
             self._takes_newest[peer] = "takes_newest" in hello
-        except (KeyError, TypeError, ValueError, OverflowError):
+        except KeyError, TypeError, ValueError, OverflowError:
             return None
         return checkpoints if self._comparison.agrees(peer, lease, hello, self._is_beating(lease)) else None
 

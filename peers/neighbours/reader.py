@@ -163,5 +163,5 @@ class NeighbourReader(ServerReader):
 def _is_goodbye(posted: PostedRound) -> bool:
     try:
         return decode_header((posted.entries or [])[0].header).k == "goodbye"
-    except (IndexError, ValueError, msgspec.MsgspecError):
+    except IndexError, ValueError, msgspec.MsgspecError:
         return False

@@ -87,7 +87,7 @@ class StateMixer:
             except MissingReferenceError:
                 self._update_filter.counts["unread"] += 1
                 continue
-            except (KeyError, ValueError):
+            except KeyError, ValueError:
                 self._update_filter.counts["malformed"] += 1
                 self._update_filter.note_invalid(peer, state.incarnation)
                 continue

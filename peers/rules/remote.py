@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol, TypeVar, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 import numpy as np
 
@@ -44,9 +44,6 @@ class Gathered(Protocol):
 
     def gather(self, part: Slice, out: np.ndarray) -> np.ndarray:
         """Copy a part into `out`, float32 (part.size,), and return `out`."""
-
-
-Vector = TypeVar("Vector", bound=np.ndarray | Remote)
 
 
 def write(vector: np.ndarray | Remote, part: Slice, values: np.ndarray) -> None:

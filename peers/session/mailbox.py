@@ -58,7 +58,7 @@ class Mailbox:
                 return
             try:
                 self.accept(received)
-            except (KeyError, TypeError, ValueError, OverflowError):
+            except KeyError, TypeError, ValueError, OverflowError:
                 self.count("malformed")
                 self.refused(received.sender, received.incarnation)
             self.roster.touch()

@@ -22,15 +22,12 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
 # 1 MiB: the operands fit in the CPU cache, and a job takes far longer than a GIL handover.
 SLICE_VALUES = 256 * 1024
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 
 class ThreadPool:
@@ -52,12 +49,12 @@ class ThreadPool:
             self.size = size
             self._executor = ThreadPoolExecutor(size - 1, "degan-pool") if size > 1 else None
 
-    def start(self, work: Callable[[], Result]) -> Future[Result] | None:
+    def start[Result](self, work: Callable[[], Result]) -> Future[Result] | None:
         """Run a job on another thread; None if the pool has none."""
         executor = self._executor
         return None if executor is None else executor.submit(work)
 
-    def map(self, work: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
+    def map[Item, Result](self, work: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
         """Return `[work(item) for item in items]`, for independent jobs that mostly release the GIL."""
         executor = self._executor
         if executor is None or len(items) < 2:
@@ -89,13 +86,13 @@ class ThreadPool:
             future.result()
         return results
 
-    def map_slices(self, work: Callable[[slice], Result], size: int) -> list[Result]:
+    def map_slices[Result](self, work: Callable[[slice], Result], size: int) -> list[Result]:
         """Run `map` over the slices of a vector with `size` values."""
         starts = range(0, size, SLICE_VALUES)
         return self.map(work, [slice(start, min(start + SLICE_VALUES, size)) for start in starts])
 
 
-def _pop_or_none(waiting: deque[Item]) -> Item | None:
+def _pop_or_none[Item](waiting: deque[Item]) -> Item | None:
     try:
         return waiting.popleft()
     except IndexError:

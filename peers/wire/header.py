@@ -58,7 +58,7 @@ def is_chunk(entry: StreamEntry) -> bool:
     """Whether an entry claims to belong to a message with several chunks, and so is large. Nothing is verified."""
     try:
         return len(entry.header) <= MAX_HEADER_BYTES and decode_header(entry.header).n > 1
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return False
 
 

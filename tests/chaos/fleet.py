@@ -395,5 +395,5 @@ def _newest_step(stats: Path) -> int:
             file.seek(max(0, os.path.getsize(stats) - 4096))
             whole = file.read().rpartition(b"\n")[0].splitlines()
         return json.loads(whole[-1])["step"] if whole else 0
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return 0

@@ -83,7 +83,7 @@ def _has_pidfds() -> bool:
     """Only Linux has them, and not with every kernel or build of Python."""
     try:
         os.close(os.pidfd_open(os.getpid()))
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return False
     return True
 

@@ -70,7 +70,7 @@ class Study:
     def __init__(self, stack, root):
         Path(FILE).write_text(STUDY)
         settings, folder = degan.settings.load(FILE), Path("study.study")
-        study_folder.create_folder(settings, folder, datetime.datetime.now(datetime.timezone.utc))
+        study_folder.create_folder(settings, folder, datetime.datetime.now(datetime.UTC))
         study_folder.save(settings, folder, study_folder.read_passwords(folder, FILE), Log())
         assert main(["invite", FILE, "--site", SITE]) == 0
         self.queue = QueueFolder(folder)

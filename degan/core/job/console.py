@@ -245,5 +245,5 @@ def _state_of(record: logging.LogRecord) -> tuple[object, ...]:
 def _is_same_file(path: Path, stream: TextIO) -> bool:
     try:
         return os.path.samestat(os.fstat(stream.fileno()), path.stat())
-    except (OSError, ValueError, AttributeError):
+    except OSError, ValueError, AttributeError:
         return False

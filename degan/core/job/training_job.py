@@ -74,7 +74,7 @@ class TrainingJob:
     def run(self) -> Outcome:
         try:
             return self._train()
-        except (AbsentError, UnreachableError):
+        except AbsentError, UnreachableError:
             settings = self._site.workload.settings
             may_shrink = settings.workers > 1 and takes_newest(settings) and not has_dynamic_membership(settings)
             if self.is_resumed and may_shrink:

@@ -14,7 +14,7 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 import numpy as np
@@ -40,7 +40,6 @@ if TYPE_CHECKING:
 # How often an algorithm may call an exchange again after the step has been interrupted.
 MAX_EXCHANGE_RETRIES = 1000
 
-Contract = TypeVar("Contract", bound=Algorithm)
 # Draws the cohort of a round from the live workers; it also gets the number of the round.
 Sampler = Callable[[list[int], int], list[int]]
 
@@ -200,7 +199,7 @@ class Driver:
         with self._calling():
             self._as(OnEnd).finish(given)
 
-    def _as(self, base: type[Contract]) -> Contract:
+    def _as[Contract: Algorithm](self, base: type[Contract]) -> Contract:
         assert isinstance(self.algorithm, base), "the settings of an algorithm are those of its base class"
         return self.algorithm
 
@@ -238,7 +237,7 @@ class Driver:
         try:
             with activity.doing(timesheet.TRAINING):
                 yield
-        except (UsageError, PeersError, InterruptedStep, KeyboardInterrupt):
+        except UsageError, PeersError, InterruptedStep, KeyboardInterrupt:
             raise
         except BaseException as error:  # `sys.exit` in an algorithm would end the worker as if it had finished.
             frames = traceback.extract_tb(error.__traceback__)

@@ -17,14 +17,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from types import CodeType, FrameType
-from typing import NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 import numpy as np
 
 # The number of values compared at once, so that the result stays in the CPU cache.
 BLOCK_VALUES = 1 << 16
-
-Result = TypeVar("Result")
 
 
 class ReadLocation(NamedTuple):
@@ -110,7 +108,7 @@ class WriteTracker:
             elif copy.original is None:
                 copy.original = np.concatenate(copy.vector.pieces())
 
-    def unwatched(self, vectors: Result) -> Result:
+    def unwatched[Result](self, vectors: Result) -> Result:
         """Replace each watched copy in a result by the array that owns its memory, as a buffer pool requires."""
         if not self._copies or not isinstance(vectors, dict):
             return vectors

@@ -22,7 +22,7 @@ from peers.board import Wait
 from peers.bus.interface import Bus
 from peers.errors import BusError, StalledError
 from peers.membership.lease import live_leases
-from peers.membership.lifecycle import Lifecycle, Pattern
+from peers.membership.lifecycle import HasRoster, Lifecycle
 from peers.membership.rendezvous import POLL_S, Policy, Start
 from peers.membership.sides import History
 from peers.options import Options
@@ -45,7 +45,7 @@ def peers_met(start: Start) -> str:
     return f"worker {', '.join(map(str, sorted(start.incarnations)))}" if start.incarnations else "no peer"
 
 
-class Meeting(Lifecycle[Pattern]):
+class Meeting[Pattern: HasRoster](Lifecycle[Pattern]):
     """The rendezvous of one worker, and the pattern that follows it.
 
     Args:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from typing import Generic
 
 import numpy as np
 
@@ -17,7 +16,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.training.names import BATCHES, network_of
 from degan.training.protocol import Counters, Learner, Vectors
 from peers.bus.interface import Bus
-from peers.membership.lifecycle import Pattern
+from peers.membership.lifecycle import HasRoster
 from peers.types import MembershipView
 from peers.vectors.divergence import LIMIT, Growth, require_finite, rms
 
@@ -59,7 +58,7 @@ def connect(context: Context, peers: Sequence[int] | None = None, later: Sequenc
     )
 
 
-class PeerRunner(Runner, Generic[Pattern]):
+class PeerRunner[Pattern: HasRoster](Runner):
     """The base of a runner on one pattern of `peers`.
 
     Args:

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from dataclasses import dataclass
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -53,11 +53,7 @@ class HasWorker(Protocol):
     def worker(self) -> int: ...
 
 
-Choice = TypeVar("Choice", bound=HasStep)
-Figure = TypeVar("Figure", bound=HasWorker)
-
-
-class PollPost(msgspec.Struct, Generic[Choice, Figure], frozen=True):
+class PollPost[Choice: HasStep, Figure: HasWorker](msgspec.Struct, frozen=True):
     """What a worker knows of the poll after `step`.
 
     Attributes:
@@ -75,14 +71,14 @@ class PollPost(msgspec.Struct, Generic[Choice, Figure], frozen=True):
 
 
 @dataclass(frozen=True)
-class Reply(Generic[Choice, Figure]):
+class Reply[Choice: HasStep, Figure: HasWorker]:
     """What a peer's node shows: whether the peer takes part in polls, and its newest post."""
 
     is_live: bool
     post: PollPost[Choice, Figure] | None
 
 
-class Poll(Generic[Choice, Figure]):
+class Poll[Choice: HasStep, Figure: HasWorker]:
     """One worker's side of the polls of one kind. Not thread-safe: only `result` or `close` may follow `submit`.
 
     Args:
@@ -286,7 +282,7 @@ class Poll(Generic[Choice, Figure]):
             self._incarnations[peer] = incarnation
             post = incarnation and self._board.fetch(peer, incarnation)
             return Reply(is_live, msgspec.msgpack.decode(post.fields["post"], type=self.post_type) if post else None)
-        except (MessageError, msgspec.MsgspecError, KeyError, TypeError):
+        except MessageError, msgspec.MsgspecError, KeyError, TypeError:
             return Reply(is_live, None)
         except BusError:
             return None

@@ -10,7 +10,7 @@ import torch
 
 from degan.data.base import Batch
 from degan.settings.schema.experiment import Experiment
-from degan.training.protocol import Counters, Learner, Part, Section, Step, SteppedLearner, Vectors, stepped
+from degan.training.protocol import Counters, Learner, Section, Step, SteppedLearner, Vectors, stepped
 
 # The value of everything that a stand-in returns. Zeros would cause divisions by zero.
 CONSTANT = np.float32(1e-3)
@@ -42,7 +42,7 @@ class StandIn(SteppedLearner):
     def rate(self) -> float:
         return stepped(self._original).rate
 
-    def extend(self, build: Callable[[Any], Part]) -> Part:
+    def extend[Part](self, build: Callable[[Any], Part]) -> Part:
         return cast(Part, GanStandIn(self))
 
     def mix(self, generators: Sequence[Vectors], weights: Sequence[float]) -> None:

@@ -242,7 +242,7 @@ def _build_with_label_key(key: Any, datasets: Sequence[Any], data: Data, valid: 
             parts[:2], items, len(datasets) == 1, item_patients, sha256_of(content), data
         )
         warnings += split_warnings
-    if not all(map(np.array_equal, old_indices, (part.numbers for part in parts))):
+    if not all(map(np.array_equal, old_indices, (part.numbers for part in parts), strict=False)):
         content.append(parts[1].numbers)
 
     sources = [

@@ -34,7 +34,7 @@ def item_digests(items: Iterable[Any], count: int) -> list[str] | None:
         for item in items:
             try:
                 values = b"|".join(_leaf_bytes(item))
-            except (TypeError, RuntimeError):
+            except TypeError, RuntimeError:
                 return None
             if not contents and count * len(values) > MAX_BYTES:
                 return None

@@ -68,6 +68,6 @@ def _bytes(leaf: Any) -> bytes:
     """Return a value's bytes; empty for an unsupported object, which then compares as equal."""
     try:
         array = to_array(leaf)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         return b""
     return b"" if array.dtype == object else array.tobytes()

@@ -18,7 +18,7 @@ import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 import msgspec
 import numpy as np
@@ -61,7 +61,6 @@ _ANIMATED_FORMATS = ("GIF", "PNG", "WEBP", "TIFF", "AVIF")
 MIN_CACHE_AGE_NS = 2_000_000_000
 
 
-T = TypeVar("T")
 # By normalised path.
 _MetadataByKey = dict[bytes, ImageMetadata]
 
@@ -313,11 +312,11 @@ def cache_lock(cache: Path | None) -> contextlib.ExitStack:
     return stack
 
 
-def read_cache(cache: Path | None, kind: type[dict[bytes, T]]) -> dict[bytes, T]:
+def read_cache[T](cache: Path | None, kind: type[dict[bytes, T]]) -> dict[bytes, T]:
     """Return the content of the cache; empty if the file is missing or damaged."""
     try:
         return {} if cache is None else msgspec.msgpack.decode(cache.read_bytes(), type=kind)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return {}
 
 

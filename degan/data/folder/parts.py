@@ -9,7 +9,7 @@ import itertools
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from degan.data import train_test
 from degan.data.dataset_summary import NO_PART, LeftOut
@@ -27,8 +27,6 @@ from degan.settings.schema.data import Data, Own
 NO_IMAGE = "DICOM file that is not an image"
 BLANK = "blank slice"
 OTHER_CLASS = "validation image of a class that is not trained on"
-
-T = TypeVar("T")
 
 
 class ImageRecord(NamedTuple):
@@ -63,7 +61,7 @@ class AssignedSamples(NamedTuple):
         """Return the samples of the test set or of the training set."""
         return self.select(self.records, is_test)
 
-    def select(self, column: Sequence[T], is_test: bool) -> list[T]:
+    def select[T](self, column: Sequence[T], is_test: bool) -> list[T]:
         return [value for value, part in zip(column, self.assignment.is_test, strict=True) if part == is_test]
 
     def groups(self, is_test: bool, joins_copies: bool = True) -> list[int]:

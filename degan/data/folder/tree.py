@@ -289,7 +289,7 @@ def identify_member(member: Member, formats: Sequence[ImageFormat], rules: Rules
             return reader is not None, reader
         with Image.open(io.BytesIO(content)) as image:
             return image.format in _FORMATS, None
-    except (DataError, Image.DecompressionBombError):
+    except DataError, Image.DecompressionBombError:
         # It may be an image, perhaps named by a UID; the scan will refuse it with the reason.
         return not suffix or suffix[1:].isdecimal(), None
     except Exception:  # Pillow's decoders raise many exception types

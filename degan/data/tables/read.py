@@ -222,5 +222,5 @@ def _fill(values: np.ndarray, request: Request, defaults: Mapping[str, float | s
                 raise _cell_error(request, int(is_missing.argmax()), name, _EMPTY)
             try:
                 column[is_missing] = float(defaults[name])
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 raise UsageError(f"read_table: defaults has {defaults[name]!r} for {name}; give a number") from None

@@ -124,7 +124,10 @@ def _compare(standings: Standings, row: Standing, rival: Standing, by: str, why:
     ours, theirs = standings.costs(row, by), standings.costs(rival, by)
     # The rival may have reached the target at any step since its previous measurement.
     soonest = [standings.work_to_target(result, by)[0] for result in rival.results] if by in AXES else theirs
-    ahead, maybe_ahead = sum(map(_is_ahead, ours, soonest)), sum(map(_is_ahead, ours, theirs))
+    ahead, maybe_ahead = (
+        sum(map(_is_ahead, ours, soonest, strict=False)),
+        sum(map(_is_ahead, ours, theirs, strict=False)),
+    )
 
     medians = " against ".join(standings.cost_text(statistics.median(costs), by) for costs in (ours, theirs))
     reason = f"ahead with {ahead} of {len(ours)} seeds"
@@ -133,7 +136,7 @@ def _compare(standings: Standings, row: Standing, rival: Standing, by: str, why:
         reason += f"; with {maybe_ahead - ahead} more the measured points are too far apart (--points)"
     if outcome == FAILS and by in AXES and _curves(row) != _curves(rival):
         earliest = [standings.work_to_target(result, by)[0] for result in row.results]
-        if any(map(_is_ahead, earliest, theirs)):
+        if any(map(_is_ahead, earliest, theirs, strict=False)):
             outcome = OPEN
             reason = "but the measured points are too far apart (--points)"
     if not any(map(math.isfinite, ours + theirs)):

@@ -63,7 +63,7 @@ def serve(connection: Connection, work: Callable[[Job], None]) -> int:
         while True:
             job = Job(*json.loads(connection.recv_bytes()))
             connection.send_bytes(_run_job(work, job).encode(errors="replace"))
-    except (EOFError, ConnectionError):
+    except EOFError, ConnectionError:
         return 0
 
 
@@ -124,7 +124,7 @@ def _distribute(
 def _receive_result(connection: Any) -> None:
     try:
         error = connection.recv_bytes().decode()
-    except (EOFError, ConnectionError):
+    except EOFError, ConnectionError:
         error = "a simulated run has ended without a result; if memory is short, lower --at-once or --workers"
     if error:
         raise UsageError(error)

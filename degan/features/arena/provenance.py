@@ -179,7 +179,7 @@ def _ast_nodes(file: Path) -> list[ast.AST]:
     """All AST nodes of a Python file; empty for any other file."""
     try:
         return list(ast.walk(ast.parse(file.read_bytes()))) if file.suffix == ".py" else []
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return []
 
 

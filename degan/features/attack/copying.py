@@ -43,7 +43,7 @@ def attack(evidence: Evidence) -> Iterator[AttackFinding]:
         )
         trials.append(evidence.trial(sender, -torch.cat([members, held_out]).amin(dim=1).numpy()[None]))
         copied.append(fraction_nearer(members, held_out))
-        draws = random.integers(len(members), size=(BOOTSTRAP_DRAWS, 2, len(members)))
+        draws = torch.from_numpy(random.integers(len(members), size=(BOOTSTRAP_DRAWS, 2, len(members))))
         bootstrap.append([fraction_nearer(members[one], held_out[other]) for one, other in draws])
     yield from membership(trials, "copying", "", evidence.step_of(round), random)
     low, high = np.quantile(np.mean(bootstrap, axis=0), [0.025, 0.975])

@@ -19,7 +19,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 import torch
@@ -75,9 +75,6 @@ class _MixtureFile(_MixtureScore, kw_only=True):
     cell: int | None = None
     sample_shape: tuple[int, ...]
     members: list[_MemberEntry]
-
-
-_Content = TypeVar("_Content", bound=_MixtureScore)
 
 
 def write(folder: Path, members: Sequence[MixtureMember], sample_shape: Sequence[int], **more: Any) -> None:
@@ -221,7 +218,7 @@ def _scores(run: Path) -> dict[int, float]:
     return scores
 
 
-def _read(path: Path, schema: type[_Content]) -> _Content:
+def _read[Content: _MixtureScore](path: Path, schema: type[Content]) -> Content:
     """Parse the fields of `schema` from a mixture file. Raises UsageError."""
     values = degan.settings.parse(text_files.read(path, str(path)), str(path))
     try:

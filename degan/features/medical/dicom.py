@@ -452,7 +452,7 @@ def _float_list(item: Any, keyword: str) -> list[float]:
     """Return the numbers of a multi-valued attribute; [] if it is empty or invalid."""
     try:
         return [float(value) for value in item.get(keyword) or ()]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return []
 
 

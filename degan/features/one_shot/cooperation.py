@@ -149,7 +149,7 @@ class Cooperation:
                 payload = self._bus.get_state(peer, incarnation, [name]).get(name)
                 if payload is not None:
                     return self._unpack(payload)
-            except (BusError, MessageError):
+            except BusError, MessageError:
                 continue
             except ValueError as error:
                 self._rejected.add((peer, number))

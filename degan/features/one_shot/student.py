@@ -212,7 +212,7 @@ class Student:
             self.network.load_state_dict(weights)
             for number, parameter in enumerate(self.network.parameters()):
                 self._optimiser.state[parameter]["momentum_buffer"] = tensors[f"momentum.{number}"].to(self._device)
-        except (OSError, SafetensorError, KeyError, TypeError, ValueError, RuntimeError):
+        except OSError, SafetensorError, KeyError, TypeError, ValueError, RuntimeError:
             raise UsageError(f"{path} is not a student of this experiment; delete the folder to start again") from None
         self.epoch = len(self.lines)
 
@@ -229,7 +229,7 @@ def is_finished(settings: Experiment, home: Path) -> bool:
     try:
         with safe_open(home / FOLDER / LAST_FILE, "pt") as file:
             return len(json.loads(file.metadata()["lines"])) >= settings.mode_as(OneShot).student.epochs
-    except (OSError, SafetensorError, KeyError, TypeError, ValueError):
+    except OSError, SafetensorError, KeyError, TypeError, ValueError:
         return False
 
 

@@ -129,7 +129,7 @@ def inherited_guarantee(
     try:
         dataset = expand(data.root, "data.root")
         line = re.search(rf"^{KEY}: (.*)$", (dataset / CARD_FILE).read_text(encoding="utf-8"), re.MULTILINE)
-    except (OSError, ValueError, UsageError):
+    except OSError, ValueError, UsageError:
         return None
     if line is None:
         return None

@@ -30,7 +30,8 @@ def delta_of(mu: ArrayLike, epsilon: ArrayLike) -> np.ndarray:
         # exp(epsilon) alone would overflow.
         above = np.where(near < 0, ndtr(-near), height * erfcx(near / math.sqrt(2)))
         delta = above - height * erfcx(far / math.sqrt(2))
-    return np.where((mu == 0) | np.isinf(mu), mu > 0, delta)[()]
+    result: np.ndarray = np.where((mu == 0) | np.isinf(mu), mu > 0, delta)[()]
+    return result
 
 
 def epsilon_of(mu: ArrayLike, delta: float) -> np.ndarray:
@@ -40,7 +41,8 @@ def epsilon_of(mu: ArrayLike, delta: float) -> np.ndarray:
     # The epsilon that follows from the Renyi divergences is never smaller.
     upper = finite**2 / 2 + finite * math.sqrt(2 * math.log(1 / delta))
     crossing = _bisect(upper, lambda epsilon: delta_of(finite, epsilon) > delta)
-    return np.where(np.isinf(mu), np.inf, np.where(delta_of(finite, 0.0) <= delta, 0.0, crossing))[()]
+    result: np.ndarray = np.where(np.isinf(mu), np.inf, np.where(delta_of(finite, 0.0) <= delta, 0.0, crossing))[()]
+    return result
 
 
 def mu_of(epsilon: float, delta: float) -> float:

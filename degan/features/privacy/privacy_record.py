@@ -91,7 +91,7 @@ def read(home: Path) -> PrivacyRecord | None:
     """Read the record in a worker's folder; None if it has none. Raises UsageError: it is damaged."""
     try:
         return msgspec.json.decode((home / FILE).read_bytes(), type=PrivacyRecord)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except (OSError, msgspec.MsgspecError) as error:
         raise UsageError(f"{home / FILE} cannot be read ({error}); restore it, or start a new run") from None

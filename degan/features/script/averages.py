@@ -170,7 +170,7 @@ def _is_frozen_copy(network: nn.Module, networks: Mapping[str, nn.Module], toggl
     return any(
         any(_is_trained(one, toggled) for one in others)
         and _shapes(others) == _shapes(own)
-        and all(map(Networks.are_equal, own, others))
+        and all(map(Networks.are_equal, own, others, strict=False))
         for others in (list(other.parameters()) for other in networks.values())
     )
 

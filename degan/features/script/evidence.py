@@ -5,7 +5,6 @@ from __future__ import annotations
 import warnings
 import weakref
 from collections.abc import Iterator, Mapping
-from typing import TypeAlias
 
 import torch
 import xxhash
@@ -15,7 +14,7 @@ from degan.errors import UsageError
 from degan.features.script.score_statistics import Scores
 from degan.features.script.tensors import Networks, Tensors, tensors_of
 
-Digest: TypeAlias = str
+type Digest = str
 
 NO_TEST = "the script has not tested the final model; after its loop, call degan.score with the test cases"
 NOT_FINAL = (

@@ -112,7 +112,7 @@ def _members(value: Any) -> Mapping[Any, Any]:
         return {}
     try:
         attributes: dict[str, Any] = dict(object.__getattribute__(value, "__dict__"))
-    except (AttributeError, TypeError):
+    except AttributeError, TypeError:
         return {}
     if issubclass(kind, nn.Module):
         attributes |= attributes.pop("_modules", {})

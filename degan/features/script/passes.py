@@ -89,7 +89,7 @@ class Passes:
     def _count_samples(self, loader: Any) -> int:
         try:
             return len(loader.dataset) if self._samples is None else self._samples
-        except (AttributeError, TypeError):
+        except AttributeError, TypeError:
             raise self.refuse("the training data has no length; add samples=, its number of samples") from None
 
     @property

@@ -334,7 +334,7 @@ class Schedules:
             for schedule, (steps, per_ticks) in list(turns.items()):
                 try:
                     schedule.advance(steps * (tick + 1) // per_ticks - steps * tick // per_ticks)
-                except (ValueError, TypeError):
+                except ValueError, TypeError:
                     # OneCycleLR refuses to go beyond its end, and a subclass may need an argument.
                     del turns[schedule]
         for schedule, position in expected.items():

@@ -208,7 +208,7 @@ def _sort_by_patient(patients: Any, count: int, targets: Any) -> tuple[np.ndarra
     try:
         listed = patients.tolist() if hasattr(patients, "tolist") else patients
         names = [one.item() if hasattr(one, "item") else one for one in listed]
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         names = []
     if isinstance(patients, str) or len(names) != count or not all(isinstance(one, str | int | float) for one in names):
         raise _score_error(f"patients= needs one name or number for each of the {count:,} cases")

@@ -149,7 +149,7 @@ class Keyring:
         try:
             Ed25519PublicKey.from_public_bytes(card.identity).verify(card.signature, card.text(self._study).encode())
             secret = self._key.exchange(X25519PublicKey.from_public_bytes(card.key))
-        except (InvalidSignature, ValueError):
+        except InvalidSignature, ValueError:
             raise RefusedError(f"the card of seat {card.seat} has a wrong signature or key") from None
         self._identities.trust(card.seat, card.identity)
         self._secrets[card] = secret

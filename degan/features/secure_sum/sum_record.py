@@ -14,7 +14,6 @@ import contextlib
 import time
 from collections.abc import Collection, Iterator
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -33,8 +32,6 @@ from degan.utils.locks import NoLocksError, acquire
 from degan.utils.paths import LEDGER_VARIABLE, ledger_folder
 
 LOCK_TIMEOUT_S = 120.0
-
-T = TypeVar("T")
 
 
 class HeldError(UsageError):
@@ -130,7 +127,7 @@ class SumRecord:
             paths = [path for path in self.folder.iterdir() if path.suffix == ".json" and path.name[0] != "."]
         return sorted((self._read(path, _Entry) for path in paths), key=lambda entry: entry.time)
 
-    def _read(self, path: Path, kind: type[T]) -> T:
+    def _read[T](self, path: Path, kind: type[T]) -> T:
         try:
             return msgspec.json.decode(path.read_bytes(), type=kind)
         except (OSError, msgspec.DecodeError) as error:

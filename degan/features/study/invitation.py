@@ -76,7 +76,7 @@ class Invitation(msgspec.Struct, frozen=True):
         """Whether the study's file enables this setting of the `run` block, such as `share_verdict`."""
         try:
             return parse(self.settings)["run"][key] is True
-        except (UsageError, KeyError, TypeError):
+        except UsageError, KeyError, TypeError:
             return False
 
     @property
@@ -147,7 +147,7 @@ def read(path: Path) -> Invitation:
         if not end or hashlib.sha256(packed).digest() != digest:
             raise ValueError
         invitation = msgspec.json.decode(zlib.decompress(packed), type=Invitation)
-    except (binascii.Error, ValueError, zlib.error):
+    except binascii.Error, ValueError, zlib.error:
         raise UsageError(f"{path}: a part of this invitation is missing or changed; ask for it again") from None
     names = [invitation.study, *invitation.files]
     has_valid_code = invitation.code is None or invitation.code.is_valid
@@ -166,7 +166,7 @@ def stored_setting(settings: Path, block: str, key: str) -> str | None:
     """One value of an experiment file, without validating the file; None if it is missing or unreadable."""
     try:
         return str(parse(text.read(settings, str(settings), MAX_BYTES))[block][key] or "") or None
-    except (UsageError, KeyError, TypeError):
+    except UsageError, KeyError, TypeError:
         return None
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 from cryptography.exceptions import InvalidSignature
@@ -76,7 +76,7 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         """Whether it spends privacy budget. The settings may need its code, so they are read as plain values."""
         try:
             return self.kind == "train" and bool(yaml_text.parse(self.settings)["privacy"]["epsilon"])
-        except (UsageError, LookupError, TypeError):
+        except UsageError, LookupError, TypeError:
             return False
 
     @property
@@ -119,9 +119,6 @@ class QueueIndex(msgspec.Struct, frozen=True):
         return number in self.resumed and number not in self.stopped
 
 
-SignedT = TypeVar("SignedT", Submission, QueueIndex)
-
-
 def sha256(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()
 
@@ -132,17 +129,19 @@ def sign(record: Submission | QueueIndex, key: Ed25519PrivateKey) -> bytes:
     return key.sign(_signing_prefix(type(record)) + content) + content
 
 
-def decode_unverified(signed: bytes, kind: type[SignedT]) -> SignedT:
+def decode_unverified[SignedT: (Submission, QueueIndex)](signed: bytes, kind: type[SignedT]) -> SignedT:
     """Decode a locally stored record without checking its signature. Raises msgspec.DecodeError."""
     return msgspec.json.decode(signed[SIGNATURE_BYTES:], type=kind)
 
 
-def verify_record(signed: bytes, kind: type[SignedT], public_key: str, study: str) -> SignedT:
+def verify_record[SignedT: (Submission, QueueIndex)](
+    signed: bytes, kind: type[SignedT], public_key: str, study: str
+) -> SignedT:
     """Verify and decode a record from the relay. Raises InvalidRecordError."""
     try:
         key = Ed25519PublicKey.from_public_bytes(bytes.fromhex(public_key))
         key.verify(signed[:SIGNATURE_BYTES], _signing_prefix(kind) + signed[SIGNATURE_BYTES:])
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         raise InvalidRecordError("it is forged or altered (the signature is not the organiser's)") from None
     try:
         record = decode_unverified(signed, kind)

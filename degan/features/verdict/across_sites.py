@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TypeAlias
 
 from degan.features.verdict import model_tests
 from degan.features.verdict.model_tests import Estimate, ModelTest
@@ -13,7 +12,7 @@ from degan.reports.text import metric_value, printable
 from degan.storage.runs import metrics
 
 # Test results by the name of the site that ran the tests.
-Tests: TypeAlias = Mapping[str, Sequence[ModelTest]]
+type Tests = Mapping[str, Sequence[ModelTest]]
 
 MODEL_LABELS = {"joint": "final model", "best": "best model", "given": "given model"}
 INTERVAL_NOTE = "In brackets: the 95% interval, in which each patient counts once."
@@ -44,7 +43,7 @@ def matrix(tests: Tests, note: str = "") -> Table | None:
         remarks = [_interval(tested.metric, estimate), f"n = {test.cases:,}"]
         return Cell(metric_value(tested.metric, estimate.value), share=share, after="\n".join(filter(None, remarks)))
 
-    rows: list[Row] = [[name, *map(cell, estimates[name], row)] for name, row in models.items()]
+    rows: list[Row] = [[name, *map(cell, estimates[name], row, strict=False)] for name, row in models.items()]
     notes = [
         f"The {printable(text.word(tested.metric))} of each model on each site's test data; {tested.better} is better, "
         f"and darker. {INTERVAL_NOTE} A dash: not tested there, or undefined.",

@@ -6,7 +6,7 @@ import textwrap
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from statistics import fmean
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from degan.features.verdict.records import OfClass, Verdict
 from degan.reports.text import count, joined, many
@@ -14,7 +14,7 @@ from degan.storage.runs.values import CONFIDENCE, Comparison, Outcome, small_cla
 from degan.utils.spelling import short_list
 
 # Verdicts by worker name.
-Verdicts: TypeAlias = Mapping[str, Verdict]
+type Verdicts = Mapping[str, Verdict]
 
 THIS_WORKER = "this worker"
 WORDS: dict[Outcome, str] = {"gain": "a gain", "loss": "a loss", "unclear": "no clear gain or loss"}
@@ -270,7 +270,7 @@ def align_table(table: Sequence[Sequence[str]]) -> list[str]:
     """Align a table whose first row is the header and whose outer columns are text; no lines without data rows."""
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     return [
-        "  ".join([first.ljust(widths[0]), *map(str.rjust, values, widths[1:]), outcome]).rstrip()
+        "  ".join([first.ljust(widths[0]), *map(str.rjust, values, widths[1:], strict=True), outcome]).rstrip()
         for first, *values, outcome in (table if len(table) > 1 else [])
     ]
 

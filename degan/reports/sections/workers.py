@@ -6,7 +6,6 @@ Empty columns are omitted.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TypeAlias
 
 from degan.reports.blocks import Block, Cell, Heading, Row, Table
 from degan.reports.labels import Labels
@@ -17,7 +16,7 @@ from degan.storage.runs.folder import Run
 from degan.storage.runs.records import WorkerRecord
 
 # A title, and a function that returns a worker's cell.
-Column: TypeAlias = tuple[str, Callable[[WorkerRecord], Cell | str]]
+type Column = tuple[str, Callable[[WorkerRecord], Cell | str]]
 
 # The counters that get a column if they are not zero.
 COUNTERS = {

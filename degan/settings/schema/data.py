@@ -264,7 +264,7 @@ class Data(Settings, frozen=True):
             )
         try:
             b"a".decode(self.zip_encoding or "ascii")
-        except (LookupError, ValueError):
+        except LookupError, ValueError:
             raise SettingsError(
                 f"data.zip_encoding: expected a code page such as gbk, cp932 or cp866, found {self.zip_encoding!r}"
             ) from None

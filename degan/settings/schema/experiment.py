@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -44,7 +44,6 @@ from degan.settings.schema.project import Project
 from degan.settings.schema.run import Run
 from degan.settings.schema.script import Script
 
-OfMode = TypeVar("OfMode", bound=ModeSettings)
 Kind = Literal["drawings", "photos"]
 Exchange = Literal[
     "update_parts",
@@ -287,7 +286,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
         assert self.classifier is not None, "the experiment trains a GAN"
         return self.classifier
 
-    def mode_as(self, kind: type[OfMode]) -> OfMode:
+    def mode_as[OfMode: ModeSettings](self, kind: type[OfMode]) -> OfMode:
         """The settings of the mode, for code that only runs in that mode."""
         assert isinstance(self.mode, kind), f"{self.mode.algorithm} has no settings of {kind.__name__}"
         return self.mode

@@ -318,7 +318,7 @@ class Checkpoints:
     def _listed(self) -> list[int]:
         try:
             names = os.listdir(self.folder)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return []
         except OSError as error:
             raise _unreadable_error(error) from None
@@ -373,7 +373,7 @@ class Checkpoints:
                 scores[step] = float(values["score"])
             except PermissionError as error:
                 raise _unreadable_error(error) from None
-            except (OSError, ValueError, KeyError, TypeError, AttributeError):
+            except OSError, ValueError, KeyError, TypeError, AttributeError:
                 continue
         return min(scores, key=lambda step: (scores[step], -step), default=None)
 

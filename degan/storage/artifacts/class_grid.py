@@ -79,7 +79,7 @@ def _font() -> Font:
     """DejaVu Sans, which covers most alphabets, if it is installed; else Pillow's default font."""
     try:
         return ImageFont.truetype("DejaVuSans.ttf", _FONT_SIZE)
-    except (OSError, ImportError):
+    except OSError, ImportError:
         return ImageFont.load_default(_FONT_SIZE)
 
 

@@ -117,5 +117,5 @@ def load_student(settings: Experiment, home: Path, shape: tuple[int, ...], class
         return None
     try:
         return rebuild(settings, shape, classes, strip_prefix("network.", load_file(path)), stream="student")
-    except (OSError, SafetensorError, ValueError):
+    except OSError, SafetensorError, ValueError:
         raise UsageError(f"{path} is not a student of this run; delete its folder, and run degan distill") from None

@@ -107,7 +107,7 @@ def _git_state() -> dict[str, Any] | None:
     try:
         commit = _run_git("rev-parse", "HEAD")
         return {"commit": commit, "changed": bool(_run_git("status", "--porcelain"))}
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
 
 

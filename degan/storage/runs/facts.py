@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from operator import attrgetter
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from degan.settings import Experiment
 from degan.storage.runs import choice, final_weights, metrics
@@ -32,8 +32,6 @@ CAUSES, OTHER = ("link", "upload", "leader", "quorum", "void"), "other"
 RATE_WINDOW = 10
 # If a worker has more events of one kind, its time is divided into this many intervals with one event each.
 MAX_EVENTS = 100
-
-_Item = TypeVar("_Item")
 
 
 @dataclass(frozen=True)
@@ -550,7 +548,7 @@ def _merge_events(single: Iterable[WorkerEvent]) -> Iterator[WorkerEvent]:
             yield WorkerEvent(first.worker, first.seconds, first.kind, text, 1 + len(more))
 
 
-def _group_by_interval(items: list[_Item], when: Callable[[_Item], float]) -> list[list[_Item]]:
+def _group_by_interval[Item](items: list[Item], when: Callable[[Item], float]) -> list[list[Item]]:
     """Group items, which are sorted by `when`, into at most `MAX_EVENTS` intervals."""
     if len(items) <= MAX_EVENTS:
         return [[each] for each in items]

@@ -414,7 +414,7 @@ def _address(run: Run, worker: int) -> str:
         host = f"[{parts.hostname}]" if ":" in (parts.hostname or "") else parts.hostname
         seat = f"{parts.fragment} at " if parts.fragment else ""
         return f"{seat}{host}:{parts.port or 6379}" if host else ""
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         return ""
 
 

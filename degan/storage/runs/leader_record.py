@@ -54,7 +54,7 @@ def unpack(packed: str) -> LeaderRecord:
         text = zlib.decompressobj().decompress(base64.b64decode(packed), MAX_UNPACKED_BYTES)
         covered, by_seat = msgspec.json.decode(text, type=tuple[str, dict[str, str]])
         record = LeaderRecord(abs(int(covered, 16)), {seat: int(one, 16) for seat, one in by_seat.items()})
-    except (ValueError, zlib.error, msgspec.DecodeError):
+    except ValueError, zlib.error, msgspec.DecodeError:
         return LeaderRecord(0, {})
     return record.within(record.covered)
 

@@ -126,10 +126,10 @@ class Tail:
 def _parse_json(data: bytes) -> object:
     try:
         return msgspec.json.decode(data)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         pass
     try:
         # Slower, but accepts NaN and bytes that are not UTF-8.
         return json.loads(data.decode("utf-8", errors="replace"))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None

@@ -222,7 +222,7 @@ def read_marks(settings: Experiment, raw_marks: Mapping[int, bytes]) -> dict[int
         if text:
             try:
                 provenance = msgspec.json.decode(text, type=Provenance)
-            except (msgspec.DecodeError, ValueError):
+            except msgspec.DecodeError, ValueError:
                 continue
             fits = fits and provenance.is_of(expected)
         marks[slot] = FinishMark(incarnation.decode(errors="replace"), provenance, fits)

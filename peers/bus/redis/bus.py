@@ -285,7 +285,7 @@ class RedisBus:
         keys = {number: self._keys.claim(number) for number in numbers}
         with as_bus_errors(self._node.client, str(self._own_url)):
             values: Any = self._node.client.mget(list(keys.values())) if keys else []
-        opened = map(self._authenticator.open_value, keys.values(), values)
+        opened = map(self._authenticator.open_value, keys.values(), values, strict=True)
         return {number: claim for number, claim in zip(keys, opened, strict=True) if claim}
 
     def rejection_counts(self) -> dict[str, int]:

@@ -38,7 +38,7 @@ REPLY_BUFFER_BYTES = 2**18
 
 Node = tuple[NodeClient, str]
 Locate = Callable[[ChunkQuery], tuple[Node, str]]
-Gathered = Generator[tuple[ChunkQuery, StreamEntry | None], None, None]
+Gathered = Generator[tuple[ChunkQuery, StreamEntry | None]]
 
 
 def chunk_id(round: int, chunk: int) -> bytes:

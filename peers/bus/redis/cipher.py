@@ -69,7 +69,7 @@ class Cipher:
                 self._cipher.decrypt(_NONCE.pack(counter, _HEADER), header, associated_data),
                 self._cipher.decrypt(_NONCE.pack(counter, _PAYLOAD), payload, associated_data),
             )
-        except (InvalidTag, struct.error, ValueError, TypeError):
+        except InvalidTag, struct.error, ValueError, TypeError:
             return None
 
     def field(self, name: str, value: Buffer) -> bytes:
@@ -81,7 +81,7 @@ class Cipher:
         """Decrypt the value of a field; None if it was not encrypted for this key and name."""
         try:
             return self._cipher.decrypt(value[:NONCE_BYTES], value[NONCE_BYTES:], name.encode())
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             return None
 
 

@@ -96,7 +96,7 @@ def connect_all(
             if not cause.may_pass and needs_all:
                 raise UnreachableError(str(RedisUrl.of(url)), cause.seen, cause.fix, code=cause.code) from None
             return cause
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             # redis-py reads some options of a URL only when it connects.
             raise invalid_url_error(url) from None
         if name:
@@ -163,7 +163,7 @@ def make_client(url: str, access: Access, fails_fast: bool = False) -> NodeClien
             **_NO_CLIENT_INFO,
             **access.options(url),
         )
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise invalid_url_error(url) from None
     assert isinstance(client, NodeClient)
     client.fails_fast = fails_fast
@@ -390,7 +390,7 @@ class OutboxReader:
         try:
             first: Any = self.client.xrange(key, count=1)
             last = self.latest_sequence(key)
-        except (redis.RedisError, BusError):
+        except redis.RedisError, BusError:
             return False
         if not first:
             return False
@@ -448,7 +448,7 @@ class OutboxReader:
             self._size.note_reply(size_bytes)
             try:
                 self._send_xread(self._streams, timeout_ms, entry_bytes)
-            except (OSError, redis.RedisError):
+            except OSError, redis.RedisError:
                 # Return the entries already received; the next call reconnects or raises.
                 self._close_link()
             return entries

@@ -337,7 +337,7 @@ def _detect_tls_inspection(url: RedisUrl, access: Access) -> Cause | None:
             lambda: socket.create_connection((host, port), PROBE_TIMEOUT_S), secure, PROBE_TIMEOUT_S
         ) as link:
             issuer = x509.load_der_x509_certificate(link.getpeercert(binary_form=True) or b"").issuer.rfc4514_string()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     if issuer.startswith(STUDY_CA_PREFIX):
         return None

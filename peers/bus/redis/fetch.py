@@ -59,7 +59,7 @@ def stream(
                 return
 
 
-def _read_ahead(client: NodeClient, key: str, round: int, after: int, busy: BusyTimer) -> Generator[Any, None, None]:
+def _read_ahead(client: NodeClient, key: str, round: int, after: int, busy: BusyTimer) -> Generator[Any]:
     """Yield the ID and fields of a round's entries after number `after`, up to its end marker or its latest entry."""
     # By batch in flight: its connections, when it was sent, and how many entries were in flight with it.
     sent: deque[tuple[list[Any], float, int]] = deque()

@@ -7,7 +7,6 @@ import random
 import threading
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 import redis
 
@@ -19,8 +18,6 @@ from peers.errors import BusError, UnreachableError
 
 # The error codes for out of memory and out of disk space.
 FULL_ERROR_CODES = ("OOM", "MISCONF")
-
-Answer = TypeVar("Answer")
 
 
 class OwnNode:
@@ -58,7 +55,7 @@ class OwnNode:
         self._outages: dict[str, Outage] = {}
         self._closing = threading.Event()
 
-    def with_retries(self, action: Callable[[], Answer], what: str, is_answered: bool = True) -> Answer:
+    def with_retries[Answer](self, action: Callable[[], Answer], what: str, is_answered: bool = True) -> Answer:
         """Run `action`, retrying with jittered backoff until the timeout while the server is unreachable or full.
 
         Args:

@@ -316,7 +316,7 @@ class Connection:
                 sent = self._socket.sendmsg(views[first : first + IOV_LIMIT])
             except BlockingIOError:
                 raise TimeoutError("sending timed out") from None
-            except (NotImplementedError, AttributeError):
+            except NotImplementedError, AttributeError:
                 # TLS copies every byte anyway, to encrypt it.
                 self._socket.sendall(views[first])
                 sent = len(views[first])

@@ -43,7 +43,7 @@ class Visitor:
         found = []
         with as_bus_errors(client, str(RedisUrl.of(url))):
             values: Any = client.mget([self._keys.lease(worker) for worker in range(MAX_SEATS)])
-            for lease in filter(None, map(opener.open_lease, range(MAX_SEATS), values)):
+            for lease in filter(None, map(opener.open_lease, range(MAX_SEATS), values, strict=True)):
                 key = self._keys.state(lease.worker, lease.incarnation)
                 (value,) = client.hmget(key, [field])
                 with contextlib.suppress(MessageError):

@@ -86,13 +86,13 @@ def differing(one, other):
 def assert_sync_points_change_nothing(quiet, busy, tmp_path):
     """Also after a resume from one of them."""
     expected = trained(quiet, tmp_path / "quiet")
-    assert [*map(differing, expected, trained(busy, tmp_path / "busy"))] == [set()] * 3
+    assert [*map(differing, expected, trained(busy, tmp_path / "busy"), strict=True)] == [set()] * 3
 
     for worker in range(3):
         for step in (STEPS - 1, STEPS):
             shutil.rmtree(tmp_path / f"busy/w{worker}/checkpoints/{step:06d}")
     live(busy, tmp_path / "busy", resumes=True)
-    assert [*map(differing, expected, final(tmp_path / "busy"))] == [set()] * 3
+    assert [*map(differing, expected, final(tmp_path / "busy"), strict=True)] == [set()] * 3
 
 
 def named(mode):

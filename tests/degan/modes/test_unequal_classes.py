@@ -98,7 +98,7 @@ def test_calibrating_leaves_the_generator_and_a_frozen_layer_alone():
     generator = trained_on(with_batch_norm(), [0, 1])
     before = copy.deepcopy(generator.state_dict())
     class_statistics.calibrated_copy(generator, 2)
-    assert all(map(torch.equal, before.values(), generator.state_dict().values())) and generator.training
+    assert all(map(torch.equal, before.values(), generator.state_dict().values(), strict=True)) and generator.training
 
     generator.network[0].eval()
     latents = torch.randn(4, 2)
@@ -316,7 +316,7 @@ def test_drawing_from_a_custom_generator_with_noise_changes_no_weight(tmp_path):
     (tmp_path / "noisy.py").write_text(NOISY)
     try:
         user_code.use(str(tmp_path / "noisy.py"))
-        assert all(map(torch.equal, weights(0).values(), weights(1).values()))
+        assert all(map(torch.equal, weights(0).values(), weights(1).values(), strict=True))
     finally:
         user_code.give({})
 

@@ -186,7 +186,7 @@ ITEMS = [
         ({"x": INPUTS, "strain": TARGETS}, [{"x": x, "strain": y} for x, y in zip(INPUTS, TARGETS, strict=True)]),
         (INPUTS, INPUTS),
         (dict(enumerate(ITEMS)), ITEMS),
-        (Pair(INPUTS, TARGETS), list(map(Pair, INPUTS, TARGETS))),
+        (Pair(INPUTS, TARGETS), list(map(Pair, INPUTS, TARGETS, strict=True))),
     ],
 )
 def test_a_batch_is_what_a_data_loader_gives(data, dataset):

@@ -80,7 +80,7 @@ def test_the_problem_with_a_node_that_has_tls(tmp_path):
     with server(b"-ERR unknown command\r\n") as port:
         assert problem(port) == "stranger"
 
-    tomorrow = Authority("ahead", 10, datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=3))
+    tomorrow = Authority("ahead", 10, datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=3))
     certificate, key = tomorrow.issue("worker-0", ["localhost"])
     for name, content in {
         "w0/worker.crt": certificate,

@@ -271,7 +271,7 @@ def changed(made, worker=0, **other):
 
 
 def now():
-    return datetime.datetime.now(datetime.timezone.utc)
+    return datetime.datetime.now(datetime.UTC)
 
 
 def test_a_worker_with_all_credentials_is_let_in(one):

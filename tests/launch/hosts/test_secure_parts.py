@@ -22,7 +22,7 @@ from peers.bus.redis.tls import Access, TlsConnection
 from peers.errors import SetupError
 from tests.support.workers import experiment
 
-NOW = datetime.datetime(2026, 1, 2, tzinfo=datetime.timezone.utc)
+NOW = datetime.datetime(2026, 1, 2, tzinfo=datetime.UTC)
 HOSTS = ["redis://host0:7000", "redis://user:secret@host1", "rediss://10.0.0.3:6380/2?socket=/run/redis.sock"]
 
 

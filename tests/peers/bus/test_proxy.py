@@ -16,7 +16,7 @@ from peers.errors import UnreachableError
 from tests.support.http_proxy import VARIABLES, HttpProxy
 from tests.support.servers import free_port
 
-NOW = datetime.datetime.now(datetime.timezone.utc)
+NOW = datetime.datetime.now(datetime.UTC)
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ def provider(tmp_path_factory):
     if tls_server() is None:
         pytest.skip("no redis-server >= 7 with TLS on PATH")
     folder, plain, port = tmp_path_factory.mktemp("provider"), free_port(), free_port()
-    authority = Authority("provider", 1, datetime.datetime.now(datetime.timezone.utc))
+    authority = Authority("provider", 1, datetime.datetime.now(datetime.UTC))
     (folder / "ca.pem").write_bytes(authority.certificate)
     for name, content in zip(("own.crt", "own.key"), authority.issue("redis", ["redis.example"]), strict=True):
         (folder / name).write_bytes(content)

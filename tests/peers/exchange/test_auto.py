@@ -172,7 +172,7 @@ def test_a_thread_that_shares_its_processor_has_queued_for_it():
         with open("/proc/thread-self/schedstat", encoding="ascii") as file:
             if file.read().split()[:2] == ["0", "0"]:
                 pytest.skip("nobody counts here")
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         pytest.skip("nobody counts here")
     busy = "import os, sys; os.sched_setaffinity(0, {int(sys.argv[1])})\nwhile True: pass"
     other = subprocess.Popen([sys.executable, "-c", busy, str(first)])

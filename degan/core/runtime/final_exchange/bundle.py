@@ -79,7 +79,7 @@ class Bundle(NamedTuple):
         try:
             counts, mean, std = (tuple(float(value) for value in facts[name]) for name in ("counts", "mean", "std"))
             accuracy = math.nan if facts["accuracy"] is None else float(facts["accuracy"])
-        except (KeyError, TypeError, ValueError, OverflowError):
+        except KeyError, TypeError, ValueError, OverflowError:
             raise BundleError("malformed", "its metadata is missing or malformed") from None
         if len(counts) != classes:
             raise BundleError("classes", f"its teacher knows {len(counts)} classes, and there are {classes}")

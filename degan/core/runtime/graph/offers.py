@@ -244,7 +244,7 @@ class Offers:
                 continue
             try:
                 versions, details = self._split(state.vectors[OFFER])
-            except (ValueError, OverflowError):
+            except ValueError, OverflowError:
                 self._states.states.count("malformed")
                 self._states.states.refused(peer, state.incarnation)
                 continue

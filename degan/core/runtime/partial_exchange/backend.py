@@ -18,7 +18,7 @@ from degan.settings.schema.modes.partial_exchange import PartialExchange
 from peers.exchange.exchange import Exchange
 from peers.exchange.options import Options
 from peers.rules import remote
-from peers.rules.remote import Vector
+from peers.rules.remote import Remote
 
 if TYPE_CHECKING:
     from peers.all_reduce.exchange import ReducedExchange
@@ -87,7 +87,7 @@ class ExchangeBackend(AllExchange):
             self.agree(weights)
         return True
 
-    def combine(self, gradient: Vector) -> Vector:
+    def combine[Vector: np.ndarray | Remote](self, gradient: Vector) -> Vector:
         """The flush returns zeros if nothing is left to apply."""
         exchange = self._begin("gradients")
         values = self._trained(gradient)
@@ -106,7 +106,7 @@ class ExchangeBackend(AllExchange):
         exchange.exchange(values, lambda: self._is_last)
         return gradient
 
-    def agree(self, model: Vector) -> Vector:
+    def agree[Vector: np.ndarray | Remote](self, model: Vector) -> Vector:
         exchange = self._begin("parameters")
         weights = self._trained(model)
         if self._is_flush:
@@ -133,7 +133,7 @@ class ExchangeBackend(AllExchange):
             self._clock.end(time.monotonic())
         return exchange
 
-    def _trained(self, vector: Vector) -> Vector:
+    def _trained[Vector: np.ndarray | Remote](self, vector: Vector) -> Vector:
         """A view without the running statistics, which are averaged only at sync points."""
         if isinstance(vector, np.ndarray):
             return cast(Vector, vector[: self._training.size])

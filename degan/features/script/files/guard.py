@@ -127,7 +127,7 @@ class Guard:
             places = [self.view.locate(file, follows_link=is_listing) for file in files]
 
             def call(*paths: str) -> Any:
-                given = map(self.view.as_named, files, places, paths)
+                given = map(self.view.as_named, files, places, paths, strict=False)
                 return original(*given, *args[count:], **kwargs)
 
             return call(*places) if all(map(self.view.is_exempt, places)) else method(call, *places)

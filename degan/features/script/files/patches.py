@@ -10,7 +10,6 @@ import functools
 import inspect
 import io
 import os
-import pathlib
 import sys
 import tarfile
 import tempfile

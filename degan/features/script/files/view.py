@@ -46,7 +46,7 @@ def _absolute(file: str) -> str:
 def _is_link(path: str) -> bool:
     try:
         return stat.S_ISLNK(lstat(path).st_mode)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 
@@ -94,7 +94,7 @@ class FileView:
         folder = _absolute(file).rpartition("/")[0]
         try:
             status = lstat(file)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
         if folder not in self._inputs_before_s:
             place = os.path.realpath(f"{folder}/")

@@ -103,7 +103,7 @@ class Writers:
         try:
             target = os.readlink(record)
             return Claim(_read_writer(self._prefix + target.rstrip("+")), os.lstat(record).st_mtime, target[-1] == "+")
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             return None
 
     def of(self, place: str) -> Claim | None:

@@ -221,7 +221,7 @@ def fixed_overrides(submission: Submission, relay_url: str) -> list[str]:
         values = yaml_text.parse(submission.settings)
         mode = values["mode"]["name"]
         has_names = all("#" in url for url in values["peers"])
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         raise UsageError("the settings have no mode.name or no peers") from None
     peers = [f"{relay_url}#{seat}" if has_names else relay_url for seat in submission.seats]
     return [f"peers={json.dumps(peers)}", f"mode.name={json.dumps(mode)}"]

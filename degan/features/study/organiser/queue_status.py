@@ -99,7 +99,7 @@ def as_text(overview: Overview) -> str:
     """Format the table, followed by its notes."""
     rows, notes = table_of(overview)
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "\n".join([*("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows), *notes])
+    return "\n".join([*("  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in rows), *notes])
 
 
 def table_of(overview: Overview) -> tuple[list[list[str]], list[str]]:

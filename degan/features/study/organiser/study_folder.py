@@ -250,7 +250,7 @@ def _update_address(node: NodeAddress, folder: Path, log: Log) -> None:
 
 def load_authority(folder: Path, days: int) -> Authority:
     """The study's CA, which issues certificates that are valid for `days`. Raises OSError, ValueError."""
-    now = datetime.datetime.now(datetime.timezone.utc)
+    now = datetime.datetime.now(datetime.UTC)
     return Authority.load((folder / CA).read_bytes(), (folder / CA_KEY).read_bytes(), days, now)
 
 

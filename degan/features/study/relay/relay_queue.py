@@ -188,7 +188,7 @@ class RelayQueue:
     def experiments(self, numbers: Collection[int]) -> dict[int, bytes]:
         """Those of these signed experiments that the relay has."""
         keys = [_experiment_key(number) for number in numbers]
-        values = map(self._decrypt, keys, self.client.mget(keys) if keys else [])
+        values = map(self._decrypt, keys, self.client.mget(keys) if keys else [], strict=True)
         return {number: signed for number, signed in zip(numbers, values, strict=True) if signed is not None}
 
     def copy_keys(self) -> list[bytes]:
@@ -286,7 +286,7 @@ def _decode_states(packed: bytes) -> dict[int, SiteState]:
     try:
         text = zlib.decompressobj().decompress(packed, MAX_STATES_BYTES)
         states = msgspec.json.decode(text, type=dict[int, SiteState])
-    except (zlib.error, msgspec.DecodeError, ValueError):
+    except zlib.error, msgspec.DecodeError, ValueError:
         return {}
     return {
         number: msgspec.structs.replace(one, reason="".join(filter(str.isprintable, one.reason)))

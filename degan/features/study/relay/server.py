@@ -132,7 +132,7 @@ def _prepare(file: str, folder: Path, code: str | None, script_words: Sequence[s
         custom = attach(file, code, script_words or earlier, log)
     experiment = load(file, custom)
     if not (folder / RELAY / nodes.CONF).is_file():
-        create_folder(experiment, folder, datetime.datetime.now(datetime.timezone.utc))
+        create_folder(experiment, folder, datetime.datetime.now(datetime.UTC))
         log.log(f"made {folder}: keep it secret; only {folder / RELAY} may be copied to the relay's machine")
         if sites_in_a_round(experiment) >= experiment.workers > 2 or experiment.has_epsilon:
             log.log(f"if a site drops out, {others_without(experiment)}")

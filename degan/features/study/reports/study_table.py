@@ -9,7 +9,7 @@ import statistics
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import msgspec
 
@@ -33,7 +33,7 @@ _LATEX = {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasci
 _LATEX |= {"<": r"\textless{}", ">": r"\textgreater{}", "|": r"\textbar{}"} | {char: f"\\{char}" for char in "&%$#_{}"}
 
 
-CsvRow: TypeAlias = Mapping[str, float | str | None]
+type CsvRow = Mapping[str, float | str | None]
 
 
 class TableCell(NamedTuple):
@@ -58,7 +58,7 @@ class StudyTable:
         table = [list(map(escape_markdown, row)) for row in (self.head, *self.texts())]
         widths = [max(3, *map(len, column)) for column in zip(*table, strict=True)]
         rule = ["-" * widths[0], *("-" * (width - 1) + ":" for width in widths[1:])]
-        padded = [[first.ljust(widths[0]), *map(str.rjust, rest, widths[1:])] for first, *rest in table]
+        padded = [[first.ljust(widths[0]), *map(str.rjust, rest, widths[1:], strict=True)] for first, *rest in table]
         lines = [f"| {' | '.join(row)} |" for row in (padded[0], rule, *padded[1:])]
         return "\n".join([*lines, "", escape_markdown(self.caption), ""])
 

@@ -163,7 +163,7 @@ def _full_charge(submission: Submission, seat: str, relay_url: str) -> dict[str,
         return {}
     try:
         settings = drafts.load(submission, None, relay_url, drafts.study_overrides(submission, None))
-    except (UsageError, OSError):
+    except UsageError, OSError:
         return {}
     assert settings.privacy.epsilon is not None, "only such experiments are doubted"
     return {receipt_of(settings, seat): mu_of(settings.privacy.epsilon, settings.privacy.delta) ** 2}

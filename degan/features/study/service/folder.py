@@ -233,7 +233,7 @@ class ServiceFolder:
         """Raises UsageError."""
         try:
             return msgspec.json.decode(self._records.read_bytes(), type=ServiceState)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             raise UsageError(
                 f"{self.path} is not the folder of a service; name the --out of `degan serve`, or work where that runs"
             ) from None

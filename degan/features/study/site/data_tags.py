@@ -34,7 +34,7 @@ def of(outgoing: Outgoing, worker: int, home: Path) -> ContentDigests | None:
         return None
     try:
         key = _key()
-    except (OSError, CacheError, UsageError):
+    except OSError, CacheError, UsageError:
         return None
     scope = settings.security.study, provenance.seats_of(settings)[worker]
     return digests.mapped(lambda *field: hmac.digest(key, json.dumps([scope, field]).encode(), "sha256").hex()[:DIGITS])

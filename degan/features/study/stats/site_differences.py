@@ -155,7 +155,7 @@ def _compare_sizes(one: Summary, other: Summary) -> float:
         return float(max(ratios) >= MIN_SIZE_RATIO)
     # Assume that counts hidden by rounding or suppression overlap. Sums have no usual size and always get here.
     mine, theirs = ([count / summary.samples for count in summary.sizes] for summary in (one, other))
-    overlap = sum(map(min, mine, theirs)) + (1 - sum(mine)) + (1 - sum(theirs))
+    overlap = sum(map(min, mine, theirs, strict=False)) + (1 - sum(mine)) + (1 - sum(theirs))
     return float(overlap < 0.5)
 
 

@@ -51,7 +51,10 @@ def text(statistics: Statistics) -> str:
             [""] * len(head),
         ]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = ["  ".join([first.ljust(widths[0]), *map(str.rjust, rest, widths[1:])]).rstrip() for first, *rest in rows]
+    lines = [
+        "  ".join([first.ljust(widths[0]), *map(str.rjust, rest, widths[1:], strict=True)]).rstrip()
+        for first, *rest in rows
+    ]
 
     differences = [f"! {one.text}" for one in site_differences.find(statistics.columns)]
     lines += [note.replace("`", "") for note in _notes(statistics)]

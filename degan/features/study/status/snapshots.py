@@ -13,7 +13,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -27,8 +27,6 @@ from degan.storage.runs.provenance import Provenance
 from degan.utils.structs import convert_or_none
 from launch.status import remote
 from peers.bus.redis.observer import NodeStatus
-
-_Detail = TypeVar("_Detail", History, ByClass)
 
 # The states of a site's service that explain why it has no result, mapped to their labels in a report.
 SERVICE_STATE_LABELS = {
@@ -132,7 +130,7 @@ def _site_entry(site: SiteRecord, status: NodeStatus) -> dict[str, Any]:
     return entry
 
 
-def _newer(reported: _Detail | None, live: _Detail | None) -> _Detail | None:
+def _newer[Detail: (History, ByClass)](reported: Detail | None, live: Detail | None) -> Detail | None:
     """Pick the newer record. A report may predate a resume, but at the same step it is the more complete one."""
     return reported if live is None or (reported is not None and reported.step >= live.step) else live
 

@@ -27,6 +27,6 @@ def _others_without_site(file: Path) -> str:
     """What the others do while the site with these settings is absent."""
     try:
         settings = build(parse(file.read_text(encoding="utf-8")), is_start=False)
-    except (OSError, ValueError, UsageError):
+    except OSError, ValueError, UsageError:
         return "the others are not"
     return absence.others_without(settings, next(iter(worker_folders(file.parent)), None))

@@ -32,9 +32,7 @@ PassTime = Added[Seconds | None]
 
 def _declares_time(struct: type[ModeSettings]) -> bool:
     """Whether a custom algorithm has a `local_time_s` of its own, which times its passes but makes no stream."""
-    kinds = [
-        one.__annotations__.get("local_time_s") for one in struct.__mro__ if getattr(one, "is_own", False)
-    ]
+    kinds = [one.__annotations__.get("local_time_s") for one in struct.__mro__ if getattr(one, "is_own", False)]
     return any(kind not in (None, PassTime) for kind in kinds)
 
 

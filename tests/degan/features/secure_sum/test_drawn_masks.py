@@ -39,9 +39,9 @@ def test_each_mask_is_one_keystream_over_all_blocks_and_parts(seed):
         parts = [np.arange(size, dtype=draws.choice(["<i8", "<i4", "<u4"])) for size in draws.sample((0, *SIZES), 3)]
         expected = parts
         for mask in drawn:
-            expected = list(map(mask.operation, expected, keystream(mask.seed, parts)))
+            expected = list(map(mask.operation, expected, keystream(mask.seed, parts), strict=True))
         masks.apply(drawn, parts)
-        assert all(map(np.array_equal, parts, expected))
+        assert all(map(np.array_equal, parts, expected, strict=True))
 
 
 @pytest.mark.slow
@@ -74,11 +74,11 @@ def test_over_several_rounds_the_leader_learns_the_means_and_otherwise_noise(see
                 parts = encoding.parts(maskers[site].mask(attempt, 1, np.empty_like(total)))
                 if is_opened:
                     own_masks.append(keystream(maskers[site].open(attempt), parts))
-                    parts = list(map(np.subtract, parts, own_masks[-1]))
+                    parts = list(map(np.subtract, parts, own_masks[-1], strict=True))
                 for summed, part in zip(encoding.parts(total), parts, strict=True):
                     summed += part
                 encoding.encode(updates[site], weights[site] / sum(weights[one] for one in cohort), plain)
-                covers.append(list(map(np.subtract, parts, encoding.parts(plain))))
+                covers.append(list(map(np.subtract, parts, encoding.parts(plain), strict=True)))
             hidden += itertools.chain(*covers)
             hidden += map(sum, zip(*(covers[1:] if is_opened else covers), strict=True))
             # The pair masks cancel in the sum of an attempt. An own mask that was used again would repeat there.

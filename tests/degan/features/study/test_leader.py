@@ -169,7 +169,11 @@ def test_a_cellular_study_gives_its_leader_a_mixture_of_the_cells_generators(mak
 
     members = degan.load("led", name="joint").members
     for member, site in zip(members, ("hamburg", "berlin"), strict=True):
-        assert all(map(torch.equal, member.state_dict().values(), degan.load(f"runs/{site}").state_dict().values()))
+        assert all(
+            map(
+                torch.equal, member.state_dict().values(), degan.load(f"runs/{site}").state_dict().values(), strict=True
+            )
+        )
 
 
 @pytest.mark.release

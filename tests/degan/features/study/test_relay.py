@@ -45,7 +45,7 @@ from tests.support.workers import read_text, wait_for
 
 pytestmark = pytest.mark.slow
 
-NOW = datetime.datetime.now(datetime.timezone.utc)
+NOW = datetime.datetime.now(datetime.UTC)
 
 
 @pytest.fixture

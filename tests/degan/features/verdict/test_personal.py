@@ -204,7 +204,7 @@ def test_a_metric_of_whole_sets_is_pooled_as_the_mean_of_the_sites():
 
 
 def same(first, second):
-    return all(map(torch.equal, first.state_dict().values(), second.state_dict().values()))
+    return all(map(torch.equal, first.state_dict().values(), second.state_dict().values(), strict=True))
 
 
 @pytest.mark.slow

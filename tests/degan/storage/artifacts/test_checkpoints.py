@@ -316,7 +316,7 @@ def test_training_goes_on_bit_for_bit(tmp_path, model, updates):
     ours, theirs = vectors_of(whole.learner), vectors_of(again.learner)
     assert all((ours[name] == theirs[name]).all() for name in ours)
     assert counters_of(whole.learner) == counters_of(again.learner) and whole.shard.state() == again.shard.state()
-    assert all(map(torch.equal, whole.shard.next_batch(), again.shard.next_batch()))
+    assert all(map(torch.equal, whole.shard.next_batch(), again.shard.next_batch(), strict=True))
 
 
 def test_wasserstein_mixing_goes_on_too(tmp_path):

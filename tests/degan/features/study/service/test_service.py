@@ -97,7 +97,7 @@ class Study:
         Path(FILE).write_text(STUDY.format(port=free_port()))
         settings = degan.settings.load(FILE)
         self.folder = Path("study.study")
-        study_folder.create_folder(settings, self.folder, datetime.datetime.now(datetime.timezone.utc))
+        study_folder.create_folder(settings, self.folder, datetime.datetime.now(datetime.UTC))
         study_folder.save(settings, self.folder, study_folder.read_passwords(self.folder, FILE), Log())
         self.organiser = RelayQueue(drafts.relay_of(settings), *study_folder.organiser_login(FILE))
         stack.callback(self.organiser.close)
