@@ -77,8 +77,7 @@ $(OLDEST)/ready: setup.cfg tests/support/oldest.py
 	@echo "== setting up $(OLDEST): the oldest Python and libraries that setup.cfg allows"
 	rm -rf $(OLDEST)
 	$(PYTHON) -m venv $(OLDEST)
-	$(OLDEST)/bin/python -m pip install --quiet --prefer-binary --editable '.[demo,export]' \
-		$$($(PYTHON) -m tests.support.oldest pins) pytest pytest-timeout hypothesis
+	$(OLDEST)/bin/python -m pip install --quiet --prefer-binary --editable '.[demo,test]' $$($(PYTHON) -m tests.support.oldest pins)
 	$(OLDEST)/bin/python -m tests.support.oldest check
 	@touch $@
 
@@ -134,10 +133,13 @@ test-device: $(VENV)/ready
 	@echo "== the tests on the device: $(or $(DEVICE),simulated)"
 	DEGAN_TEST_DEVICE=$(DEVICE) $(PYTEST) -m device $(OPTIONS)
 
-# The installed package, and the tests that reach most of the libraries.
+# The installed package, the tests that reach most of the libraries, and those that need TorchScript.
 OLDEST_TESTS ?= tests/test_versions.py tests/degan/cli/test_export.py tests/degan/modes/test_oracles.py \
 	tests/degan/metrics/test_utility.py tests/degan/data/test_femnist.py tests/peers/codecs \
-	tests/degan/features/script/test_trainers.py::test_the_state_of_lightnings_callbacks_resumes
+	tests/degan/features/script/test_trainers.py::test_the_state_of_lightnings_callbacks_resumes \
+	tests/degan/prediction/test_files.py tests/degan/prediction/test_custom.py tests/degan/models/test_endings.py \
+	tests/degan/training/test_own_networks.py::test_a_network_of_torchscript_trains \
+	tests/examples/test_own_loop.py::test_one_worker_that_resumes_ends_as_the_plain_script
 test-oldest: $(OLDEST)/ready
 	@echo "== the oldest Python and libraries"
 	$(OLDEST)/bin/python -m pytest -q -m "" -W ignore::DeprecationWarning $(OPTIONS) $(OLDEST_TESTS)

@@ -73,8 +73,8 @@ def groups_of(source: Source) -> np.ndarray:
 def occurrences(labels: np.ndarray) -> np.ndarray:
     """Return for each label how often it occurs earlier."""
     order = np.argsort(labels, kind="stable")
-    earlier: np.ndarray = np.arange(len(labels)) - np.searchsorted(labels[order], labels[order])
-    return earlier[np.argsort(order)]
+    earlier: np.ndarray = (np.arange(len(labels)) - np.searchsorted(labels[order], labels[order]))[np.argsort(order)]
+    return earlier
 
 
 def leaked_share(train: Source, test: Source) -> float:

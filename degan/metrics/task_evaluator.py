@@ -169,10 +169,11 @@ class TaskEvaluator:
             return
         count = min(len(cases), _DRY_RUN_BATCHES * self._settings.data.batch_size)
         subset = Cases(cases.source, cases.numbers[np.arange(count) * len(cases) // count])
-        try:
+        with contextlib.suppress(UsageError):
             self.rows(model, cases if count == len(cases) else subset)
-        except UsageError:
-            self.evaluate(model)
+            return
+        # Outside a handler, whose error would replace the context of the next one.
+        self.evaluate(model)
 
     def validate(self, model: Model, cases: Cases | None = None) -> Metric | None:
         """Compute the primary metric on `cases` or the validation set; None if there is no such set, or if it fails."""

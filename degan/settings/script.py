@@ -6,7 +6,6 @@ no round has a deadline, no update is refused for its size, and a worker is drop
 
 from __future__ import annotations
 
-import ast
 import json
 import math
 import re
@@ -62,7 +61,7 @@ def with_initial_defaults(data: dict[str, Any], file: str) -> dict[str, Any]:
         UsageError: the script cannot be read, or is not valid Python.
     """
     try:
-        ast.parse(Path(file).read_bytes(), file)
+        compile(Path(file).read_bytes(), file, "exec", dont_inherit=True)
     except OSError as error:
         raise UsageError(f"--script {file}: {error.strerror or error}") from None
     except (SyntaxError, ValueError) as error:

@@ -138,7 +138,7 @@ class HostFleet(BaseFleet[HostWorker]):
                 place.host.cut()
                 thread.join(processes.POLL_S)
 
-    def newly_ended(self) -> list[HostWorker]:
+    def newly_ended(self) -> Sequence[HostWorker]:
         self._give_up_silent()
         return super().newly_ended()
 
@@ -149,7 +149,7 @@ class HostFleet(BaseFleet[HostWorker]):
             for worker in awaited:
                 worker.give_up()
 
-    def _stop(self, number: signal.Signals, grace_s: float, tick: Callable[[], bool]) -> list[HostWorker]:
+    def _stop(self, number: signal.Signals, grace_s: float, tick: Callable[[], bool]) -> Sequence[HostWorker]:
         self._send([*self.running, *self.adopted], number)
         deadline = time.monotonic() + grace_s
         while (

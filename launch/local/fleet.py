@@ -118,22 +118,22 @@ class BaseFleet[W: WorkerProcess](abc.ABC):
         return self._workers
 
     @property
-    def running(self) -> list[W]:
+    def running(self) -> Sequence[W]:
         """The launcher's workers that have not ended."""
         return [worker for worker in self.workers if worker.code is None]
 
     @property
-    def adopted(self) -> list[W]:
+    def adopted(self) -> Sequence[W]:
         """The running workers that were restarted by hand after they exited."""
         return [worker for worker in self.workers if worker.adopted_pid is not None]
 
-    def newly_ended(self) -> list[W]:
+    def newly_ended(self) -> Sequence[W]:
         """The launcher's workers that have ended since the last call."""
         ended = [worker for worker in self.workers if worker.code is not None and worker.number not in self._reaped]
         self._reaped.update(worker.number for worker in ended)
         return ended
 
-    def stop_together(self, grace_s: float, tick: Callable[[], bool]) -> list[W]:
+    def stop_together(self, grace_s: float, tick: Callable[[], bool]) -> Sequence[W]:
         """Ask all workers to agree on a last step, save and exit; kill those still running after `grace_s`.
 
         The signal would kill a worker that has no handler yet, and the others would wait for it. While any worker is
@@ -145,7 +145,7 @@ class BaseFleet[W: WorkerProcess](abc.ABC):
         can_stop_together = all(worker.live_pid is not None for worker in self.running)
         return self._stop(signal.SIGUSR2 if can_stop_together else signal.SIGTERM, grace_s, tick)
 
-    def terminate(self, grace_s: float, tick: Callable[[], bool]) -> list[W]:
+    def terminate(self, grace_s: float, tick: Callable[[], bool]) -> Sequence[W]:
         """Ask each worker to exit on its own; kill those still running after `grace_s`.
 
         Returns:
@@ -154,7 +154,7 @@ class BaseFleet[W: WorkerProcess](abc.ABC):
         return self._stop(signal.SIGTERM, grace_s, tick)
 
     @abc.abstractmethod
-    def _stop(self, number: signal.Signals, grace_s: float, tick: Callable[[], bool]) -> list[W]:
+    def _stop(self, number: signal.Signals, grace_s: float, tick: Callable[[], bool]) -> Sequence[W]:
         """Signal all workers, then kill and return those still running after `grace_s`."""
 
 

@@ -94,7 +94,7 @@ def python(thing: Any) -> dict[str, list[str]]:
     if isinstance(thing, type):
         gives = [one.__name__ for one in thing.__mro__[1:-1]]
         members = {name: one for name, one in vars(thing).items() if name[0] != "_"}
-        told = re.findall(r"^ {8}(\w+(?:, \w+)*):", thing.__doc__ or "", re.MULTILINE)
+        told = re.findall(r"^ {4}(\w+(?:, \w+)*):", thing.__doc__ or "", re.MULTILINE)
         gives += sorted({*members, *thing.__annotations__, *", ".join(told).split(", ")} - {""})
         calls = {} if issubclass(thing, Exception) else calls
         calls |= {name: one for name, one in members.items() if inspect.isfunction(one)}

@@ -55,7 +55,7 @@ def main():
         return 0
 
     failures, search = 0, partial(violation, is_shipped_only=options.shipped)
-    with multiprocessing.Pool() as pool:
+    with multiprocessing.get_context("fork").Pool() as pool:
         for line in filter(None, pool.imap(search, range(options.first, options.stop))):
             print(line, flush=True)
             failures += 1

@@ -34,6 +34,7 @@ import types
 from collections.abc import Iterator
 from pathlib import Path
 
+from tests.support.pidfds import pidfd_open
 from tests.support.startup.command_proxy import CONDITIONS, FORWARDED, MAX_MESSAGE_BYTES, SOCKET, conditions
 from tests.support.wheels import CHECKOUT_PATH
 
@@ -80,10 +81,10 @@ def serving(is_shared: bool = True) -> Iterator[None]:
 
 
 def _has_pidfds() -> bool:
-    """Only Linux has them, and not with every kernel or build of Python."""
+    """Only Linux has them, and not with every kernel."""
     try:
-        os.close(os.pidfd_open(os.getpid()))
-    except AttributeError, OSError:
+        os.close(pidfd_open(os.getpid()))
+    except OSError:
         return False
     return True
 
@@ -138,7 +139,7 @@ def _serve(listener: socket.socket) -> socket.socket:
                     os.close(pidfd)
                     other.close()
                 return proxy
-            forks[os.pidfd_open(pid)] = pid, proxy
+            forks[pidfd_open(pid)] = pid, proxy
 
 
 # --- a fork ---------------------------------------------------------------------------------------

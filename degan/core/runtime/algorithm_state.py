@@ -112,7 +112,7 @@ class AlgorithmState:
                 f"{self._name}.{name} is a {type(value).__name__}, but a checkpoint keeps arrays and numbers only; "
                 f"make it one of these, or call it _{name} if a resumed run may reinitialise it"
             )
-        form = AttributeForm(kind, array.dtype.str, array.shape, "F" if np.isfortran(array) else "C", subclass)
+        form = AttributeForm(kind, array.dtype.str, array.shape, "F" if array.flags.fnc else "C", subclass)
         values = np.array(array, order="C", ndmin=1)
         return form, values if values.dtype in NATIVE_DTYPES else values.reshape(-1).view(np.uint8)
 

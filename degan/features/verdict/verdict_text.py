@@ -270,7 +270,7 @@ def align_table(table: Sequence[Sequence[str]]) -> list[str]:
     """Align a table whose first row is the header and whose outer columns are text; no lines without data rows."""
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     return [
-        "  ".join([first.ljust(widths[0]), *map(str.rjust, values, widths[1:], strict=True), outcome]).rstrip()
+        "  ".join([first.ljust(widths[0]), *map(str.rjust, values, widths[1:-1], strict=True), outcome]).rstrip()
         for first, *values, outcome in (table if len(table) > 1 else [])
     ]
 

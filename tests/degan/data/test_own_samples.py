@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import io
+
 import numpy as np
 import pytest
 import torch
@@ -82,7 +84,7 @@ def test_a_folder_and_a_dataset_of_all_modes_are_the_same(tmp_path):
             (tmp_path / part / "a").mkdir(parents=True, exist_ok=True)
             picture.save(tmp_path / part / "a" / f"{number:02}.{suffix}")
         files.append(tmp_path / "train" / "a" / f"{number:02}.{suffix}")
-    pictures = [Image.open(file) for file in files]
+    pictures = [Image.open(io.BytesIO(file.read_bytes())) for file in files]
     data_set = build_data_set([pictures, pictures])
     assert (everything(data_set.read("train")) == taken(tmp_path, size=SIDE)).all()
     assert (data_set.record("own").channels, data_set.record("own").scales) == (3, found_in(tmp_path).scales)

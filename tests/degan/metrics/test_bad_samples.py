@@ -1,6 +1,7 @@
 """Every figure of `run.metrics: [dinov2]` on samples that must fail, with the real DINOv2 and CIFAR-10's photos."""
 
 import functools
+import io
 import os
 import tarfile
 from pathlib import Path
@@ -30,7 +31,7 @@ def photos(count):
     names = {f"{number:04d}.jpg" for number in range(count // 10)}
     with tarfile.open(path) as archive:
         members = (one for one in archive if one.name.startswith("train/") and os.path.basename(one.name) in names)
-        images = [np.array(Image.open(archive.extractfile(one))) for one in members]
+        images = [np.array(Image.open(io.BytesIO(archive.extractfile(one).read()))) for one in members]
     return np.random.default_rng(1).permutation(images).transpose(0, 3, 1, 2).copy()
 
 

@@ -155,6 +155,12 @@ def test_a_stored_generator_loads_from_its_export(tmp_path):
     torch.testing.assert_close(network.state_dict(), latents.state_dict(), rtol=0, atol=0)
 
 
+def test_a_released_torchscript_file_loads_also_without_torchscript():
+    """Version 0.7.0 exported the file, which is kept without its debugging records."""
+    network, stored = degan.load(FOLDERS.parent / "local.pt"), degan.load(FOLDERS / "local")
+    torch.testing.assert_close(network.state_dict(), stored.state_dict(), rtol=0, atol=0)
+
+
 def test_the_card_has_the_figures_of_the_exported_weights_with_or_without_the_data(photos, tmp_path):
     run = trained(tmp_path / "run", root := shutil.copytree(photos, tmp_path / "data"))
     source, probabilities = as_in_training(run)

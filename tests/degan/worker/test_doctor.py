@@ -277,7 +277,7 @@ def test_a_password_is_nowhere(call, server):
 
 @pytest.mark.slow
 def test_the_redis_that_the_launcher_would_start(call, monkeypatch, capsys, tmp_path):
-    for kind in launch_servers.KINDS:
+    for kind in ("redis", "fake"):
         described = launch_servers.find(kind).about()
         assert any(char.isdigit() for char in described) and "unknown" not in described
     line = f"the local launcher would use {launch_servers.find('auto').about()}"

@@ -19,6 +19,7 @@ import redis
 import config
 from launch.output import Output
 from tests.support.node_urls import split_socket
+from tests.support.pidfds import pidfd_open
 from tests.support.servers import free_port
 from tests.support.wheels import CHECKOUT_PATH
 
@@ -188,7 +189,7 @@ def socket_folders(folder: Path) -> set[Path]:
 
 def ended(pids: list[int]) -> list[int]:
     """File descriptors that become readable when these processes have ended."""
-    return [os.pidfd_open(pid) for pid in pids]
+    return [pidfd_open(pid) for pid in pids]
 
 
 def all_end(descriptors: list[int], timeout_s: float = 10.0) -> bool:

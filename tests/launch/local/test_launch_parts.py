@@ -26,6 +26,7 @@ from launch.status import table
 from launch.status.display import LiveDisplay
 from launch.status.progress import RunProgress, WorkerRow
 from tests.support.node_urls import split_socket
+from tests.support.pidfds import pidfd_open
 
 linux = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc and uses pidfds")
 
@@ -245,7 +246,7 @@ def test_without_prctl_a_command_dies_with_its_launcher():
     command = [sys.executable, "-c", WATCH, "sh", "-c", "echo $$; exec sleep 60"]
     launcher = f"import subprocess; subprocess.run({command!r})"
     with subprocess.Popen([sys.executable, "-c", launcher], cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
-        command_end = os.pidfd_open(int(process.stdout.readline()))
+        command_end = pidfd_open(int(process.stdout.readline()))
         process.kill()
     assert select.select([command_end], [], [], 10)[0]
     os.close(command_end)

@@ -34,13 +34,17 @@ CODE_TYPES = ModuleType, type, FunctionType, BuiltinFunctionType, *WRAPPERS
 SCALAR_TYPES = bool, int, float, complex, str, bytes, type(None)
 METHODS = MethodType, BuiltinFunctionType, MethodWrapperType
 CACHE_TYPE: type = type(functools.cache(abs))
+TEE: type = type(itertools.tee(())[0])
 CONTAINERS = dict, list, tuple, set, frozenset, deque
 # A bound method of these types (`SEEN.append`) is state; one of a library's global object (`random.choice`) is not.
-STATEFUL = *CONTAINERS, np.ndarray, np.random.Generator, itertools.count, itertools.cycle
+STATEFUL = *CONTAINERS, np.ndarray, np.random.Generator, itertools.count, itertools.cycle, TEE
 # These may hold a function of the user's.
 HOLDERS = *CONTAINERS, *WRAPPERS, CACHE_TYPE, functools.partial, functools.cached_property, MethodType
 # The attributes that every network has.
 MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
+
+# By its id, each iterator that was copied, and a branch that stays at its position of that time.
+_BRANCHED: dict[int, tuple[Iterator[Any], Iterator[Any]]] = {}
 
 
 class Namespace:
@@ -162,6 +166,8 @@ class CustomState:
         if _is_empty_cache(value):
             return memo.setdefault(id(value), functools.lru_cache(**value.cache_parameters())(value.__wrapped__))
         if not isinstance(value, CACHE_TYPE) and not self._is_large(value):
+            for iterator in filter(_is_of_itertools, self._parts(value)):
+                memo.setdefault(id(iterator), _branch(iterator))
             # Copying fails for values such as an open file or a lock, with errors of many types.
             with contextlib.suppress(Exception):
                 return copy.deepcopy(value, memo)
@@ -198,7 +204,8 @@ class CustomState:
         stack = [value]
         while stack:
             yield (obj := stack.pop())
-            for child in () if isinstance(obj, torch.Tensor) else gc.get_referents(obj):
+            # The branches of an iterator share their buffer.
+            for child in () if isinstance(obj, torch.Tensor | TEE) else gc.get_referents(obj):
                 is_new = id(child) not in seen and id(child) not in self._kept and not isinstance(child, CODE_TYPES)
                 if is_new or isinstance(child, SCALAR_TYPES):
                     seen.add(id(child))
@@ -219,6 +226,18 @@ class CustomState:
             elif isinstance(obj, (*SCALAR_TYPES, np.generic)):
                 checksum = zlib.crc32(repr(obj).encode(), checksum)
         return checksum
+
+
+def _is_of_itertools(value: Any) -> bool:
+    return type(value).__module__ == "itertools" and isinstance(value, Iterator)
+
+
+def _branch(iterator: Iterator[Any]) -> Iterator[Any]:
+    """An independent copy of an iterator of `itertools`, which `deepcopy` refuses."""
+    if not isinstance(iterator, TEE):
+        # The copies advance the original, so later copies must not start from it.
+        _, iterator = _BRANCHED.setdefault(id(iterator), (iterator, itertools.tee(iterator, 1)[0]))
+    return copy.copy(iterator)
 
 
 def _is_empty_cache(value: Any) -> bool:

@@ -64,6 +64,6 @@ def test_a_tracker_that_fails_is_left_out_once(tmp_path, monkeypatch):
 def test_a_missing_package_is_a_line_before_the_start(monkeypatch):
     monkeypatch.setitem(trackers.PACKAGES, "mlflow", "no_such_package")
     settings = config.load("smoke", ["run.log=[mlflow]"])
-    with pytest.raises(UsageError, match=r"run.log: mlflow .*pip install mlflow"):
+    with pytest.raises(UsageError, match="run.log: mlflow .*pip install 'mlflow>="):
         trackers.check(settings)
     assert json.loads(json.dumps(config.agreed(settings))) and "run.log" not in config.agreed(settings)

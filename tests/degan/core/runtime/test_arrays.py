@@ -229,7 +229,7 @@ def test_state_is_exact_after_a_resume_whatever_start_has_put_there(value):
     again = resumed(driver, settings)
     for found in (again.whole, again.array, again.later):
         assert type(found) is type(value) and repr(found) == repr(value)
-        assert np.isfortran(np.asarray(found)) == np.isfortran(np.asarray(value))
+        assert np.asarray(found).flags.fnc == np.asarray(value).flags.fnc
 
 
 def test_views_shared_arrays_enums_and_deletions_survive_a_resume():

@@ -378,7 +378,7 @@ def test_a_lightning_run_of_0_3_0_resumes_with_its_ema(sites):
 
 def test_under_a_secure_sum_the_first_epoch_has_a_secret_order_also_with_prefetching(sites):
     lines = "rounds.WorkerRounds._is_secure = property(lambda self: True, lambda self, value: None)\n"
-    lines += "loading, options = dict(num_workers=1), dict(max_epochs=1)"
+    lines += "loading, options = dict(num_workers=1, multiprocessing_context='fork'), dict(max_epochs=1)"
     runs = [sites(1, LIGHTNING, lines) for _ in range(2)]
     for run in runs:
         train(run)

@@ -1,0 +1,38 @@
+"""The processes of a script's `DataLoader`."""
+
+import pytest
+
+from tests.degan.features.script.test_workers import sites  # noqa: F401
+
+pytestmark = pytest.mark.slow
+
+SCRIPT = """\
+import os, signal
+import torch
+import degan
+
+class Interrupted(torch.utils.data.Dataset):
+    def __len__(self):
+        return 4
+
+    def __getitem__(self, index):
+        os.kill(os.getpid(), signal.SIGINT)
+        return torch.ones(2)
+
+if __name__ == "__main__":
+    model = torch.nn.Linear(2, 1)
+    optimiser = torch.optim.SGD(model.parameters(), lr=0.1)
+    loader = torch.utils.data.DataLoader(Interrupted(), 2, num_workers=1, multiprocessing_context={method!r})
+    for _ in degan.rounds(model, samples=4, rounds=2, keep=[optimiser]):
+        for batch in loader:
+            optimiser.zero_grad()
+            model(batch).square().mean().backward()
+            optimiser.step()
+"""
+
+
+@pytest.mark.parametrize("method", [None, "fork"], ids=["default", "fork"])
+def test_a_loader_outlives_the_ctrl_c_that_its_whole_process_group_gets(sites, method):  # noqa: F811
+    run = sites(1)
+    run.script.write_text(SCRIPT.format(method=method))
+    assert run.train() == [0], run.started[0].text
