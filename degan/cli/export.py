@@ -3,7 +3,7 @@
 | FILE ends with | what | needs |
 | --- | --- | --- |
 | `.onnx` | ONNX, with a dynamic batch size | `pip install onnx onnxscript onnxruntime` |
-| `.pt` | TorchScript | a PyTorch that still writes it (2.14 does, 2.16 does not); else use ONNX |
+| `.pt` | TorchScript | PyTorch before 2.16; else use ONNX |
 | `.safetensors` | the tensors alone, by their names in the network | - |
 
 The file is reloaded, and gets its final name only if its outputs match the network's.

@@ -12,6 +12,7 @@ import copy
 import inspect
 import io
 import json
+import sys
 import warnings
 import zipfile
 from collections.abc import Mapping
@@ -95,9 +96,10 @@ def _write_and_run(network: nn.Module, inputs: Inputs, file: Path, out: Path, me
     except Exception as error:
         first_line, _, _ = str(error).strip().partition("\n")
         reason = f"{type(error).__name__}: {first_line}"
+        alternative = str(out.with_suffix(".safetensors" if out.suffix == ".onnx" else ".onnx"))
         if out.suffix == ".pt" and not hasattr(torch.jit, "trace"):
             reason = f"PyTorch {torch.__version__} no longer writes TorchScript"
-        alternative = out.with_suffix(".safetensors" if out.suffix == ".onnx" else ".onnx")
+            alternative += f" or {out.with_suffix('.safetensors')}, or run {install_command('torch<2.16')}"
         raise UsageError(f"cannot write this network as {out.suffix} ({reason}); use --out {alternative}") from None
 
 
@@ -106,7 +108,10 @@ def _write_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metada
         import onnxruntime
         import onnxscript  # noqa: F401
     except ModuleNotFoundError as error:
-        raise UsageError(f"ONNX needs the package {error.name}; {install_command('export')}") from None
+        fix = install_command("export")
+        if sys.version_info >= (3, 15):
+            fix += "; if ONNX Runtime has no build for this Python yet, use Python 3.14, or export to .safetensors"
+        raise UsageError(f"ONNX needs the package {error.name}; {fix}") from None
 
     pointers = [parameter.data_ptr() for parameter in network.parameters()]
     network(*inputs.values())

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from degan.core.runtime.driver import is_user_code
 from degan.errors import UsageError
-from degan.features.script import environment
+from degan.features.script import environment, loader_server
 from degan.features.script.place import error_at_line
 from degan.features.script.site import StopScript
 from degan.utils.import_names import importing_from
@@ -44,4 +44,7 @@ def error_of(ending: BaseException | None, script: str) -> UsageError | None:
     while trace is not None and not is_user_code(trace.tb_frame.f_code.co_filename):
         trace = trace.tb_next
     traceback.print_exception(type(ending), ending, trace)
-    return error_at_line(frames, ": ".join(filter(None, [type(ending).__name__, str(ending)[:500]])), script)
+    text = ": ".join(filter(None, [type(ending).__name__, str(ending)[:500]]))
+    if loader_server.has_failed_to_start(ending):
+        text = f"a process could not start ({text}); {loader_server.ADVICE}"
+    return error_at_line(frames, text, script)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import shutil
+import sys
 import zipfile
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -42,7 +44,16 @@ def test_a_network_that_torchscript_cannot_hold_goes_to_onnx(monkeypatch, capsys
 def test_a_torch_without_torchscript_is_named(monkeypatch, capsys, tmp_path):
     monkeypatch.delattr(torch.jit, "trace", raising=False)
     said = refused(capsys, tmp_path / "generator.pt")
-    assert torch.__version__ in said and "generator.onnx" in said
+    assert torch.__version__ in said and "generator.onnx" in said and "generator.safetensors" in said
+    assert said.endswith("pip install 'torch<2.16'\n")
+
+
+@pytest.mark.parametrize(("version", "is_too_new"), [((3, 14), False), ((3, 15), True)])
+def test_a_missing_onnx_runtime_names_the_python_that_has_one(monkeypatch, capsys, tmp_path, version, is_too_new):
+    monkeypatch.setitem(sys.modules, "onnxruntime", None)
+    monkeypatch.setattr(export_formats, "sys", SimpleNamespace(version_info=version))
+    said = refused(capsys, tmp_path / "generator.onnx")
+    assert "pip install" in said and ("use Python 3.14" in said) == is_too_new
 
 
 def test_a_file_with_other_answers_does_not_replace_the_old_one(monkeypatch, capsys, tmp_path):

@@ -36,3 +36,18 @@ def test_a_loader_outlives_the_ctrl_c_that_its_whole_process_group_gets(sites, m
     run = sites(1)
     run.script.write_text(SCRIPT.format(method=method))
     assert run.train() == [0], run.started[0].text
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [('__name__ == "__main__"', "True"), ("num_workers=1", "num_workers=1, collate_fn=lambda samples: samples[0]")],
+    ids=["no guard", "a lambda"],
+)
+def test_a_script_that_only_forks_can_run_is_told_both_fixes(sites, mistake):  # noqa: F811
+    run = sites(1)
+    run.script.write_text(SCRIPT.format(method=None).replace(*mistake))
+    assert run.train() == [2]
+    text = run.started[0].text
+    (line,) = [line for line in text.splitlines() if "degan.worker:" in line]
+    assert '`if __name__ == "__main__":`' in line and 'set_start_method("fork")' in line
+    assert "rank 0" not in text

@@ -314,6 +314,22 @@ def test_a_spawned_process_reads_its_workers_version(project):
 
 
 @pytest.mark.slow
+def test_pathlib_copies_and_moves_each_workers_own_version(project):
+    project.train("""
+        Path("step").mkdir(exist_ok=True)
+        Path("step/weights").write_text(str(W))
+        Path("step/weights").copy("last", preserve_metadata=True)
+        Path("last").copy("temporary").move("best")
+        Path("step").copy(f"copy{W}")
+    """)
+    project.train("""
+        for name in ("last", "best", f"copy{W}/weights"):
+            assert Path(name).info.is_file() and Path(name).read_text() == str(W), name
+        assert not Path("temporary").exists()
+    """)
+
+
+@pytest.mark.slow
 def test_workers_cooperate_through_files(project):
     write(project.folder / "table", "")
     (project.folder / "table").chmod(0o600)
