@@ -78,6 +78,11 @@ def pytest_collection(session):
         gc.enable()
 
 
+def pytest_unconfigure():
+    """Triton lists its objects that remain at the exit as leaks, below the summary."""
+    gc.unfreeze()
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items):
     chosen = share.of_tests(items, config.option.share)
