@@ -237,15 +237,14 @@ def _enlarge_send_buffer(connected: socket.socket) -> None:
         connected.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
 
 
-class Connection:
-    """A connected socket that speaks RESP2.
+class _Receiver:
+    """Tunes a socket, and receives from it.
 
-    Args:
-        socket: connected, authenticated and with a timeout. Closed by `close`.
-        buffer_bytes, busy: as in `ReplyParser`.
+    It is separate from `Connection`, because a reference cycle would keep the buffers of a dropped connection, which
+    can be as large as a model, until the garbage collector runs.
     """
 
-    def __init__(self, socket: socket.socket, buffer_bytes: int, busy: BusyTimer | None = None):
+    def __init__(self, socket: socket.socket):
         self._socket = socket
         self._is_plain = type(socket) is _Socket
         if self._is_plain:
@@ -254,19 +253,8 @@ class Connection:
             _enlarge_send_buffer(socket)
             self._poll = select.poll()
             self._poll.register(socket, select.POLLIN)
-        self._replies = ReplyParser(self._receive_into, buffer_bytes, busy)
-        self.read, self.expect = self._replies.read, self._replies.expect
 
-    def has_reply(self, timeout_s: float) -> bool:
-        """Wait until a reply begins to arrive or the connection ends, and return whether it has."""
-        is_buffered = self._replies.has_unparsed_bytes or (isinstance(self._socket, TlsLink) and self._socket.pending())
-        if is_buffered or (descriptor := self._socket.fileno()) < 0:
-            return True
-        poll = select.poll()
-        poll.register(descriptor, select.POLLIN)
-        return bool(poll.poll(1000 * timeout_s))
-
-    def _receive_into(self, view: memoryview, needed: int) -> int:
+    def receive_into(self, view: memoryview, needed: int) -> int:
         try:
             if not self._is_plain or needed < MIN_WAITALL_BYTES:
                 return self._socket.recv_into(view)
@@ -295,6 +283,29 @@ class Connection:
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
         self._poll.poll(self._timeout_ms)
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+
+
+class Connection:
+    """A connected socket that speaks RESP2.
+
+    Args:
+        socket: connected, authenticated and with a timeout. Closed by `close`.
+        buffer_bytes, busy: as in `ReplyParser`.
+    """
+
+    def __init__(self, socket: socket.socket, buffer_bytes: int, busy: BusyTimer | None = None):
+        self._socket = socket
+        self._replies = ReplyParser(_Receiver(socket).receive_into, buffer_bytes, busy)
+        self.read, self.expect = self._replies.read, self._replies.expect
+
+    def has_reply(self, timeout_s: float) -> bool:
+        """Wait until a reply begins to arrive or the connection ends, and return whether it has."""
+        is_buffered = self._replies.has_unparsed_bytes or (isinstance(self._socket, TlsLink) and self._socket.pending())
+        if is_buffered or (descriptor := self._socket.fileno()) < 0:
+            return True
+        poll = select.poll()
+        poll.register(descriptor, select.POLLIN)
+        return bool(poll.poll(1000 * timeout_s))
 
     def send_small(self, text: bytes) -> None:
         """Send a small command. Raises the same errors as `send`."""

@@ -7,6 +7,7 @@ import struct
 import threading
 import time
 import tracemalloc
+import weakref
 
 import pytest
 from hypothesis import given
@@ -400,3 +401,15 @@ def test_waiting_for_a_reply_is_not_busy():
     busy = BusyTimer(lambda: now[0])
     ReplyParser(slowly, 256, busy).read()
     assert busy.total_s == 2.0, "from the first byte, which came after a second, to the last"
+
+
+def test_a_dropped_connection_frees_its_buffers_without_the_garbage_collector():
+    ours, theirs = socket.socketpair()
+    with theirs:
+        connection = Connection(ours, 1024)
+        theirs.sendall(b"+OK\r\n")
+        assert connection.read() == b"OK"
+        parser = weakref.ref(connection.read.__self__)
+        connection.close()
+        del connection
+        assert parser() is None
