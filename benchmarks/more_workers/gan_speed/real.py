@@ -148,7 +148,9 @@ def ddp(data: Path, steps: int) -> Iterator[Row]:
                 program = [sys.executable, "-m", f"{__package__}.ddp", str(file)]
                 url = f"tcp://{wire.address(0)}:{GLOO_PORT}"
                 commands = [[*wire.prefix(n), *program, str(n), url, hook, str(steps)] for n in range(ranks)]
-                found = json.loads(_run(commands, folder).splitlines()[-1])
+                # The libraries also write to the log, even at the exit.
+                (result,) = (line for line in _run(commands, folder).splitlines() if line.startswith("{"))
+                found = json.loads(result)
             clock = timeline.DdpClock(timeline.HOME)
             clock.advance(np.zeros(ranks), 2 * found["values"])
             real_s = found["with_s"] - found["without_s"]
