@@ -101,7 +101,7 @@ def source_of(loaded: type) -> ClassSource | None:
 def parse_file(file: str | Path) -> ast.Module:
     """The syntax tree of a file. Raises UsageError: it cannot be read, or is not valid Python."""
     try:
-        return _parse_cached(Path(file).read_bytes(), str(file))
+        return parse_content(Path(file).read_bytes(), str(file))
     except OSError as error:
         raise UsageError(f"--code {file}: {error.strerror or error}") from None
     except (SyntaxError, ValueError) as error:
@@ -110,7 +110,7 @@ def parse_file(file: str | Path) -> ast.Module:
 
 
 @functools.lru_cache(maxsize=64)
-def _parse_cached(content: bytes, file: str) -> ast.Module:
+def parse_content(content: bytes, file: str) -> ast.Module:
     """The syntax tree of a file's content; callers must not modify it."""
     return ast.parse(content, file)
 

@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from degan.errors import SettingsError, UsageError
+from degan.parsing.syntax_trees import parse_content
 from degan.settings.schema.base import kind_of
 from degan.settings.schema.data import Data, Own
 from degan.settings.schema.experiment import Experiment
@@ -61,7 +62,7 @@ def with_initial_defaults(data: dict[str, Any], file: str) -> dict[str, Any]:
         UsageError: the script cannot be read, or is not valid Python.
     """
     try:
-        compile(Path(file).read_bytes(), file, "exec", dont_inherit=True)
+        parse_content(Path(file).read_bytes(), file)
     except OSError as error:
         raise UsageError(f"--script {file}: {error.strerror or error}") from None
     except (SyntaxError, ValueError) as error:
