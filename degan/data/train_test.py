@@ -152,11 +152,8 @@ class Assignment:
 
     @property
     def entries(self) -> list[SampleRecord]:
-        return list(
-            map(
-                SampleRecord, self.samples.names, self.samples.contents, self.samples.labels, self.is_test, strict=False
-            )
-        )
+        samples = self.samples
+        return list(map(SampleRecord, samples.names, samples.contents, samples.labels, self.is_test, strict=False))
 
     @property
     def trained(self) -> set[str]:

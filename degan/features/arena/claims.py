@@ -124,10 +124,8 @@ def _compare(standings: Standings, row: Standing, rival: Standing, by: str, why:
     ours, theirs = standings.costs(row, by), standings.costs(rival, by)
     # The rival may have reached the target at any step since its previous measurement.
     soonest = [standings.work_to_target(result, by)[0] for result in rival.results] if by in AXES else theirs
-    ahead, maybe_ahead = (
-        sum(map(_is_ahead, ours, soonest, strict=False)),
-        sum(map(_is_ahead, ours, theirs, strict=False)),
-    )
+    ahead = sum(map(_is_ahead, ours, soonest, strict=False))
+    maybe_ahead = sum(map(_is_ahead, ours, theirs, strict=False))
 
     medians = " against ".join(standings.cost_text(statistics.median(costs), by) for costs in (ours, theirs))
     reason = f"ahead with {ahead} of {len(ours)} seeds"

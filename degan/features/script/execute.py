@@ -10,7 +10,7 @@ from pathlib import Path
 
 from degan.core.runtime.driver import is_user_code
 from degan.errors import UsageError
-from degan.features.script import environment, loader_server
+from degan.features.script import environment, start_method
 from degan.features.script.place import error_at_line
 from degan.features.script.site import StopScript
 from degan.utils.import_names import importing_from
@@ -45,6 +45,6 @@ def error_of(ending: BaseException | None, script: str) -> UsageError | None:
         trace = trace.tb_next
     traceback.print_exception(type(ending), ending, trace)
     text = ": ".join(filter(None, [type(ending).__name__, str(ending)[:500]]))
-    if loader_server.has_failed_to_start(ending):
-        text = f"a process could not start ({text}); {loader_server.ADVICE}"
+    if start_method.has_failed_to_start(ending):
+        text = f"a process could not start ({text}); {start_method.ADVICE}"
     return error_at_line(frames, text, script)

@@ -20,7 +20,7 @@ from torch import nn
 
 from degan.core.runtime.trained_averages import uses_trained_averages
 from degan.errors import UsageError
-from degan.features.script import environment, loader_server, ranks, site
+from degan.features.script import environment, ranks, site, start_method
 from degan.features.script.accountants import Accountants, is_accountant
 from degan.features.script.averages import by_name, declare
 from degan.features.script.carried_state import CarriedState, carried_objects
@@ -83,8 +83,8 @@ class WorkerRounds(Rounds):
         self.site = site.current()
         self._ranks = ranks.Ranks()
         self._call = call
-        if loader_server.IS_SERVER:
-            raise UsageError(loader_server.ADVICE)
+        if start_method.is_importing_script():
+            raise UsageError(start_method.ADVICE)
         if (self.site is None) == (self._ranks.rank == 0):
             raise UsageError(
                 "the worker must be rank 0, and this process is a child of it; instead of starting processes in the "

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from degan.core.job.incarnation import Incarnation
 from degan.errors import UsageError
-from degan.features.script import early_failure, environment, loader_server, rounds, site
+from degan.features.script import early_failure, environment, rounds, site
 from degan.features.script.execute import error_of, execute
 from degan.features.script.files import guard, rerun, summary
 from degan.features.script.other_ranks import OtherRanks, run_rank
@@ -127,4 +127,4 @@ def _reset_signals_in_forks(handlers: Mapping[signal.Signals, object]) -> None:
             signal.signal(number, signal.SIG_IGN if is_ignored else signal.SIG_DFL)
 
     os.register_at_fork(after_in_child=reset)
-    multiprocessing.set_forkserver_preload(["__main__", loader_server.__name__])
+    multiprocessing.set_forkserver_preload(["__main__", "degan.features.script.loader_server"])

@@ -79,13 +79,13 @@ def test_a_picture_is_what_the_reader_of_folders_makes_of_its_file(tmp_path, nam
 @pytest.mark.slow
 def test_a_folder_and_a_dataset_of_all_modes_are_the_same(tmp_path):
     files = []
-    for number, (picture, suffix) in enumerate(STORED.values()):
+    for number, (image, suffix) in enumerate(STORED.values()):
         for part in ("train", "test"):
             (tmp_path / part / "a").mkdir(parents=True, exist_ok=True)
-            picture.save(tmp_path / part / "a" / f"{number:02}.{suffix}")
+            image.save(tmp_path / part / "a" / f"{number:02}.{suffix}")
         files.append(tmp_path / "train" / "a" / f"{number:02}.{suffix}")
-    pictures = [Image.open(io.BytesIO(file.read_bytes())) for file in files]
-    data_set = build_data_set([pictures, pictures])
+    images = [Image.open(io.BytesIO(file.read_bytes())) for file in files]
+    data_set = build_data_set([images, images])
     assert (everything(data_set.read("train")) == taken(tmp_path, size=SIDE)).all()
     assert (data_set.record("own").channels, data_set.record("own").scales) == (3, found_in(tmp_path).scales)
 

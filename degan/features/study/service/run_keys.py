@@ -35,9 +35,8 @@ def leases(relay: RelayQueue, submission: Submission) -> dict[str, Lease]:
     """By training seat, the lease of each live worker."""
     keys = Keys(submission.name)
     values = relay.client.mget([keys.lease(worker) for worker in range(submission.trainers)])
-    opened = map(
-        Authenticator(relay.run_key, keys, lambda line: None).open_lease, range(len(values)), values, strict=True
-    )
+    authenticator = Authenticator(relay.run_key, keys, lambda line: None)
+    opened = map(authenticator.open_lease, range(len(values)), values, strict=True)
     return {seat: lease for seat, lease in zip(submission.seats, opened, strict=False) if lease}
 
 

@@ -1,7 +1,11 @@
 """The processes of a script's `DataLoader`."""
 
+import subprocess
+import sys
+
 import pytest
 
+from launch.processes import environment_for_degan
 from tests.degan.features.script.test_workers import sites  # noqa: F401
 
 pytestmark = pytest.mark.slow
@@ -51,3 +55,21 @@ def test_a_script_that_only_forks_can_run_is_told_both_fixes(sites, mistake):  #
     (line,) = [line for line in text.splitlines() if "degan.worker:" in line]
     assert '`if __name__ == "__main__":`' in line and 'set_start_method("fork")' in line
     assert "rank 0" not in text
+
+
+def test_a_plain_script_that_trains_in_a_child_process_keeps_its_ctrl_c(tmp_path):
+    (tmp_path / "train.py").write_text("""\
+import multiprocessing, signal, sys
+
+def train():
+    import degan.features.script.run
+    sys.exit(signal.getsignal(signal.SIGINT) is not signal.default_int_handler)
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    child = multiprocessing.get_context("forkserver").Process(target=train)
+    child.start()
+    child.join()
+    sys.exit(child.exitcode)
+""")
+    assert subprocess.run([sys.executable, tmp_path / "train.py"], env=environment_for_degan()).returncode == 0
