@@ -1,7 +1,6 @@
-"""Faster forms of operators for which torch's CPU kernels are slow; for `model.lean` and the upsampler.
+"""Faster forms of operators for which torch's CPU kernels are slow.
 
-Each equals its plain form up to rounding, but for the border of `high_pass`. Networks that were released with the
-plain form keep it, so that their runs stay bitwise reproducible.
+Each equals its plain form up to rounding, but for the border of `high_pass`.
 """
 
 from __future__ import annotations

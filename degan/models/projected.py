@@ -13,6 +13,7 @@ statistics would differ between sites; the generator has no gated linear units, 
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping, Sequence
 
 import msgspec
 import torch
@@ -21,7 +22,7 @@ from torch import nn
 from torch.nn.utils.parametrizations import spectral_norm
 
 from degan.errors import SettingsError, UsageError
-from degan.models import fast_ops
+from degan.models import fast_ops, spectral
 from degan.models.colour import amplify_chroma
 from degan.models.conditional import ClassLatents, cyclic_labels, run_in_batches
 from degan.models.projection import MAPS, Projection
@@ -73,7 +74,7 @@ class Norm(nn.Module):
         super().__init__()
         self.class_gain = settings.class_gain
         self.of_latents = nn.Parameter(torch.zeros(settings.latent, 2 * width)) if settings.self_modulation else None
-        self._width = width
+        self.width = width
         # An upsampler must train on the very images that are sampled later, which BatchNorm's batches would change.
         groups = width // math.gcd(width, GROUP_CHANNELS)
         # Checkpoints store it under this name.
@@ -82,33 +83,47 @@ class Norm(nn.Module):
 
     def make_conditional(self, classes: int) -> None:
         """Give each class a gain and a bias, initialised to the identity."""
-        self.of_classes = nn.Parameter(torch.zeros(classes, 2 * self._width))
+        self.of_classes = nn.Parameter(torch.zeros(classes, 2 * self.width))
 
-    def forward(self, maps: torch.Tensor, latents: torch.Tensor, labels: torch.Tensor | None) -> torch.Tensor:
+    def forward(self, maps: torch.Tensor, modulation: Sequence[torch.Tensor]) -> torch.Tensor:
+        """`modulation` is this layer's result of `_modulations`."""
         maps = self.batch(maps)
-        terms = [] if self.of_latents is None else [MODULATION_GAIN * latents @ self.of_latents]
-        if self.of_classes is not None and labels is not None:
-            terms.append(self.class_gain * F.embedding(labels, self.of_classes))
-        if terms:
-            gain, bias = sum(terms[1:], terms[0])[:, :, None, None].chunk(2, dim=1)
+        if modulation:
+            gain, bias = modulation
             maps = (maps * (1 + gain)).add_(bias)
         return F.leaky_relu(maps, 0.2, inplace=True)
+
+
+def _modulations(
+    norms: Sequence[Norm], latents: torch.Tensor, labels: torch.Tensor | None
+) -> dict[nn.Module, Sequence[torch.Tensor]]:
+    """Each layer's gain and bias, (batch, width, 1, 1); none if nothing modulates it. One product serves all."""
+    terms = []
+    if of_latents := [norm.of_latents for norm in norms if norm.of_latents is not None]:
+        terms.append(MODULATION_GAIN * latents @ torch.cat(of_latents, dim=1))
+    of_classes = [norm.of_classes for norm in norms if norm.of_classes is not None]
+    if of_classes and labels is not None:
+        terms.append(norms[0].class_gain * F.embedding(labels, torch.cat(of_classes, dim=1)))
+    if not terms:
+        return dict.fromkeys(norms, ())
+
+    # Under autocast the maps have 16 bits, as the product has, and a term in float32 would widen them.
+    total = sum(terms[1:], terms[0]).to(terms[0].dtype)
+    pieces = total[:, :, None, None].split([norm.width for norm in norms for _ in range(2)], dim=1)
+    return {norm: pieces[2 * index : 2 * index + 2] for index, norm in enumerate(norms)}
 
 
 class Noise(nn.Module):
     """Adds one map of noise to all channels, with a learned gain for each (Karras et al., StyleGAN, CVPR 2019)."""
 
-    def __init__(self, latent: int, width: int, side: int, is_lean: bool) -> None:
+    def __init__(self, latent: int, width: int, side: int) -> None:
         super().__init__()
-        self._is_lean = is_lean
         self.gains = nn.Parameter(NOISE_GAIN * torch.randn(width, 1, 1))
         self.patterns: torch.Tensor
         self.register_buffer("patterns", noise_patterns(latent, side), persistent=False)
 
     def forward(self, maps: torch.Tensor, latents: torch.Tensor) -> torch.Tensor:
-        if self._is_lean:
-            return fast_ops.add_noise(maps, latents @ self.patterns, self.gains)
-        return maps + self.gains * (latents @ self.patterns).view_as(maps[:, :1])
+        return fast_ops.add_noise(maps, latents @ self.patterns, self.gains)
 
 
 class Generator(nn.Module):
@@ -135,16 +150,14 @@ class Generator(nn.Module):
         )
         self.last = nn.Conv2d(widths[-1], channels, 3, padding=1)
         noisy = widths[1:] if settings.noise else []
-        self.noises = nn.ModuleList(
-            Noise(settings.latent, width, 8 << index, settings.lean) for index, width in enumerate(noisy)
-        )
+        self.noises = nn.ModuleList(Noise(settings.latent, width, 8 << index) for index, width in enumerate(noisy))
         deep = widths[1:] if settings.depth == 2 else []
         self.second_convolutions = nn.ModuleList(nn.Conv2d(width, width, 3, padding=1, bias=False) for width in deep)
         self.second_norms = nn.ModuleList(Norm(width, settings) for width in deep)
         self.class_latents: ClassLatents | None = None
         self.class_maps: nn.Parameter | None = None
-        self.taps: torch.Tensor | None
-        self.register_buffer("taps", fast_ops.upsampling_taps() if settings.lean else None, persistent=False)
+        self.taps: torch.Tensor
+        self.register_buffer("taps", fast_ops.upsampling_taps(), persistent=False)
 
     def make_conditional(self, classes: int) -> None:
         """Make the generator conditional; the class has no effect at initialisation."""
@@ -172,32 +185,27 @@ class Generator(nn.Module):
         else:
             mapped = self.class_latents(latents, labels)
             first = self.dense(mapped) + ROW_GAIN * F.embedding(labels, self.class_maps)
+        norms = [norm for norm in (*self.norms, *self.second_norms) if isinstance(norm, Norm)]
+        modulations = _modulations(norms, mapped, labels)
+
+        def normalised(norm: nn.Module, maps: torch.Tensor) -> torch.Tensor:
+            result: torch.Tensor = norm(maps, modulations[norm])
+            return result
+
         # Convolutions on a CPU are faster in channels-last format.
-        levels = [self.norms[0](in_image_format(first.unflatten(1, (4, 4, -1)).permute(0, 3, 1, 2)), mapped, labels)]
+        levels = [normalised(self.norms[0], in_image_format(first.unflatten(1, (4, 4, -1)).permute(0, 3, 1, 2)))]
         for level, convolution in enumerate(self.convolutions, start=1):
-            maps = self.norms[level](self._enlarged(convolution, levels[-1]), mapped, labels)
+            enlarged = fast_ops.upsample_and_convolve(levels[-1], convolution.get_parameter("weight"), self.taps)
+            maps = normalised(self.norms[level], enlarged)
             if self.noises:
                 maps = self.noises[level - 1](maps, latents)
             if self.second_convolutions:
-                maps = self.second_norms[level - 1](self.second_convolutions[level - 1](maps), mapped, labels)
+                maps = normalised(self.second_norms[level - 1], self.second_convolutions[level - 1](maps))
             source = level - GATE_DISTANCE
             if 0 <= source < len(self.gates):
                 maps = maps * (2 * self.gates[source](levels[source]).sigmoid())[:, :, None, None]
             levels.append(maps)
         return torch.tanh(self.last(levels[-1])).contiguous()
-
-    def _enlarged(self, convolution: nn.Module, maps: torch.Tensor) -> torch.Tensor:
-        """Upsample the feature maps by 2, and apply a 3 x 3 convolution."""
-        if self.taps is not None:
-            return fast_ops.upsample_and_convolve(maps, convolution.get_parameter("weight"), self.taps)
-        if self.class_maps is None and not self.noises:
-            # The fused form rounds differently, and existing runs of such networks must keep their samples.
-            enlarged: torch.Tensor = convolution(F.interpolate(maps, scale_factor=2.0))
-            return enlarged
-        # The same as one transposed 4 x 4 convolution, in 4/9 of the multiplications.
-        kernel = F.pad(convolution.get_parameter("weight").transpose(0, 1).flip(2, 3), (1, 1, 1, 1))
-        kernel = kernel[:, :, 1:] + kernel[:, :, :-1]
-        return F.conv_transpose2d(maps, kernel[..., 1:] + kernel[..., :-1], stride=2, padding=1)
 
 
 class TwoStageGenerator(Generator):
@@ -246,10 +254,18 @@ class Head(nn.Module):
         # A learned embedding of each class, as in `degan.models.conditional`.
         self.directions: nn.Parameter | None = None
 
-    def forward(self, maps: torch.Tensor, labels: torch.Tensor | None) -> torch.Tensor:
-        for layer in self.layers:
-            maps = F.leaky_relu(layer(maps), 0.2)
-        logits = torch.flatten(self.last(maps), 1)
+    @property
+    def convolutions(self) -> list[nn.Conv2d]:
+        return [layer for layer in (*self.layers, self.last) if isinstance(layer, nn.Conv2d)]
+
+    def forward(
+        self, maps: torch.Tensor, labels: torch.Tensor | None, weights: Mapping[nn.Module, torch.Tensor]
+    ) -> torch.Tensor:
+        """`weights` has the normalised weight of each of the `convolutions`."""
+        *layers, last = self.convolutions
+        for layer in layers:
+            maps = F.leaky_relu(F.conv2d(maps, weights[layer], layer.bias, layer.stride, layer.padding), 0.2)
+        logits = torch.flatten(F.conv2d(maps, weights[last], last.bias), 1)
         if self.directions is None:
             return logits
         if labels is None:
@@ -296,7 +312,6 @@ class FineHead(nn.Module):
 
     def __init__(self, channels: int, settings: Projected) -> None:
         super().__init__()
-        self._is_lean = settings.lean
         # Reading blocks of 2 x 2 pixels saves a tenth of a step. On crops that did no harm; at 32 pixels it did.
         self._reads_blocks = settings.two_stages
         first, second, third = FINE_WIDTHS
@@ -310,12 +325,7 @@ class FineHead(nn.Module):
 
     def _inputs(self, images: torch.Tensor) -> torch.Tensor:
         """The finest detail and the colour. The asinh amplifies faint noise more than edges."""
-        if self._is_lean:
-            return 2 * fast_ops.asinh(4 * fast_ops.high_pass(images)) + 0.5 * amplify_chroma(images)
-        # With padding, CUDA has had a wrong channels-last backward pass too (pytorch/pytorch#188344).
-        images = images if images.is_cpu else images.contiguous()
-        detail = images - F.avg_pool2d(images, 3, 1, 1, count_include_pad=False)
-        return 2 * (4 * detail).asinh() + 0.5 * amplify_chroma(images)
+        return 2 * fast_ops.asinh(4 * fast_ops.high_pass(images)) + 0.5 * amplify_chroma(images)
 
     def forward(self, images: torch.Tensor, labels: torch.Tensor | None) -> torch.Tensor:
         maps = self._inputs(images)
@@ -328,15 +338,18 @@ class FineHead(nn.Module):
         if labels is None:
             labels = cyclic_labels(len(maps), len(self.directions), maps.device)
         block = maps.shape[2] // FINE_GRID
-        regions = (maps if self._is_lean and block == 1 else F.avg_pool2d(maps, block)).flatten(1)
+        regions = (maps if block == 1 else F.avg_pool2d(maps, block)).flatten(1)
         return logits + FINE_GAIN * (F.embedding(labels, self.directions) * regions).sum(dim=1, keepdim=True)
 
 
 def _random_shift_and_flip(images: torch.Tensor) -> torch.Tensor:
     """Apply one random shift and flip to the batch, from torch's global generator; this slows overfitting."""
-    top, left = torch.randint(2 * PIXEL_SHIFT + 1, (2,)).tolist()
-    shifted = F.pad(images, (PIXEL_SHIFT,) * 4, "reflect")[:, :, top : top + PIXEL_SIDE, left : left + PIXEL_SIDE]
-    return shifted.flip(3) if torch.rand(()) < 0.5 else shifted
+    shifts = torch.randint(2 * PIXEL_SHIFT + 1, (2, 1), device=images.device) - PIXEL_SHIFT
+    last = PIXEL_SIDE - 1
+    # The borders are mirrored. On CUDA, padding by reflection has no deterministic backward pass.
+    rows, columns = last - (last - (torch.arange(PIXEL_SIDE, device=images.device) + shifts).abs()).abs()
+    columns = torch.where(torch.rand((), device=images.device) < 0.5, columns.flip(0), columns)
+    return images.index_select(2, rows).index_select(3, columns)
 
 
 class Discriminator(nn.Module):
@@ -344,7 +357,7 @@ class Discriminator(nn.Module):
 
     def __init__(self, settings: Projected, channels: int, random: torch.Generator | None = None) -> None:
         super().__init__()
-        self.projection = Projection(settings.features, settings.image_size, settings.scales, random, settings.lean)
+        self.projection = Projection(settings.features, settings.image_size, settings.scales, random)
         self._width = settings.head_width
         self._pixel_shape = (channels, PIXEL_SIDE, PIXEL_SIDE)
         self.heads = nn.ModuleList(Head(side, settings.head_width) for side in self.projection.sides)
@@ -376,7 +389,7 @@ class Discriminator(nn.Module):
         """
         parts = [self.projection.cached_features(images) if are_cached else self.projection(images)]
         if self.pixel is not None:
-            parts.append(images if images.shape[1:] == self._pixel_shape else F.adaptive_avg_pool2d(images, PIXEL_SIDE))
+            parts.append(F.avg_pool2d(images, images.shape[2] // PIXEL_SIDE))
         if self.fine is not None:
             parts.append(images)
         return torch.cat([part.flatten(1) for part in parts], dim=1)
@@ -386,8 +399,10 @@ class Discriminator(nn.Module):
         features = samples if are_features else self.features(samples)
         frozen, small, images = features.split(self._feature_counts, dim=1)
 
-        scales = self.projection.maps(frozen)
-        weighted = [(1, torch.cat([head(maps, labels) for head, maps in zip(self.heads, scales, strict=True)], dim=1))]
+        heads = [head for head in self.heads if isinstance(head, Head)]
+        weights = spectral.normalised_weights([layer for head in heads for layer in head.convolutions])
+        logits = [head(maps, labels, weights) for head, maps in zip(heads, self.projection.maps(frozen), strict=True)]
+        weighted = [(1, torch.cat(logits, dim=1))]
         if self.pixel is not None:
             weighted.append((self._pixel_weight, self.pixel(small.unflatten(1, self._pixel_shape), labels)))
         if self.fine is not None:
@@ -470,8 +485,15 @@ class ProjectedDiscriminator(Discriminator):
             expected = "images (batch, 1 or 3, height, width)"
             raise UsageError(f"degan.ProjectedDiscriminator takes {expected}, and got {tuple(images.shape)}")
         if images.shape[2:] != self._size:
-            images = F.interpolate(images, self._size, mode="bilinear", antialias=max(images.shape[2:]) > self._size[0])
+            rows, columns = (_resizing(side, self._size[0], images) for side in images.shape[2:])
+            images = rows.T @ images @ columns
         return super().features(images, are_cached)
+
+
+def _resizing(before: int, after: int, like: torch.Tensor) -> torch.Tensor:
+    """The matrix (before, after) of antialiased bilinear resizing, whose own backward pass is not deterministic."""
+    identity = torch.eye(before, device=like.device)[None, None]
+    return F.interpolate(identity, (before, after), mode="bilinear", antialias=True)[0, 0].to(like.dtype)
 
 
 def build(settings: Projected, sample_shape: tuple[int, ...]) -> tuple[Generator, Discriminator]:

@@ -41,17 +41,13 @@ class Projection:
         image_size: the side of the images, in pixels.
         scales: the number of scales.
         random: draws the mixing; by default torch's global generator, as for the initial weights of a network.
-        is_lean: the setting `model.lean`.
 
     Attributes:
         sides: the side of the feature maps at each scale, the finest first.
     """
 
-    def __init__(
-        self, name: str, image_size: int, scales: int = 3, random: torch.Generator | None = None, is_lean: bool = False
-    ):
+    def __init__(self, name: str, image_size: int, scales: int = 3, random: torch.Generator | None = None):
         self._name = name
-        self._is_lean = is_lean
         self._stages = BLOCKS[: scales - 1]
         self.sides = tuple(image_size // stride for stride in STRIDES[:scales])
         self._mixing = [torch.randn(MAPS, maps, 1, 1, generator=random) / maps**0.5 for maps in STAGES[:scales]]
@@ -108,8 +104,6 @@ class Projection:
         return torch.cat([one.permute(0, 2, 3, 1).flatten(1) for one in mixed], dim=1)
 
     def _stem(self, images: torch.Tensor) -> torch.Tensor:
-        if not self._is_lean:
-            return F.max_pool2d(self._conv("conv1", in_image_format(images), 2).relu_(), 3, 2, 1)
         weight, bias = self._layers["conv1"]
         return F.max_pool2d(fast_ops.convolve_images(images, weight, bias, 3), 3, 2, 1).relu()
 

@@ -15,8 +15,9 @@ parameters, which may be averaged.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable
-from typing import NamedTuple
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -70,6 +71,39 @@ class SpectralLayer(NamedTuple):
             v = F.normalize(u @ matrix, dim=0)
         self.u.data.copy_(u)
         self.v.data.copy_(v)
+
+
+def normalised_weights(layers: Sequence[nn.Module]) -> dict[nn.Module, torch.Tensor]:
+    """The `weight` of layers that have only `parametrizations.spectral_norm`, and in training its power iteration.
+
+    Weights of one shape are normalised together, in float32. Each by itself would take over twenty small operators.
+    """
+    groups: dict[tuple[torch.Size, bool], list[nn.Module]] = defaultdict(list)
+    chains: dict[nn.Module, Any] = {layer: layer.get_submodule("parametrizations.weight") for layer in layers}
+    for layer, chain in chains.items():
+        groups[chain.original.shape, chain.training].append(layer)
+
+    weights: dict[nn.Module, torch.Tensor] = {}
+    for (shape, is_training), group in groups.items():
+        matrices = torch.stack([chains[layer].original for layer in group]).flatten(2)  # (layers, outputs, inputs)
+        with torch.autocast(matrices.device.type, enabled=False):
+            u, v = _singular_vectors(matrices.detach(), [chains[layer][0] for layer in group], is_training)
+            normalised = matrices / torch.bmm(u, torch.bmm(matrices, v.mT))
+        weights.update(zip(group, normalised.view(-1, *shape), strict=True))
+    return weights
+
+
+def _singular_vectors(
+    matrices: torch.Tensor, norms: Sequence[_SpectralNorm], iterates: bool
+) -> tuple[torch.Tensor, torch.Tensor]:
+    """Copies of the vectors, (layers, 1, outputs) and (layers, 1, inputs)."""
+    v = torch.stack([norm._v for norm in norms])[:, None]
+    if not iterates:
+        return torch.stack([norm._u for norm in norms])[:, None], v
+    u = F.normalize(torch.bmm(matrices, v.mT).mT, dim=2)
+    v = F.normalize(torch.bmm(u, matrices), dim=2)
+    torch._foreach_copy_([norm._u for norm in norms] + [norm._v for norm in norms], [*u[:, 0], *v[:, 0]])
+    return u, v
 
 
 def layers_of(network: nn.Module) -> list[SpectralLayer]:
