@@ -33,7 +33,7 @@ class BatchReader(Protocol):
         """Return batch `number`, counted from 0 across epochs, which has the source's samples at `indices`."""
 
     def close(self) -> None:
-        """Stop the prefetching processes. Requesting another batch restarts them."""
+        """Stop the prefetching processes, and drop what is cached. Requesting another batch restarts them."""
 
 
 class Shard:

@@ -5,7 +5,8 @@ trained on, not the prefetched batches. With any `data.num_workers`, 0 included,
 batch at a seed of (seed, worker, number of the batch). So a random augmentation is the same for any number of loader
 workers, and after a resume. Without the setting, the dataset shares its random generators with the networks.
 
-8-bit images are transferred as bytes, from a loader worker and to the device, and converted to floats there.
+8-bit images are transferred as bytes, from a loader worker and to the device, and converted to floats there. They stay
+there if they fit, unless they come from a custom dataset, which may augment them.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from degan.data.random_generators import find_reachable
 from degan.data.shard import Shard
 from degan.errors import DataError, UsageError
 from degan.settings.schema.experiment import Experiment
+from degan.training.device_shard import DeviceShard
 from degan.training.random_generators import RNG_LOCK
 from degan.training.transfers import pins_memory, to_device
 from degan.utils.die_with_parent import die_with_parent
@@ -141,11 +143,38 @@ class Loader:
         self._forks = _ForkContext()
         self._iterator: Iterator[_NumberedBatch | _Failure] | None = None
         self._next = 0
+        self._kept: DeviceShard | None = None
+        self._may_keep = self._is_compact and source.is_image and settings.data.name != "own"
         self.wait_s = 0.0
 
     def batch(self, shard: Shard, number: int, indices: np.ndarray) -> Batch:
+        """The samples are float32 on the device. The task moves the batch of a raw dataset."""
+        if self._kept is not None and self._kept.is_complete:
+            samples, labels = self._kept.batch(indices)
+            return Batch(scale_pixels(samples), labels)
+
+        batch = self._read(shard, number, indices)
+        if not self._source.sample_shape:
+            return batch
+        samples = to_device(batch.samples, self._device)
+        if samples.dtype != torch.uint8:
+            return Batch(samples, batch.labels)
+        self._keep(shard, indices, samples)
+        return Batch(scale_pixels(samples), batch.labels)
+
+    def _keep(self, shard: Shard, indices: np.ndarray, pixels: torch.Tensor) -> None:
+        if self._kept is None and self._may_keep and DeviceShard.fits(self._source, len(shard), self._device):
+            self._kept = DeviceShard(self._source, shard.indices, self._device)
+        if self._kept is None:
+            self._may_keep = False
+            return
+        self._kept.add(indices, pixels)
+        if self._kept.is_complete:
+            self._stop_workers()
+
+    def _read(self, shard: Shard, number: int, indices: np.ndarray) -> Batch:
         if self._data.num_workers:
-            return self._to_device(self._from_workers(shard, number, indices))
+            return self._from_workers(shard, number, indices)
         with self._lock:
             began_s = time.perf_counter()
             if self._batches is not None:
@@ -153,20 +182,13 @@ class Loader:
             else:
                 batch = self._source.compact_batch(indices) if self._is_compact else self._source.batch(indices)
             self.wait_s += time.perf_counter() - began_s
-        return self._to_device(batch)
-
-    def _to_device(self, batch: Batch) -> Batch:
-        """Move the batch to the device, with float32 samples. The task moves the batch of a raw dataset."""
-        if not self._source.sample_shape:
-            return batch
-        samples = to_device(batch.samples, self._device)
-        return Batch(scale_pixels(samples) if samples.dtype == torch.uint8 else samples, batch.labels)
+        return batch
 
     def _from_workers(self, shard: Shard, number: int, indices: np.ndarray) -> Batch:
         """Get a batch from the loader workers. Raises DataError: it cannot be read, or a loader worker has ended."""
         is_first = self._iterator is None or number != self._next
         if self._iterator is None or is_first:
-            self.close()
+            self._stop_workers()
             self._iterator = self._start(shard, number)
 
         began_s = time.perf_counter()
@@ -176,7 +198,7 @@ class Loader:
         self._next = number + 1
 
         if isinstance(result, _Failure):
-            self.close()
+            self._stop_workers()
             assert self._batches is not None, "loader workers read them"
             with RNG_LOCK:
                 self._batches.read(number, indices)
@@ -240,6 +262,10 @@ class Loader:
         return ""
 
     def close(self) -> None:
+        self._kept = None
+        self._stop_workers()
+
+    def _stop_workers(self) -> None:
         processes, self._forks = self._forks.processes, _ForkContext()
         # The iterator asks its workers to end as it is dropped.
         self._iterator = None

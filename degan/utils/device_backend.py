@@ -122,6 +122,12 @@ def cause_of(error: BaseException) -> str:
     return (f"error {code}" if has_code else first).rstrip(".").replace(";", ",")
 
 
+def free_bytes(device: torch.device) -> int:
+    """The unused memory of a device; 0 if it has none of its own, or does not say. Starts the driver."""
+    ask = getattr(torch.get_device_module(device), "mem_get_info", None)
+    return 0 if ask is None else int(ask(device)[0])
+
+
 def image_format(device: torch.device) -> torch.memory_format:
     """Channels-last, which is faster, unless the device has faults with it."""
     return torch.contiguous_format if device.type in WITHOUT_CHANNELS_LAST else torch.channels_last
@@ -153,7 +159,7 @@ def current(device: torch.device) -> contextlib.AbstractContextManager[Any]:
 
 
 def without_capture_check[Optimiser: torch.optim.Optimizer](optimiser: Optimiser) -> Optimiser:
-    """Turn off an optimiser's check for a CUDA graph, which degan never captures.
+    """Turn off an optimiser's check for a CUDA graph; degan captures only its own optimisers.
 
     The check opens a context on the current GPU even for parameters on the CPU, and fails if that GPU is taken.
     """
