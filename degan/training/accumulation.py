@@ -24,6 +24,13 @@ class Batches(Batch):
         combined.pieces = pieces
         return combined
 
+    @classmethod
+    def split(cls, batch: Batch, count: int) -> Batches:
+        """The inverse of `of`, for so many batches of one size."""
+        combined = cls(*batch)
+        combined.pieces = list(map(Batch, batch.samples.chunk(count), batch.labels.chunk(count), strict=True))
+        return combined
+
 
 def with_accumulation(next_batch: Callable[[], Batch] | None, count: int, is_raw: bool) -> Callable[[], Batch] | None:
     """Wrap `next_batch` so that each call returns `count` batches."""

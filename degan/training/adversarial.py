@@ -7,7 +7,7 @@ The vector is the generator's parameters followed by the discriminator's. The mo
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,7 +22,9 @@ from degan.training import device_memory, keep_local, losses
 from degan.training.accumulation import Batches, StepMetrics, mean_gradient
 from degan.training.flat import Flat, Group
 from degan.training.gan_losses import OWN, GanBatch, GanLosses, Side, losses_of
-from degan.training.learner import GradientLearner, NetworkSection
+from degan.training.host_inputs import on_host
+from degan.training.learner import NetworkSection
+from degan.training.masked import MaskedLearner
 from degan.training.names import BATCHES, DISCRIMINATOR, GENERATOR, LOCAL
 from degan.training.protocol import ALTERNATING_BY_TRIAL, DISCRIMINATOR_ONLY, Counters, Section, State, Step
 from degan.utils.seeds import spawn_seed
@@ -51,7 +53,7 @@ class _TrialSection(tuple[int, int]):
     """The whole vector, with the generator's gradient taken after a trial step of the discriminator."""
 
 
-class AdversarialLearner(GradientLearner):
+class AdversarialLearner(MaskedLearner):
     """Two networks that train against each other.
 
     Args:
@@ -62,8 +64,6 @@ class AdversarialLearner(GradientLearner):
 
     # The name of `Samples.reconstruction` among the losses of a step.
     _reconstruction_name = "r_loss"
-    # Whether the discriminator may score reals and fakes together.
-    _is_one_pass = False
 
     def __init__(
         self,
@@ -87,7 +87,8 @@ class AdversarialLearner(GradientLearner):
         # Kept from the discriminator's section for the generator's.
         self._samples: Samples | None = None
         # The same for an accumulated step: its batches, and the latents' RNG state before them.
-        self._pending: tuple[Sequence[Batch], torch.Tensor] | None = None
+        self._pending: Sequence[Batch] | None = None
+        self._pending_latents = self._latent_rng.get_state()
 
     def _make_samples(self, batch: Batch) -> Samples:
         raise NotImplementedError
@@ -124,6 +125,26 @@ class AdversarialLearner(GradientLearner):
 
         return restore
 
+    @property
+    def _phase(self) -> Hashable:
+        return self._is_adversarial
+
+    def _why_not_captured(self) -> str:
+        if self.settings.loss == OWN:
+            return "custom losses may read gan.step and gan.random"
+        if self.settings.regularisation.r1_gamma and self.settings.regularisation.r1_every > 1:
+            return "regularisation.r1_every chooses its steps at random"
+        return super()._why_not_captured()
+
+    def step_counts(self) -> dict[str, int]:
+        return super().step_counts() | {BATCHES: self._batches}
+
+    def load_step_counts(self, counts: dict[str, int]) -> None:
+        super().load_step_counts(counts)
+        self._batches = counts[BATCHES]
+        # A failed capture may have ended between two sections.
+        self._samples = self._pending = None
+
     def sections(self, updates: str) -> list[Section]:
         """The sections that one step updates, in order: `simultaneous` all at once, `alternating` D and then G."""
         size, boundary = self.size, self.generator.size
@@ -152,7 +173,7 @@ class AdversarialLearner(GradientLearner):
         is_lone = isinstance(section, _LoneSection)
         assert batch is not None or DISCRIMINATOR not in networks, "the discriminator learns from data"
         if DISCRIMINATOR not in networks and self._pending is not None:
-            metrics = self._replay_for_generator(*self._pending)
+            metrics = self._repeat_for_generator(self._pending)
         elif isinstance(batch, Batches):
             metrics = self._accumulate(networks, batch.pieces, is_lone)
         else:
@@ -162,8 +183,11 @@ class AdversarialLearner(GradientLearner):
         for name in networks:
             self.clip(self._trained[name])
         if self._generator_name in networks:
-            self._batches += 1
+            on_host(self._count_batch)
         return self._gradient_and_losses(section, metrics)
+
+    def _count_batch(self) -> None:
+        self._batches += 1
 
     def _alternate_by_trial(self, whole: Section, batch: Batch | None) -> Step:
         """Both gradients of alternating updates, with no lasting step: the workers' mean is applied later."""
@@ -213,7 +237,8 @@ class AdversarialLearner(GradientLearner):
         if has_generator or is_lone:
             return mean_gradient(pieces, flats, compute)
 
-        self._pending = pieces, self._latent_rng.get_state()
+        self._pending = pieces
+        on_host(self._note_latents)
         # The generator's own section makes the same fakes again, and updates its running statistics then.
         before = [(group, group.statistics()) for group in (self.generator, self.generator.local)]
         metrics = mean_gradient(pieces, flats, compute)
@@ -221,9 +246,12 @@ class AdversarialLearner(GradientLearner):
             group.load_statistics(statistics)
         return metrics
 
-    def _replay_for_generator(self, pieces: Sequence[Batch], latents: torch.Tensor) -> StepMetrics:
+    def _note_latents(self) -> None:
+        self._pending_latents = self._latent_rng.get_state()
+
+    def _repeat_for_generator(self, pieces: Sequence[Batch]) -> StepMetrics:
         self._pending = None
-        self._latent_rng.set_state(latents)
+        on_host(lambda: self._latent_rng.set_state(self._pending_latents))
         return self._accumulate([self._generator_name], pieces)
 
     def apply(self, section: Section, gradient: np.ndarray | torch.Tensor) -> None:
@@ -303,7 +331,7 @@ class AdversarialLearner(GradientLearner):
     def _losses(self, name: str | None) -> GanLosses:
         name = name or self.settings.loss
         if name not in self._losses_by_name:
-            self._losses_by_name[name] = losses_of(self.settings, name, self._is_one_pass, self._observe_logits)
+            self._losses_by_name[name] = losses_of(self.settings, name, self._observe_logits)
         return self._losses_by_name[name]
 
     def _gan_batch(self, samples: Samples, discriminator: Flat) -> GanBatch:
@@ -344,6 +372,7 @@ class AdversarialLearner(GradientLearner):
         self._latent_rng = torch.Generator().manual_seed(spawn_seed(self.settings.seed, "latents", worker))
         # On the CPU for every device, so that a checkpoint resumes on any device.
         self._mixing_rng = torch.Generator().manual_seed(spawn_seed(self.settings.seed, "mixing", worker))
+        self._forget_recordings()
 
     def random_state(self) -> State:
         """As in `Learner`, plus the pair's own generators."""

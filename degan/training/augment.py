@@ -27,7 +27,7 @@ from collections.abc import Sequence
 import torch
 
 from degan.models.logits import Logits, scales_of
-from degan.training.transfers import to_device
+from degan.training.host_inputs import from_host
 
 # The longest move, as a share of the side.
 MAX_TRANSLATION, MAX_SHIFT = 1 / 8, 1 / 16
@@ -65,7 +65,7 @@ class AdaptiveAugmentation:
             real, fake = real[:pairs], fake[:pairs]
             leads.append(((real > fake).float() - (real < fake).float()).mean())
         excess = torch.stack(leads).mean() - self._target
-        self.probability = (self.probability + ADAPTATION_RATE * excess).clamp(0, 1)
+        self.probability.add_(ADAPTATION_RATE * excess).clamp_(0, 1)
 
 
 def augment(images: torch.Tensor, policies: Sequence[str], random: torch.Generator) -> torch.Tensor:
@@ -74,7 +74,7 @@ def augment(images: torch.Tensor, policies: Sequence[str], random: torch.Generat
     Args:
         images: float32 (batch, channels, height, width).
         policies: names from the table above; if empty, the images are returned unchanged.
-        random: the random generator; may be on a different device from the images.
+        random: a generator on the CPU.
     """
     for name in policies:
         images = _POLICIES[name](images, random)
@@ -134,13 +134,13 @@ def _cutout(images: torch.Tensor, random: torch.Generator) -> torch.Tensor:
 
 def _uniform(count: int, random: torch.Generator, device: torch.device) -> torch.Tensor:
     """Numbers between 0 and 1, (count, 1, 1, 1)."""
-    return to_device(torch.rand(count, 1, 1, 1, generator=random, device=random.device), device)
+    return from_host(lambda: torch.rand(count, 1, 1, 1, generator=random), device)
 
 
 def _randint(low: int, high: int, images: torch.Tensor, random: torch.Generator) -> torch.Tensor:
     """A random integer in [low, high) for each image, int64 (count, 1)."""
-    drawn = torch.randint(low, high, (len(images), 1), generator=random, device=random.device)
-    return to_device(drawn, images.device)
+    shape = len(images), 1
+    return from_host(lambda: torch.randint(low, high, shape, generator=random), images.device)
 
 
 _POLICIES = {"color": _color, "translation": _translation, "shift": _shift, "cutout": _cutout}

@@ -36,6 +36,7 @@ from torch.nn.parameter import is_lazy
 from degan.errors import UsageError
 from degan.models import spectral
 from degan.models.evaluating import preserve_modes
+from degan.training.host_inputs import Scalar, on_host
 from degan.training.transfers import to_device
 
 
@@ -152,7 +153,7 @@ class Group:
             torch._foreach_copy_(buffers, [one if to.dim() == 1 else one.view(to.shape) for one, to in parts])
 
     @torch.no_grad()
-    def ema_update(self, other: Group, weight: float) -> None:
+    def ema_update(self, other: Group, weight: Scalar) -> None:
         """One step of an EMA, over parameters and running statistics; singular vectors follow the new weights."""
         starts = [layer.v.clone() for layer in self.spectral_layers]
         self.values.data.lerp_(other.values.data, weight)
@@ -326,11 +327,14 @@ class Flat(Group):
         self.gradient.zero_()
         if self.local.size:
             self.local.gradient.zero_()
-        self.has_gradient = True
+        on_host(functools.partial(self.note_gradient, True))
         for slot in self._slots:
             # `module.zero_grad()` sets it to None.
             if slot.parameter.grad is None:
                 slot.parameter.grad = slot.gradient.detach()
+
+    def note_gradient(self, has_gradient: bool) -> None:
+        self.has_gradient = has_gradient
 
     @property
     def gradients(self) -> tuple[torch.Tensor, torch.Tensor]:

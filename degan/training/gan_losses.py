@@ -25,6 +25,7 @@ from degan.errors import UsageError
 from degan.models.conditional import call_with_labels, unwrapped
 from degan.models.logits import Logits
 from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.models import Projected
 from degan.training import losses
 from degan.training.flat import Flat
 
@@ -118,13 +119,10 @@ class GanLosses(NamedTuple):
     discriminator: Callable[[GanBatch], torch.Tensor]
 
 
-def losses_of(
-    settings: Experiment, name: str, is_one_pass: bool, observe: Callable[[Logits, Logits], None]
-) -> GanLosses:
+def losses_of(settings: Experiment, name: str, observe: Callable[[Logits, Logits], None]) -> GanLosses:
     """The losses of a name: `own`, or one of `degan.training.losses.NAMES`.
 
     Args:
-        is_one_pass: whether a built-in loss may score reals and fakes of the same classes in one pass.
         observe: gets the logits of the reals and of the fakes from a built-in loss of the discriminator.
 
     Raises:
@@ -138,9 +136,11 @@ def losses_of(
     penalty = settings.regularisation.gradient_penalty if name == "wasserstein_gp" else 0.0
 
     def discriminator(gan: GanBatch) -> torch.Tensor:
-        if is_one_pass and gan.labels is not None and gan.labels is gan._real_condition:
-            both = gan._score(torch.cat([gan.real, gan.fake]), gan.labels.repeat(2))
-            real_logits, fake_logits = both.chunk(2)
+        # Projected heads have no BatchNorm, so one pass serves reals and fakes, with one spectral norm.
+        if isinstance(settings.model, Projected) and gan._fake_condition is gan._real_condition:
+            labels = None if gan.labels is None else gan.labels.repeat(2)
+            both = gan._score(torch.cat([gan.real, gan.fake]), labels)
+            real_logits, fake_logits = both.split([len(gan.real), len(gan.fake)])
         else:
             real_logits, fake_logits = gan.score_real(), gan.score_fake()
         observe(real_logits, fake_logits)

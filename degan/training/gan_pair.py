@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -28,6 +29,7 @@ from degan.training.augment import AdaptiveAugmentation, augment
 from degan.training.class_means import ClassMeans
 from degan.training.flat import Flat
 from degan.training.gan_losses import OWN, Side
+from degan.training.host_inputs import from_host, scalars
 from degan.training.names import AUGMENT_PROBABILITY, AVERAGE, DISCRIMINATOR, GENERATOR, MIXTURE
 from degan.training.protocol import ConditionalSampler, Counters, Section, State
 from degan.training.random_generators import seeded
@@ -88,10 +90,6 @@ class GanPair(AdversarialLearner):
             self._heads = discriminator if isinstance(discriminator, projected.Discriminator) else None
         # Read the pretrained weights now, so that a worker without them fails before the rendezvous.
         self._frozen = {"model (sha256 of the features)": self._heads.projection.digest} if self._heads else {}
-        # The heads have no BatchNorm, so one pass serves reals and fakes, and the spectral norm is computed once.
-        # It rounds differently, so runs from before the pixel head and the noise keep their two passes.
-        model = settings.gan
-        self._is_one_pass = isinstance(model, Projected) and bool(model.pixel_head or model.noise)
         self.augmentation: AdaptiveAugmentation | None = None
         if target := settings.regularisation.augment_target:
             self.augmentation = AdaptiveAugmentation(settings.regularisation.augment, target, device)
@@ -102,6 +100,7 @@ class GanPair(AdversarialLearner):
         self._sampling_cache: tuple[nn.Module, list[torch.Tensor]] | None = None
 
     def adapt_to(self, shard: Shard) -> None:
+        super().adapt_to(shard)
         if self.settings.regularisation.reconstruction:
             from degan.training.encoder import Encoder  # It loads SciPy.
 
@@ -115,7 +114,7 @@ class GanPair(AdversarialLearner):
         if self._means is not None:
             moments |= self._means.saved()
         if self.augmentation is not None:
-            moments[AUGMENT_PROBABILITY] = self.augmentation.probability.cpu()
+            moments[AUGMENT_PROBABILITY] = self.augmentation.probability.cpu().clone()
         return moments, counters
 
     def load_local_state(self, moments: State, counters: Counters) -> None:
@@ -124,14 +123,14 @@ class GanPair(AdversarialLearner):
             self._means = self._means.after(moments)
         # A fork may have turned the adaptation on.
         if self.augmentation is not None and AUGMENT_PROBABILITY in moments:
-            self.augmentation.probability = moments[AUGMENT_PROBABILITY].to(self.device)
+            self.augmentation.probability.copy_(moments[AUGMENT_PROBABILITY])
 
     def stash_state(self) -> Callable[[], None]:
         restore_networks = super().stash_state()
         encoder = self._encoder
         mixture = self._mixture
         means = self._means
-        augmentation = copy.copy(self.augmentation)
+        augmentation = copy.deepcopy(self.augmentation)
 
         def bring_back() -> None:
             restore_networks()
@@ -139,9 +138,13 @@ class GanPair(AdversarialLearner):
             self._mixture = mixture
             self._sampling_cache = None
             self._means = means
-            self.augmentation = copy.copy(augmentation)
+            self.augmentation = copy.deepcopy(augmentation)
 
         return bring_back
+
+    def step_tensors(self) -> list[torch.Tensor]:
+        own = [] if self.augmentation is None else [self.augmentation.probability]
+        return super().step_tensors() + own
 
     @property
     def facts(self) -> dict[str, Any]:
@@ -169,8 +172,11 @@ class GanPair(AdversarialLearner):
 
     def _compared(self, real: torch.Tensor, fake: torch.Tensor) -> Compared:
         regularisation = self.settings.regularisation
-        weight = regularisation.reconstruction * fade(regularisation.reconstruction_fades_after, self._batches + 1)
-        return Compared(real, fake, weight * amplify_chroma(fake - real).abs().mean() if weight else None)
+        if not regularisation.reconstruction:
+            return Compared(real, fake, None)
+        after = regularisation.reconstruction_fades_after
+        (weight,) = scalars(lambda: [regularisation.reconstruction * fade(after, self._batches + 1)])
+        return Compared(real, fake, weight * amplify_chroma(fake - real).abs().mean())
 
     def _score(self, discriminator: Flat, samples: torch.Tensor, condition: Any) -> Any:
         return call_with_labels(discriminator, self._augmented(samples), condition)
@@ -206,29 +212,36 @@ class GanPair(AdversarialLearner):
 
         A lower gain in the forward pass would change the samples of stored weights.
         """
-        model = self.settings.gan
-        share = 1.0
-        if isinstance(model, Projected) and GENERATOR in self._networks_in(section):
-            step = self._optimisers[GENERATOR].steps + 1
-            share = max(1 / model.class_gain, fade(model.class_gain_fades_after, step))
-        if share >= 1:
+        weights = self._fading_weights if GENERATOR in self._networks_in(section) else []
+        if not weights:
             super().apply(section, gradient)
             return
 
-        before = [weights.clone() for weights in self._class_weights()]
+        (lost_share,) = scalars(lambda: [1 - self._class_share()])
+        before = torch.cat([one.data for one in weights], dim=1)
         super().apply(section, gradient)
-        for weights, earlier in zip(self._class_weights(), before, strict=True):
-            weights.lerp_(earlier, 1 - share)
+        kept = torch.cat([one.data for one in weights], dim=1).lerp_(before, lost_share)
+        torch.split_with_sizes_copy(kept, [one.shape[1] for one in weights], dim=1, out=[one.data for one in weights])
 
-    def _class_weights(self) -> list[torch.Tensor]:
+    def _class_share(self) -> float:
+        model = self.settings.gan
+        assert isinstance(model, Projected), "only this model has a class gain"
+        return max(1 / model.class_gain, fade(model.class_gain_fades_after, self._optimisers[GENERATOR].steps + 1))
+
+    @functools.cached_property
+    def _fading_weights(self) -> list[nn.Parameter]:
+        """The weights that a fading `model.class_gain` scales, (classes, values) each."""
+        model = self.settings.gan
+        if not isinstance(model, Projected) or model.class_gain <= 1 or not model.class_gain_fades_after:
+            return []
         from degan.models.projected import Norm
 
         norms = [layer for layer in self.generator.module.modules() if isinstance(layer, Norm)]
-        return [norm.of_classes.data for norm in norms if norm.of_classes is not None]
+        return [norm.of_classes for norm in norms if norm.of_classes is not None]
 
     def draw(self, count: int) -> torch.Tensor:
         """The next latents of this worker, float32 (count, latent)."""
-        return to_device(torch.randn(count, self.latent, generator=self._latent_rng), self.device)
+        return from_host(lambda: torch.randn(count, self.latent, generator=self._latent_rng), self.device)
 
     def labels_of(self, batch: Batch) -> torch.Tensor | None:
         """The labels on the device, or None if the pair is unconditional."""

@@ -4,7 +4,8 @@ So a non-finite value is never applied or sent. A usable gradient cannot produce
 bounded by the learning rate, and SGD's by 1e19 times the learning rate. A forward pass updates BatchNorm's running
 statistics before the gradient is known; with a skipped step the guard restores the statistics.
 
-On an accelerator a step synchronises only once, to fetch the losses and everything that the guard needs.
+On an accelerator a GAN's step leaves the decision on the device (`degan.training.masked`). Any other step
+synchronises only once, to fetch the losses and everything that the guard needs.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import torch
 from degan.data.base import Batch
 from degan.errors import DivergedError
 from degan.training.flat import to_numpy
+from degan.training.masked import MaskedLearner
 from degan.training.protocol import Learner, Section, SteppedLearner, stepped
 from peers.vectors.reduce import is_finite, norm
 
@@ -71,7 +73,7 @@ class NonFiniteGuard:
             return gradient, losses, False
         if isinstance(gradient, torch.Tensor):
             losses, is_ok = self._fetch_step_results(gradient, losses)
-            is_ok = self._count(is_ok)
+            is_ok = self.count(is_ok)
         else:
             is_ok = self.allows(to_numpy(gradient), self.is_sound())
         if not is_ok:
@@ -79,14 +81,29 @@ class NonFiniteGuard:
             gradient[:] = 0
         return gradient, losses, is_ok
 
+    def masked_gradients(self, section: Section, batch: Batch) -> tuple[dict[str, torch.Tensor], torch.Tensor]:
+        """As `gradients`, without waiting; returns the losses, and the decision, which the caller must `count`."""
+        learner = self._learner
+        assert isinstance(learner, MaskedLearner), "it masks"
+        before = torch.as_tensor(learner.snapshot())
+        gradient, losses = learner.gradients(section, batch)
+        is_ok = self._decide(_max_abs(torch.as_tensor(gradient)))
+        learner.restore_unless(is_ok, section, before)
+        return losses, is_ok
+
+    def _decide(self, largest: torch.Tensor) -> torch.Tensor:
+        """Whether a gradient of this magnitude, the local gradients and the statistics are usable, bool ()."""
+        is_ok = (largest < MAX_MAGNITUDE) & torch.as_tensor(self._learner.snapshot()).isfinite().all()
+        for local in self._learner.local_gradients():
+            is_ok &= _max_abs(local) < MAX_MAGNITUDE
+        return is_ok
+
     def _fetch_step_results(
         self, gradient: torch.Tensor, losses: dict[str, torch.Tensor]
     ) -> tuple[dict[str, float], bool]:
         """Fetch a GPU step's losses, and whether its gradient and statistics are usable, in a single transfer."""
         largest = _max_abs(gradient)
-        is_ok = (largest < MAX_MAGNITUDE) & torch.as_tensor(self._learner.snapshot()).isfinite().all()
-        for local in self._learner.local_gradients():
-            is_ok &= _max_abs(local) < MAX_MAGNITUDE
+        is_ok = self._decide(largest)
         zeroed, self._was_zeroed = self._was_zeroed, []
         values = torch.stack([one.float() for one in (is_ok, largest, *losses.values(), *zeroed)]).tolist()
 
@@ -117,9 +134,10 @@ class NonFiniteGuard:
         Raises:
             UsageError: as `gradients`.
         """
-        return self._count(is_sound and is_usable(gradient))
+        return self.count(is_sound and is_usable(gradient))
 
-    def _count(self, is_ok: bool) -> bool:
+    def count(self, is_ok: bool) -> bool:
+        """Count a decision on this worker's gradient, and return it. Raises as `gradients`."""
         if is_ok:
             self._consecutive_skips = 0
             return True

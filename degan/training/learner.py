@@ -30,6 +30,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Optimiser
 from degan.training.buffers import places_of
 from degan.training.flat import Flat, Group, count_parameters, to_numpy
+from degan.training.host_inputs import on_host
 from degan.training.keep_local import local_tensors
 from degan.training.names import AVERAGE, BUFFERS, LOCAL, MOMENTS, network_of
 from degan.training.optimisers import Descent, optimiser_of
@@ -370,17 +371,22 @@ class GradientLearner(SteppedLearner):
         # After an error the step stays open.
         self._open_steps += 1
         for name in self._networks_in(section):
-            self._optimisers[name].step()
+            self._step_optimiser(name)
             self._step_local(name)
         self._open_steps -= 1
+
+    def _step_optimiser(self, name: str) -> None:
+        self._optimisers[name].step()
 
     @property
     def is_midway(self) -> bool:
         return self._open_steps > 0
 
-    def looking_ahead(self, gradient: np.ndarray, scale: float = 1.0) -> contextlib.AbstractContextManager[None]:
+    def load_gradient(self, gradient: np.ndarray, scale: float) -> None:
         copy_into(self._gradient, torch.from_numpy(gradient))
         self._gradient.mul_(scale)
+
+    def looking_ahead(self) -> contextlib.AbstractContextManager[None]:
         return self._after_trial_step(self._trained, is_sum=True)
 
     @contextlib.contextmanager
@@ -402,10 +408,10 @@ class GradientLearner(SteppedLearner):
         flat = self._trained[name]
         if flat.local.is_empty or not flat.has_gradient:
             return
-        flat.has_gradient = False
+        on_host(functools.partial(flat.note_gradient, False))
         # The user's optimiser has stepped them with the others.
-        if local := self._optimisers.get(f"{name}.{LOCAL}"):
-            local.step()
+        if f"{name}.{LOCAL}" in self._optimisers:
+            self._step_optimiser(f"{name}.{LOCAL}")
         # Not done in `average`, because in modes with rounds only potential leaders call that.
         if flat is self._first and AVERAGE in self._flats:
             self._local_ema_steps += 1
@@ -433,11 +439,18 @@ class GradientLearner(SteppedLearner):
         """
         if AVERAGE not in self._flats or next(iter(self._trained)) not in self._networks_in(section):
             return
+        self._update_average(functools.partial(self._average_weight, steps))
+
+    def _update_average(self, weight: Callable[[], float]) -> None:
+        self._flats[AVERAGE].ema_update(self._first, weight())
+
+    def _average_weight(self, steps: int) -> float:
+        """Count these steps; returns the weight of the network in the EMA's update for them."""
         decay = 1.0
         for _ in range(steps):
             self._ema_steps += 1
             decay *= self._decay(self._ema_steps)
-        self._flats[AVERAGE].ema_update(self._first, 1 - decay)
+        return 1 - decay
 
     def _decay(self, step: int) -> float:
         decay = min(self._optimiser.ema_decay, (1 + step) / (10 + step))
@@ -482,9 +495,12 @@ class GradientLearner(SteppedLearner):
 
     def restore(self, snapshot: np.ndarray | torch.Tensor) -> None:
         """Undo a pass whose gradient cannot be used: load a `snapshot`, and discard the local gradients."""
-        _load_statistics(self._groups, snapshot)
+        self._load_snapshot(snapshot)
         for flat in self._trained.values():
             flat.has_gradient = False
+
+    def _load_snapshot(self, snapshot: np.ndarray | torch.Tensor) -> None:
+        _load_statistics(self._groups, snapshot)
 
     @functools.cached_property
     def _groups(self) -> list[Group]:
@@ -591,9 +607,9 @@ class GradientLearner(SteppedLearner):
     def local_state(self) -> tuple[State, Counters]:
         """For a checkpoint: the local tensors' optimiser state and the loss scales, on the CPU; and the counters."""
         moments = {
-            f"{name}.{moment}": vector.cpu().clone()
+            f"{name}.{moment}": optimiser.read(moment).cpu().clone()
             for name, optimiser in self._local_optimisers.items()
-            for moment, vector in optimiser.moments.items()
+            for moment in optimiser.moments
         }
         moments |= {name: scale.cpu() for name, scale in self.passes.state().items()}
         counters = {name: optimiser.steps for name, optimiser in self._local_optimisers.items()}

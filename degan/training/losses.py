@@ -13,7 +13,7 @@ import torch
 import torch.nn.functional as F
 
 from degan.models.logits import Logits, over_scales, per_sample
-from degan.training.transfers import to_device
+from degan.training.host_inputs import from_host
 
 NAMES = ("non_saturating", "least_squares", "hinge", "wasserstein_gp", "heuristic")
 # The losses of which `mustangs` draws one for each batch.
@@ -88,7 +88,7 @@ def gradient_penalty(
 
     Args:
         real, fake: (batch, *sample_shape), one fake for each real; no gradient flows into them.
-        generator: draws the mixing weights, uniform in [0, 1); may be on another device.
+        generator: draws the mixing weights, uniform in [0, 1); on the CPU.
 
     Raises:
         ValueError: `real` and `fake` differ in shape.
@@ -98,9 +98,7 @@ def gradient_penalty(
     if real.shape != fake.shape:
         raise ValueError(f"gradient_penalty: reals {tuple(real.shape)} and fakes {tuple(fake.shape)} must pair up")
     weights_shape = (real.shape[0],) + (1,) * (real.dim() - 1)
-    weights = to_device(
-        torch.rand(weights_shape, generator=generator, device=generator.device), real.device, real.dtype
-    )
+    weights = from_host(lambda: torch.rand(weights_shape, generator=generator), real.device).to(real.dtype)
     interpolated = torch.lerp(fake.detach(), real.detach(), weights)
     norms: torch.Tensor = _gradients(discriminator, interpolated).norm(dim=1)
     return (norms - 1).square().mean()

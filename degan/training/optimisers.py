@@ -1,30 +1,49 @@
-"""SGD, Adam, AdamW and SOAP on one vector, using torch.optim's functional API instead of its classes.
+"""SGD, Adam, AdamW and SOAP on one vector. The first three give bitwise the results of torch.optim's classes.
 
-The classes load torch's compiler (`torch._dynamo`) with the first step, about 3 s of CPU time in every process,
-although nothing is compiled here. The functions give bitwise equal results.
+Those classes load torch's compiler (`torch._dynamo`) with the first step, about 3 s of CPU time in every process.
+
+A step of Adam or SOAP can be replayed: all that changes between steps is in its `Coefficients`. A *mask* makes them
+neutral, so that the device can skip a step without asking the host.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
-from torch.optim.adam import adam
-from torch.optim.adamw import adamw
 from torch.optim.sgd import sgd
 
 from degan.settings.schema.models import Optimiser
+from degan.training.host_inputs import Scalar, after_step, on_host, scalars
 from degan.training.names import COPIED_COVARIANCES, MOMENTS, MOMENTUM, PRECONDITIONERS
-from degan.training.preconditioner import REFRESH_EVERY, Preconditioner, Refresh, state_size
+from degan.training.preconditioner import Preconditioners, Refresh
 from degan.training.schedule import fade
 from degan.training.transfers import copy_into
 
 # The defaults of torch.optim.SGD and torch.optim.Adam.
 SGD: dict[str, Any] = {"dampening": 0, "nesterov": False, "maximize": False}
-ADAM_DEFAULTS: dict[str, Any] = {"eps": 1e-8, "amsgrad": False, "maximize": False}
+EPSILON = 1e-8
+
+
+class Coefficients(NamedTuple):
+    """The numbers in one step of Adam. With the defaults, a gradient of zeros changes nothing.
+
+    Attributes:
+        mean_weight, square_decay: 1 - beta1, and beta2.
+        square_correction: the bias correction of the second moment's root.
+        step_size: minus the learning rate, with the bias correction of the first moment.
+        weight_decay, shrinkage: the decay of Adam, and the factor on the weights that AdamW has instead.
+    """
+
+    mean_weight: Scalar = 0.0
+    square_decay: Scalar = 1.0
+    square_correction: Scalar = 1.0
+    step_size: Scalar = 0.0
+    weight_decay: Scalar = 0.0
+    shrinkage: Scalar = 1.0
 
 
 class Descent:
@@ -53,10 +72,7 @@ class Descent:
     @property
     def lr(self) -> float:
         """The learning rate of the next step."""
-        return self._rate_in(self.steps + 1)
-
-    def _rate_in(self, step: int) -> float:
-        return self.rate * math.sqrt(fade(self.decay_after, step))
+        return self.rate * math.sqrt(fade(self.decay_after, self.steps + 1))
 
     @property
     def sizes(self) -> dict[str, int]:
@@ -113,31 +129,54 @@ class Adam(Descent):
         super().__init__(values, rate, weight_decay)
         self.betas, self.is_decoupled = betas, is_decoupled
         self.moments = {name: torch.zeros_like(values.data) for name in MOMENTS}
-        self._step = torch.tensor(0.0)
 
-    @property
-    def steps(self) -> int:
-        return int(self._step)
+    def step(self, mask: torch.Tensor | None = None) -> None:
+        """A step is counted even if `mask`, bool (), is false. Its gradient must then be zeros."""
+        mean, square = (self.moments[name] for name in MOMENTS)
+        self._move(mean, square, self.betas[0], mask, is_trial=False)
+        on_host(self._count)
 
-    @steps.setter
-    def steps(self, steps: int) -> None:
-        self._step.fill_(steps)
-
-    @torch.no_grad()
-    def step(self) -> None:
-        mean, square = ([self.moments[name]] for name in MOMENTS)
-        beta1, beta2 = self.betas
-        options = {"lr": self.lr, "beta1": beta1, "beta2": beta2, "weight_decay": self.weight_decay, **ADAM_DEFAULTS}
-        update = adamw if self.is_decoupled else adam
-        update([self._values], [self._gradient], mean, square, [], [self._step], **options)
+    def _count(self) -> None:
+        self.steps += 1
 
     def trial_step(self, is_sum: bool = False) -> None:
         """A sum is applied without momentum, which would spread its effect over later steps."""
-        betas = self.betas
-        if is_sum:
-            self.betas = 0.0, betas[1]
-        super().trial_step()
-        self.betas = betas
+        mean, square = (self.moments[name].clone() for name in MOMENTS)
+        self._move(mean, square, 0.0 if is_sum else self.betas[0], None, is_trial=True)
+
+    def _coefficients(self, beta1: float) -> Coefficients:
+        """Those of the next step."""
+        step, rate, beta2 = self.steps + 1, self.lr, self.betas[1]
+        return Coefficients(
+            mean_weight=1 - beta1,
+            square_decay=beta2,
+            square_correction=(1 - beta2**step) ** 0.5,
+            step_size=-rate / (1 - beta1**step),
+            weight_decay=self.weight_decay,
+            shrinkage=1 - rate * self.weight_decay,
+        )
+
+    @torch.no_grad()
+    def _move(
+        self, mean: torch.Tensor, square: torch.Tensor, beta1: float, mask: torch.Tensor | None, is_trial: bool
+    ) -> None:
+        """Update the values and these moments."""
+        now = Coefficients(*scalars(lambda: self._coefficients(beta1), mask, Coefficients()))
+        gradient = self._gradient
+        if self.weight_decay and self.is_decoupled:
+            self._values.mul_(now.shrinkage)
+        elif self.weight_decay and torch.is_tensor(now.weight_decay):
+            gradient = gradient.addcmul(self._values, now.weight_decay)
+        elif self.weight_decay:
+            gradient = gradient.add(self._values, alpha=now.weight_decay)
+
+        mean.lerp_(gradient, now.mean_weight)
+        self._values.addcdiv_(mean * now.step_size, self._denominator(square, gradient, now))
+
+    def _denominator(self, square: torch.Tensor, gradient: torch.Tensor, now: Coefficients) -> torch.Tensor:
+        """Update the second moment; returns its corrected root."""
+        square.mul_(now.square_decay).addcmul_(gradient, gradient, value=1 - self.betas[1])
+        return square.sqrt().div_(now.square_correction).add_(EPSILON)
 
 
 class Soap(Adam):
@@ -145,7 +184,8 @@ class Soap(Adam):
 
     Args:
         shapes: of the tensors in `values`.
-        refresh_delay: the steps from copying the covariances to using their eigenvectors; below `REFRESH_EVERY`.
+        refresh_every: the steps between two copies of the covariances.
+        refresh_delay: the steps from such a copy to using its eigenvectors; below `refresh_every`.
     """
 
     def __init__(
@@ -156,74 +196,61 @@ class Soap(Adam):
         betas: tuple[float, float],
         weight_decay: float = 0.0,
         refresh_delay: int = 0,
+        refresh_every: int = Optimiser().refresh_every,
     ):
         super().__init__(values, rate, betas, weight_decay, is_decoupled=True)
-        sizes = [state_size(shape) for shape in shapes]
-        self.moments[PRECONDITIONERS] = values.data.new_zeros(sum(sizes))
-        self._tensors: list[tuple[slice, Preconditioner]] = []
-        start = 0
-        for shape, state in zip(shapes, self.moments[PRECONDITIONERS].split(sizes), strict=True):
-            stop = start + math.prod(shape)
-            if state.numel():
-                self._tensors.append((slice(start, stop), Preconditioner(shape, state)))
-            start = stop
+        self._preconditioners = Preconditioners(shapes, values.device)
+        self.moments[PRECONDITIONERS] = self._preconditioners.memory
 
-        self.refresh_delay = refresh_delay
-        self._refresh = Refresh(self._tensors, values.device, is_late=refresh_delay > 0)
+        self._refresh_delay = refresh_delay
+        self._refresh_every = refresh_every
+        self._refresh = Refresh(self._preconditioners, is_late=refresh_delay > 0)
         if refresh_delay:
             self.moments[COPIED_COVARIANCES] = self._refresh.copied
 
+    def read(self, moment: str) -> torch.Tensor:
+        return self._preconditioners.read() if moment == PRECONDITIONERS else super().read(moment)
+
     def write(self, moment: str, values: torch.Tensor) -> None:
+        if moment == PRECONDITIONERS:
+            self._preconditioners.write(values)
+            return
         super().write(moment, values)
         if moment == COPIED_COVARIANCES:
             self._refresh.note_loaded()
-        if moment == PRECONDITIONERS:
-            for _, preconditioner in self._tensors:
-                preconditioner.note_loaded()
 
-    def step(self) -> None:
-        mean, square = (self.moments[name] for name in MOMENTS)
-        self._step += 1
-        self._move(mean, square, self.betas[0], self.steps, accumulates=True)
-        if self.steps % REFRESH_EVERY == 0:
+    def step(self, mask: torch.Tensor | None = None) -> None:
+        super().step(mask)
+        after_step(lambda: self.steps, self._refresh_if_due)
+
+    def _refresh_if_due(self, step: int) -> None:
+        if step % self._refresh_every == 0:
             self._refresh.begin()
-        if self.steps >= REFRESH_EVERY and self.steps % REFRESH_EVERY == self.refresh_delay:
-            self._refresh.end(square)
-
-    def trial_step(self, is_sum: bool = False) -> None:
-        mean, square = (self.moments[name].clone() for name in MOMENTS)
-        beta1 = 0.0 if is_sum else self.betas[0]
-        self._move(mean, square, beta1, self.steps + 1, accumulates=False)
+        if step >= self._refresh_every and step % self._refresh_every == self._refresh_delay:
+            self._refresh.end(self.moments[MOMENTS[1]])
 
     @torch.no_grad()
-    def _move(self, mean: torch.Tensor, square: torch.Tensor, beta1: float, step: int, accumulates: bool) -> None:
-        """Update the values and these moments."""
-        beta2 = self.betas[1]
-        mean.lerp_(self._gradient, 1 - beta1)
-        # A resting stage, or a tensor outside the part that has arrived, does not move. A GPU would wait for the test.
-        moving = [(place, one) for place, one in self._tensors if not mean.is_cpu or mean[place].dot(mean[place])]
+    def _move(
+        self, mean: torch.Tensor, square: torch.Tensor, beta1: float, mask: torch.Tensor | None, is_trial: bool
+    ) -> None:
+        now = Coefficients(*scalars(lambda: self._coefficients(beta1), mask, Coefficients()))
+        mean.lerp_(self._gradient, now.mean_weight)
+        bases = self._preconditioners.of_moving(mean)
 
-        gradient = self._gradient.clone()
-        update = mean.clone() if beta1 else gradient
-        for place, preconditioner in moving:
-            gradient[place] = preconditioner.rotate(gradient[place], accumulates)
-            if beta1:
-                update[place] = preconditioner.rotate(mean[place])
+        gradient = bases.rotate(self._gradient, accumulates=not is_trial)
+        update = bases.rotate(mean) if beta1 else gradient
+        update = bases.rotate_back(update.div_(self._denominator(square, gradient, now)))
 
-        square.mul_(beta2).addcmul_(gradient, gradient, value=1 - beta2)
-        update /= (square / (1 - beta2**step)).sqrt_().add_(ADAM_DEFAULTS["eps"])
-        for place, preconditioner in moving:
-            update[place] = preconditioner.rotate_back(update[place])
-
-        rate = self._rate_in(step)
         if self.weight_decay:
-            self._values.mul_(1 - rate * self.weight_decay)
-        self._values.sub_(update, alpha=rate / (1 - beta1**step))
+            self._values.mul_(now.shrinkage)
+        self._values.add_(update.mul_(now.step_size))
 
 
 def optimiser_of(settings: Optimiser, values: nn.Parameter, shapes: Sequence[Sequence[int]], rate: float) -> Descent:
     if settings.algorithm == "soap":
-        return Soap(values, shapes, rate, settings.betas, settings.decay, settings.refresh_delay)
+        return Soap(
+            values, shapes, rate, settings.betas, settings.decay, settings.refresh_delay, settings.refresh_every
+        )
     if settings.algorithm == "sgd":
         return Descent(values, rate, settings.decay, settings.momentum)
     return Adam(values, rate, settings.betas, settings.decay, is_decoupled=settings.algorithm == "adamw")

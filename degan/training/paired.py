@@ -39,6 +39,8 @@ class PairedLearner(AdversarialLearner):
 
     losses = (task.TRAIN_LOSS, "d_loss", "g_loss")
     _reconstruction_name = task.TRAIN_LOSS
+    # Its batches have any structure.
+    masks = False
 
     def __init__(
         self, settings: Experiment, sample_shape: tuple[int, ...], classes: int, worker: int, device: torch.device

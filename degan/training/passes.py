@@ -73,11 +73,20 @@ class Passes:
             if not self.is_scaled:
                 run(loss)
                 return
-            scale = self._scales.get(name) or LossScale.first(self._device, self._initial_scale)
+            if name not in self._scales:
+                self._scales[name] = LossScale.first(self._device, self._initial_scale)
+            scale = self._scales[name]
             for gradient in gradients:
                 gradient.mul_(scale.factor)
             run(loss * scale.factor)
-        self._scales = self._scales | {name: scale.unscale(gradients)}
+        # In place, for a recorded step.
+        for tensor, updated in zip(scale, scale.unscale(gradients), strict=True):
+            tensor.copy_(updated)
+
+    @property
+    def tensors(self) -> list[torch.Tensor]:
+        """Those that a backward pass changes, other than the gradients."""
+        return [tensor for scale in self._scales.values() for tensor in scale]
 
     @contextlib.contextmanager
     def trial_mode(self) -> Iterator[None]:
@@ -97,4 +106,4 @@ class Passes:
     def load(self, state: Mapping[str, torch.Tensor]) -> None:
         """The inverse of `state`, ignoring other keys; a missing scale is reinitialised."""
         saved = {name.removeprefix(SCALE_PREFIX): one for name, one in state.items() if name.startswith(SCALE_PREFIX)}
-        self._scales = {name: LossScale(*one.to(self._device)) for name, one in saved.items() if self.is_scaled}
+        self._scales = {name: LossScale(*one.to(self._device).clone()) for name, one in saved.items() if self.is_scaled}

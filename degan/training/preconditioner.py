@@ -11,7 +11,9 @@ fixed number of steps after their covariances were copied.
 
 from __future__ import annotations
 
+import itertools
 import math
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
@@ -22,8 +24,7 @@ from degan.training.transfers import to_device, to_host_async
 
 # A longer axis is not rotated: the cost of a step grows with its length, and that of a refresh with the cube.
 MAX_SIDE = 256
-REFRESH_EVERY = 10
-# At each refresh, so a covariance covers about 50 steps.
+# At each refresh, so a covariance covers about five of their intervals.
 COVARIANCE_DECAY = 0.8
 # The first gradients miss some directions. Their second moment begins at this share of the mean.
 MIN_FIRST_SHARE = 0.01
@@ -47,58 +48,149 @@ def state_size(shape: Sequence[int]) -> int:
     return sum(2 * side**2 for side in rotated_sides(shape))
 
 
-class Preconditioner:
-    """Rotates the values of one tensor, which are flat in all arguments and results.
+class _Stack:
+    """Tensors of one shape, which are rotated together. Their values are (tensors, values of one) throughout.
 
     Args:
-        state: zeros, float32 (`state_size`,). It holds the whole state, so load it in place.
+        indices: the tensors' numbers in the vector.
+        memory: zeros, float32 (tensors * `state_size`,).
+
+    Attributes:
+        covariances, bases: by axis, (tensors, side, side).
     """
 
-    def __init__(self, shape: Sequence[int], state: torch.Tensor):
-        self._sides = _sides(shape)
+    def __init__(self, indices: list[int], shape: Sequence[int], memory: torch.Tensor):
+        self.indices = indices
+        self.sides = _sides(shape)
         self.covariances: dict[int, torch.Tensor] = {}
-        self._bases: dict[int, torch.Tensor] = {}
-        rotated = {axis: side for axis, side in enumerate(self._sides) if side <= MAX_SIDE}
-        pairs = state.split([2 * side**2 for side in rotated.values()])
+        self.bases: dict[int, torch.Tensor] = {}
+        rotated = {axis: side for axis, side in enumerate(self.sides) if side <= MAX_SIDE}
+        pairs = memory.split([2 * len(indices) * side**2 for side in rotated.values()])
         for (axis, side), pair in zip(rotated.items(), pairs, strict=True):
-            self.covariances[axis], self._bases[axis] = pair.view(2, side, side)
-            self._bases[axis].diagonal().fill_(1)
-        # The axes whose basis is the identity. Asking the device would make it wait.
-        self._unrotated = set(rotated)
+            self.covariances[axis], self.bases[axis] = pair.view(2, -1, side, side)
+            self.bases[axis].diagonal(dim1=1, dim2=2).fill_(1)
 
-    def rotate(self, values: torch.Tensor, accumulates: bool = False) -> torch.Tensor:
-        """The values in the eigenbasis. With `accumulates` they are a gradient, and are added to the covariances."""
+    def rotate(self, values: torch.Tensor, accumulates: bool) -> torch.Tensor:
         # Each product moves the first axis to the end, so nothing is copied. It leaves the others' covariances alone.
-        for axis, side in enumerate(self._sides):
-            rows = values.reshape(side, -1)
-            values = rows.T @ self._bases[axis] if axis in self._bases else rows.T
-            if accumulates and axis in self._bases:
-                self.covariances[axis].addmm_(rows, rows.T)
-        return values.reshape(-1)
+        for axis, side in enumerate(self.sides):
+            rows = values.reshape(len(self.indices), side, -1)
+            values = torch.bmm(rows.mT, self.bases[axis]) if axis in self.bases else rows.mT
+            if accumulates and axis in self.bases:
+                self.covariances[axis].baddbmm_(rows, rows.mT)
+        return values.flatten(1)
 
     def rotate_back(self, values: torch.Tensor) -> torch.Tensor:
-        for axis, side in reversed(list(enumerate(self._sides))):
-            rows = values.reshape(-1, side).T
-            values = self._bases[axis] @ rows if axis in self._bases else rows
-        return values.reshape(-1)
+        for axis, side in reversed(list(enumerate(self.sides))):
+            rows = values.reshape(len(self.indices), -1, side).mT
+            values = torch.bmm(self.bases[axis], rows) if axis in self.bases else rows
+        return values.flatten(1)
 
-    def adopt(self, axis: int, found: Eigenvectors, basis: torch.Tensor, square: torch.Tensor) -> None:
-        """Use new eigenvectors. The first ones also change `square`, Adam's second moment, to their basis.
 
-        Args:
-            basis: `found.basis` on the device.
-        """
-        if axis in self._unrotated:
-            along = square.view(self._sides).movedim(axis, -1)
-            along.copy_(along.sum(-1, keepdim=True) * to_device(found.shares, square.device))
-        self._bases[axis].copy_(basis.view_as(self._bases[axis]))
-        self._unrotated.discard(axis)
-        if _is_identity(found.basis):
-            self._unrotated.add(axis)
+class Rotation(NamedTuple):
+    """Changes the basis of some tensors in a vector. Its results are copies.
 
-    def note_loaded(self) -> None:
-        """After the state was overwritten."""
-        self._unrotated = {axis for axis, basis in self._bases.items() if _is_identity(basis.cpu())}
+    Attributes:
+        sizes: the number of values of each tensor of the vector.
+    """
+
+    stacks: Sequence[_Stack]
+    sizes: list[int]
+
+    def rotate(self, vector: torch.Tensor, accumulates: bool = False) -> torch.Tensor:
+        """The vector in the eigenbases. With `accumulates` it is a gradient, and is added to the covariances."""
+        return self._mapped(vector, lambda stack, values: stack.rotate(values, accumulates))
+
+    def rotate_back(self, vector: torch.Tensor) -> torch.Tensor:
+        return self._mapped(vector, _Stack.rotate_back)
+
+    def _mapped(self, vector: torch.Tensor, function: Callable[[_Stack, torch.Tensor], torch.Tensor]) -> torch.Tensor:
+        if not self.stacks:
+            return vector.clone()
+        tensors = list(vector.split(self.sizes))
+        for stack in self.stacks:
+            chosen = [tensors[index] for index in stack.indices]
+            values = torch.stack(chosen) if len(chosen) > 1 else chosen[0][None]
+            for index, result in zip(stack.indices, function(stack, values), strict=True):
+                tensors[index] = result
+        return torch.cat(tensors)
+
+
+class Axis(NamedTuple):
+    """One rotated axis of a tensor.
+
+    Attributes:
+        place, sides, number: the tensor's values in the vector, their axes, and which of those this is.
+        covariance, basis: (side, side).
+    """
+
+    place: slice
+    sides: list[int]
+    number: int
+    covariance: torch.Tensor
+    basis: torch.Tensor
+
+
+class Preconditioners:
+    """The covariances and eigenvectors of all tensors in a vector.
+
+    An accelerator rotates the tensors of one shape together, because it takes longer to start a small product than to
+    compute it. A CPU rotates each by itself, so that it can leave out those that do not move.
+
+    Attributes:
+        memory: the whole state, in an order that depends on the device.
+        axes: in the order of the vector.
+        unrotated: the indices of the axes whose basis is the identity. Asking the device would make it wait.
+    """
+
+    def __init__(self, shapes: Sequence[Sequence[int]], device: torch.device):
+        self._sizes = [math.prod(shape) for shape in shapes]
+        self.memory = torch.zeros(sum(map(state_size, shapes)), device=device)
+        groups: dict[object, list[int]] = defaultdict(list)
+        for index, shape in enumerate(shapes):
+            if state_size(shape):
+                groups[index if device.type == "cpu" else tuple(shape)].append(index)
+
+        self._stacks = []
+        start = 0
+        for indices in groups.values():
+            stop = start + len(indices) * state_size(shapes[indices[0]])
+            self._stacks.append(_Stack(indices, shapes[indices[0]], self.memory[start:stop]))
+            start = stop
+
+        self._places = list(itertools.starmap(slice, itertools.pairwise([0, *itertools.accumulate(self._sizes)])))
+        axes = [
+            Axis(self._places[index], stack.sides, axis, stack.covariances[axis][row], stack.bases[axis][row])
+            for stack in self._stacks
+            for row, index in enumerate(stack.indices)
+            for axis in stack.bases
+        ]
+        self.axes = sorted(axes, key=lambda one: one.place.start)
+        self.unrotated = set(range(len(axes)))
+
+    def of_moving(self, mean: torch.Tensor) -> Rotation:
+        """The rotation for a step with this first moment."""
+        if not mean.is_cpu:
+            return Rotation(self._stacks, self._sizes)
+        # A resting stage, or a tensor outside the part that has arrived, does not move.
+        tensors = [mean[self._places[stack.indices[0]]] for stack in self._stacks]
+        return Rotation([stack for stack, one in zip(self._stacks, tensors, strict=True) if one.dot(one)], self._sizes)
+
+    def _matrices(self) -> list[torch.Tensor]:
+        return [matrix.view(-1) for one in self.axes for matrix in (one.covariance, one.basis)]
+
+    def read(self) -> torch.Tensor:
+        """The state in the order of a checkpoint: the covariance and then the basis of each axis."""
+        return self.memory if self.memory.is_cpu or not self.axes else torch.cat(self._matrices())
+
+    def write(self, values: torch.Tensor) -> None:
+        """The inverse of `read`."""
+        if matrices := self._matrices():
+            sizes = [len(one) for one in matrices]
+            torch._foreach_copy_(matrices, to_device(values, self.memory.device).split(sizes))
+            bases = values.cpu().split(sizes)[1::2]
+            self.unrotated = {
+                index for index, one in enumerate(self.axes) if _is_identity(bases[index].view_as(one.basis))
+            }
 
 
 def _is_identity(basis: torch.Tensor) -> bool:
@@ -115,6 +207,7 @@ class Eigenvectors(NamedTuple):
 
     basis: torch.Tensor
     shares: torch.Tensor
+    is_identity: bool
 
 
 def eigenvectors(covariance: torch.Tensor) -> Eigenvectors | None:
@@ -124,7 +217,14 @@ def eigenvectors(covariance: torch.Tensor) -> Eigenvectors | None:
     if not MIN_TRACE < trace < math.inf:
         return None
     shares, vectors = torch.linalg.eigh(covariance / trace)
-    return Eigenvectors(vectors.float().contiguous(), shares.clamp(min=MIN_FIRST_SHARE / len(shares)).float())
+    basis = vectors.float().contiguous()
+    return Eigenvectors(basis, shares.clamp(min=MIN_FIRST_SHARE / len(shares)).float(), _is_identity(basis))
+
+
+def _change_basis(square: torch.Tensor, axis: Axis, first: Eigenvectors) -> None:
+    """Change Adam's second moment of the whole vector to the first eigenvectors of an axis."""
+    along = square[axis.place].view(axis.sides).movedim(axis.number, -1)
+    along.copy_(along.sum(-1, keepdim=True) * to_device(first.shares, square.device))
 
 
 class Refresh:
@@ -133,7 +233,6 @@ class Refresh:
     Small matrices are decomposed faster on the CPU, and MPS has no float64.
 
     Args:
-        tensors: the preconditioners, each with the place of its tensor in the optimiser's vector.
         is_late: whether steps lie between `begin` and `end`. A thread then computes meanwhile.
 
     Attributes:
@@ -141,11 +240,11 @@ class Refresh:
             that includes them continues bitwise.
     """
 
-    def __init__(self, tensors: Sequence[tuple[slice, Preconditioner]], device: torch.device, is_late: bool):
-        self._axes = [(place, one, axis) for place, one in tensors for axis in one.covariances]
-        self._covariances = [one.covariances[axis] for _, one, axis in self._axes]
+    def __init__(self, preconditioners: Preconditioners, is_late: bool):
+        self._preconditioners = preconditioners
+        self._covariances = [one.covariance for one in preconditioners.axes]
         self._is_late = is_late
-        self.copied = torch.zeros(sum(one.numel() for one in self._covariances), device=device)
+        self.copied = preconditioners.memory.new_zeros(sum(one.numel() for one in self._covariances))
         self._result: Callable[[], list[Eigenvectors | None]] | None = None
 
     def begin(self) -> None:
@@ -176,19 +275,26 @@ class Refresh:
         """Wait for the eigenvectors, and use them. `square` is Adam's second moment of the whole vector."""
         result = self._result or self._start()
         self._result = None
-        usable = []
-        for (place, one, axis), found in zip(self._axes, result(), strict=True):
-            if found is None:
-                one.covariances[axis].zero_()
-            else:
-                usable.append((place, one, axis, found))
+        axes, unrotated = self._preconditioners.axes, self._preconditioners.unrotated
+        usable = {}
+        for index, found in enumerate(result()):
+            if found is not None:
+                usable[index] = found
+        if dropped := [one.covariance for index, one in enumerate(axes) if index not in usable]:
+            torch._foreach_zero_(dropped)
         if not usable:
             return
 
-        flat = [found.basis.view(-1) for *_, found in usable]
+        flat = [found.basis.view(-1) for found in usable.values()]
         bases = to_device(torch.cat(flat), square.device).split([len(one) for one in flat])
-        for (place, one, axis, found), basis in zip(usable, bases, strict=True):
-            one.adopt(axis, found, basis, square[place])
+        torch._foreach_copy_([axes[index].basis.view(-1) for index in usable], bases)
+        for index, found in usable.items():
+            if index in unrotated:
+                _change_basis(square, axes[index], found)
+            if found.is_identity:
+                unrotated.add(index)
+            else:
+                unrotated.discard(index)
 
     def note_loaded(self) -> None:
         """After `copied` was overwritten: discard what is being computed from its earlier values."""

@@ -294,9 +294,11 @@ class SteppedLearner(Learner):
 
     Attributes:
         has_skipped: whether the user's code has skipped the newest batch, whose gradient is then zeros.
+        masks: whether it is a GAN that takes its steps without waiting for its device.
     """
 
     has_skipped = False
+    masks = False
 
     def extend[Part](self, build: Callable[[Any], Part]) -> Part:
         """Build an object of a mode that computes with this learner's networks, wrapped as the learner is."""
@@ -314,8 +316,12 @@ class SteppedLearner(Learner):
         """One step of the optimisers with a gradient of a section."""
         raise NotImplementedError
 
-    def looking_ahead(self, gradient: np.ndarray, scale: float = 1.0) -> contextlib.AbstractContextManager[None]:
-        """A context in which the weights have taken a trial step with `scale` times a gradient, float32 (size,)."""
+    def load_gradient(self, gradient: np.ndarray, scale: float) -> None:
+        """Set the gradient of all networks to `scale` times a vector, float32 (size,)."""
+        raise NotImplementedError
+
+    def looking_ahead(self) -> contextlib.AbstractContextManager[None]:
+        """A context in which the weights have taken a trial step with the gradient of `load_gradient`."""
         raise NotImplementedError
 
     def skip_step(self) -> None:

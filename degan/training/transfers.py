@@ -89,6 +89,39 @@ def copy_into(target: torch.Tensor, source: torch.Tensor) -> None:
         assign(target, source, is_async=has_streams(target.device))
 
 
+def upload(target: torch.Tensor, source: torch.Tensor) -> None:
+    """Copy from the host into a tensor of the same type, without waiting; the caller may modify the source at once."""
+    with device_backend.current(target.device):
+        copy_into(target, source.pin_memory() if pins_memory(target.device) else source)
+
+
+def to_host_later(values: torch.Tensor) -> Callable[[], list[float]]:
+    """Queue a copy of a few values behind the device's work; returns a function that awaits only that work."""
+    if not pins_memory(values.device):
+        return values.clone().tolist
+    with device_backend.current(values.device):
+        host = torch.empty(values.shape, dtype=values.dtype).pin_memory()
+    host.copy_(values, non_blocking=True)
+    copied = _event_now(values.device)
+
+    def fetch() -> list[float]:
+        if not copied.query():
+            copied.synchronize()
+        return host.tolist()
+
+    return fetch
+
+
+def _event_now(device: torch.device) -> Any:
+    """An event that happens when the device has finished the work that is queued now."""
+    # A plug-in has only the generic classes. On CUDA, freeing a generic event opens a context on the current GPU.
+    if device.type == "cuda":
+        return device_backend.module().current_stream(device).record_event()
+    event = torch.Event(device)
+    event.record(torch.accelerator.current_stream(device))
+    return event
+
+
 def fetch_scalars(scalars: Sequence[Any]) -> list[Any]:
     """Numbers and 0-dimensional tensors of one type as numbers. The host waits once for each device."""
     numbers = list(scalars)
@@ -111,14 +144,9 @@ def to_host_async(values: torch.Tensor) -> Callable[[], np.ndarray]:
         host = values.cpu().numpy()
         return lambda: host
     device = values.device
-    # A plug-in has only the generic classes. On CUDA, freeing a generic event opens a context on the current GPU.
     is_generic = device.type != "cuda"
     backend: Any = torch if is_generic else device_backend.module()
-    if is_generic:
-        ready = torch.Event(device)
-        ready.record(torch.accelerator.current_stream(device))
-    else:
-        ready = backend.current_stream(device).record_event()
+    ready = _event_now(device)
 
     def fetch() -> np.ndarray:
         # On the compute stream the copy would wait for the next step, and then delay the one after it.

@@ -16,7 +16,7 @@ The first stage rests meanwhile: training it on gave a worse distance in the sam
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 
 import torch
 import torch.nn.functional as F
@@ -24,6 +24,7 @@ import torch.nn.functional as F
 from degan.models.colour import amplify_chroma
 from degan.models.projected import FIRST_STAGE_SIDE, TwoStageDiscriminator
 from degan.training.gan_pair import Compared, GanPair
+from degan.training.host_inputs import from_host
 from degan.training.schedule import SECOND_STAGE
 
 # Only the means of blocks of this many output pixels are tied to the first stage, so the upsampler may change detail.
@@ -53,6 +54,10 @@ class TwoStagePair(GanPair):
         return restore
 
     @property
+    def _phase(self) -> Hashable:
+        return super()._phase, self._stages.judges_crops
+
+    @property
     def _is_adversarial(self) -> bool:
         return self._stages.judges_crops or super()._is_adversarial
 
@@ -65,7 +70,8 @@ class TwoStagePair(GanPair):
             small = self._first_stage(latents, labels)
         side = FIRST_STAGE_SIDE // factor
         # From the latents' generator, because an accumulated step draws its fakes twice.
-        corners = torch.randint(FIRST_STAGE_SIDE - side + 1, (len(real), 2), generator=self._latent_rng)
+        end, shape = FIRST_STAGE_SIDE - side + 1, (len(real), 2)
+        corners = from_host(lambda: torch.randint(end, shape, generator=self._latent_rng), self.device)
         small = _crops(small, corners, side)
         fake = self.passes.forward(self.generator.module.get_submodule("upsampler"))(small, latents, labels)
 
@@ -81,5 +87,6 @@ class TwoStagePair(GanPair):
 
 def _crops(images: torch.Tensor, corners: torch.Tensor, side: int) -> torch.Tensor:
     """A square of each image, whose top and left are a row of `corners`."""
-    pairs = zip(images, corners.tolist(), strict=True)
-    return torch.stack([image[:, top : top + side, left : left + side] for image, (top, left) in pairs])
+    positions = corners[:, :, None] + torch.arange(side, device=corners.device)  # (batch, 2, side)
+    rows = images.gather(2, positions[:, None, 0, :, None].expand(-1, images.shape[1], -1, images.shape[3]))
+    return rows.gather(3, positions[:, None, 1, None, :].expand(-1, images.shape[1], side, -1))

@@ -41,6 +41,7 @@ class AloneRunner(Runner):
         return step
 
     def step(self, step: int, next_batch: Callable[[], Batch], is_sync_point: bool) -> dict[str, float]:
+        self._training.may_lag = not is_sync_point
         losses = self.driver.step(step, next_batch)
         self._training.end()
         return losses

@@ -263,6 +263,7 @@ class Driver:
         Raises:
             UsageError: an attribute is neither an array nor a number.
         """
+        self.training.settle()
         saved = self._state.saved()
         if not saved and self._start_loads_weights:
             return encode_forms({})

@@ -9,8 +9,8 @@ from __future__ import annotations
 import contextlib
 import functools
 import time
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import FrameType
 from typing import Any
 
@@ -19,6 +19,7 @@ import torch
 
 from degan import user_code
 from degan.algorithms import Correct, Layer
+from degan.core.runtime.device_steps import DeviceSteps, Update
 from degan.core.runtime.in_place_writes import NetworkVector, WriteTracker
 from degan.core.runtime.variances import Variances
 from degan.data.base import Batch
@@ -34,6 +35,7 @@ from degan.training.buffers import TableWatch, places_of
 from degan.training.device_vector import DeviceVector
 from degan.training.flat import to_numpy
 from degan.training.guard import MAX_MAGNITUDE, NonFiniteGuard
+from degan.training.masked import MaskedLearner
 from degan.training.protocol import ALTERNATING_BY_TRIAL, DISCRIMINATOR_ONLY, Counters, Learner, Section, stepped
 from degan.training.transfers import any_nonzero, vector_to_device
 from peers.rules.remote import Remote
@@ -77,6 +79,8 @@ class Training:
         work: the batches of this step of the algorithm, or their samples if the workers' batch sizes may differ; for a
             script, what its pass returns.
         has_usable_gradient: whether this worker's newest gradient was usable; then a zero gradient is applied too.
+        may_lag: whether a step of the algorithm may end before an accelerator has reported on it. Its `losses` are then
+            those of a slightly earlier step.
         is_in_pass: whether the user's training loop (`Learner.own_pass`) is running.
         counters: the step counts to load with a `model` that includes the optimiser state.
         copies: whether arrays are copied on their way to and from the algorithm; False for a `zero_copy` class.
@@ -128,6 +132,13 @@ class Training:
         self._notes: dict[str, float] = {}
         self.optimiser_steps: Counter[Section] = Counter()
         self.has_usable_gradient = self.is_in_pass = False
+        self.may_lag = False
+        self._device_steps: DeviceSteps | None = None
+        if isinstance(learner, MaskedLearner) and learner.masks:
+            self._device_steps = DeviceSteps(learner, self._accumulate)
+        # The losses that have arrived since their means were taken, and the newest means.
+        self._arrived: dict[str, list[float]] = defaultdict(list)
+        self._means: dict[str, float] = {}
         self.counters: Counters = {}
         self.work = 0
         self._batch_work = settings.data.batch_size if settings.has_own_batch_size else 1
@@ -323,50 +334,95 @@ class Training:
             self.work += work
             self.total_steps += work
             return work
-        learner = stepped(self.learner)
         if correct is not None:
             self._check_one_gradient_a_step("corrects")
-        sections = learner.sections(self._updates)
-        sums: dict[str, float] = {}
-        steps = skipped = 0
+        sections = stepped(self.learner).sections(self._updates)
+        # The corrections are the algorithm's own code, which needs the guard's decision.
+        device_steps = self._device_steps if correct is None else None
+        update = functools.partial(self._update, is_masked=bool(device_steps), correct=correct, on_device=on_device)
+
+        def step(batches: Sequence[Batch]) -> list[Update]:
+            ahead = self._train_discriminator_ahead(batches[:-1], bool(device_steps))
+            return ahead + [update(section, batches[-1]) for section in sections]
+
+        steps = 0
         self._watch.begin_pass()
         for batch in self._batches(self.steps) if self.time_s is None else self._data_for(self.time_s):
             steps += 1
-            batch = self._train_discriminator_ahead(batch)
-            for section in sections:
-                gradient, losses, is_usable = self.guard.gradients(section, batch)
-                if is_usable and correct is not None and on_device and isinstance(gradient, torch.Tensor):
-                    gradient = self._correct_on_device(correct, gradient, section)
-                elif is_usable and correct is not None:
-                    weights = self.isolated(self.learner.parameters(section))
-                    gradient = correct(self.isolated(to_numpy(gradient)), weights, slice(*section))
-                    check_vector(gradient, "the corrected gradient")
-                    is_usable = self.guard.allows(gradient)
-                if is_usable:
-                    learner.apply(section, gradient)
-                    self.optimiser_steps[section] += 1
-                elif learner.has_skipped:
-                    learner.skip_step()
-                    skipped += 1
-                for name, value in losses.items():
-                    sums[name] = sums.get(name, 0.0) + value / self.steps
+            batches = [batch, *self._batches(self._discriminator_steps - 1)]
+            if device_steps is None:
+                for one in step(batches):
+                    self._note_losses(one)
+                    self.optimiser_steps[one.section] += one.is_usable
+            else:
+                self.optimiser_steps.update(sections)
+                device_steps.run("train", step, batches, self._receive_applied)
         self._watch.end_pass()
-        if self.time_s is not None or skipped:
-            sums = {name: total * self.steps / (steps - skipped) for name, total in sums.items()}
-        self.losses.update(sums | self._notes)
+        self._take_losses(may_lag=not self.copies)
         self.total_steps += steps
         return steps
 
-    def _train_discriminator_ahead(self, batch: Batch) -> Batch:
-        """Take all but the last of the discriminator's steps, each on its own batch; returns the last one's batch."""
+    def _update(
+        self, section: Section, batch: Batch, is_masked: bool, correct: Correct | None = None, on_device: bool = False
+    ) -> Update:
+        """Compute a section's gradient, and apply it if it is usable."""
+        if is_masked:
+            update = Update(section, *self.guard.masked_gradients(section, batch))
+            self._masked.apply_masked(section)
+            return update
+
         learner = stepped(self.learner)
-        for _ in range(self._discriminator_steps - 1):
-            (section,) = learner.sections(DISCRIMINATOR_ONLY)
-            gradient, _, is_usable = self.guard.gradients(section, batch)
-            if is_usable:
-                learner.apply(section, gradient)
-            (batch,) = self._batches(1)
-        return batch
+        gradient, losses, is_usable = self.guard.gradients(section, batch)
+        if is_usable and correct is not None and on_device and isinstance(gradient, torch.Tensor):
+            gradient = self._correct_on_device(correct, gradient, section)
+        elif is_usable and correct is not None:
+            weights = self.isolated(self.learner.parameters(section))
+            gradient = correct(self.isolated(to_numpy(gradient)), weights, slice(*section))
+            check_vector(gradient, "the corrected gradient")
+            is_usable = self.guard.allows(gradient)
+        if is_usable:
+            learner.apply(section, gradient)
+        elif learner.has_skipped:
+            learner.skip_step()
+        return Update(section, losses, is_usable)
+
+    def _train_discriminator_ahead(self, batches: Sequence[Batch], is_masked: bool) -> list[Update]:
+        """Take all but the last of the discriminator's steps, each on its own batch. Their losses are not logged."""
+        if not batches:
+            return []
+        (section,) = stepped(self.learner).sections(DISCRIMINATOR_ONLY)
+        return [self._update(section, batch, is_masked)._replace(losses={}) for batch in batches]
+
+    @property
+    def _masked(self) -> MaskedLearner:
+        assert isinstance(self.learner, MaskedLearner), "it has device steps"
+        return self.learner
+
+    def _receive_applied(self, update: Update) -> None:
+        """Note the report on a masked update, which was counted as usable."""
+        self._note_losses(update)
+        if not self.guard.count(update.is_usable):
+            self._masked.uncount(update.section)
+            self.optimiser_steps[update.section] -= 1
+
+    def _note_losses(self, update: Update) -> None:
+        for name, value in update.losses.items():
+            self._arrived[name].append(value)
+
+    def _take_losses(self, may_lag: bool) -> None:
+        """Set `losses` to the means of those that have arrived; if they lag and none has, to the earlier means."""
+        lags = self._device_steps is not None and may_lag and self.may_lag and bool(self._means)
+        if not lags:
+            self.settle()
+        if self._arrived or not lags:
+            self._means = {name: sum(values) / len(values) for name, values in self._arrived.items()}
+            self._arrived.clear()
+        self.losses.update(self._means, **self._notes)
+
+    def settle(self) -> None:
+        """Wait for an accelerator's reports on all steps, so that the step counts are exact. Raises as the guard."""
+        if self._device_steps is not None:
+            self._device_steps.settle()
 
     def _check_one_gradient_a_step(self, verb: str) -> None:
         if self._discriminator_steps > 1 and not self._has_local_discriminator:
@@ -400,32 +456,65 @@ class Training:
         # The gradient leaves the GPU only here, where peers need it.
         return self.isolated(to_numpy(self._gradient(same_batch)))
 
-    def _gradient(self, same_batch: bool = False) -> np.ndarray | torch.Tensor:
+    def _gradient(
+        self, same_batch: bool = False, on_late_skip: Callable[[], None] | None = None
+    ) -> np.ndarray | torch.Tensor:
+        """The learner's gradient of all networks.
+
+        Args:
+            on_late_skip: called if the gradient turns out to be unusable only after this call. Without it, the call
+                waits for the guard.
+        """
         assert self._next_batch is not None, "this step has data"
         self._check_one_gradient_a_step("takes")
         self.writes.before_change()
         if not same_batch:
-            self._batch = self._next_batch()
-            self.work += self._batch_work
+            batches = list(self._batches(self._discriminator_steps))
         elif self._batch is None:
             raise ValueError("this step has had no batch yet; call gradient() before gradient(same_batch=True)")
         else:
+            batches = [self._batch]
             self.on_repeat()
+        learner = stepped(self.learner)
         section = self._full_section
         if self._alternates_by_trial:
-            (section,) = stepped(self.learner).sections(ALTERNATING_BY_TRIAL)
-        with self._looking_ahead():
-            if not same_batch:
-                self._batch = self._train_discriminator_ahead(self._batch)
-            gradient, losses, self.has_usable_gradient = self.guard.gradients(section, self._batch)
-        self.losses.update(losses, **self._notes)
-        return gradient
-
-    def _looking_ahead(self) -> contextlib.AbstractContextManager[None]:
+            (section,) = learner.sections(ALTERNATING_BY_TRIAL)
         # A step with zeros would still apply momentum and weight decay.
-        if self.pending is None or not any_nonzero(self.pending) or not is_finite(self.pending):
-            return contextlib.nullcontext()
-        return stepped(self.learner).looking_ahead(self.pending, self._lookahead_scale)
+        looking_ahead: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
+        if self.pending is not None and any_nonzero(self.pending) and is_finite(self.pending):
+            learner.load_gradient(self.pending, self._lookahead_scale)
+            looking_ahead = learner.looking_ahead
+
+        if self._device_steps is None:
+            with looking_ahead():
+                self._train_discriminator_ahead(batches[:-1], is_masked=False)
+                gradient, losses, self.has_usable_gradient = self.guard.gradients(section, batches[-1])
+            self.losses.update(losses, **self._notes)
+            return gradient
+
+        def step(batches: Sequence[Batch]) -> list[Update]:
+            with looking_ahead():
+                ahead = self._train_discriminator_ahead(batches[:-1], is_masked=True)
+                return [*ahead, Update(section, *self.guard.masked_gradients(section, batches[-1]))]
+
+        def discard() -> None:
+            self.has_usable_gradient = False
+            learner.restore(learner.snapshot())
+
+        def receive(update: Update) -> None:
+            if type(update.section) is not type(section):  # One of the discriminator's further steps.
+                self._receive_applied(update)
+                return
+            self._note_losses(update)
+            if not self.guard.count(update.is_usable):
+                on_skip()
+
+        on_skip: Callable[[], None] = discard
+        self.has_usable_gradient = True
+        self._device_steps.run(("gradient", looking_ahead is contextlib.nullcontext), step, batches, receive)
+        self._take_losses(may_lag=on_late_skip is not None)
+        on_skip = on_late_skip or discard
+        return self._masked.device_gradient
 
     @property
     def can_step_on_device(self) -> bool:
@@ -435,16 +524,32 @@ class Training:
     @contextlib.contextmanager
     def step_on_device(self) -> Iterator[Remote]:
         """Compute a gradient on the device, for the caller to change within this context, and then apply it."""
-        gradient = self._gradient()
+        # For each masked step with this gradient, whether its shared tensors obey the mask.
+        applied: list[bool] = []
+
+        def uncount() -> None:
+            for masks_shared in applied:
+                self._masked.uncount(self._full_section, masks_shared)
+                self.optimiser_steps[self._full_section] -= masks_shared
+
+        gradient = self._gradient(on_late_skip=uncount)
         assert isinstance(gradient, torch.Tensor), "it is on the accelerator"
+        # A masked gradient adds nothing to the bound. It is below `MAX_MAGNITUDE`, and 1.5 times that can be squared.
         vector = DeviceVector(gradient, self.guard.largest)
         yield vector
         assert vector.bound is not None, "it had one before"
         # Synchronise with the device only if the bound is inconclusive.
         is_usable = vector.bound < MAX_MAGNITUDE / 2 or self.guard.allows_combined(gradient)
-        if is_usable and (self.has_usable_gradient or vector.bound):
+        if not is_usable or not (self.has_usable_gradient or vector.bound):
+            return
+
+        self.optimiser_steps[self._full_section] += 1
+        if self._device_steps is None:
             stepped(self.learner).apply(self._full_section, gradient)
-            self.optimiser_steps[self._full_section] += 1
+            return
+        is_own = not vector.bound
+        applied.append(is_own)
+        self._masked.run_step(("apply", is_own), lambda _: self._masked.apply_masked(self._full_section, is_own))
 
     def isolated(self, values: np.ndarray) -> np.ndarray:
         """Copy an array to or from the algorithm, unless that is `zero_copy`. The rehearsal refuses other types."""
@@ -462,7 +567,8 @@ class Training:
     def end(self) -> None:
         """Update the EMA after the steps that were taken. Raises as `Variances.check`."""
         for section, steps in self.optimiser_steps.items():
-            self.learner.average(section, steps)
+            if steps > 0:
+                self.learner.average(section, steps)
         self.variances.check()
 
 

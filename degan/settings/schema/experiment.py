@@ -85,6 +85,9 @@ class Experiment(Settings, frozen=True, kw_only=True):
     """Where the networks are trained: `cpu`, or any accelerator that torch has, such as `cuda`, `cuda:1`, `mps` or
     `xpu`. `auto` is `cuda` if there is one. Without a number a host's GPUs go to its workers in turn. See
     [GPUs](gpu.md)."""
+    capture: Private[bool | Literal["auto"]] = "auto"
+    """Whether a CUDA GPU records a GAN's step once, and then replays it. `auto` does unless the networks run custom
+    code. See [the captured step](gpu.md#the-captured-step)."""
     recipe: Private[Kind | None] = None
     """Gives a GAN [tuned settings](recipes.md) for this kind of images. A value that you give always wins."""
     recipe_version: Private[Literal[1, 2, 3, 4]] = 1

@@ -102,7 +102,7 @@ class Projected(Settings, frozen=True, tag_field="name", tag="projected"):
     scales: Added[Literal[3, 4, 5]] = 3
     """The discriminator's heads: on the stem of the ResNet and on its first stages. Later stages see larger shapes."""
     lean: Added[bool] = False
-    """Use faster forms of some operators on CPUs. Their results differ slightly."""
+    """Changes no network. With `recipe_version` 1 or 2, it selects two stages for large images."""
     two_stages: Added[bool] = False
     """For 128 or 256 pixels: the first 60% of the run trains a generator of 64 pixels, and the rest an upsampler,
     on crops. See [large images](gans.md#large-images)."""
@@ -247,6 +247,9 @@ AnyClassifier = (
 AnyOwn = OwnModel | OwnClassifier | OwnTask
 
 
+MAX_REFRESH_EVERY = 10_000
+
+
 class Optimiser(Settings, frozen=True):
     """Adam, AdamW, SGD or SOAP: `lr` is a classifier's rate, the other rates and the EMA's decay are a GAN's.
 
@@ -289,9 +292,11 @@ class Optimiser(Settings, frozen=True):
     """The momentum of `sgd`."""
     lr_scale: Added[Rate] = 1.0
     """A factor on all learning rates, also those of your own optimiser."""
-    refresh_delay: Added[Annotated[int, msgspec.Meta(ge=0, le=9)]] = 0
-    """`soap` computes eigenvectors in every tenth step. With a delay, a thread computes them, and they are used this
-    many steps later, so that a GPU need not wait. Other optimisers ignore it."""
+    refresh_every: Added[Annotated[int, msgspec.Meta(ge=1, le=MAX_REFRESH_EVERY)]] = 10
+    """The steps between two computations of the eigenvectors of `soap`. Other optimisers ignore it."""
+    refresh_delay: Added[Natural] = 0
+    """With a delay, a thread computes those eigenvectors, and they are used this many steps later, so that a GPU need
+    not wait. It must be below `refresh_every`."""
 
     @property
     def decay(self) -> float:
@@ -304,6 +309,11 @@ class Optimiser(Settings, frozen=True):
             raise SettingsError(
                 f"optimiser.momentum: applies only to sgd ({self.algorithm} uses optimiser.betas); set "
                 "optimiser.algorithm: sgd, or leave it out"
+            )
+        if self.refresh_delay >= self.refresh_every:
+            raise SettingsError(
+                f"optimiser.refresh_delay: expected less than optimiser.refresh_every ({self.refresh_every}), got "
+                f"{self.refresh_delay}; lower it, or raise that"
             )
         if self.decay_after and self.algorithm == "sgd":
             raise SettingsError(

@@ -242,6 +242,7 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"]):
             if isinstance(model, AnyOwn):
                 self._replicas.note_initial()
 
+        self._training.may_lag = not is_sync_point
         with self._backend.step(step, is_last=step == self.length.last):
             losses = self.driver.step(step, next_batch)
         self._training.end()
