@@ -85,12 +85,14 @@ class StepCosts(NamedTuple):
     """The time to train on a batch, to generate a sample and to read one; and the weights that workers share.
 
     `batch_s` is infinite if the batch does not fit into the device's memory.
+        refresh_s: the eigenvectors of one of SOAP's refreshes.
     """
 
     batch_s: float
     sample_s: float
     read_s: float
     values: int
+    refresh_s: float = 0.0
 
 
 class EvaluationCosts(NamedTuple):

@@ -43,14 +43,14 @@ MIN_IMAGES_PER_CLASS = 5
 # A shared discriminator begins worse than local ones, and sends more. It had caught up after 9 to 11 epochs over a
 # shard, and was better after 14 to 17.
 SHARED_FROM_EPOCHS = 10
+# The eigenvectors get so many times the time that they need on an idle machine.
+REFRESH_MARGIN = 1.5
 GENERATOR_LR = "optimiser.generator_lr"
 
 
 def fit(draft: Draft, kind: Kind) -> Draft:
     """The draft with the recipe's networks and metrics. Without data it gets those of a short run."""
     draft = _with_metrics(_with_classes(draft), kind)
-    if kind == "photos" and not draft.machine.gpus:
-        draft = draft.set({"model.lean": True})
     draft = _at_size(draft.set({"model.width": WIDTH}), kind, draft.options.size or SIZES[kind][0])
     if draft.found is None:
         return draft
@@ -73,7 +73,7 @@ def fit(draft: Draft, kind: Kind) -> Draft:
         draft = draft.note(
             f"in about {round(epochs, -3):,.0f} epochs the networks may memorise the images; check the report's copies"
         )
-    return _with_loaders(draft)
+    return _with_loaders(_with_refresh(draft))
 
 
 def _with_discriminator(draft: Draft, kind: Kind) -> Draft:
@@ -180,6 +180,15 @@ def _at_image_size(draft: Draft, steps: int) -> int:
     if draft.settings.image_size in recipes.ONE_STAGE:
         return LARGE_IMAGE_FACTOR * steps
     return steps
+
+
+def _with_refresh(draft: Draft) -> Draft:
+    """A GPU must not wait for SOAP's eigenvectors, so with fast steps they come later, and less often."""
+    delay = math.ceil(REFRESH_MARGIN * draft.step.refresh_s / draft.step.batch_s)
+    if not draft.machine.gpus or delay <= draft.settings.optimiser.refresh_delay:
+        return draft
+    every = 10 * (delay // 10 + 1)
+    return draft.set({"optimiser.refresh_every": every, "optimiser.refresh_delay": every - 1})
 
 
 def _with_loaders(draft: Draft) -> Draft:

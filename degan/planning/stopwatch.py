@@ -12,7 +12,8 @@ import numpy as np
 import torch
 from msgspec.structs import replace
 
-from degan.data.base import Source
+from degan.core.runtime.training import Training
+from degan.data.base import Batch, Source
 from degan.data.shard import Shard
 from degan.errors import DeviceMemoryError
 from degan.features.verdict.baseline import NUM_SEEDS
@@ -22,19 +23,20 @@ from degan.metrics.utility_evaluator import MAX_SAMPLES, MIN_SAMPLES, SAMPLES_PE
 from degan.models.backbone import PretrainedNetwork
 from degan.planning.inputs import Dataset, EvaluationCosts, StepCosts
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.models import Optimiser
+from degan.settings.schema.models import MAX_REFRESH_EVERY
 from degan.storage.runs.metrics import LIKENESS_SAMPLES
-from degan.training import build, device_memory
+from degan.training import build, capture, device_memory
 from degan.training.gan_pair import GanPair
 from degan.training.learner import GradientLearner
-from degan.training.preconditioner import REFRESH_EVERY, eigenvectors, rotated_sides
-from degan.training.protocol import ALTERNATING_BY_TRIAL
+from degan.training.preconditioner import eigenvectors, rotated_sides
 from degan.training.schedule import SECOND_STAGE
 from peers.codecs.base import round_trip
 from peers.codecs.registry import CODECS
 from peers.doctor.link import Link
 
 TIMED_CALLS, TIMED_IMAGES, TIMED_UTILITY_STEPS, TIMED_VALUES = 3, 16, 25, 1_000_000
+# The steps of one timed call on an accelerator, which overlaps them.
+TIMED_DEVICE_STEPS = 8
 LOOPBACK_S = 0.001
 # On a CPU, a second call of this length is the last. The first alone is no measure: it may import a library.
 ENOUGH_S = 1.0
@@ -80,6 +82,24 @@ def _eigenvectors_s(side: int, threads: int) -> float:
     return median_time_s(lambda: eigenvectors(covariance), threads)
 
 
+def _refresh_s(learner: GradientLearner, threads: int) -> float:
+    """For all of SOAP's covariances."""
+    weights = [one for network in learner.trained_modules.values() for one in network.parameters() if one.requires_grad]
+    return sum(_eigenvectors_s(side, threads) for one in weights for side in rotated_sides(one.shape))
+
+
+def _as_timed(settings: Experiment) -> Experiment:
+    """The settings of a typical step: after the warm start, and between two of SOAP's refreshes."""
+    traits = settings.mode.traits
+    has_own_steps = traits.uses_peer_discriminators or traits.evolves
+    return replace(
+        settings,
+        regularisation=replace(settings.regularisation, warm_start=0),
+        optimiser=replace(settings.optimiser, refresh_every=MAX_REFRESH_EVERY),
+        capture=False if has_own_steps else settings.capture,
+    )
+
+
 class Stopwatch:
     """Measures each cost once. Its methods raise UsageError if the networks do not fit the data."""
 
@@ -105,7 +125,7 @@ class Stopwatch:
             settings.regularisation,
             settings.keep_local,
             settings.optimiser.algorithm,
-            settings.optimiser.refresh_delay,
+            settings.optimiser.mixed_precision,
             settings.data.batch_size,
             threads,
         )
@@ -119,30 +139,23 @@ class Stopwatch:
 
     def _time_step(self, settings: Experiment, threads: int) -> StepCosts:
         source = self._train.resized(settings.image_size)
-        # A step of the warm start leaves out the discriminator.
-        settings = replace(settings, regularisation=replace(settings.regularisation, warm_start=0))
+        refresh_every = settings.optimiser.refresh_every
+        settings = _as_timed(settings)
         learner = build.of_source(settings, source, 0, self._device)
         size = settings.data.batch_size
         shard = Shard(source, np.arange(size) % len(source), 0, 0, size)
         learner.adapt_to(shard)
         batch = shard.next_batch()
-        has_trial = settings.has_discriminator and settings.mode.traits.exchanges_gradients
-        (section,) = learner.sections(ALTERNATING_BY_TRIAL if has_trial else "simultaneous")
+        batch = batch._replace(samples=batch.samples.to(self._device))
 
-        def step() -> None:
-            gradient, losses = learner.gradients(section, batch)
-            learner.apply(section, gradient)
-            float(next(iter(losses.values())))
-
-        # The first step prepares the kernels.
-        step()
-        batch_s = self._time(step, threads)
+        batch_s = self._batch_s(settings, learner, batch, threads)
         if settings.has_two_stages:
             learner.set_progress(SECOND_STAGE)
-            step()
-            batch_s = SECOND_STAGE * batch_s + (1 - SECOND_STAGE) * self._time(step, threads)
-        if settings.optimiser.algorithm == "soap":
-            batch_s += self._refresh_share_s(learner, settings.optimiser, batch_s, threads)
+            batch_s = SECOND_STAGE * batch_s + (1 - SECOND_STAGE) * self._batch_s(settings, learner, batch, threads)
+        refresh_s = _refresh_s(learner, threads) if settings.optimiser.algorithm == "soap" else 0.0
+        if self._device.type == "cpu":
+            # An accelerator trains meanwhile. On a CPU, the thread takes its time from the training.
+            batch_s += refresh_s / refresh_every
 
         sample_s = 0.0
         if isinstance(learner, GanPair):
@@ -151,18 +164,29 @@ class Stopwatch:
                 sample_s = self._time(lambda: learner.generator.module(latents).cpu(), threads) / size
         random = np.random.default_rng(len(self._steps))
         read_s = median_time_s(lambda: source.take(random.integers(len(source), size=TIMED_IMAGES)), 1) / TIMED_IMAGES
-        return StepCosts(batch_s, sample_s, read_s, learner.size)
+        return StepCosts(batch_s, sample_s, read_s, learner.size, refresh_s)
 
-    def _refresh_share_s(self, learner: GradientLearner, optimiser: Optimiser, batch_s: float, threads: int) -> float:
-        """What SOAP's refresh adds to a batch, on average. The timed steps end before the first one."""
-        refresh_s = 0.0
-        for network in learner.trained_modules.values():
-            sides = [side for one in network.parameters() if one.requires_grad for side in rotated_sides(one.shape)]
-            refresh_s += sum(_eigenvectors_s(side, threads) for side in sides)
-        if self._device.type != "cpu":
-            # The device trains meanwhile. On a CPU, the thread takes its time from the training.
-            refresh_s = max(0.0, refresh_s - optimiser.refresh_delay * optimiser.accumulate * batch_s)
-        return refresh_s / (REFRESH_EVERY * optimiser.accumulate)
+    def _batch_s(self, settings: Experiment, learner: GradientLearner, batch: Batch, threads: int) -> float:
+        """The time of a step as a worker takes it: on a GPU, the replay of its recording."""
+        training = Training(settings, learner, lambda line: None, steps=1)
+        training.time_s = None
+        training.copies = False
+        training.may_lag = True
+
+        def train(steps: int) -> None:
+            for _ in range(steps):
+                training.begin(lambda: batch)
+                if settings.mode.traits.exchanges_gradients:
+                    training.apply(training.gradient())
+                else:
+                    training.train()
+                training.end()
+            training.settle()
+
+        # The first step prepares the kernels, and the next ones the recording.
+        train(1 + capture.EAGER_STEPS + capture.CHECKED_STEPS if learner.masks else 1)
+        steps = TIMED_DEVICE_STEPS if learner.masks else 1
+        return self._time(lambda: train(steps), threads) / steps
 
     def evaluation(self, settings: Experiment, threads: int) -> EvaluationCosts:
         run, dataset, step = settings.run, self._dataset, self.step(settings, threads)
