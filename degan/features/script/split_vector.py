@@ -8,6 +8,7 @@ it once, and computes bitwise what it would on a whole copy.
 from __future__ import annotations
 
 import bisect
+import functools
 import itertools
 import math
 from collections import Counter
@@ -182,8 +183,11 @@ class SplitVector:
             self._writable(block)[inner].zero_()
 
     def divide(self, divisor: int) -> None:
+        # CUDA would multiply by the reciprocal of a Python scalar, which rounds differently from a peer's CPU.
+        divisor_on = functools.cache(lambda device: torch.full((), divisor, dtype=torch.float32, device=device))
         for block in self._blocks:
-            self._writable(block).div_(divisor)
+            values = self._writable(block)
+            values.div_(divisor_on(values.device))
 
     def accumulate(self, other: Remote) -> None:
         for start, stop in itertools.pairwise(self._starts):
