@@ -19,6 +19,7 @@ from degan.models.evaluating import device_of, evaluating
 from degan.models.input_forms import TRIAL_BATCH_SIZE, InputForm
 from degan.settings.schema.models import OwnModel
 from degan.utils.device_draws import drawn_on_cpu
+from degan.utils.index_checks import checked_indices
 
 LABEL_PARAMETER = re.compile(r"y|c|cls|.*(label|class|cond|target).*")
 # The attribute of a generator that has the name of its last activation.
@@ -132,8 +133,8 @@ def _warn_if_labels_unused(name: str, network: nn.Module, classes: int) -> nn.Mo
 def _check_last_class(name: str, network: nn.Module, shape: tuple[int, ...]) -> nn.Module:
     """Try a conditional network on the highest label. Raises UsageError if it was built for fewer classes."""
     classes = int(vars(network)["classes"])
-    with evaluating(network), torch.no_grad():
-        device = device_of(network)
+    device = device_of(network)
+    with evaluating(network), torch.no_grad(), checked_indices(device):
         inputs = (
             torch.zeros(TRIAL_BATCH_SIZE, *shape, device=device),
             torch.full((TRIAL_BATCH_SIZE,), classes - 1, device=device),

@@ -36,6 +36,7 @@ from degan.storage.runs.model_names import Name
 from degan.storage.runs.provenance import RunUnit
 from degan.training import class_digest
 from degan.training.random_generators import seeded
+from degan.utils.index_checks import checked_indices
 
 # The key in a file's metadata.
 KEY = class_gain.DESCRIPTION
@@ -207,7 +208,9 @@ def with_output_type(description: Description, network: nn.Module, is_corrected:
 
     def outputs_of(samples: torch.Tensor) -> torch.Tensor:
         with on_original_device(network) as device, torch.no_grad(), seeded(0, device), preserve_state(network):
-            return torch.as_tensor(user_code.call("classifier", network, samples.to(device))).cpu()
+            with checked_indices(device):
+                outputs = user_code.call("classifier", network, samples.to(device))
+            return torch.as_tensor(outputs).cpu()
 
     samples = trial_samples(network, _TRIAL_SAMPLES, description.sample_shape, torch.Generator().manual_seed(0))
     with contextlib.suppress(UsageError):
