@@ -24,10 +24,13 @@ from degan.training.keep_local import LAST_LAYER, local_tensors
 from degan.training.learner import GradientLearner
 from degan.training.names import CLASSIFIER, DISCRIMINATOR, GENERATOR
 from degan.training.random_generators import seeded
+from degan.utils.index_checks import checked_indices
 from degan.utils.seeds import libraries_seeded
 
 # The axes that have one entry per class, by NETWORK.TENSOR.
 Axes = dict[str, tuple[int, ...]]
+# A change of the gradient counts if it is this many times that between two passes on the same batch.
+_NOISE_FACTOR = 8
 
 
 def earlier_labels(before: Sequence[str], names: Sequence[str]) -> list[int | None]:
@@ -80,17 +83,30 @@ def _ignores_labels(learner: GradientLearner, settings: Experiment, source: Sour
         raw_labels.with_label(one, key, (int(label or 0) + 1) % count) for one, label in zip(items, labels, strict=True)
     ]
     gradients = []
-    for variant in (items, shifted):
+    for variant in (items, items, shifted):
         restore = learner.stash_state()
         try:
-            with seeded(0, learner.device), libraries_seeded(0), learner.passes.trial_mode():
+            with (
+                seeded(0, learner.device),
+                libraries_seeded(0),
+                learner.passes.trial_mode(),
+                checked_indices(learner.device),
+            ):
                 batch = Batch(source.collate(variant), torch.zeros(len(variant), dtype=torch.int64))
                 gradients.append(torch.as_tensor(learner.gradients((0, learner.size), batch)[0]).clone())
         except UsageError:
             return False
         finally:
             restore()
-    return not learner.has_skipped and bool(gradients[0].any()) and torch.allclose(gradients[0], gradients[1])
+    return not learner.has_skipped and bool(gradients[0].any()) and _is_within_noise(*gradients)
+
+
+def _is_within_noise(gradient: torch.Tensor, repeated: torch.Tensor, other: torch.Tensor) -> bool:
+    """Whether `other` differs from a gradient about as little as a repetition does. A GPU sums in varying order."""
+    # A repetition may sum in the same order by chance.
+    rounding = torch.finfo(gradient.dtype).eps * float(gradient.abs().max())
+    noise = max(float((repeated - gradient).abs().max()), rounding)
+    return math.isfinite(noise) and torch.allclose(gradient, other, atol=_NOISE_FACTOR * noise)
 
 
 def class_axes(learner: GradientLearner, settings: Experiment) -> Axes | None:
