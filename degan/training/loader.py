@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import gc
 import multiprocessing.context
 import multiprocessing.queues
 import os
@@ -33,11 +34,13 @@ from degan.data.random_generators import find_reachable
 from degan.data.shard import Shard
 from degan.errors import DataError, UsageError
 from degan.settings.schema.experiment import Experiment
+from degan.training import pinning
 from degan.training.device_shard import DeviceShard
 from degan.training.random_generators import RNG_LOCK
 from degan.training.transfers import pins_memory, to_device
 from degan.utils.die_with_parent import die_with_parent
 from degan.utils.forking import reopen_files
+from degan.utils.heap import collector_paused
 from degan.utils.seeds import generators_seeded, libraries_seeded, spawn_seed
 
 # How long a batch may take, and how often the loader workers are checked meanwhile.
@@ -239,7 +242,7 @@ class Loader:
                 batch_size=None,
                 sampler=shard.batches_from(number),
                 num_workers=self._data.num_workers,
-                collate_fn=lambda batch: batch,
+                collate_fn=pinning.wrap_unpinnable,
                 pin_memory=pins_memory(self._device),
                 timeout=POLL_S,
                 worker_init_fn=lambda _: _init_worker(parent),
@@ -249,7 +252,9 @@ class Loader:
                 prefetch_factor=self._data.prefetch_factor or PREFETCH_FACTOR,
             )
             try:
-                return iter(loader)
+                # No collection may run in a fork before `_init_worker`.
+                with collector_paused():
+                    return map(pinning.unwrap, iter(loader))
             except (OSError, AssertionError) as error:
                 raise UsageError(f"data.num_workers: cannot start loader workers ({error}); lower it") from None
 
@@ -277,6 +282,9 @@ class Loader:
 
 def _init_worker(parent: int) -> None:
     """Ignore signals: a terminal or a scheduler signals all processes, and the current step still needs batches."""
+    # Inherited garbage may hold CUDA events or pinned tensors. Freeing them calls the driver, which fails in a fork.
+    gc.freeze()
+    gc.enable()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
     if sys.platform == "linux":
