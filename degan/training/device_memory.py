@@ -72,7 +72,7 @@ def offload_to_cpu(network: nn.Module) -> nn.Module | Callable[[], nn.Module]:
 
 
 def release() -> None:
-    """Release unused device memory; does nothing in a process that has used no device."""
+    """Release unused device memory and pinned memory; does nothing in a process that has used no device."""
     module = device_backend.module()
     if module is not None and getattr(module, "is_initialized", module.is_available)():
         # Learners have reference cycles.
@@ -80,6 +80,18 @@ def release() -> None:
         # A plug-in may have no caching allocator, and then nothing to release.
         with contextlib.nullcontext() if hasattr(module, "empty_cache") else contextlib.suppress(RuntimeError):
             (module if hasattr(module, "empty_cache") else torch.accelerator).empty_cache()
+        if torch.cuda.is_initialized():
+            _release_pinned_memory()
+
+
+def _release_pinned_memory() -> None:
+    """torch caches every pinned block, rounded up to a power of two, and `empty_cache` leaves them page-locked."""
+    opened = [index for index in range(device_backend.listed()) if torch._C._cuda_hasPrimaryContext(index)]
+    if opened:
+        # Freeing a block would open a context on the current GPU.
+        with device_backend.current(torch.device("cuda", opened[0])):
+            # `torch.accelerator.empty_host_cache` does the same, but is missing in torch 2.11.
+            torch._C._host_emptyCache()
 
 
 @contextlib.contextmanager
