@@ -18,6 +18,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import hashlib
+import itertools
 import logging
 import math
 from collections.abc import Callable, Iterable, Sequence
@@ -26,11 +27,12 @@ import numpy as np
 import safetensors.torch
 import torch
 
-from degan.data.base import Source
+from degan.data.base import Source, batch_size_for
 from degan.metrics import frechet, real_images
 from degan.metrics.dinov2 import MAX_SMALL_SIDE, Dinov2
 from degan.metrics.kid_precision_recall import precision, proximity
 from degan.storage.runs import metrics as table
+from degan.training.transfers import to_device
 from degan.utils.advancing import counted
 from degan.utils.atomic import write_atomically
 from degan.utils.cache import locked
@@ -47,10 +49,21 @@ MAX_REFERENCE_IMAGES = 1024
 COPY_THRESHOLD = 0.6
 EXACT_THRESHOLD = 0.2
 NEAREST_PAIRS = 8
-BATCH_SIZE, SEED, LOCK_TIMEOUT_S = 16, 1019, 3600.0
+# A CPU gains nothing from larger batches. Real images are read in batches of this size on any device, because a batch
+# seeds its noise.
+BATCH_SIZE = 16
+DEVICE_BATCH_SIZE = 256
+SEED, LOCK_TIMEOUT_S = 1019, 3600.0
 
 # Changes images, given with their indices.
 Change = Callable[[torch.Tensor, np.ndarray], torch.Tensor]
+
+
+def batch_size_on(device: torch.device, sample_shape: Sequence[int], limit: int | None) -> int:
+    """Return the number of images for one pass of DINOv2. `limit` is `run.evaluate_batch_size`."""
+    if device.type == "cpu":
+        return min(BATCH_SIZE, limit or BATCH_SIZE)
+    return limit or batch_size_for(DEVICE_BATCH_SIZE, sample_shape)
 
 
 class _Comparison:
@@ -58,6 +71,7 @@ class _Comparison:
 
     Args:
         flips: whether the training mirrors the images, so that a mirrored one is a copy too.
+        batch_size: the number of images for one pass of the network.
 
     Attributes:
         pairs: set by `measure`: the samples nearest to a training image, followed by those training images.
@@ -72,8 +86,10 @@ class _Comparison:
         valid: Source | None,
         max_valid: int = MAX_HELD_OUT_IMAGES,
         flips: bool = False,
+        batch_size: int = BATCH_SIZE,
     ):
         self._network, self._train, self._train_indices = network, train, indices
+        self._batch_size = batch_size
         self._training = self._real_features(train, indices)
         # What is searched for copies: these features, and then those of the mirrored images.
         self._searched = self._training
@@ -99,25 +115,30 @@ class _Comparison:
             with contextlib.suppress(FileNotFoundError, safetensors.SafetensorError):
                 return safetensors.torch.load(path.read_bytes())["features"]
             log.info("computing the DINOv2 features of %d real images (once)", len(indices))
-            features = torch.cat([self._network.features(take(one)) for one in counted(batches, "real images")])
+            groups = itertools.batched(batches, max(1, self._batch_size // BATCH_SIZE), strict=False)
+            images = self._passes(
+                (torch.cat([take(one) for one in group]) for group in groups), "real images", len(indices)
+            )
+            features = torch.cat([self._network.features(batch) for batch in images])
             write_atomically(path, safetensors.torch.save({"features": features}))
         return features
+
+    def _passes(self, batches: Iterable[torch.Tensor], what: str, total: int) -> Iterable[torch.Tensor]:
+        """Split batches of `total` images for the network, and note the progress."""
+        return counted((part for batch in batches for part in batch.split(self._batch_size)), what, total, len)
 
     def _sample_features(self, batches: Iterable[torch.Tensor], total: int) -> torch.Tensor:
         """Return the features of the samples, and set `pairs` and `valid_distance`. `total` is for the progress."""
         pieces = []
         # For each of the closest samples: its distance, the index of the training image, and the sample.
         nearest: list[tuple[float, int, torch.Tensor]] = []
-        parts = (part for batch in batches for part in batch.split(BATCH_SIZE))
-        for samples in counted(parts, "samples", total, len):
+        for samples in self._passes(batches, "samples", total):
             pieces.append(self._network.features(samples))
             distances, train_indices = torch.cdist(pieces[-1], self._searched).min(dim=1)
-            nearest += zip(
-                distances.tolist(), (train_indices % len(self._training)).tolist(), samples.cpu(), strict=True
-            )
+            nearest += zip(distances.tolist(), (train_indices % len(self._training)).tolist(), samples, strict=True)
             nearest = sorted(nearest, key=lambda pair: pair[0])[:NEAREST_PAIRS]
         originals = self._train.take(self._train_indices[[index for _, index, _ in nearest]])
-        self.pairs = torch.cat([torch.stack([sample for _, _, sample in nearest]), originals])
+        self.pairs = torch.cat([torch.stack([sample for _, _, sample in nearest]).cpu(), originals])
 
         features = torch.cat(pieces)
         self.valid_distance = None if self._valid is None else _frechet_distance(features, self._valid)
@@ -146,9 +167,12 @@ class _Comparison:
 class Dinov2Metrics(_Comparison):
     """The Frechet distance to the training images. Its floor is between real images (at most half) and the others."""
 
-    def __init__(self, network: Dinov2, train: Source, test: Source, valid: Source | None = None):
+    def __init__(
+        self, network: Dinov2, train: Source, test: Source, valid: Source | None = None, batch_size: int = BATCH_SIZE
+    ):
         max_images = MAX_TRAIN_IMAGES if max(train.sample_shape[1:]) <= MAX_SMALL_SIDE else MAX_LARGE_TRAIN_IMAGES
-        super().__init__(network, train, np.random.default_rng(SEED).permutation(len(train))[:max_images], valid)
+        indices = np.random.default_rng(SEED).permutation(len(train))[:max_images]
+        super().__init__(network, train, indices, valid, batch_size=batch_size)
         self._held_out_features = self._held_out(test)
         self._held_out_distances = torch.cdist(self._held_out_features, self._training).min(dim=1).values
 
@@ -190,6 +214,7 @@ class Likeness(_Comparison):
         is_conditional: bool = False,
         max_reference: int = MAX_REFERENCE_IMAGES,
         flips: bool = False,
+        batch_size: int = BATCH_SIZE,
     ):
         self._count = count
         self._split = real_images.split(train, max_reference, count, is_conditional)
@@ -199,7 +224,7 @@ class Likeness(_Comparison):
         if len(train) <= real_images.MAX_FULL_SEARCH:
             searched = np.concatenate([compared, np.setdiff1d(np.arange(len(train)), compared)])
             self._searched_share = 1.0
-        super().__init__(network, train, searched, valid, min(max_reference, MAX_HELD_OUT_IMAGES), flips)
+        super().__init__(network, train, searched, valid, min(max_reference, MAX_HELD_OUT_IMAGES), flips, batch_size)
 
         self._compared = self._training[: len(compared)]
         self._reference = self._compared[len(real) :].numpy()
@@ -282,7 +307,7 @@ def _pick(batches: Iterable[torch.Tensor], places: np.ndarray) -> Iterable[torch
         is_picked = np.isin(np.arange(start, start + len(batch)), places)
         start += len(batch)
         if is_picked.any():
-            yield batch[torch.from_numpy(is_picked)]
+            yield batch[to_device(torch.from_numpy(np.flatnonzero(is_picked)), batch.device)]
 
 
 def _median_neighbour_distance(features: torch.Tensor) -> torch.Tensor:

@@ -295,10 +295,11 @@ class Evaluator:
         }
 
     def _prepare_dinov2(self, train: Source, test: Source) -> None:
-        from degan.metrics.dinov2_metrics import Dinov2Metrics, Likeness
+        from degan.metrics.dinov2_metrics import Dinov2Metrics, Likeness, batch_size_on
 
+        batch_size = batch_size_on(self._device, train.sample_shape, self._settings.run.evaluate_batch_size)
         if network := self._dinov2.get("fd_dinov2"):
-            self._dinov2_metrics = Dinov2Metrics(network, train, test, self._valid)
+            self._dinov2_metrics = Dinov2Metrics(network, train, test, self._valid, batch_size)
         if network := self._dinov2.get("dinov2"):
             # The test set is then among the training images.
             held_out = None if self._settings.data.is_one_part else test
@@ -311,6 +312,7 @@ class Evaluator:
                 self._settings.conditional,
                 self._settings.run.evaluate_reals,
                 self._settings.data.flip,
+                batch_size,
             )
 
     @torch.no_grad()

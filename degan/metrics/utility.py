@@ -21,7 +21,7 @@ from degan.metrics.feature_classifier import reduce
 from degan.models.evaluating import device_of
 from degan.training.moving import move_to_device
 from degan.training.random_generators import CPU
-from degan.training.transfers import to_host
+from degan.training.transfers import to_device, to_host
 from degan.utils.advancing import counted
 from degan.utils.device_backend import in_image_format, without_capture_check
 
@@ -52,16 +52,18 @@ def train(
         samples: float `(n, C, H, W)` in [-1, 1], or `(n, values)`; n > 0. A side above 32 pixels is averaged down to
             32. `reduce` does the same in advance, to save memory.
         labels: integers `(n,)` below `classes`. A class may have no samples.
-        device: the classifier's device; the samples are moved there batch by batch.
+        device: the classifier's device; samples that are elsewhere are moved there batch by batch.
         steps: stop after so many batches, to time the training.
     """
-    samples, targets = reduce(to_host(samples.detach(), torch.float32)), to_host(torch.as_tensor(labels), torch.int64)
+    samples = reduce(samples.detach().float())
+    targets = to_host(torch.as_tensor(labels), torch.int64)
     if not 0 < len(samples) == len(targets):
         raise ValueError(f"expected one label for each of one or more samples, got {len(targets)} for {len(samples)}")
     random = torch.Generator().manual_seed(seed)
     if torch.are_deterministic_algorithms_enabled():
         # CUDA has no deterministic gradient of the adaptive pooling.
         device = CPU
+        samples = samples.cpu()
 
     with torch.inference_mode(False), torch.enable_grad():
         network = _build_network(samples, classes, random).to(device)
@@ -71,7 +73,8 @@ def train(
         schedule = torch.optim.lr_scheduler.OneCycleLR(optimiser, _LEARNING_RATE, total_steps=STEPS)
         for _ in counted(range(STEPS)[:steps], "utility"):
             chosen = torch.randint(len(samples), (BATCH_SIZE,), generator=random)
-            batch, batch_labels = move_to_device((_random_shift(samples[chosen], random), targets[chosen]), device)
+            batch = _random_shift(samples[to_device(chosen, samples.device)], random)
+            batch, batch_labels = move_to_device((batch, targets[chosen]), device)
             loss = F.cross_entropy(network(batch), batch_labels)
             optimiser.zero_grad()
             torch.autograd.backward(loss)
@@ -84,7 +87,7 @@ def train(
 def predict(network: nn.Module, samples: torch.Tensor) -> np.ndarray:
     """Predict the class of each sample, int64 `(n,)`; the samples have the same shape as in `train`."""
     device = device_of(network)
-    batches = (reduce(to_host(batch, torch.float32)).to(device) for batch in samples.split(_INFERENCE_BATCH))
+    batches = (to_device(reduce(batch.float()), device) for batch in samples.split(_INFERENCE_BATCH))
     return torch.cat([network(batch).argmax(dim=1) for batch in batches]).cpu().numpy()
 
 

@@ -121,7 +121,8 @@ class UtilityEvaluator:
         generated = self._draw(generator, max(self._samples_per_class(generator), real_per_class), seed)
         if generated is None:
             return None
-        both = Batch(torch.cat([real.samples, generated.samples]), torch.cat([real.labels, generated.labels]))
+        samples = torch.cat([real.samples.to(generated.samples.device), generated.samples])
+        both = Batch(samples, torch.cat([real.labels, generated.labels]))
         return self._trained(both, seed)
 
     def is_right(self, network: nn.Module, part: Source) -> np.ndarray:

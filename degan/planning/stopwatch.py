@@ -205,7 +205,8 @@ class Stopwatch:
             each_s += training_s + drawing_s
             verdict_s = NUM_SEEDS * (2 * training_s + drawing_s) - training_s if run.has_verdict else 0.0
         if "dinov2" in run.metrics:
-            features_s = self._once(self._dinov2_s, source, threads)
+            batch_size = dinov2_metrics.batch_size_on(self._device, source.sample_shape, run.evaluate_batch_size)
+            features_s = self._once(self._dinov2_s, source, threads, min(batch_size, samples))
             reals = min(len(source), samples + run.evaluate_reals)
             if len(source) <= real_images.MAX_FULL_SEARCH:
                 reals = len(source)
@@ -216,10 +217,13 @@ class Stopwatch:
             each_s += features_s * samples
         return EvaluationCosts(first_s, each_s, verdict_s)
 
-    def _once(self, measure: Callable[[torch.Tensor, int], float], source: Source, threads: int) -> float:
-        key = measure, source.sample_shape, threads
+    def _once(
+        self, measure: Callable[[torch.Tensor, int], float], source: Source, threads: int, count: int = TIMED_IMAGES
+    ) -> float:
+        key = measure, source.sample_shape, threads, count
         if key not in self._metrics:
-            self._metrics[key] = measure(source.take(np.arange(TIMED_IMAGES) % len(source)), threads)
+            samples = source.take(np.arange(TIMED_IMAGES) % len(source))
+            self._metrics[key] = measure(samples[torch.arange(count) % TIMED_IMAGES], threads)
         return self._metrics[key]
 
     def _classifier_s(self, samples: torch.Tensor, threads: int) -> float:
@@ -231,6 +235,7 @@ class Stopwatch:
     def _utility_s(self, samples: torch.Tensor, threads: int) -> float:
         """For one training of the utility's classifier."""
         labels, classes = np.zeros(len(samples), np.int64), len(self._train.classes)
+        samples = feature_classifier.reduce(samples).to(self._device)
 
         def train() -> None:
             network = utility.train(samples, labels, classes, device=self._device, steps=TIMED_UTILITY_STEPS)
@@ -239,6 +244,7 @@ class Stopwatch:
         return self._time(train, threads) * utility.STEPS / TIMED_UTILITY_STEPS
 
     def _dinov2_s(self, samples: torch.Tensor, threads: int) -> float:
-        """For the features of one image."""
+        """For the features of one image in a batch of this size. The median leaves out the first call, a warm-up."""
         network = Dinov2(self._device, FAST_INPUT_SIDE)
+        samples = samples.to(self._device)
         return self._time(lambda: network.features(samples), threads) / len(samples)

@@ -32,6 +32,7 @@ from degan.storage.runs import false_alarms
 from degan.synthetic.drawing import StoredGenerator
 from degan.synthetic.nearest import CANDIDATES, NearestIndex, small
 from degan.synthetic.reals import RealImages
+from degan.training.random_generators import CPU
 from degan.utils.seeds import spawn_seed
 
 FALSE_ALARM_RATE, STRICT_FALSE_ALARM_RATE = 0.01, 0.25
@@ -66,8 +67,8 @@ class CopyCheck:
         certain: how many of these score below `MIN_THRESHOLD`, as exact copies do.
     """
 
-    def __init__(self, reals: RealImages) -> None:
-        self._index = NearestIndex(reals.training.samples)
+    def __init__(self, reals: RealImages, device: torch.device = CPU) -> None:
+        self._index = NearestIndex(reals.training.samples, device)
         class_size = int(reals.training.labels.unique(return_counts=True)[1].median())
         self.rank = min(max(class_size // 2, 2), CANDIDATES)
         self.checked: Counter[int] = Counter()
@@ -107,7 +108,7 @@ class CopyCheck:
         """Check and count samples, and return which are near-copies, bool (batch,)."""
         distances, labels = self._distances(batch.samples), batch.labels.tolist()
         nearest = distances[:, 0]
-        is_flat = small(batch.samples).flatten(1).std(dim=1) < _FLAT_FRACTION * nearest
+        is_flat = small(batch.samples).flatten(1).std(dim=1).cpu() < _FLAT_FRACTION * nearest
         scores = self._scores(distances).masked_fill(is_flat & (nearest > _SAME_DISTANCE), torch.inf)
         self.checked.update(labels)
         self.certain += int((scores < MIN_THRESHOLD).sum())

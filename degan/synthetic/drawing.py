@@ -48,7 +48,7 @@ class StoredGenerator:
         drawn: the classes that it has been trained on; (0,) if it is not conditional.
         data_digest: the digest of the training data; None if the run does not record it.
         passes: yields the latents for a number of samples in batches, each with its generating function.
-        device: the generator's device; its samples are returned on the CPU.
+        device: the generator's device; its samples stay there, and their labels are on the CPU.
         units: the units of its training images; None for 8 bits, and if they are unknown.
         units_caveat: why the samples of wide images lack units, or why these are doubtful; "" if there is no reason.
         truncation: the factor of all latents; a lower one gives more typical and less varied samples.

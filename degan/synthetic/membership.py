@@ -62,7 +62,7 @@ def measure(sampler: StoredGenerator, reals: RealImages, seed: int) -> Membershi
 
     count = min(max(2 * len(reals.training.labels), _MIN_SAMPLES), _MAX_SAMPLES)
     batches = sampler.batches(count, spawn_seed(seed, "membership"), sampler.drawn)
-    index = NearestIndex(torch.cat([small(batch.samples) for batch in batches]))
+    index = NearestIndex(torch.cat([small(batch.samples) for batch in batches]), sampler.device)
 
     images = torch.cat([reals.training.samples[members], reals.held_out.samples[others]])
     ids = np.arange(len(images))

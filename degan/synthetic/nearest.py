@@ -15,14 +15,18 @@ import torch
 from torch.nn import functional as F
 
 from degan.metrics.feature_classifier import reduce
+from degan.training.random_generators import CPU
+from degan.training.transfers import to_device
 
 CANDIDATES = 8
 # The largest shift is a side divided by this, as in the augmentation `translation`.
 _SHIFT_DIVISOR = 8
 # The first pass keeps this many principal components of a coarse window.
 _COMPONENTS = 32
-# The first pass takes this many images at once, so that their distances stay in the CPU cache.
-_BLOCK = 256
+# A CPU compares one query with this many images at once, so that their distances stay in its cache.
+_CPU_BLOCK = 256
+# An accelerator takes this many queries at once, and as many images as give this many distances (256 MB).
+_DEVICE_QUERIES, _DEVICE_DISTANCES = 64, 2**26
 
 
 def small(images: torch.Tensor) -> torch.Tensor:
@@ -35,49 +39,64 @@ class NearestIndex:
 
     Args:
         images: float32 (n, C, H, W) in [-1, 1], n >= 1.
+        device: where the search runs. Images and queries may be on any device.
     """
 
-    def __init__(self, images: torch.Tensor) -> None:
+    def __init__(self, images: torch.Tensor, device: torch.device = CPU) -> None:
         images = small(images)
         self._margin = margin = min(images.shape[2:]) // _SHIFT_DIVISOR
         images = _smooth(images)
         height, width = images.shape[2:]
         self._size = height - 2 * margin, width - 2 * margin
-        self._centres = _centre(images[:, :, margin : height - margin, margin : width - margin].flatten(1))
+        centres = _centre(images[:, :, margin : height - margin, margin : width - margin].flatten(1))
 
         self._cell = max(1, margin)
-        coarse = _centre(F.avg_pool2d(self._centres.view(len(images), -1, *self._size), self._cell).flatten(1))
-        self._components = torch.linalg.eigh((coarse.T @ coarse).double()).eigenvectors[:, -_COMPONENTS:].float()
-        self._coarse = coarse @ self._components
+        coarse = _centre(F.avg_pool2d(centres.view(len(images), -1, *self._size), self._cell).flatten(1))
+        components = torch.linalg.eigh((coarse.T @ coarse).cpu().double()).eigenvectors[:, -_COMPONENTS:].float()
+        self._centres = centres.to(device)
+        self._components = components.to(device)
+        self._coarse = coarse.to(device) @ self._components
         self._coarse_squares = self._coarse.square().sum(dim=1)
 
     def distances(self, queries: torch.Tensor) -> torch.Tensor:
-        """Return each query's distances to its nearest images, ascending: float32 (queries, at most `CANDIDATES`)."""
-        return torch.stack([self._query_distances(_orientations(query)) for query in _smooth(small(queries))])
+        """Return each query's distances to its nearest images, ascending, on the CPU: (queries, <= `CANDIDATES`)."""
+        images = _smooth(to_device(small(queries), self._centres.device))
+        batches = images.split(1 if images.is_cpu else _DEVICE_QUERIES)
+        return torch.cat([self._batch_distances(_orientations(batch)) for batch in batches]).cpu()
 
-    def _query_distances(self, views: torch.Tensor) -> torch.Tensor:
+    def _batch_distances(self, views: torch.Tensor) -> torch.Tensor:
+        """`views` is (orientations, queries, C, H, W)."""
         centres = self._centres[self._candidates(views)]
-        values = centres.shape[1]
-        # Each is (orientations, candidates or 1, shifts, shifts). A centre has mean 0, so a window's mean drops out.
-        products = F.conv2d(views, centres.view(len(centres), -1, *self._size))
+        queries, candidates, values = centres.shape
+        # Each is (orientations, queries, candidates or 1, shifts, shifts).
+        kernels = centres.view(queries * candidates, -1, *self._size)
+        products = F.conv2d(views.flatten(1, 2), kernels, groups=queries).unflatten(1, (queries, candidates))
         means = _window_means(views, self._size)
         variances = _window_means(views.square(), self._size) - means.square()
 
-        squares = (variances - 2 * products / values).amin(dim=(0, 2, 3)) + centres.square().mean(dim=1)
+        # A centre has mean 0, so a window's mean drops out of the products.
+        squares = (variances - 2 * products / values).amin(dim=(0, 3, 4)) + centres.square().mean(dim=2)
         return squares.clamp(min=0).sqrt().sort().values
 
     def _candidates(self, views: torch.Tensor) -> torch.Tensor:
-        """Return the indices of the images that are nearest to one of the coarse windows."""
+        """Return the indices of the images that are nearest to a query's coarse windows: (queries, candidates)."""
         cell, shifts = self._cell, 2 * self._margin
         rows, columns = (side // cell for side in self._size)
-        cells = F.avg_pool2d(views[:, :, : rows * cell + shifts, : columns * cell + shifts], cell, stride=1)
-        windows = F.unfold(cells, (rows, columns), dilation=cell).transpose(1, 2).flatten(0, 1)
+        orientations, queries = views.shape[:2]
+        # All views are channels of one image, because CUDA unfolds one image at a time.
+        planes = views[..., : rows * cell + shifts, : columns * cell + shifts].flatten(0, 2)
+        windows = F.unfold(F.avg_pool2d(planes, cell, stride=1), (rows, columns), dilation=cell)
+        # One row for each orientation, shift and query.
+        windows = windows.view(orientations, queries, -1, windows.shape[1]).permute(0, 3, 1, 2).flatten(0, 2)
         windows = _centre(windows) @ self._components
 
         squares = windows.square().sum(dim=1, keepdim=True)
-        blocks = [torch.addmm(squares, windows, block.T, alpha=-2).amin(dim=0) for block in self._coarse.split(_BLOCK)]
-        nearest = torch.cat(blocks) + self._coarse_squares
-        indices: torch.Tensor = nearest.topk(min(CANDIDATES, len(nearest)), largest=False).indices
+        blocks = [
+            torch.addmm(squares, windows, block.T, alpha=-2).view(-1, queries, len(block)).amin(dim=0)
+            for block in self._coarse.split(_CPU_BLOCK if views.is_cpu else _DEVICE_DISTANCES // len(windows))
+        ]
+        nearest = torch.cat(blocks, dim=1) + self._coarse_squares
+        indices: torch.Tensor = nearest.topk(min(CANDIDATES, len(self._coarse)), largest=False).indices
         return indices
 
 
@@ -86,15 +105,15 @@ def _smooth(images: torch.Tensor) -> torch.Tensor:
     return F.avg_pool2d(images, 2, stride=1) if min(images.shape[2:]) >= 16 else images
 
 
-def _orientations(image: torch.Tensor) -> torch.Tensor:
-    """Return an image (C, H, W) with its flips and, if it is square, its quarter turns: (4 or 8, C, H, W)."""
-    flips = torch.stack([image, image.flip(1), image.flip(2), image.flip(1, 2)])
-    return torch.cat([flips, flips.transpose(2, 3)]) if image.shape[1] == image.shape[2] else flips
+def _orientations(images: torch.Tensor) -> torch.Tensor:
+    """Return images (n, C, H, W) with their flips and, if they are square, quarter turns: (4 or 8, n, C, H, W)."""
+    flips = torch.stack([images, images.flip(2), images.flip(3), images.flip(2, 3)])
+    return torch.cat([flips, flips.transpose(3, 4)]) if images.shape[2] == images.shape[3] else flips
 
 
 def _window_means(views: torch.Tensor, size: tuple[int, int]) -> torch.Tensor:
-    rows = views.mean(dim=1, keepdim=True).unfold(2, size[0], 1).mean(dim=-1)
-    return rows.unfold(3, size[1], 1).mean(dim=-1)
+    rows = views.mean(dim=2, keepdim=True).unfold(3, size[0], 1).mean(dim=-1)
+    return rows.unfold(4, size[1], 1).mean(dim=-1)
 
 
 def _centre(rows: torch.Tensor) -> torch.Tensor:

@@ -101,7 +101,7 @@ def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[
     if ((is_dataset and not is_inherited) or request.drop_copies) and (
         reals := _load_real_images(sampler, request, note)
     ):
-        card.reals, card.copies = reals, CopyCheck(reals)
+        card.reals, card.copies = reals, CopyCheck(reals, sampler.device)
         if request.drop_copies:
             replacer = Replacer(card.copies, sampler, request.labels, request.seed)
             stream, given_up = replace(stream, batches=replacer.replace_copies(batches)), replacer.given_up

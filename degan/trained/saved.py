@@ -320,7 +320,7 @@ class Saved:
 
     @torch.no_grad()
     def sample(self, count: int, random: torch.Generator) -> torch.Tensor:
-        """Generate samples, float32 (count, *sample_shape) in [-1, 1]; `count` is at least 1.
+        """Generate samples, float32 (count, *sample_shape) in [-1, 1] on the network's device; `count` >= 1.
 
         Raises:
             UsageError: the network is a classifier.
@@ -365,7 +365,7 @@ class Saved:
             functools.partial(run_generator, self.network),
             latents,
             labels,
-            batch_size_for(_BATCH_SIZE, self.sample_shape),
+            self.settings.run.evaluate_batch_size or batch_size_for(_BATCH_SIZE, self.sample_shape),
         )
 
     @torch.no_grad()

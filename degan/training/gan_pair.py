@@ -277,30 +277,28 @@ class GanPair(AdversarialLearner):
     @device_memory.in_evaluation
     @torch.no_grad()
     def sample(self, latents: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
-        """The EMA generator's samples, (n, *sample_shape) in [-1, 1], for latents (n, latent).
+        """The EMA generator's samples, (n, *sample_shape) in [-1, 1] on the device, for latents (n, latent).
 
         Args:
             labels: the classes for a conditional generator, int64 (n,); None for round-robin classes.
         """
         if labels is None and self.settings.conditional:
             labels = cyclic_labels_per_batch(256, len(latents), self.drawn_classes)
-        labels = None if labels is None else labels.to(self.device)
+        labels = None if labels is None else to_device(labels, self.device)
         network = self._sampling_network()
         with evaluating(self.modules[AVERAGE]):
             size = self.settings.run.evaluate_batch_size or batch_size_for(256, self.sample_shape)
-            return run_in_batches(network, latents.to(self.device), labels, size).cpu()
+            return run_in_batches(network, to_device(latents, self.device), labels, size)
 
     def _sampling_network(self) -> Callable[..., torch.Tensor]:
         """The network that generates samples: the EMA or the mixture, with class statistics if the run has them."""
         if self._mixture is None and not self.settings.tracks_classes:
             return self.ema
         # An evaluation samples several times, and a calibration takes a pass for each class.
-        tensors = list(self.modules[AVERAGE].state_dict().values())
+        # The tensors are compared as one, because each comparison waits for the device.
+        tensors = [torch.cat([one.flatten() for one in self.modules[AVERAGE].state_dict().values()])]
         if self._sampling_cache is None or not all(map(torch.equal, tensors, self._sampling_cache[1], strict=True)):
-            self._sampling_cache = (
-                prepare_for_sampling(self._mixture or self.ema.module, self.latent),
-                [one.clone() for one in tensors],
-            )
+            self._sampling_cache = prepare_for_sampling(self._mixture or self.ema.module, self.latent), tensors
         return self._sampling_cache[0]
 
     @torch.no_grad()

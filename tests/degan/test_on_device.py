@@ -228,7 +228,7 @@ def test_generate_uses_the_device_and_waits_for_its_samples_alone(device, tmp_pa
         with counted() as counts:
             output_of(generate.main, run, "--count", 300, "--out", tmp_path / "made.npz", *words)
         found.append(np.load(tmp_path / "made.npz")["images"].astype(int))
-        assert counts["bytes_to_host"] // 1000 == (0 if words else 300 * 64 * 4 // 1000)
+        assert counts["bytes_to_host"] // 1000 == (0 if words else 300 * 64 // 1000)
     assert np.abs(found[0] - found[1]).max() <= bool(REAL)
 
 

@@ -29,6 +29,7 @@ from safetensors.torch import load_file, save
 import degan.settings
 from degan.errors import UsageError
 from degan.features.cellular.coevolution.mixture import counts
+from degan.models.evaluating import device_of
 from degan.models.input_forms import latent_of
 from degan.settings import Experiment
 from degan.settings.yaml_text import dump
@@ -172,7 +173,7 @@ class Mixture:
     def measure(self, evaluator: Any, random: torch.Generator) -> Any:
         """Evaluate the mixture on as many samples as the evaluator requests."""
         batches = self.batches(evaluator.count, random)
-        waiting = torch.empty(0, *self.sample_shape)
+        waiting = torch.empty(0, *self.sample_shape, device=device_of(self.networks[0]))
 
         def sample(count: int) -> torch.Tensor:
             nonlocal waiting

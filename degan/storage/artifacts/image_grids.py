@@ -26,7 +26,7 @@ def to_uint8(samples: torch.Tensor | np.ndarray) -> np.ndarray:
     """Convert images to uint8: -1 becomes 0, 1 becomes 255, rounded; values outside are clipped, NaN is black.
 
     Args:
-        samples: float (n, channels, height, width) in [-1, 1].
+        samples: float (n, channels, height, width) in [-1, 1]. They are converted on their device.
 
     Returns:
         uint8 (n, height, width, channels).
@@ -34,11 +34,11 @@ def to_uint8(samples: torch.Tensor | np.ndarray) -> np.ndarray:
     Raises:
         ValueError: `samples` does not have four axes.
     """
-    values = _to_numpy(samples)
+    values = samples.detach().float() if isinstance(samples, torch.Tensor) else torch.tensor(_to_numpy(samples))
     if values.ndim != 4:
-        raise ValueError(f"to_uint8: expected images (n, channels, height, width), got shape {values.shape}")
-    scaled = np.nan_to_num((values + 1) * 127.5, nan=0.0, posinf=255.0, neginf=0.0)
-    return np.asarray(np.rint(scaled.clip(0, 255)), dtype=np.uint8).transpose(0, 2, 3, 1)
+        raise ValueError(f"to_uint8: expected images (n, channels, height, width), got shape {tuple(values.shape)}")
+    scaled = (values + 1).mul_(127.5).nan_to_num_(0.0).clamp_(0, 255).round_()
+    return scaled.to(torch.uint8).cpu().numpy().transpose(0, 2, 3, 1)
 
 
 def is_drawable(shape: Sequence[int]) -> bool:

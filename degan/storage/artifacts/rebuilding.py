@@ -27,6 +27,7 @@ from degan.training import device_memory
 from degan.training.names import CLASSIFIER
 from degan.training.protocol import State
 from degan.training.random_generators import seeded
+from degan.training.transfers import to_device
 from degan.utils.seeds import spawn_seed
 
 # In the folder of a one-shot worker: its student after the best epoch.
@@ -87,9 +88,9 @@ def _load_fitted(network: torch.nn.Module, tensors: State) -> None:
 @device_memory.explain_oom("generating", "add --device cpu")
 @torch.no_grad()
 def run_generator(network: torch.nn.Module, latents: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
-    """Run a generator on its device in one forward pass; inputs and outputs are on the CPU."""
+    """Run a generator on its device in one forward pass; the samples stay there."""
     device = device_of(network)
-    return call_with_labels(network, latents.to(device), None if labels is None else labels.to(device)).cpu()
+    return call_with_labels(network, to_device(latents, device), None if labels is None else to_device(labels, device))
 
 
 def load_export(file: Path) -> tuple[Description, torch.nn.Module]:

@@ -53,7 +53,7 @@ class SampleStream:
     Attributes:
         count: the total number of samples, at least 1.
         shape: the shape of one sample, (C, H, W) or (2,).
-        batches: a total of `count` samples in [-1, 1], with their labels.
+        batches: a total of `count` samples in [-1, 1] on any device, with their labels on the CPU.
         classes: the names of the classes; empty if the generator is not conditional (all labels are then 0).
         units: the units in which images are stored; None for 8 bits.
         columns: the samples in a row of a grid; None for a square grid.
@@ -80,9 +80,9 @@ class SampleStream:
         """The batches as they are stored: (batch, H, W, C) or float32 (batch, 2), and int64 (batch,)."""
         for samples, labels in self.batches:
             if self.units is not None:
-                yield self.units.restore(samples.float().numpy()).transpose(0, 2, 3, 1), labels.numpy()
+                yield self.units.restore(samples.cpu().float().numpy()).transpose(0, 2, 3, 1), labels.numpy()
             else:
-                yield to_uint8(samples) if self.are_images else samples.numpy(), labels.numpy()
+                yield to_uint8(samples) if self.are_images else samples.cpu().numpy(), labels.numpy()
 
     @property
     def metadata(self) -> dict[str, np.ndarray]:
