@@ -5,8 +5,11 @@ centre of each image of the set is compared with every window of a query, in eve
 side away. The distance is the root mean square of the difference after subtracting each one's mean, so brightness does
 not count.
 
-Comparing all windows with all images would take too long. A first pass on coarse windows picks `CANDIDATES` images,
-and only these get the exact distance.
+Comparing all windows with all images would take too long. So the search has three passes:
+
+1. Coarse windows at every third shift, which are within a pixel of any other, pick `_SHORTLIST` images.
+2. Coarse windows at all shifts pick `CANDIDATES` of these.
+3. Only these get the exact distance.
 """
 
 from __future__ import annotations
@@ -21,10 +24,11 @@ from degan.training.transfers import to_device
 CANDIDATES = 8
 # The largest shift is a side divided by this, as in the augmentation `translation`.
 _SHIFT_DIVISOR = 8
-# The first pass keeps this many principal components of a coarse window.
+# A coarse window has this many principal components.
 _COMPONENTS = 32
+_SHORTLIST, _SHIFT_STEP = 2048, 3
 # A CPU compares one query with this many images at once, so that their distances stay in its cache.
-_CPU_BLOCK = 256
+_CPU_BLOCK = 2048
 # An accelerator takes this many queries at once, and as many images as give this many distances (256 MB).
 _DEVICE_QUERIES, _DEVICE_DISTANCES = 64, 2**26
 
@@ -55,8 +59,9 @@ class NearestIndex:
         components = torch.linalg.eigh((coarse.T @ coarse).cpu().double()).eigenvectors[:, -_COMPONENTS:].float()
         self._centres = centres.to(device)
         self._components = components.to(device)
-        self._coarse = coarse.to(device) @ self._components
-        self._coarse_squares = self._coarse.square().sum(dim=1)
+        # The product of a row (-2 c, 1, |c|^2) and a window (w, |w|^2, 1) is their squared distance.
+        rows, squares, ones = _with_norms(coarse.to(device) @ self._components).tensor_split([-2, -1], dim=1)
+        self._coarse = torch.cat([-2 * rows, ones, squares], dim=1)
 
     def distances(self, queries: torch.Tensor) -> torch.Tensor:
         """Return each query's distances to its nearest images, ascending, on the CPU: (queries, <= `CANDIDATES`)."""
@@ -80,24 +85,38 @@ class NearestIndex:
 
     def _candidates(self, views: torch.Tensor) -> torch.Tensor:
         """Return the indices of the images that are nearest to a query's coarse windows: (queries, candidates)."""
-        cell, shifts = self._cell, 2 * self._margin
-        rows, columns = (side // cell for side in self._size)
-        orientations, queries = views.shape[:2]
-        # All views are channels of one image, because CUDA unfolds one image at a time.
-        planes = views[..., : rows * cell + shifts, : columns * cell + shifts].flatten(0, 2)
-        windows = F.unfold(F.avg_pool2d(planes, cell, stride=1), (rows, columns), dilation=cell)
-        # One row for each orientation, shift and query.
-        windows = windows.view(orientations, queries, -1, windows.shape[1]).permute(0, 3, 1, 2).flatten(0, 2)
-        windows = _centre(windows) @ self._components
+        windows = self._coarse_windows(views)
+        # An error of a pixel must be small beside a cell.
+        step = _SHIFT_STEP if self._cell >= _SHIFT_STEP else 1
+        start = self._margin % step
+        sparse = windows[:, :, start::step, start::step].flatten(1, 3)
+        block = _CPU_BLOCK if views.is_cpu else _DEVICE_DISTANCES // sparse.shape[:2].numel()
+        squares = torch.cat([(sparse @ images.T).amin(dim=1) for images in self._coarse.split(block)], dim=1)
+        shortlist = _lowest(squares, _SHORTLIST)
 
-        squares = windows.square().sum(dim=1, keepdim=True)
-        blocks = [
-            torch.addmm(squares, windows, block.T, alpha=-2).view(-1, queries, len(block)).amin(dim=0)
-            for block in self._coarse.split(_CPU_BLOCK if views.is_cpu else _DEVICE_DISTANCES // len(windows))
-        ]
-        nearest = torch.cat(blocks, dim=1) + self._coarse_squares
-        indices: torch.Tensor = nearest.topk(min(CANDIDATES, len(self._coarse)), largest=False).indices
-        return indices
+        squares = (windows.flatten(1, 3) @ self._coarse[shortlist].mT).amin(dim=1)
+        return shortlist.gather(1, _lowest(squares, CANDIDATES))
+
+    def _coarse_windows(self, views: torch.Tensor) -> torch.Tensor:
+        """Return (queries, orientations, shifts, shifts, components + 2)."""
+        cell, shifts = self._cell, 2 * self._margin + 1
+        rows, columns = (side // cell for side in self._size)
+        # All views are channels of one image, because CUDA unfolds one image at a time.
+        planes = views[..., : rows * cell + shifts - 1, : columns * cell + shifts - 1].flatten(0, 2)
+        windows = F.unfold(F.avg_pool2d(planes, cell, stride=1), (rows, columns), dilation=cell)
+        windows = windows.view(*views.shape[:2], -1, shifts, shifts).permute(1, 0, 3, 4, 2)
+        return _with_norms(_centre(windows.contiguous()) @ self._components)
+
+
+def _with_norms(rows: torch.Tensor) -> torch.Tensor:
+    """Append each row's squared norm, and a 1."""
+    return F.pad(torch.cat([rows, rows.square().sum(dim=-1, keepdim=True)], dim=-1), (0, 1), value=1.0)
+
+
+def _lowest(values: torch.Tensor, count: int) -> torch.Tensor:
+    """Return the indices of each row's lowest values, in any order."""
+    indices: torch.Tensor = values.topk(min(count, values.shape[1]), largest=False, sorted=False).indices
+    return indices
 
 
 def _smooth(images: torch.Tensor) -> torch.Tensor:
@@ -117,4 +136,4 @@ def _window_means(views: torch.Tensor, size: tuple[int, int]) -> torch.Tensor:
 
 
 def _centre(rows: torch.Tensor) -> torch.Tensor:
-    return rows - rows.mean(dim=1, keepdim=True)
+    return rows - rows.mean(dim=-1, keepdim=True)
