@@ -13,7 +13,7 @@ import functools
 
 from degan.data import validation
 from degan.data.base import Source
-from degan.data.data_set import PARTS, DataSet, Part, Reader, load_part
+from degan.data.data_set import PARTS, DataSet, Part, Reader, load_part, remembered
 from degan.data.dataset_summary import DatasetSummary
 from degan.settings.schema.data import Data
 
@@ -68,6 +68,11 @@ def prepare(data: Data) -> DatasetSummary:
 
 def dataset(data: Data) -> DataSet:
     """Read a dataset once, for its summary and all splits. Raises the same errors as `prepare`."""
+    # Only a folder is slow to list. A custom dataset may depend on the state of the random generators.
+    return remembered(_read, data) if data.name == "folder" else _read(data)
+
+
+def _read(data: Data) -> DataSet:
     read = reader(data)
     if data.is_external:
         return read(data)

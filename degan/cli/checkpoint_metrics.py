@@ -20,6 +20,7 @@ import degan.settings
 from degan import assemble
 from degan.cli import evaluated_data
 from degan.data.base import Source
+from degan.data.data_set import reading_once
 from degan.data.dataset_summary import UNDECLARED, DatasetSummary
 from degan.data.shard import Shard
 from degan.data.sharding import split
@@ -66,6 +67,7 @@ from degan.training.device import pick_for_command
 from degan.utils.ignored_options import DefaultInt, warn_ignored
 
 
+@reading_once()
 def evaluate(arguments: argparse.Namespace) -> int:
     """Measure and print what the arguments of `degan.evaluate` ask for; returns the exit code."""
 

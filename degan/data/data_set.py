@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import contextlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
@@ -67,6 +69,13 @@ class DataSet:
     in_folds: int = 0
     lacks_test_by_choice: bool = False
     remarks: Callable[[], LeftOut] = LeftOut
+    _sources: dict[tuple[Part, int], Source] = field(default_factory=dict, init=False, repr=False, compare=False)
+
+    def resized(self, part: Part, image_size: int) -> Source:
+        """Return a split at an image size. All callers get the same source, and so share its decoded images."""
+        if (part, image_size) not in self._sources:
+            self._sources[part, image_size] = self.read(part).resized(image_size)
+        return self._sources[part, image_size]
 
     def record(self, name: str, with_contents: bool = False) -> DatasetSummary:
         """Read both splits, and summarise them. Raises DataError if a split cannot be read.
@@ -110,10 +119,30 @@ class DataSet:
 
 Reader = Callable[[Data], DataSet]
 
+_remembered: ContextVar[list[tuple[Data, DataSet]]] = ContextVar("remembered")
+
+
+@contextlib.contextmanager
+def reading_once() -> Iterator[None]:
+    """A context in which this thread lists each folder once, and so does not notice changes to it or to its history."""
+    with _remembered.set([]):
+        yield
+
+
+def remembered(read: Reader, data: Data) -> DataSet:
+    """Return `read(data)`, or within `reading_once` an earlier result for equal settings."""
+    known = _remembered.get([])
+    for settings, data_set in known:
+        if settings == data:
+            return data_set
+    data_set = read(data)
+    known.append((data, data_set))
+    return data_set
+
 
 def load_part(read: Reader, data: Data, image_size: int, part: Part) -> Source:
     """Read one split at the model's image size."""
-    return read(data).read(part).resized(image_size)
+    return read(data).resized(part, image_size)
 
 
 def root_of(data: Data, wanted: str) -> Path:

@@ -10,6 +10,7 @@ import torch
 
 from degan.data import generated
 from degan.data.base import Batch
+from degan.data.data_set import reading_once
 from degan.data.names import few
 from degan.errors import UsageError
 from degan.features.privacy import cards, run_units
@@ -72,6 +73,7 @@ def draw(
     return SampleStream(count, sampler.sample_shape, batches, sampler.classes, sampler.units, interpolate)
 
 
+@reading_once()
 def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[str]:
     """Write the samples, and return the results of the checks, one line each.
 

@@ -24,7 +24,7 @@ from degan.core.runtime.run_values import INITIAL_WEIGHTS
 from degan.core.runtime.task_check import check_task
 from degan.data.base import Batch, Source
 from degan.data.contents import comparable
-from degan.data.data_set import Reader
+from degan.data.data_set import Reader, reading_once
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.history import History
 from degan.data.pixels import WIDE_KINDS
@@ -280,6 +280,7 @@ class Setup(Workload):
     def next_batch(self) -> Batch:
         return self.shard.next_batch()
 
+    @reading_once()
     def measure(self, validates: bool) -> Evaluation:
         learner = self.learner
         evaluator = self.evaluator
