@@ -29,6 +29,7 @@ from degan.settings.schema.models import MatrixFactorisation
 from degan.storage.runs.metrics import Better, custom_name
 from degan.training import task
 from degan.training.transfers import to_host
+from degan.utils.index_checks import checked_indices
 
 log = logging.getLogger(__name__)
 
@@ -167,7 +168,7 @@ class _UserFunction:
     ) -> None:
         self._name, self._user_fn, self._network, self._source = name, given, network, source
         self._schema, self._keys = known, known.keys
-        self._device = next(network.parameters()).device
+        self.device = next(network.parameters()).device
         self._stateful = _find_stateful_metrics(network, given)
         self._needs_gradients = False
         self.is_loss = name == LOSS
@@ -192,7 +193,7 @@ class _UserFunction:
     def _collate(self, items: list[Any]) -> Any:
         collated = self._source.collate(items)
         is_raw = not self._source.sample_shape
-        return task.on_device(Batch(collated, torch.empty(0)) if is_raw else collated, is_raw, self._device)
+        return task.on_device(Batch(collated, torch.empty(0)) if is_raw else collated, is_raw, self.device)
 
     def run(self, items: list[Any]) -> Pass:
         try:
@@ -218,9 +219,9 @@ class _UserFunction:
         try:
             return self._call_with_reset(functools.partial(self._outputs_fn, outputs, targets), with_gradients=False)
         except UsageError as error:
-            if self._device.type != "cpu":
-                with contextlib.suppress(UsageError):
-                    moved = task.on_device(Batch(outputs, targets), False, self._device)
+            if self.device.type != "cpu":
+                with contextlib.suppress(UsageError), checked_indices(self.device):
+                    moved = task.on_device(Batch(outputs, targets), False, self.device)
                     return self._call_with_reset(functools.partial(self._outputs_fn, *moved), with_gradients=False)
             raise error
 

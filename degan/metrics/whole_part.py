@@ -26,7 +26,7 @@ from torch.utils._pytree import tree_flatten, tree_unflatten
 from degan.errors import UsageError
 from degan.metrics.passes import BatchPass, CollationError, Pass
 from degan.metrics.rows import BatchMean, Cases, PerCase, Statistic, WholeSet, nanmean
-from degan.training.random_generators import seeded
+from degan.training.random_generators import generators_of, seeded, swap_states
 from degan.utils import memory
 from degan.utils.advancing import advance
 
@@ -54,10 +54,12 @@ class Function(Protocol):
         is_loss: whether it is a loss. A loss that is NaN for one case is NaN overall, and a stochastic loss is treated
             as a mean over cases.
         fix: advice on how to get the whole split's value if the cases do not fit.
+        device: the model's device, from whose generator the function may draw.
     """
 
     is_loss: bool
     fix: str
+    device: torch.device
 
     def items(self, numbers: np.ndarray) -> list[Any]:
         """Read cases. Raises UsageError."""
@@ -138,16 +140,18 @@ class _Measurement:
 
     def _passes(self) -> Iterator[Pass]:
         """Yield the passes over all cases in order; cases of unequal size are run one by one."""
+        generators = generators_of(self._function.device)
         for numbers in self._cases.batches(self._batch_size):
             advance()
-            rng_state = torch.get_rng_state()
+            states = swap_states(generators)
             items = self._function.items(numbers)
             try:
                 passes: Iterator[Pass] = iter([self._function.run(items)])
             except CollationError:
                 passes = (self._function.run([item]) for item in items)
             for batch_pass in passes:
-                self._is_random = self._is_random or not torch.equal(rng_state, torch.get_rng_state())
+                if not all(map(torch.equal, states, swap_states(generators), strict=True)):
+                    self._is_random = True
                 yield batch_pass
 
     # --- all cases at once ----------------------------------------------------------------------
@@ -291,7 +295,7 @@ class _Resampler:
 
         def on(indices: np.ndarray) -> float:
             # Two models get the same noise for the same cases.
-            noise = seeded(int(indices.sum())) if self._is_random else contextlib.nullcontext()
+            noise = seeded(int(indices.sum()), self._function.device) if self._is_random else contextlib.nullcontext()
             try:
                 with _suppress_warnings(), noise:
                     return nanmean(self._function.values(self._whole(indices), len(indices))[key].reshape(-1))

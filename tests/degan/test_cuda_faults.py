@@ -24,6 +24,7 @@ from degan.data.base import PointSource
 from degan.data.shard import Shard
 from degan.errors import UsageError
 from degan.features.script.split_vector import SplitVector
+from degan.metrics.rows import Cases, PerCase
 from degan.models import custom
 from degan.settings.schema.data import Data
 from degan.settings.schema.models import OwnModel
@@ -136,6 +137,18 @@ def test_a_generator_for_too_few_classes_is_refused_and_the_device_survives(devi
             custom.build(OwnModel(latent=4), (2,), classes=3)
 
 
+@on_device
+def test_metrics_with_a_bad_index_fail_and_the_device_survives(device):
+    """Metrics that fail on the CPU are tried again on the device."""
+
+    def metrics(outputs, targets):
+        return {"accuracy": outputs[torch.full_like(targets, 1000).long()].mean()}
+
+    with like_cuda(device), pytest.raises(UsageError, match="IndexError"):
+        setup = tasks.set_up({"device": str(device)}, metrics=metrics)
+        setup.evaluator.rows(setup.learner.modules["classifier"], setup.evaluator.test)
+
+
 class Images(torch.utils.data.Dataset):
     classes = ("a", "b")
 
@@ -243,6 +256,22 @@ def test_a_scripts_vector_divides_as_on_the_cpu(device):
     with like_cuda(device):
         SplitVector(pieces).divide(3)
     assert torch.equal(torch.stack([one.cpu() for one in pieces]), values / 3)
+
+
+@on_device
+def test_a_loss_that_draws_on_the_device_is_evaluated_as_a_random_one(device):
+    def loss(model, batch):
+        return (model(batch[0] + torch.randn_like(batch[0])) - batch[1]).square().mean()
+
+    setup = tasks.set_up({"device": str(device)}, loss=loss)
+    evaluator, network = setup.evaluator, setup.learner.modules["classifier"]
+    # Its batches are never the means of their cases, so a fixed loss like this would have no value for each case.
+    (statistic,) = evaluator.rows(network, evaluator.test, for_interval=True).statistics.values()
+    assert isinstance(statistic, PerCase)
+
+    # A resample of the same cases gets the same noise.
+    (whole,) = evaluator.rows(network, Cases(evaluator.test.source, np.arange(300) % 4)).statistics.values()
+    assert whole.is_random and whole.on(np.arange(4)) == whole.on(np.arange(4))
 
 
 @on_device
