@@ -3,6 +3,7 @@ seed: 1
 peers: 8
 connect_timeout_s: 30.0
 device: auto
+capture: auto
 data:
   name: mnist
   root: /data
@@ -70,6 +71,7 @@ optimiser:
   weight_decay: null
   momentum: 0.0
   lr_scale: 1.0
+  refresh_every: 10
   refresh_delay: 0
 mode: {name: partial_exchange, parts: 5, slack: 2, codec: int8, topk_fraction: 0.01,
   rounding: nearest, exchange: parameters, own: immediate, reduce: mean, byzantine: 1,

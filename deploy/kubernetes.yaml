@@ -17,6 +17,7 @@ stringData:
       'redis://:change-me@eight-6.eight:6379', 'redis://:change-me@eight-7.eight:6379']
     connect_timeout_s: 3600.0
     device: auto
+    capture: auto
     data:
       name: mnist
       root: /data
@@ -84,6 +85,7 @@ stringData:
       weight_decay: null
       momentum: 0.0
       lr_scale: 1.0
+      refresh_every: 10
       refresh_delay: 0
     mode: {name: partial_exchange, parts: 5, slack: 2, codec: int8, topk_fraction: 0.01,
       rounding: nearest, exchange: parameters, own: immediate, reduce: mean, byzantine: 1,
@@ -224,7 +226,7 @@ spec:
             - |
               # The pod is asked to end, as when its node is drained. With 0 the Job would start no other in its place.
               trap 'asked=143; kill -TERM $!' TERM
-              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/eight-b0150575 --resume latest & wait $!
+              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/eight-fc45b036 --resume latest & wait $!
               code=$?
               if [ $asked ]; then wait $!; fi
               # The others still read the worker's last messages from the Redis of this pod.

@@ -26,10 +26,11 @@ from degan.metrics.dinov2_metrics import Likeness
 from degan.planning import links
 from degan.settings import Experiment
 from degan.settings.dotted import Values, with_values
+from degan.training.device import pick_device
 from degan.utils.allocator import reuse_large_blocks
 
 RESULTS = Path(__file__).parent / "results" / "long_passes.jsonl"
-WORKERS, SPEED_UP, SAMPLES = 4, 3, 1024
+WORKERS, SPEED_UP = 4, 3
 PLAN: Values = {
     "name": "passes",
     "recipe": "photos",
@@ -58,20 +59,22 @@ def settings_of(data: Path, pass_steps: int, seed: int, changes: Values) -> Expe
     return degan.settings.build(with_values(resolved, outer))
 
 
-def train(settings: Experiment, pass_steps: int, steps: int, points: int) -> list[list[float]]:
-    """The steps of a worker, the distance and the recall, at evenly spaced points."""
+def train(settings: Experiment, pass_steps: int, options: argparse.Namespace) -> list[list[float]]:
+    """The steps of a worker, the distance and the recall, after each multiple of `--steps`."""
+    device, samples = pick_device(options.device), options.samples
     images = load(settings.data, settings.image_size, "train")
-    likeness = Likeness(Dinov2(torch.device("cpu"), FAST_INPUT_SIDE), images, None, count=SAMPLES)
-    latents = torch.randn(SAMPLES, settings.gan.latent, generator=torch.Generator().manual_seed(0))
-    team = Team(settings, images)
+    likeness = Likeness(Dinov2(device, FAST_INPUT_SIDE), images, None, count=samples)
+    latents = torch.randn(samples, settings.gan.latent, generator=torch.Generator().manual_seed(0))
+    team = Team(settings, images, device)
     batches = pass_steps or 1
 
     curve = []
+    points = 1 if pass_steps else SPEED_UP
     for point in range(1, points + 1):
-        while team.steps * batches < steps * point / points:
+        while team.steps * batches < point * options.steps:
             team.step(1.0, [batches] * settings.workers)
         values = likeness.measure([team.sample(latents, None)])
-        metrics = {name.replace(str(SAMPLES), ""): value for name, value in values.items()}
+        metrics = {name.replace(str(samples), ""): value for name, value in values.items()}
         distance, recall = metrics["fd_dinov2_fast"], metrics["recall_dinov2_fast"]
         curve.append([team.steps * batches, round(distance, 1), round(recall, 3)])
     return curve
@@ -84,6 +87,8 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=2048, help="of each of the four workers")
     parser.add_argument("--seeds", type=int, nargs="+", default=[1])
     parser.add_argument("--set", action="append", default=[], metavar="a.b=c", help="a change to the recipe")
+    parser.add_argument("--samples", type=int, default=1024, help="that DINOv2 measures")
+    parser.add_argument("--device", default="cpu")
     parser.add_argument("--results", type=Path, default=RESULTS)
     options = parser.parse_args()
     torch.set_num_threads(1)
@@ -97,8 +102,7 @@ def main() -> None:
                 if results.has(label, seed):
                     continue
                 settings = settings_of(options.data, pass_steps, seed, values_of(options.set))
-                factor = 1 if pass_steps else SPEED_UP
-                results.add(label, seed, {"curve": train(settings, pass_steps, factor * options.steps, factor)})
+                results.add(label, seed, {"curve": train(settings, pass_steps, options)})
 
     rows = defaultdict(list)
     for run in msgspec.json.Decoder().decode_lines(options.results.read_bytes()):

@@ -99,9 +99,10 @@ def _modulations(
 ) -> dict[nn.Module, Sequence[torch.Tensor]]:
     """Each layer's gain and bias, (batch, width, 1, 1); none if nothing modulates it. One product serves all."""
     terms = []
-    if of_latents := [norm.of_latents for norm in norms if norm.of_latents is not None]:
+    of_latents: list[torch.Tensor] = [norm.of_latents for norm in norms if norm.of_latents is not None]
+    if of_latents:
         terms.append(MODULATION_GAIN * latents @ torch.cat(of_latents, dim=1))
-    of_classes = [norm.of_classes for norm in norms if norm.of_classes is not None]
+    of_classes: list[torch.Tensor] = [norm.of_classes for norm in norms if norm.of_classes is not None]
     if of_classes and labels is not None:
         terms.append(norms[0].class_gain * F.embedding(labels, torch.cat(of_classes, dim=1)))
     if not terms:

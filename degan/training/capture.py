@@ -216,7 +216,7 @@ def _difference(before: _Copy, replayed: _Copy, first: _Copy, second: _Copy) -> 
         return "it draws random numbers on the CPU"
 
     def distance(one: torch.Tensor, other: torch.Tensor) -> torch.Tensor:
-        return torch.linalg.vector_norm(one.float().nan_to_num(0, 0, 0) - other.float().nan_to_num(0, 0, 0))
+        return torch.dist(one.float().nan_to_num(0, 0, 0), other.float().nan_to_num(0, 0, 0))
 
     agreements = []
     for start, found, expected, again in zip(

@@ -55,7 +55,7 @@ def _stream(device: torch.device) -> torch.cuda.Stream:
 
     torch hands out its streams in turn, and the exchange's copies take those of the normal priority.
     """
-    return torch.cuda.Stream(device, priority=-1)  # type: ignore[no-untyped-call]
+    return torch.cuda.Stream(device, priority=-1)
 
 
 # By the type of the device.

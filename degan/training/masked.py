@@ -27,6 +27,7 @@ from degan.training.learner import EMA_STEPS, GradientLearner
 from degan.training.names import AVERAGE, LOCAL
 from degan.training.optimisers import Adam
 from degan.training.protocol import Counters, Section, State
+from degan.training.random_generators import RNG_LOCK
 
 log = logging.getLogger(__name__)
 
@@ -118,7 +119,9 @@ class MaskedLearner(GradientLearner):
         """See `Captures.run`."""
         self.captures.enter(self._phase)
         pending = [flat.has_gradient for flat in self._trained.values() if not flat.local.is_empty]
-        return self.captures.run((key, *pending), function, batches)
+        # A check rewinds torch's global generators, and a process can record only one step at a time.
+        with RNG_LOCK:
+            return self.captures.run((key, *pending), function, batches)
 
     def _update_average(self, weight: Callable[[], float]) -> None:
         # The power iterations of a spectral norm follow the weight.

@@ -248,9 +248,8 @@ class Soap(Adam):
 
 def optimiser_of(settings: Optimiser, values: nn.Parameter, shapes: Sequence[Sequence[int]], rate: float) -> Descent:
     if settings.algorithm == "soap":
-        return Soap(
-            values, shapes, rate, settings.betas, settings.decay, settings.refresh_delay, settings.refresh_every
-        )
+        delay, every = settings.refresh_delay, settings.refresh_every
+        return Soap(values, shapes, rate, settings.betas, settings.decay, delay, every)
     if settings.algorithm == "sgd":
         return Descent(values, rate, settings.decay, settings.momentum)
     return Adam(values, rate, settings.betas, settings.decay, is_decoupled=settings.algorithm == "adamw")

@@ -5,6 +5,7 @@ peers: ['redis://:change-me@redis-0:6379', 'redis://:change-me@redis-1:6379', 'r
   'redis://:change-me@redis-6:6379', 'redis://:change-me@redis-7:6379']
 connect_timeout_s: 30.0
 device: auto
+capture: auto
 data:
   name: mnist
   root: /data
@@ -72,6 +73,7 @@ optimiser:
   weight_decay: null
   momentum: 0.0
   lr_scale: 1.0
+  refresh_every: 10
   refresh_delay: 0
 mode: {name: partial_exchange, parts: 5, slack: 2, codec: int8, topk_fraction: 0.01,
   rounding: nearest, exchange: parameters, own: immediate, reduce: mean, byzantine: 1,

@@ -158,7 +158,12 @@ RUNS = (
     Run("recipes.long_run --data {given.two_cells} --steps 1 --points 1 --samples 8", weights=(RESNET, DINOV2)),
     Run("recipes.replacement --data {given.two_cells} --steps 1 --after 1 --samples 8", weights=(RESNET, DINOV2)),
     Run("recipes.exchanges photos --data {given.two_cells} --steps 1 --samples 8 --seeds 1", weights=(RESNET, DINOV2)),
-    Run("recipes.lean_step --data {given.two_cells} --steps 1", weights=(RESNET,)),
+    Run("recipes.gan_step --sizes 32 --precisions float32 --seconds 0.1 --set model.width=2", weights=(RESNET,)),
+    Run("more_workers.long_passes"),
+    Run(
+        "more_workers.long_passes --data {given.two_cells} --passes 2 --steps 2 --samples 8 --results new.jsonl",
+        weights=(RESNET, DINOV2),
+    ),
     Run("recipes.shapes shapes"),
     Run("resources.memory --millions 0.01 --passes 2 --modes streaming_diloco"),
     Run("resources.overlap --millions 0.01 --passes 6 --pass-s 0.05 --transfer-s 0.05"),

@@ -6,8 +6,37 @@ from tests.mutants.mutant import Mutant
 
 PASSES = "tests/degan/training/test_passes.py::"
 FIRST_RUN = "tests/degan/test_first_run_on_device.py::"
+CAPTURE = "tests/degan/training/test_capture.py::"
 
 MUTANTS = (
+    Mutant(
+        "a recording keeps the weight of the reconstruction",
+        "degan/training/gan_pair.py",
+        "(weight,) = scalars(lambda: [",
+        "(weight,) = (lambda compute: compute())(lambda: [",
+        f"{CAPTURE}test_200_replays_equal_eager_steps",
+    ),
+    Mutant(
+        "a replay is not compared",
+        "degan/training/capture.py",
+        "if not torch.stack(agreements).all():",
+        "if False:",
+        f"{CAPTURE}test_a_step_that_cannot_be_replayed_is_reported_once_and_trains_eagerly",
+    ),
+    Mutant(
+        "a skipped step decays the moments",
+        "degan/training/masked.py",
+        "optimiser.step(self._mask)",
+        "optimiser.step()",
+        f"{CAPTURE}test_a_skipped_replay_changes_no_weight_statistic_moment_or_step_count",
+    ),
+    Mutant(
+        "the second stage replays the first",
+        "degan/training/two_stages.py",
+        "return super()._phase, self._stages.judges_crops",
+        "return super()._phase",
+        f"{CAPTURE}test_a_new_stage_gets_its_own_recording",
+    ),
     Mutant(
         "the gradient of a scaled loss stays scaled",
         "degan/training/precision.py",

@@ -17,15 +17,15 @@ MUTANTS = (
     Mutant(
         "SOAP gets no weight decay",
         "degan/training/optimisers.py",
-        "settings.betas, settings.decay, settings.refresh_delay)",
-        "settings.betas, refresh_delay=settings.refresh_delay)",
+        "settings.betas, settings.decay, delay, every)",
+        "settings.betas, 0.0, delay, every)",
         OPTIMISERS,
     ),
     Mutant(
         "SOAP gets no refresh delay",
         "degan/training/optimisers.py",
-        "settings.decay, settings.refresh_delay)",
-        "settings.decay)",
+        "settings.decay, delay, every)",
+        "settings.decay, 0, every)",
         OPTIMISERS,
     ),
     Mutant(

@@ -39,8 +39,8 @@ MUTANTS = (
     Mutant(
         "the critic's steps share a batch",
         "degan/core/runtime/training.py",
-        "            (batch,) = self._batches(1)\n",
-        "",
+        "batches = [batch, *self._batches(self._discriminator_steps - 1)]",
+        "batches = [batch] * self._discriminator_steps",
         f"{CONTRACT}wgan_gp_with_five_critic_steps_on_patches_is_the_plain_loop",
     ),
     Mutant(
@@ -79,7 +79,13 @@ MUTANTS = (
         f"{SPECTRAL}an_average_of_workers_has_norm_one",
     ),
     Mutant("the rates are swapped", ADVERSARIAL, RATES, SWAPPED, STEP),
-    Mutant("a loaded count of steps is lost", OPTIMISERS, "self._step.fill_(steps)", "pass", RESUMED),
+    Mutant(
+        "a loaded count of steps is lost",
+        "degan/training/learner.py",
+        "self._optimisers[name].steps = int(counters[name])",
+        "pass",
+        RESUMED,
+    ),
     Mutant(
         "a schedule leaves the user's optimiser alone",
         "degan/training/custom_optimiser.py",
@@ -269,7 +275,7 @@ MUTANTS = (
     Mutant(
         "an accumulated step replays other latents",
         "degan/training/adversarial.py",
-        "        self._latent_rng.set_state(latents)\n",
+        "        on_host(lambda: self._latent_rng.set_state(self._pending_latents))\n",
         "",
         "tests/degan/training/test_drawn_gans.py::test_every_step_equals_plain_autograd_also_after_a_resume",
     ),

@@ -22,6 +22,9 @@ from degan.data.sharding import split
 from degan.features.arena.world.wire import decode_entries
 from degan.settings import Experiment
 from degan.training import build
+from degan.training.device_vector import DeviceVector
+from degan.training.loader import Loader
+from degan.training.random_generators import CPU
 from peers.exchange.exchange import make_rule
 from peers.types import Buffer
 from peers.vectors.buffers import BufferPool
@@ -32,11 +35,14 @@ Entries = list[tuple[bytes, Buffer]]
 class Worker:
     """One replica. `cpu_s` is the CPU time of its steps, with encoding, decoding and applying the parts."""
 
-    def __init__(self, settings: Experiment, train: Source, number: int, indices: np.ndarray):
+    def __init__(
+        self, settings: Experiment, train: Source, number: int, indices: np.ndarray, device: torch.device = CPU
+    ):
         self.number = number
         self.cpu_s = 0.0
         self._shard = Shard(train, indices, settings.seed, number, settings.data.batch_size, settings.data.flip)
-        self.learner = build.of_source(settings, train, number, torch.device("cpu"))
+        self.learner = build.of_source(settings, train, number, device)
+        self._shard.reader = Loader(settings, number, train, device)
         self.learner.adapt_to(self._shard)
         self._training = Training(settings, self.learner, print)
         self._training.copies = False
@@ -46,10 +52,12 @@ class Worker:
         self._sends_gradients = settings.mode.traits.exchanges_gradients and not self._is_alone
 
         self._layout = layout_of(settings, self.learner)
-        self._values = self.learner.parameters((0, self.learner.size))
+        self._values: Any = self.learner.parameters((0, self.learner.size))
         options = options_of(settings, self._layout)
         self._rule = make_rule(options, number, self._layout, self._values.copy(), BufferPool())
         self._rule.begin(0)
+        if on_device := self.learner.device_tensors():
+            self._values = DeviceVector(on_device[0])
         self._training.pending = self._rule.pending
 
     def compute(self, step: int, rate_share: float, batches: int = 1, due: Sequence[Entries] = ()) -> Entries:
@@ -98,10 +106,10 @@ class Team:
         part_bytes: what a worker published in the latest step.
     """
 
-    def __init__(self, settings: Experiment, train: Source):
+    def __init__(self, settings: Experiment, train: Source, device: torch.device = CPU):
         assert settings.mode.slack or not settings.mode.traits.streams, "passes by the clock are simulated with a slack"
         shards = split(settings.data.split, train.labels, settings.workers, settings.seed)
-        self.workers = [Worker(settings, train, number, indices) for number, indices in enumerate(shards)]
+        self.workers = [Worker(settings, train, number, indices, device) for number, indices in enumerate(shards)]
         self.steps = 0
         self.part_bytes = 0
         self._slack = settings.mode.slack

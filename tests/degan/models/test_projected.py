@@ -1,5 +1,6 @@
 """The projected GAN: its frozen half against torchvision, the short cuts of its step, every mode, and its weights."""
 
+import copy
 import shutil
 
 import msgspec
@@ -8,6 +9,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from safetensors.torch import load_file, save
+from torch.nn.utils.parametrizations import spectral_norm
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import config
@@ -17,13 +19,14 @@ from degan.__main__ import main
 from degan.cli.fetch import main as fetch
 from degan.data.base import Batch
 from degan.errors import WeightsError
-from degan.models import pretrained
+from degan.models import fast_ops, pretrained, projected, spectral
 from degan.models.projection import MAPS, STAGES, Projection
 from degan.settings.schema.models import OwnModel
 from degan.training.adversarial import Samples
 from degan.training.build import build
 from degan.training.gan_losses import Side
 from degan.training.gan_pair import GanPair
+from degan.training.random_generators import seeded
 from tests.golden.runs import live
 from tests.support.pretrained import RANDOM, random_resnet
 
@@ -62,14 +65,12 @@ def batch_of(pair):
 
 @pytest.mark.slow
 def test_the_short_cuts_of_the_recipe_compute_the_plain_step():
-    """The fused upsampling, and the one pass for reals and fakes, against the plain forms."""
+    """The one pass for reals and fakes, against two."""
     settings = experiment({"pixel_head": 2}, conditional=True, regularisation={"reconstruction": 1})
     pair = pair_of(settings)
     generator, discriminator = pair.modules["generator"], pair.modules["discriminator"].eval()
     latents, (real, labels) = torch.randn(4, 4), batch_of(pair)
     fake = generator(latents, labels).detach()
-    generator.class_maps = None
-    assert torch.allclose(fake, generator(latents, labels), atol=1e-5)
 
     # Labels that are not one object take the plain path.
     gradients = []
@@ -94,7 +95,8 @@ def test_the_fine_head_weighs_as_much_as_the_projected_heads_together(size, chan
 
     images.requires_grad_()
     maps = network.projection.maps(network.projection(images))
-    heads = [torch.cat([head(one, labels) for head, one in zip(network.heads, maps, strict=True)], dim=1)]
+    weights = {layer: layer.weight for head in network.heads for layer in head.convolutions}
+    heads = [torch.cat([head(one, labels, weights) for head, one in zip(network.heads, maps, strict=True)], dim=1)]
     heads += [network.fine(images, labels)]
     heads += [network.pixel(F.adaptive_avg_pool2d(images, 32), labels) for _ in range(pixel_head)]
     expected = sum(F.softplus(logits).mean() for logits in heads) / len(heads)
@@ -106,16 +108,74 @@ def test_the_fine_head_weighs_as_much_as_the_projected_heads_together(size, chan
     assert (gradient - wanted).norm() < 1e-4 * wanted.norm()
 
 
-@pytest.mark.slow
-def test_lean_networks_equal_the_others_but_at_the_border_of_the_fine_head():
-    plain, lean = (pair_of(experiment({"noise": True, "lean": on}, conditional=True)) for on in (False, True))
-    expected, gradient = (pair.gradients((0, pair.size), batch_of(pair))[0] for pair in (plain, lean))
-    assert np.linalg.norm(gradient - expected) < 1e-2 * np.linalg.norm(expected)
+def test_the_fast_operators_equal_their_plain_forms():
+    maps, weight, gains = torch.randn(2, 3, 6, 6), torch.randn(5, 3, 3, 3), torch.randn(3, 1, 1)
+    noise = torch.randn(2, 36)
+    enlarged = F.conv2d(F.interpolate(maps, scale_factor=2.0), weight, padding=1)
+    pairs = [
+        (fast_ops.upsample_and_convolve(maps, weight, fast_ops.upsampling_taps()), enlarged),
+        (fast_ops.add_noise(maps, noise, gains), maps + gains * noise.view(2, 1, 6, 6)),
+        (fast_ops.convolve_images(maps, weight, None, 1), F.conv2d(maps, weight, None, 2, 1)),
+        (fast_ops.high_pass(maps)[..., 1:-1, 1:-1], maps[..., 1:-1, 1:-1] - F.avg_pool2d(maps, 3, 1)),
+        (fast_ops.asinh(maps), maps.asinh()),
+    ]
+    for found, expected in pairs:
+        torch.testing.assert_close(found, expected, atol=1e-5, rtol=1e-4)
 
-    pairs = [pair_of(experiment({"fine_head": True, "lean": on})) for on in (False, True)]
-    images = F.pad(batch_of(plain).samples[..., 4:, 4:], (2,) * 4)
-    plain_logits, lean_logits = (pair.modules["discriminator"].fine(images, None) for pair in pairs)
-    torch.testing.assert_close(lean_logits, plain_logits)
+
+@pytest.mark.parametrize("is_training", [True, False])
+def test_weights_normalised_together_are_those_of_torch(is_training):
+    shapes = [(3, 4, 3), (4, 1, 2), (3, 4, 3), (3, 4, 3)]
+    layers = torch.nn.ModuleList(spectral_norm(torch.nn.Conv2d(*shape)) for shape in shapes).train(is_training)
+    for layer in layers:
+        layer.parametrizations.weight.original.data.normal_()
+    plain = copy.deepcopy(layers)
+    together = spectral.normalised_weights(list(layers))
+    for network, weights in (layers, [together[one] for one in layers]), (plain, [one.weight for one in plain]):
+        sum((index + 1) * weight.sin().sum() for index, weight in enumerate(weights)).backward()
+        network.register_buffer("weights", torch.cat([weight.detach().flatten() for weight in weights]))
+        network.register_buffer(
+            "gradients", torch.cat([one.grad.flatten() for one in network.parameters() if one.dim() > 1])
+        )
+    torch.testing.assert_close(layers.state_dict(), plain.state_dict(), atol=1e-4, rtol=1e-4)
+
+
+@pytest.mark.slow
+def test_each_layer_gets_its_own_modulation():
+    settings = experiment({"self_modulation": True, "depth": 2, "class_gain": 3}, conditional=True)
+    generator = pair_of(settings).modules["generator"]
+    latents, labels = torch.randn(3, 4), torch.tensor([2, 0, 2])
+
+    def check(norm, inputs):
+        gain, bias = inputs[1]
+        expected = projected.MODULATION_GAIN * latents @ norm.of_latents + 3 * norm.of_classes[labels]
+        torch.testing.assert_close(torch.cat([gain, bias], dim=1).flatten(1), expected)
+        checked.append(norm)
+
+    checked = []
+    for norm in (*generator.norms, *generator.second_norms):
+        torch.nn.init.normal_(norm.of_latents), torch.nn.init.normal_(norm.of_classes)
+        norm.register_forward_pre_hook(check)
+    generator(latents, labels)
+    assert len(set(checked)) == 7
+
+
+@pytest.mark.parametrize("shape", [(96, 96), (20, 50)])
+def test_resizing_by_matrices_is_antialiased_interpolation(shape):
+    images = torch.randn(2, 3, *shape)
+    rows, columns = (projected._resizing(side, 32, images) for side in shape)
+    expected = F.interpolate(images, (32, 32), mode="bilinear", antialias=True)
+    torch.testing.assert_close(rows.T @ images @ columns, expected)
+
+
+def test_the_pixel_heads_shift_mirrors_the_borders():
+    images = torch.randn(2, 3, 32, 32)
+    padded = F.pad(images, (2,) * 4, "reflect")
+    crops = [padded[..., top : top + 32, left : left + 32] for top in range(5) for left in range(5)]
+    crops += [crop.flip(3) for crop in crops]
+    with seeded(0):
+        drawn = [projected._random_shift_and_flip(images) for _ in range(400)]
+    assert {next(index for index, crop in enumerate(crops) if crop.equal(one)) for one in drawn} == set(range(50))
 
 
 @pytest.mark.slow

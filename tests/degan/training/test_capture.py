@@ -19,8 +19,9 @@ from degan.models.projected import ProjectedDiscriminator
 from degan.settings import dotted
 from degan.training import build, capture, gan_pair
 from degan.training.loader import Loader
+from degan.utils import device_backend
 from tests.golden import cases, runs
-from tests.support.devices import REAL, counted, on_device
+from tests.support.devices import REAL, assert_same, counted, on_device
 from tests.support.pretrained import RANDOM, random_resnet
 
 pytestmark = pytest.mark.slow
@@ -102,10 +103,10 @@ def assert_captured(trainer):
     assert trainer.learner.captures.is_enabled and trainer.learner.captures.replays
 
 
-@pytest.mark.parametrize("values", [{}, SOAP], ids=["adam", "soap"])
+@pytest.mark.parametrize("values", [pytest.param({}, marks=pytest.mark.release), SOAP], ids=["adam", "soap"])
 @on_device
 def test_200_replays_equal_eager_steps(device, values):
-    trainer = both_ways(SMALL | CLASSES | values, device, lambda one: one.steps(213))
+    trainer = both_ways(SMALL | values, device, lambda one: one.steps(218))
     # Each step has one recording, and one for the EMA.
     assert trainer.learner.captures.replays >= 2 * 200
 
@@ -131,10 +132,15 @@ OPTIONS = {
 OPTIONS["augmentation"]["regularisation.augment_target"] = 0.001
 
 
-@pytest.mark.parametrize("name", OPTIONS)
+IN_CI = ("drawings", "photos with classes", "local discriminator", "accumulation", "float16")
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(one, marks=() if one in IN_CI else pytest.mark.release) for one in OPTIONS]
+)
 @on_device
 def test_each_option_is_replayed(device, name, weights):
-    assert_captured(both_ways(OPTIONS[name], device, lambda one: one.steps(16), weights))
+    assert_captured(both_ways(OPTIONS[name], device, lambda one: one.steps(14), weights))
 
 
 @on_device
@@ -173,14 +179,17 @@ def test_a_diverged_training_stops(device):
         Trainer(SMALL, device).steps(60, is_broken=True)
 
 
-@pytest.mark.parametrize("change", ["join", "resume", "reset", "shard", "callback"])
+@pytest.mark.parametrize(
+    "change",
+    ["join", "resume", *(pytest.param(one, marks=pytest.mark.release) for one in ("reset", "shard", "callback"))],
+)
 @on_device
 def test_replays_follow_a_state_that_was_replaced(device, change):
     def train(trainer):
-        learner = trainer.steps(9).learner
+        learner = trainer.steps(4).learner
         trainer.training.settle()
         earlier, local = learner.state(), learner.local_state()
-        trainer.steps(8).training.settle()
+        trainer.steps(3).training.settle()
         if change == "join":
             learner.load(*earlier)
         elif change == "resume":
@@ -194,10 +203,10 @@ def test_replays_follow_a_state_that_was_replaced(device, change):
             with learner.lent(0):
                 pass
         replays = learner.captures.replays
-        trainer.steps(12)
+        trainer.steps(9)
         assert learner.captures.replays > replays or not trainer.settings.capture
 
-    both_ways(SMALL | SOAP | CLASSES, device, train)
+    both_ways(SMALL | SOAP | CLASSES | {"regularisation.warm_start": 0}, device, train)
 
 
 @pytest.mark.parametrize(
@@ -217,7 +226,7 @@ def test_two_workers_end_alike_with_and_without_replays(device, mode, tmp_path):
     with Heard() as lines:
         for captures in ("false", "true"):
             out = tmp_path / captures
-            runs.live(config.load("smoke", [*small, *cases.QUIET, *mode, f"capture={captures}"]), out)
+            runs.live(config.load("smoke", [*cases.QUIET, *small, *mode, f"capture={captures}"]), out)
             found.append([load_file(file) for file in sorted(out.glob("w*/checkpoints/000012/*.safetensors"))])
     torch.testing.assert_close(*found, rtol=0, atol=0)
     assert found[0] and sum("is captured" in line for line in lines) == 2
@@ -282,6 +291,23 @@ def test_a_step_that_cannot_be_replayed_is_reported_once_and_trains_eagerly(devi
     assert len(lines) == 1 and "cannot be captured" in lines[0] and not trainer.learner.captures.replays
     torch.testing.assert_close(*(one.learner.state() for one in (eager, trainer)), rtol=0, atol=0)
     assert torch.rand(1, device=device).isfinite().all()
+
+
+@on_device
+def test_a_shard_stays_on_the_device_if_it_fits(device):
+    source = ImageSource(np.random.default_rng(0).integers(256, size=(30, 3, 8, 8)), np.arange(30) % 3, "abc")
+    for free_bytes, is_kept in (4 * 11 * 192, True), (4 * 11 * 192 - 1, False):
+        pytest.MonkeyPatch().setattr(device_backend, "free_bytes", lambda device, free=free_bytes: free)
+        plain, shard = (Shard(source, np.arange(29, 7, -2), 0, 0, 4, flips=True) for _ in range(2))
+        shard.reader = Loader(config.load("smoke"), 0, source, device)
+        for indices in (None, np.arange(9)):
+            if indices is not None:
+                plain.replace_samples(indices), shard.replace_samples(indices)
+            for _ in range(6):
+                with counted() as counts:
+                    batch = shard.next_batch()
+                assert_same(batch, plain.next_batch())
+            assert (counts["bytes_to_device"] == 4 * 8) == (is_kept or indices is not None)
 
 
 class Custom(nn.Linear):

@@ -11,8 +11,9 @@ from torch import nn
 
 import config
 from degan.errors import SettingsError
-from degan.training.optimisers import Soap
-from degan.training.preconditioner import COVARIANCE_DECAY, MAX_SIDE, REFRESH_EVERY
+from degan.settings.schema.models import Optimiser
+from degan.training.optimisers import Soap, optimiser_of
+from degan.training.preconditioner import COVARIANCE_DECAY, MAX_SIDE
 from launch.__main__ import main
 from tests.golden import cases, runs
 from tests.support.devices import counted, on_device
@@ -20,6 +21,7 @@ from tests.support.devices import counted, on_device
 SHAPES = [(5,), (4, 3, 2, 3), (3, 1, 1), (2, MAX_SIDE + 1), (1, 4, 3, 3), ()]
 SIZE = sum(map(math.prod, SHAPES))
 RATE = 0.01
+REFRESH_EVERY = 10
 
 
 def gradients(count, shape, seed=0):
@@ -146,6 +148,37 @@ def test_an_overflowing_covariance_is_dropped(delay):
     values, optimiser = soap([(5, 3)], delay=delay)
     train(values, optimiser, torch.full((REFRESH_EVERY + delay, 15), 1e19))
     assert values.isfinite().all() and optimiser.read("preconditioners").isfinite().all()
+
+
+def test_the_refresh_follows_its_settings():
+    values = nn.Parameter(torch.ones(15))
+    optimiser = optimiser_of(Optimiser(algorithm="soap", refresh_every=7, refresh_delay=2), values, [(5, 3)], RATE)
+    bases = []
+    for gradient in gradients(20, (5, 3)):
+        train(values, optimiser, [gradient])
+        bases.append(optimiser.read("preconditioners")[25:50].clone())
+    assert [step for step in range(2, 21) if not torch.equal(bases[step - 1], bases[step - 2])] == [9, 16]
+    with pytest.raises(SettingsError, match="optimiser.refresh_delay.*refresh_every"):
+        config.load("smoke", ["optimiser.refresh_delay=10"])
+
+
+@pytest.mark.slow
+@on_device
+def test_a_state_moves_between_the_cpu_and_a_device_that_stacks_its_tensors(device):
+    shapes = [(4, 3), (5,), (2, 3, 2), (4, 3), (2, 3, 2), (4, 3)]
+    given = gradients(26, [sum(map(math.prod, shapes))])
+    (expected, on_cpu), (values, optimiser) = soap(shapes, delay=4), soap(shapes, device=device, delay=4)
+    train(expected, on_cpu, given[:12])
+    values.data.copy_(expected)
+    optimiser.steps = on_cpu.steps
+    for name in on_cpu.sizes:
+        optimiser.write(name, on_cpu.read(name))
+
+    train(expected, on_cpu, given[12:])
+    train(values, optimiser, given[12:].to(device))
+    torch.testing.assert_close(values.cpu(), expected, atol=1e-4, rtol=0)
+    found, wanted = (one.read("preconditioners").cpu().abs() for one in (optimiser, on_cpu))
+    torch.testing.assert_close(found, wanted, atol=1e-2, rtol=1e-3)
 
 
 def test_bases_are_not_averaged():
