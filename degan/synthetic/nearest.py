@@ -81,7 +81,7 @@ class NearestIndex:
 
         # A centre has mean 0, so a window's mean drops out of the products.
         squares = (variances - 2 * products / values).amin(dim=(0, 3, 4)) + centres.square().mean(dim=2)
-        return squares.clamp(min=0).sqrt().sort().values
+        return torch.sort(squares.clamp(min=0).sqrt()).values
 
     def _candidates(self, views: torch.Tensor) -> torch.Tensor:
         """Return the indices of the images that are nearest to a query's coarse windows: (queries, candidates)."""
