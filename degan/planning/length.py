@@ -32,6 +32,8 @@ RESERVE = 0.02
 READ_AT_START = 2000
 # A run takes a snapshot about every minute, within these limits.
 MIN_SNAPSHOTS, MAX_SNAPSHOTS = 5, 30
+# On a GPU, the least time between two records of the statistics.
+MIN_RECORD_S = 0.5
 # The fewest evaluations. From so many minutes on, they must show a trend, and give the best round a choice.
 SHORT_RUN_EVALUATIONS, LONG_RUN_EVALUATIONS, LONG_RUN_MINUTES = 2, 5, 10
 MINUTES_PER_EVALUATION, MAX_EVALUATIONS = 4, 10
@@ -68,6 +70,8 @@ def fit(draft: Draft) -> Draft:
     steps = max(1, int(min(training_s / step_s, most_steps)))
     is_clocked = bool(draft.settings.recipe) and math.isinf(most_steps)
     draft = draft.set({"run.steps": steps} | _intervals(draft, steps, evaluations, is_clocked))
+    if step_s * draft.settings.run.log_every < MIN_RECORD_S and draft.machine.gpus:
+        draft = draft.set({"run.log_every": 10 * math.ceil(MIN_RECORD_S / step_s / 10)})
     if is_clocked:
         # The clock also runs during the evaluations before the last one.
         costs = _costs(draft)
@@ -204,7 +208,10 @@ def _step_s(draft: Draft) -> float:
     batches_s = optional_settings(mode).local_time_s or batches_per_step(settings) * draft.step.batch_s
     # Only the cohort shares the cores.
     busy = max(mode.fraction, 1 / slowdown) if isinstance(mode, Federated) else 1.0
-    step_s = batches_s * busy / (exchange.training_share(draft) or 1.0) + STEP_S * slowdown
+    step_s = batches_s * busy / (exchange.training_share(draft) or 1.0)
+    # A GPU takes a GAN's step while the host does the rest.
+    if not (draft.machine.gpus and settings.recipe):
+        step_s += STEP_S * slowdown
     # A classifier's verdict trains a second model.
     return step_s + batches_s if settings.classifier is not None and settings.run.has_verdict else step_s
 

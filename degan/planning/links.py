@@ -48,6 +48,10 @@ IN_EVERY_STEP = {"gradients": [(2, 1), (2, 2), (4, 1), (4, 2)], "parameters": [(
 GOOD_SHARE = 0.8
 # Raw gradients are kept down to this share, because passes would change their rule.
 MIN_SHARE = {"gradients": 0.5, "parameters": GOOD_SHARE}
+# A worker's own time in a round, and for each value of each worker; measured with the sign codec on one core.
+ROUND_S, VALUE_S = 0.001, 2e-9
+# A GPU trains meanwhile, but the worker must keep starting its steps.
+MAX_EXCHANGE_SHARE = 0.5
 # A recipe's pass outlasts the slowest host's step, and a part's transfer, by this factor.
 PASS_MARGIN, PASS_PARTS, PASS_SLACK = 1.2, 2, 1
 # Four workers were better than one with passes of 10 steps, and worse with 25 (benchmarks/more_workers).
@@ -125,10 +129,12 @@ def for_recipe(mode: PartialExchange, links: Collection[Link], values: int, step
 
     def share_with(choice: tuple[int, int], workers: int = len(steps_s)) -> float:
         counted = replace(mode, parts=choice[0], slack=choice[1], local_time_s=None)
-        return useful_share(counted, links, values, steps_s[:workers]) or 0.0
+        of_host = min(1.0, max(steps_s) / _shortest_round_s(workers, values / choice[0]))
+        return min(of_host, useful_share(counted, links, values, steps_s[:workers]) or 0.0)
 
     part_bytes = round_bytes(replace(mode, parts=PASS_PARTS), values)
     part_s = transfer_s(worst(links), len(steps_s), part_bytes, mode.traits.all_reduces)
+    part_s = max(part_s, _shortest_round_s(len(steps_s), values / PASS_PARTS))
     pass_s = float(f"{PASS_MARGIN * max(part_s, *steps_s):.2g}")
     pass_steps = round(pass_s / min(steps_s))
     are_passes_as_good = mode.exchange == "parameters" and pass_steps <= SHORT_PASS_STEPS
@@ -153,6 +159,11 @@ def for_recipe(mode: PartialExchange, links: Collection[Link], values: int, step
     return Advice(
         {"parts": PASS_PARTS, "slack": PASS_SLACK, "local_time_s": pass_s}, reason, pass_steps > MAX_PASS_STEPS
     )
+
+
+def _shortest_round_s(workers: int, part_values: float) -> float:
+    """The time between two exchanges that a worker's CPU allows, on any link."""
+    return (ROUND_S + VALUE_S * workers * part_values) / MAX_EXCHANGE_SHARE
 
 
 def _share_at_one_pace(steps_s: Sequence[float], pass_s: float = 0.0) -> float:

@@ -13,7 +13,7 @@ import torch
 from msgspec.structs import replace
 
 from degan.core.runtime.training import Training
-from degan.data.base import Batch, Source
+from degan.data.base import Batch, Source, batch_size_for
 from degan.data.shard import Shard
 from degan.errors import DeviceMemoryError
 from degan.features.verdict.baseline import NUM_SEEDS
@@ -35,8 +35,8 @@ from peers.codecs.registry import CODECS
 from peers.doctor.link import Link
 
 TIMED_CALLS, TIMED_IMAGES, TIMED_UTILITY_STEPS, TIMED_VALUES = 3, 16, 25, 1_000_000
-# The steps of one timed call on an accelerator, which overlaps them.
-TIMED_DEVICE_STEPS = 8
+# The steps and the samples of one timed call on an accelerator, which overlaps them.
+TIMED_DEVICE_STEPS, TIMED_DEVICE_SAMPLES = 8, 64
 LOOPBACK_S = 0.001
 # On a CPU, a second call of this length is the last. The first alone is no measure: it may import a library.
 ENOUGH_S = 1.0
@@ -159,9 +159,10 @@ class Stopwatch:
 
         sample_s = 0.0
         if isinstance(learner, GanPair):
-            latents = torch.zeros(size, learner.latent, device=self._device)
+            count = batch_size_for(TIMED_DEVICE_SAMPLES, source.sample_shape) if learner.masks else size
+            latents = torch.zeros(count, learner.latent, device=self._device)
             with torch.no_grad():
-                sample_s = self._time(lambda: learner.generator.module(latents).cpu(), threads) / size
+                sample_s = self._time(lambda: learner.generator.module(latents).sum().cpu(), threads) / count
         random = np.random.default_rng(len(self._steps))
         read_s = median_time_s(lambda: source.take(random.integers(len(source), size=TIMED_IMAGES)), 1) / TIMED_IMAGES
         return StepCosts(batch_s, sample_s, read_s, learner.size, refresh_s)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import functools
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -212,7 +211,7 @@ class GanPair(AdversarialLearner):
 
         A lower gain in the forward pass would change the samples of stored weights.
         """
-        weights = self._fading_weights if GENERATOR in self._networks_in(section) else []
+        weights = self._fading_weights() if GENERATOR in self._networks_in(section) else []
         if not weights:
             super().apply(section, gradient)
             return
@@ -228,7 +227,6 @@ class GanPair(AdversarialLearner):
         assert isinstance(model, Projected), "only this model has a class gain"
         return max(1 / model.class_gain, fade(model.class_gain_fades_after, self._optimisers[GENERATOR].steps + 1))
 
-    @functools.cached_property
     def _fading_weights(self) -> list[nn.Parameter]:
         """The weights that a fading `model.class_gain` scales, (classes, values) each."""
         model = self.settings.gan

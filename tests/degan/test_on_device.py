@@ -102,7 +102,8 @@ def counts_of_a_round(device, folder, *changes):
 @on_device
 def test_a_round_waits_once_in_each_step_and_for_each_vector_that_leaves(device, mode, tmp_path):
     steps, waits, to_device, to_host = ROUNDS[mode]
-    model_bytes, batch_bytes = 4 * (65 * 8 + 9 * 10), 16 * (64 + 8)
+    # In the first epoch, an image crosses with its label and its place in the device's copy of the shard.
+    model_bytes, batch_bytes = 4 * (65 * 8 + 9 * 10), 16 * (64 + 8 + 8)
     found = counts_of_a_round(device, tmp_path, "smoke", *cases.QUIET, *CLASSIFIER, f"mode={mode}")
 
     assert found[:2] == (2 * (steps + waits), 2 * (steps * batch_bytes + to_device * model_bytes))
@@ -113,8 +114,8 @@ def test_a_round_waits_once_in_each_step_and_for_each_vector_that_leaves(device,
 @pytest.mark.parametrize(
     ("changes", "most"),
     [
-        (("smoke-mdgan", "mode.state_every=100", "mode.swap_every=0"), (16, 30_344, 22_600)),
-        (MODES["cellular"], (76, 135_904, 46_752)),
+        (("smoke-mdgan", "mode.state_every=100", "mode.swap_every=0"), (16, 30_604, 22_600)),
+        (MODES["cellular"], (76, 136_416, 46_752)),
     ],
 )
 @on_device
@@ -177,7 +178,7 @@ def step(setup, training):
     ],
 )
 @on_device
-def test_a_local_step_waits_once_and_copies_its_batch_and_its_figures(device, name, most_bytes):
+def test_a_local_step_waits_at_most_once_and_copies_its_batch_and_its_figures(device, name, most_bytes):
     weights = []
     for one in ("cpu", device):
         setup = set_up(name, one)
@@ -188,7 +189,11 @@ def test_a_local_step_waits_once_and_copies_its_batch_and_its_figures(device, na
                 step(setup, training)
         weights.append(torch.from_numpy(setup.learner.parameters((0, setup.learner.size))))
 
-    assert counts["wait"] == 1 and 0 < counts["bytes_to_host"] <= 16 and 0 < counts["bytes_to_device"] <= most_bytes
+    assert (
+        counts["wait"] == ("gan" not in name)
+        and 0 < counts["bytes_to_host"] <= 16
+        and 0 < counts["bytes_to_device"] <= most_bytes
+    )
     if name in ("scaled gan", "penalised gan"):
         # Autocast has other rules on each device, and a device's own thread orders a second derivative differently.
         torch.testing.assert_close(*weights, rtol=0, atol=1e-3)

@@ -457,7 +457,7 @@ def check_same_experiment(checkpoint: Checkpoint, agreed: dict[str, Any], where:
             f"{study!r} here; it belongs to another study, so choose another --out"
         )
 
-    ignored: tuple[str, ...] = ("run.", "bus.", "mode.standby", "model.lean", WORKER_COUNT_KEY, STUDY)
+    ignored: tuple[str, ...] = ("run.", "bus.", "mode.standby", WORKER_COUNT_KEY, STUDY)
     # Starting a private run again under its new name would spend the budget twice.
     ignored += ("name",) if agreed.get("privacy.epsilon") else ()
     current = {key: value for key, value in json.loads(json.dumps(agreed)).items() if not key.startswith(ignored)}

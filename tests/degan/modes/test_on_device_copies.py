@@ -104,18 +104,21 @@ def test_a_step_of_partial_exchange_waits_once_and_copies_one_part_each_way(devi
 
 @pytest.mark.slow
 @on_device
-def test_a_lone_gan_with_a_late_refresh_waits_once_in_every_step_and_copies_no_part(device):
+def test_a_lone_gan_with_a_late_refresh_never_waits_and_copies_no_part(device):
     soap = {"algorithm": "soap", "refresh_delay": 4}
-    settings = config.changed(gan.experiment(1), optimiser=soap)
+    settings = config.changed(gan.experiment(1), optimiser=soap, capture=False)
     pair = GanPair(settings, gan.SHAPE, 0, device)
-    runner, batch = new_runner(settings, pair, memory_buses(1)[0]), unlabelled(torch.zeros(4, *gan.SHAPE))
+    runner, batch = (
+        new_runner(settings, pair, memory_buses(1)[0]),
+        unlabelled(torch.zeros(4, *gan.SHAPE, device=device)),
+    )
     runner.begin([], {}, None)
     runner.step(1, lambda: batch, False)
     with counted() as of_all:
         for step in range(2, 16):
             with counted(is_this_thread=True) as of_training:
                 runner.step(step, lambda: batch, False)
-            assert of_training["wait"] == 1
+            assert of_training["wait"] == 0
         runner.finish()
     runner.close()
 

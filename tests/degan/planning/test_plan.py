@@ -7,13 +7,13 @@ import pytest
 from msgspec.structs import replace
 
 from degan.errors import UsageError
-from degan.planning.inputs import Machine
+from degan.planning.inputs import Machine, StepCosts
 from degan.planning.length import START_S, STEP_S
 from degan.settings.schema.models import DINOV2, RESNET
 from degan.utils.durations import duration
 from launch.local.plan import needs_of
 from peers.doctor.link import Link
-from tests.support.plans import FAR, GPU, MACHINES, NEAR, Speed, hosts, images, planned
+from tests.support.plans import FAR, GPU, LOOPBACK, MACHINES, NEAR, Speed, hosts, images, planned
 
 POINTS = {"data": {"name": "gaussian-ring"}, "dataset": images(kind=None)}
 
@@ -61,10 +61,26 @@ def test_the_workers_divide_the_cores(cores, count, options, team):
     assert team in planned(Machine(cores, Speed()), images(count), **options)[1]
 
 
+def test_a_captured_step_gets_late_eigenvectors_passes_and_its_true_number_of_steps():
+    class Captured(Speed):
+        def step(self, settings, threads):
+            return StepCosts(0.005, 1e-4, 1e-4, 1_800_000, refresh_s=0.2)
+
+    speed = Captured(features_s=0.001)
+    alone, _ = planned(Machine(8, speed, (LOOPBACK,), "cuda", 1), minutes=10)
+    assert (alone.optimiser.refresh_every, alone.optimiser.refresh_delay, alone.run.log_every) == (70, 69, 100)
+    assert alone.recipe_steps == pytest.approx(60 * alone.recipe_minutes / 0.005, rel=0.1)
+
+    # Even on one machine, the host needs longer for a part than the GPU for a step.
+    team, _ = planned(Machine(32, speed, (LOOPBACK,), "cuda", 4), minutes=10)
+    assert 2 <= team.mode.local_time_s / 0.005 <= 5
+    assert planned(Machine(2, speed, (LOOPBACK,)), minutes=10)[0].optimiser.refresh_every == 10
+
+
 def test_a_mac_is_offered_its_gpu_and_gets_one_worker_on_it():
     assert "--device mps" in planned(MACHINES["a Mac"])[1]
     settings, _ = planned(Machine(10, GPU, device="mps", gpus=1), device="mps")
-    assert (settings.device, settings.workers, settings.model.lean) == ("mps", 1, False)
+    assert (settings.device, settings.workers) == ("mps", 1)
 
 
 @pytest.mark.parametrize(

@@ -81,7 +81,8 @@ def test_an_option_for_gradients_in_an_exchange_of_weights_is_named(tmp_path, ca
 def test_an_earlier_version_trains_like_its_releases_file_for_the_planned_time(tmp_path, kind, version, released):
     file = new_file(tmp_path, kind, "short")
     expected = config.load(RELEASED / f"{released}.yaml", ["regularisation.augment=[translation]"])
-    settings = config.load(file, [f"recipe_version={version}", f"data.batch_size={expected.data.batch_size}"])
+    lean = ["model.lean=true"] if kind == "photos" else []
+    settings = config.load(file, [f"recipe_version={version}", f"data.batch_size={expected.data.batch_size}", *lean])
     for name in ("model", "regularisation", "optimiser", "mode", "loss", "keep_local"):
         assert getattr(settings, name) == getattr(expected, name)
     assert settings.run.limits == config.load(file).run.limits == config.load(file, ["recipe=null"]).run.limits

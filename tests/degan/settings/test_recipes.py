@@ -293,7 +293,7 @@ def test_grey_photos_get_a_stronger_reconstruction(tmp_path, channels, weight):
 
 def test_photos_with_raw_gradients_have_the_settings_of_the_measured_experiment(tmp_path):
     found, measured = (
-        config.load(write(tmp_path, size=128), [RAW, "recipe_steps=1000", "recipe_version=3"]),
+        config.load(write(tmp_path, size=128), [RAW, "recipe_steps=1000", "recipe_version=3", "model.lean=true"]),
         config.load("large", ["peers=4"]),
     )
     for name in ("model", "regularisation", "optimiser", "mode", "loss", "class_statistics", "keep_local"):

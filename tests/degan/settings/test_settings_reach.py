@@ -600,6 +600,8 @@ def test_every_setting_of_a_mode_has_its_row(mode):
     mine -= {"data.validation", "run.patience", "run.evaluate_batch_size"}
     # Of these see tests/degan/core/job/test_budget.py.
     mine -= {"run.minutes", "run.epochs", "run.target"}
+    # Of this see tests/degan/training/test_capture.py.
+    mine -= {"capture"}
     # See test_extending.py.
     mine -= {"run.extended_from"}
     mine -= {"run.log", "run.metrics", "run.record", "run.baseline", "run.personal", "run.share_verdict"}

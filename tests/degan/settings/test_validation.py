@@ -45,7 +45,7 @@ def refused(**blocks) -> str:
         ({"run": {"step": 3}}, "run.step: unknown key; did you mean 'steps'?"),
         ({"mode.slack": 3}, "mode.slack: unknown key; write it as a block: mode: {slack: ...}"),
         ({"data.split.alpha": 3}, "data.split.alpha: unknown key; write it as a block: data: {split: {alpha: ...}}"),
-        ({"zzz": 3}, "zzz: unknown key; known: bus, class_statistics, classifier"),
+        ({"zzz": 3}, "zzz: unknown key; known: bus, capture, class_statistics"),
         ({"mode": "federated"}, "mode: expected block; write mode: {name: federated}"),
         ({"mode": "fed"}, "mode: expected block, got text 'fed'"),
         ({"model": {"name": "dcgan", "image_size": 33}}, "model.image_size: unknown value 33; known: 32, 64"),

@@ -114,7 +114,7 @@ class Reference:
         # These two decide which random numbers an image gets.
         has_penalty = self.options.r1_gamma or settings.loss == "wasserstein_gp"
         self.augments_once = hasattr(settings.gan, "features") and not has_penalty
-        self.is_one_pass = settings.conditional and getattr(settings.gan, "pixel_head", 0)
+        self.is_one_pass = hasattr(settings.gan, "features")
 
     def call(self, name, inputs, labels):
         return self.networks[name](inputs) if labels is None else self.networks[name](inputs, labels)
@@ -139,7 +139,7 @@ class Reference:
             return input_gradients(lambda one: self.score(one, labels).reshape(BATCH, -1).mean(1), images).norm(dim=1)
 
         if self.is_one_pass:
-            logits = self.score(torch.cat([real, fake]), labels.repeat(2)).chunk(2)
+            logits = self.score(torch.cat([real, fake]), None if labels is None else labels.repeat(2)).chunk(2)
         else:
             logits = self.score(real, labels), self.score(fake, labels)
         loss = plain_gan.loss_of_discriminator(self.settings.loss, *logits)

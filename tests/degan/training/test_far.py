@@ -38,9 +38,9 @@ def move_away(monkeypatch):
     return move
 
 
-def trained(learner, settings, next_batch, steps=4):
+def trained(learner, settings, next_batch, steps=4, lags=False):
     mode = AloneRunner(program_of(settings), 0, learner)
-    found = [mode.step(step, next_batch, is_sync_point=False) for step in range(1, steps + 1)]
+    found = [mode.step(step, next_batch, is_sync_point=not lags or step == steps) for step in range(1, steps + 1)]
     return found, vectors_of(learner), mode.stats()["dropped"]
 
 
@@ -55,7 +55,7 @@ def assert_same(first, second):
 def test_a_gan_far_away_trains_to_the_same_bits(move_away, updates):
     settings = experiment(model="dcgan", mode={"updates": updates}, clip=0.5)
 
-    def run():
+    def run(lags=False):
         data, batches = reals(settings), iter(range(1, 9))
 
         def next_batch():
@@ -63,7 +63,7 @@ def test_a_gan_far_away_trains_to_the_same_bits(move_away, updates):
             # The gradient of one step is not finite.
             return batch._replace(samples=batch.samples * torch.inf) if next(batches) == 2 else batch
 
-        return trained(new_pair(settings), settings, next_batch)
+        return trained(new_pair(settings), settings, next_batch, lags=lags)
 
     expected = run()
     move_away()
@@ -71,6 +71,12 @@ def test_a_gan_far_away_trains_to_the_same_bits(move_away, updates):
     assert found[2] == {"own_not_finite": 1}
     assert np.isnan([line["d_loss"] for line in found[0]]).tolist() == [False, True, False, False]
     assert_same(([expected[0][i] for i in (0, 2, 3)], *expected[1:]), ([found[0][i] for i in (0, 2, 3)], *found[1:]))
+
+    # Between sync points the host hears of the skip two steps late, so these have Adam's next bias correction.
+    late, began = run(lags=True), vectors_of(new_pair(settings))
+    assert late[2] == found[2]
+    for name in ("generator", "discriminator"):
+        assert np.linalg.norm(late[1][name] - found[1][name]) < 0.15 * np.linalg.norm(found[1][name] - began[name])
 
 
 def test_statistics_that_overflow_far_away_are_set_back(move_away):

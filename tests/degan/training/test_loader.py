@@ -191,7 +191,8 @@ def test_images_cross_to_the_device_as_bytes_without_a_wait(device, workers):
     source = ImageSource(np.random.default_rng(0).integers(0, 256, (9, 3, 8, 8)), np.zeros(9), ["a"])
     with counted() as counts:
         found = drawn(shard_of(source, workers, device=device, name="folder"), 4)
-    assert (counts["bytes_to_device"], counts["wait"]) == (4 * 3 * 3 * 8 * 8, 0)
+    # Each image crosses once, and each batch has three indices.
+    assert (counts["bytes_to_device"], counts["wait"]) == (9 * 3 * 8 * 8 + 4 * 3 * 8, 0)
     assert_same(found.cpu(), drawn(Shard(source, np.arange(9), 1, 0, 3), 4))
 
 

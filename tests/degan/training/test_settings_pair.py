@@ -321,7 +321,7 @@ ELSEWHERE |= {"optimiser.weight_decay", "optimiser.momentum", "optimiser.lr_scal
 ELSEWHERE |= {"optimiser.decay_after", "optimiser.ema_ramp", "model[projected].class_gain_fades_after"}
 ELSEWHERE |= {"regularisation.reconstruction_fades_after", "regularisation.augment_target"}
 # In tests/degan/training/test_soap.py.
-ELSEWHERE |= {"optimiser.refresh_delay"}
+ELSEWHERE |= {"optimiser.refresh_delay", "optimiser.refresh_every"}
 
 
 def test_every_setting_of_these_blocks_has_its_row():

@@ -178,8 +178,7 @@ RUNS = {
 @pytest.mark.parametrize(
     "name", ["partitioned", "federated", "soap", pytest.param("gossip", marks=pytest.mark.release)]
 )
-def test_workers_change_the_stage_together_also_across_a_resume(tmp_path, monkeypatch, name):
-    monkeypatch.setattr("degan.training.optimisers.REFRESH_EVERY", 3)
+def test_workers_change_the_stage_together_also_across_a_resume(tmp_path, name):
     root = make(tmp_path / "images", *(f"{'ab'[n % 2]}/{n}.png" for n in range(12)), size=128)
     blocks = BLOCKS | {
         "peers": 2,
@@ -188,7 +187,7 @@ def test_workers_change_the_stage_together_also_across_a_resume(tmp_path, monkey
         "regularisation": {"reconstruction": 1, "warm_start": 100},
         "run": {"steps": 10, "evaluate_every": 0, "snapshot_every": 2, "checkpoint_every": 2, "keep_checkpoints": 4},
     }
-    settings = config.build(dotted.with_values(blocks, RUNS[name]))
+    settings = config.build(dotted.with_values(blocks, RUNS[name] | {"optimiser.refresh_every": 3}))
     run = tmp_path / "run"
     live(settings, run)
 
