@@ -36,6 +36,8 @@ MIN_REPLAYS = 50
 # A replay may differ from an eager step by this share of the step, plus a multiple of what two eager steps differ by.
 # A GPU adds in any order.
 TOLERANCE, NOISE_FACTOR = 0.05, 4
+# The rounding error of a tensor that hardly moves, as a share of its norm.
+ROUNDING = 1e-5
 # The packages whose layers keep no Python value that changes.
 KNOWN_PACKAGES = frozenset({"torch", "degan", "builtins", "typing"})
 
@@ -168,12 +170,10 @@ class Captures:
 
     def _checked(self, progress: _Progress, function: StepFunction, batches: Sequence[Batch]) -> tuple[Any, HostInputs]:
         """Take an eager step, after comparing a replay from the same state with it."""
-        before = _Copy.of(self._state)
         try:
-            problem = self._problem(progress, function, batches, before)
+            problem = self._problem(progress, function, batches)
         except Exception as error:  # If the step itself is at fault, the eager one raises the error again.
             problem = cause_of(_first_error(error))
-        before.restore(self._state)
 
         if problem:
             self.is_enabled = False
@@ -184,20 +184,23 @@ class Captures:
             log.warning("%s", text, extra={"is_announced": True})
         return self._eager(function, batches)
 
-    def _problem(self, progress: _Progress, function: StepFunction, batches: Sequence[Batch], before: _Copy) -> str:
-        """Why the recording cannot be used; "" if it can."""
-        if progress.recording is None:
-            progress.recording = _Recording(function, batches, self._device, progress.input_bytes)
-        recording = progress.recording
+    def _problem(self, progress: _Progress, function: StepFunction, batches: Sequence[Batch]) -> str:
+        """Why the recording cannot be used; "" if it can. The state is as before afterwards."""
+        before = _Copy.of(self._state)
 
         def after(step: Callable[[], object]) -> _Copy:
             before.restore(self._state)
             step()
             return _Copy.of(self._state)
 
-        replayed = after(lambda: recording.replay(batches))
-        first = after(lambda: self._eager(function, batches))
-        second = after(lambda: self._eager(function, batches))
+        try:
+            recording = progress.recording or _Recording(function, batches, self._device, progress.input_bytes)
+            progress.recording = recording
+            replayed = after(lambda: recording.replay(batches))
+            first = after(lambda: self._eager(function, batches))
+            second = after(lambda: self._eager(function, batches))
+        finally:
+            before.restore(self._state)
         return _difference(before, replayed, first, second)
 
 
@@ -223,6 +226,7 @@ def _difference(before: _Copy, replayed: _Copy, first: _Copy, second: _Copy) -> 
         before.tensors, replayed.tensors, first.tensors, second.tensors, strict=True
     ):
         limit = TOLERANCE * distance(expected, start) + NOISE_FACTOR * distance(expected, again)
+        limit += ROUNDING * distance(expected, torch.zeros_like(expected))
         agreements.append(distance(found, expected) <= limit)
     if not torch.stack(agreements).all():
         return "a replay differs from an eager step"

@@ -95,21 +95,17 @@ def from_host(compute: Callable[[], torch.Tensor], device: torch.device) -> torc
     return _thread.inputs.add(compute)
 
 
-def scalars(
-    compute: Callable[[], Sequence[float]], mask: torch.Tensor | None = None, neutral: Sequence[float] = ()
-) -> Sequence[Scalar]:
-    """The results of `compute`: numbers, or in a `HostInputs` float32 tensors.
-
-    Args:
-        mask: bool (), only in a `HostInputs`. If it is false, the results are `neutral`.
-    """
+def scalars(compute: Callable[[], Sequence[float]]) -> Sequence[Scalar]:
+    """The results of `compute`: numbers, or in a `HostInputs` float32 tensors."""
     if _thread.inputs is None:
-        assert mask is None, "a masked step collects its inputs"
         return compute()
-    if mask is None:
-        return _thread.inputs.add(lambda: np.array(compute(), np.float32)).unbind()
-    computed, unchanged = _thread.inputs.add(lambda: np.array([compute(), neutral], np.float32))
-    return torch.where(mask, computed, unchanged).unbind()
+    return _thread.inputs.add(lambda: np.array(compute(), np.float32)).unbind()
+
+
+def chosen_scalars(compute: Callable[[], Sequence[Sequence[float]]], row: torch.Tensor) -> Sequence[torch.Tensor]:
+    """As `scalars`, for alternatives of which the device chooses one. `row` is int64 ()."""
+    table = from_host(lambda: torch.from_numpy(np.array(compute(), np.float32)), row.device)
+    return table.index_select(0, row[None])[0].unbind()
 
 
 def on_host(effect: Callable[[], object]) -> None:

@@ -79,7 +79,8 @@ class MaskedLearner(GradientLearner):
         """Correct the step counts after an `apply_masked` whose mask was false."""
         for name in self._optimisers_of(section, masks_shared):
             optimiser = self._optimisers[name]
-            optimiser.steps = max(0, optimiser.steps - 1)
+            assert isinstance(optimiser, Adam), "only such an optimiser takes a mask"
+            optimiser.uncount()
 
     def _optimisers_of(self, section: Section, with_shared: bool) -> list[str]:
         networks = self._networks_in(section)
@@ -141,7 +142,10 @@ class MaskedLearner(GradientLearner):
         for flat in self._flats.values():
             tensors += [flat.values.data, flat.local.values.data, flat.local.gradient]
             tensors += [buffer.data for buffer in flat.module.buffers() if buffer.is_contiguous()]
-        return tensors + [vector for optimiser in self._optimisers.values() for vector in optimiser.moments.values()]
+        for optimiser in self._optimisers.values():
+            assert isinstance(optimiser, Adam), "only such an optimiser takes a mask"
+            tensors += [*optimiser.moments.values(), optimiser.unheard_skips]
+        return tensors
 
     def step_counts(self) -> dict[str, int]:
         """The host's values that a step changes, other than the random generators."""

@@ -3,7 +3,8 @@
 Those classes load torch's compiler (`torch._dynamo`) with the first step, about 3 s of CPU time in every process.
 
 A step of Adam or SOAP can be replayed: all that changes between steps is in its `Coefficients`. A *mask* makes them
-neutral, so that the device can skip a step without asking the host.
+neutral, so that the device can skip a step without asking the host. Until the host hears of that, its count is too
+high. So it offers the coefficients of earlier counts too, and the device takes the right ones.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from torch import nn
 from torch.optim.sgd import sgd
 
 from degan.settings.schema.models import Optimiser
-from degan.training.host_inputs import Scalar, after_step, on_host, scalars
+from degan.training.host_inputs import Scalar, after_step, chosen_scalars, on_host, scalars
 from degan.training.names import COPIED_COVARIANCES, MOMENTS, MOMENTUM, PRECONDITIONERS
 from degan.training.preconditioner import Preconditioners, Refresh
 from degan.training.schedule import fade
@@ -26,6 +27,8 @@ from degan.training.transfers import copy_into
 # The defaults of torch.optim.SGD and torch.optim.Adam.
 SGD: dict[str, Any] = {"dampening": 0, "nesterov": False, "maximize": False}
 EPSILON = 1e-8
+# The host reads a step's result a few steps later, so it has not heard of at most so many skips.
+MAX_UNHEARD_SKIPS = 3
 
 
 class Coefficients(NamedTuple):
@@ -72,7 +75,10 @@ class Descent:
     @property
     def lr(self) -> float:
         """The learning rate of the next step."""
-        return self.rate * math.sqrt(fade(self.decay_after, self.steps + 1))
+        return self._rate_in(self.steps + 1)
+
+    def _rate_in(self, step: int) -> float:
+        return self.rate * math.sqrt(fade(self.decay_after, step))
 
     @property
     def sizes(self) -> dict[str, int]:
@@ -116,6 +122,9 @@ class Adam(Descent):
         values, rate, weight_decay: as for `Descent`.
         betas: the decay of the mean and of the mean square of the gradients.
         is_decoupled: whether the decay is that of AdamW (Loshchilov and Hutter, 2019).
+
+    Attributes:
+        unheard_skips: the masked steps that `steps` still includes, int64 ().
     """
 
     def __init__(
@@ -129,6 +138,7 @@ class Adam(Descent):
         super().__init__(values, rate, weight_decay)
         self.betas, self.is_decoupled = betas, is_decoupled
         self.moments = {name: torch.zeros_like(values.data) for name in MOMENTS}
+        self.unheard_skips = torch.zeros((), dtype=torch.int64, device=values.device)
 
     def step(self, mask: torch.Tensor | None = None) -> None:
         """A step is counted even if `mask`, bool (), is false. Its gradient must then be zeros."""
@@ -139,14 +149,31 @@ class Adam(Descent):
     def _count(self) -> None:
         self.steps += 1
 
+    def uncount(self) -> None:
+        """Take back the count of a step whose mask was false."""
+        self.steps = max(0, self.steps - 1)
+        self.unheard_skips.sub_(1).clamp_(min=0)
+
     def trial_step(self, is_sum: bool = False) -> None:
         """A sum is applied without momentum, which would spread its effect over later steps."""
         mean, square = (self.moments[name].clone() for name in MOMENTS)
         self._move(mean, square, 0.0 if is_sum else self.betas[0], None, is_trial=True)
 
-    def _coefficients(self, beta1: float) -> Coefficients:
-        """Those of the next step."""
-        step, rate, beta2 = self.steps + 1, self.lr, self.betas[1]
+    def _next_coefficients(self, beta1: float, mask: torch.Tensor | None) -> Coefficients:
+        if mask is None:
+            return Coefficients(*scalars(lambda: self._coefficients(beta1)))
+
+        def alternatives() -> list[Coefficients]:
+            return [Coefficients(), *(self._coefficients(beta1, skips) for skips in range(MAX_UNHEARD_SKIPS + 1))]
+
+        row = mask * (1 + self.unheard_skips.clamp(max=MAX_UNHEARD_SKIPS))
+        self.unheard_skips.add_(~mask)
+        return Coefficients(*chosen_scalars(alternatives, row))
+
+    def _coefficients(self, beta1: float, skips: int = 0) -> Coefficients:
+        """Those of the next step, if so many of the counted ones were skipped."""
+        step = max(0, self.steps - skips) + 1
+        rate, beta2 = self._rate_in(step), self.betas[1]
         return Coefficients(
             mean_weight=1 - beta1,
             square_decay=beta2,
@@ -161,7 +188,7 @@ class Adam(Descent):
         self, mean: torch.Tensor, square: torch.Tensor, beta1: float, mask: torch.Tensor | None, is_trial: bool
     ) -> None:
         """Update the values and these moments."""
-        now = Coefficients(*scalars(lambda: self._coefficients(beta1), mask, Coefficients()))
+        now = self._next_coefficients(beta1, mask)
         gradient = self._gradient
         if self.weight_decay and self.is_decoupled:
             self._values.mul_(now.shrinkage)
@@ -233,7 +260,7 @@ class Soap(Adam):
     def _move(
         self, mean: torch.Tensor, square: torch.Tensor, beta1: float, mask: torch.Tensor | None, is_trial: bool
     ) -> None:
-        now = Coefficients(*scalars(lambda: self._coefficients(beta1), mask, Coefficients()))
+        now = self._next_coefficients(beta1, mask)
         mean.lerp_(self._gradient, now.mean_weight)
         bases = self._preconditioners.of_moving(mean)
 

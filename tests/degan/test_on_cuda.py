@@ -26,6 +26,20 @@ def model():
 def loss(model, batch):
     return nn.BCELoss()(model(batch[0]), batch[1])
 """
+WAITING_GAN = """
+from torch import nn
+
+class Generator(nn.Linear):
+    def forward(self, latents):
+        samples = super().forward(latents)
+        return (samples / float(samples.detach().abs().max())).view(-1, 1, 16, 16)
+
+def generator():
+    return Generator(16, 256)
+
+def discriminator():
+    return nn.Sequential(nn.Flatten(), nn.Linear(256, 1))
+"""
 SCRIPT = """
 import atexit, sys, torch, degan
 from torch import nn
@@ -69,6 +83,21 @@ def test_each_worker_of_a_partial_exchange_opens_only_its_own_gpu_and_names_it(h
     host.python(*LOCAL, *SHORT, "--set", "mode={name: partial_exchange}", MOCK_GPUS=2)
     assert host.contexts() == [[0], [1]]
     assert_named(host, ["cuda:0 (Mock GPU)", "cuda:1 (Mock GPU)"])
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("words", "cause"),
+    [((), "a replay differs"), (("--code", "gan.py", "--set", "capture=true"), "capturing")],
+    ids=["empty replay", "wait"],
+)
+def test_a_worker_trains_on_after_torchs_own_capture_has_failed(host, words, cause):
+    (host.folder / "gan.py").write_text(WAITING_GAN)
+    host.python(*LOCAL, *SHORT, "--set", "run.steps=8", *words)
+    for worker in range(2):
+        log = (host.folder / f"run/w{worker}/log.txt").read_text()
+        (line,) = (one for one in log.splitlines() if "cannot be captured" in one)
+        assert cause in line and "finished after 8 steps" in log
 
 
 @pytest.mark.release

@@ -128,7 +128,8 @@ def test_weights_normalised_together_are_those_of_torch(is_training):
     shapes = [(3, 4, 3), (4, 1, 2), (3, 4, 3), (3, 4, 3)]
     layers = torch.nn.ModuleList(spectral_norm(torch.nn.Conv2d(*shape)) for shape in shapes).train(is_training)
     for layer in layers:
-        layer.parametrizations.weight.original.data.normal_()
+        # The vectors no longer fit, so an iteration matters.
+        layer.parametrizations.weight.original.data += 0.05 * torch.randn_like(layer.weight)
     plain = copy.deepcopy(layers)
     together = spectral.normalised_weights(list(layers))
     for network, weights in (layers, [together[one] for one in layers]), (plain, [one.weight for one in plain]):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 import numpy as np
 import pytest
 import torch
@@ -17,7 +19,7 @@ from tests.degan.training.test_step import DESCENT, experiment, new_pair, reals
 from tests.support.classifiers import experiment as of_classifier
 from tests.support.classifiers import new_classifier, stream
 from tests.support.fleets import memory_buses
-from tests.support.learner_views import fill, vectors_of
+from tests.support.learner_views import counters_of, fill, vectors_of
 
 
 @pytest.fixture
@@ -55,7 +57,7 @@ def assert_same(first, second):
 def test_a_gan_far_away_trains_to_the_same_bits(move_away, updates):
     settings = experiment(model="dcgan", mode={"updates": updates}, clip=0.5)
 
-    def run(lags=False):
+    def run():
         data, batches = reals(settings), iter(range(1, 9))
 
         def next_batch():
@@ -63,7 +65,7 @@ def test_a_gan_far_away_trains_to_the_same_bits(move_away, updates):
             # The gradient of one step is not finite.
             return batch._replace(samples=batch.samples * torch.inf) if next(batches) == 2 else batch
 
-        return trained(new_pair(settings), settings, next_batch, lags=lags)
+        return trained(new_pair(settings), settings, next_batch)
 
     expected = run()
     move_away()
@@ -72,11 +74,27 @@ def test_a_gan_far_away_trains_to_the_same_bits(move_away, updates):
     assert np.isnan([line["d_loss"] for line in found[0]]).tolist() == [False, True, False, False]
     assert_same(([expected[0][i] for i in (0, 2, 3)], *expected[1:]), ([found[0][i] for i in (0, 2, 3)], *found[1:]))
 
-    # Between sync points the host hears of the skip two steps late, so these have Adam's next bias correction.
-    late, began = run(lags=True), vectors_of(new_pair(settings))
-    assert late[2] == found[2]
-    for name in ("generator", "discriminator"):
-        assert np.linalg.norm(late[1][name] - found[1][name]) < 0.15 * np.linalg.norm(found[1][name] - began[name])
+
+@pytest.mark.slow
+def test_a_skip_that_the_host_hears_of_late_only_moves_an_update_of_the_ema(move_away):
+    settings = experiment(model="dcgan", mode={"updates": "alternating"})
+
+    def run():
+        data, batches, pair = reals(settings), itertools.count(1), new_pair(settings)
+
+        def next_batch():
+            batch = next(data)
+            return batch._replace(samples=batch.samples * torch.inf) if next(batches) in (2, 3, 6) else batch
+
+        return *trained(pair, settings, next_batch, steps=12, lags=True)[1:], counters_of(pair)
+
+    expected, began = run(), vectors_of(new_pair(settings))
+    move_away()
+    found = run()
+    assert found[1:] == expected[1:]
+    for name, values in expected[0].items():
+        limit = 1e-3 * np.linalg.norm(values - began[name]) if name.startswith("ema") else 0
+        assert np.linalg.norm(found[0][name] - values) <= limit, name
 
 
 def test_statistics_that_overflow_far_away_are_set_back(move_away):

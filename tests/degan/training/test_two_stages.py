@@ -180,14 +180,14 @@ RUNS = {
 )
 def test_workers_change_the_stage_together_also_across_a_resume(tmp_path, name):
     root = make(tmp_path / "images", *(f"{'ab'[n % 2]}/{n}.png" for n in range(12)), size=128)
-    blocks = BLOCKS | {
+    blocks = dotted.with_values(BLOCKS, {"optimiser.refresh_every": 3}) | {
         "peers": 2,
         "data": {"name": "folder", "root": str(root), "batch_size": 2},
         "model": MODEL | {"image_size": 128},
         "regularisation": {"reconstruction": 1, "warm_start": 100},
         "run": {"steps": 10, "evaluate_every": 0, "snapshot_every": 2, "checkpoint_every": 2, "keep_checkpoints": 4},
     }
-    settings = config.build(dotted.with_values(blocks, RUNS[name] | {"optimiser.refresh_every": 3}))
+    settings = config.build(dotted.with_values(blocks, RUNS[name]))
     run = tmp_path / "run"
     live(settings, run)
 

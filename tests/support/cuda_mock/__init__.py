@@ -27,10 +27,11 @@ import torch
 HERE = Path(__file__).parent
 TIMEOUT_S = 280
 CREATES = """cudaEventCreate cudaEventCreateWithFlags cudaStreamCreate cudaStreamCreateWithFlags
-    cudaStreamCreateWithPriority cublasCreate_v2 cublasLtCreate cusolverDnCreate"""
+    cudaStreamCreateWithPriority cublasCreate_v2 cublasLtCreate cusolverDnCreate cudaGraphInstantiateWithFlags"""
 SUCCEEDS = """cudaGetLastError cudaPeekAtLastError cudaLaunchKernel cudaLaunchKernelExC __cudaLaunchKernel
     cudaFuncSetAttribute cudaThreadExchangeStreamCaptureMode cudaDeviceSynchronize cudaEventDestroy cudaEventQuery
-    cudaEventRecord cudaEventRecordWithFlags cudaEventSynchronize cudaStreamQuery cudaStreamSynchronize
+    cudaEventRecord cudaEventRecordWithFlags cudaEventSynchronize cudaStreamQuery cudaGraphLaunch
+    cudaGraphDestroy cudaGraphExecDestroy
     cudaStreamWaitEvent cudaStreamDestroy cudaHostRegister cudaHostUnregister cuCtxSetCurrent nvmlInit nvmlInit_v2"""
 # In place of a header that only the CUDA compiler's package has.
 HOST_DEFINES = """

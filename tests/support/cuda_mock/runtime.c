@@ -124,8 +124,30 @@ int cudaMemcpy(void *to, void *from, size_t size) { return cudaMemcpyAsync(to, f
 int cudaMemcpyPeerAsync(void *to, int a, void *from, int b, size_t size) { return cudaMemcpyAsync(to, from, size); }
 int cudaMemsetAsync(void *to, int value, size_t size) { STARTED memset(to, value, size); return 0; }
 int cudaDeviceGetStreamPriorityRange(int *least, int *greatest) { *least = 0, *greatest = -3; return 0; }
-int cudaStreamIsCapturing(void *stream, int *status) { STARTED *status = 0; return 0; }
-int cudaStreamGetCaptureInfo(void *stream, int *status) { return cudaStreamIsCapturing(stream, status); }
+
+// A graph is empty, so a replay computes nothing. As on CUDA, a wait spoils the capture.
+static void *captured;
+static int capture_status;
+static long captures;
+int cudaStreamBeginCapture(void *stream) { captured = stream, capture_status = 1, captures++; return 0; }
+int cudaStreamIsCapturing(void *stream, int *status) { STARTED *status = stream == captured ? capture_status : 0; return 0; }
+int cudaStreamGetCaptureInfo(void *stream, int *status, long *id, void **graph) {
+    if (id) *id = captures;
+    if (graph) *graph = &captures;
+    return cudaStreamIsCapturing(stream, status);
+}
+int cudaStreamSynchronize(void *stream) {
+    if (stream != captured || !capture_status) return 0;
+    capture_status = 2;
+    return cudaErrorStreamCaptureUnsupported;
+}
+int cudaStreamEndCapture(void *stream, void **graph) {
+    int is_spoilt = capture_status == 2;
+    capture_status = 0, *graph = is_spoilt ? NULL : &captures;
+    return is_spoilt ? cudaErrorStreamCaptureInvalidated : 0;
+}
+int cudaGraphGetNodes(void *graph, void *nodes, size_t *count) { *count = 1; return 0; }
+
 int cudaDeviceCanAccessPeer(int *can) { *can = 0; return 0; }
 int cudaOccupancyMaxActiveBlocksPerMultiprocessorWithFlags(int *count) { *count = 2; return 0; }
 int __cudaPushCallConfiguration(void) { return 1; }  // Skips the launch.
