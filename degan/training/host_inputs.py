@@ -88,6 +88,11 @@ class _Thread(threading.local):
 _thread = _Thread()
 
 
+def is_collecting() -> bool:
+    """Whether this thread is in a step on an accelerator, which may be recorded."""
+    return _thread.inputs is not None
+
+
 def from_host(compute: Callable[[], torch.Tensor], device: torch.device) -> torch.Tensor:
     """The result of `compute` on the device. It is a CPU tensor whose type and shape are the same in each step."""
     if _thread.inputs is None:

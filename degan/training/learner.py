@@ -496,6 +496,9 @@ class GradientLearner(SteppedLearner):
     def restore(self, snapshot: np.ndarray | torch.Tensor) -> None:
         """Undo a pass whose gradient cannot be used: load a `snapshot`, and discard the local gradients."""
         self._load_snapshot(snapshot)
+        self.discard_local_gradients()
+
+    def discard_local_gradients(self) -> None:
         for flat in self._trained.values():
             flat.has_gradient = False
 

@@ -18,7 +18,7 @@ from torch import nn
 from torch.optim.sgd import sgd
 
 from degan.settings.schema.models import Optimiser
-from degan.training.host_inputs import Scalar, after_step, chosen_scalars, on_host, scalars
+from degan.training.host_inputs import Scalar, after_step, chosen_scalars, is_collecting, on_host
 from degan.training.names import COPIED_COVARIANCES, MOMENTS, MOMENTUM, PRECONDITIONERS
 from degan.training.preconditioner import Preconditioners, Refresh
 from degan.training.schedule import fade
@@ -160,14 +160,16 @@ class Adam(Descent):
         self._move(mean, square, 0.0 if is_sum else self.betas[0], None, is_trial=True)
 
     def _next_coefficients(self, beta1: float, mask: torch.Tensor | None) -> Coefficients:
-        if mask is None:
-            return Coefficients(*scalars(lambda: self._coefficients(beta1)))
+        if not is_collecting():
+            return self._coefficients(beta1)
 
         def alternatives() -> list[Coefficients]:
             return [Coefficients(), *(self._coefficients(beta1, skips) for skips in range(MAX_UNHEARD_SKIPS + 1))]
 
-        row = mask * (1 + self.unheard_skips.clamp(max=MAX_UNHEARD_SKIPS))
-        self.unheard_skips.add_(~mask)
+        row = 1 + self.unheard_skips.clamp(max=MAX_UNHEARD_SKIPS)
+        if mask is not None:
+            row *= mask
+            self.unheard_skips.add_(~mask)
         return Coefficients(*chosen_scalars(alternatives, row))
 
     def _coefficients(self, beta1: float, skips: int = 0) -> Coefficients:

@@ -331,6 +331,9 @@ class SteppedLearner(Learner):
         """The gradients of the local parameters that the next `apply` would use."""
         return []
 
+    def discard_local_gradients(self) -> None:
+        """Let the next `apply` leave the local parameters alone."""
+
     def snapshot(self) -> np.ndarray | torch.Tensor:
         """Everything that `gradients` changes other than the gradient."""
         raise NotImplementedError

@@ -104,7 +104,7 @@ MUTANTS = (
     Mutant(
         "a local critic takes one step",
         "degan/core/runtime/training.py",
-        "self._train_discriminator_ahead(batches[:-1], is_masked=False)",
+        "self._batch = self._train_discriminator_ahead(self._batch)",
         "pass",
         "tests/degan/training/test_gan_contract.py::"
         + "test_a_local_critic_takes_the_steps_of_the_plain_loop_in_an_exchange_of_gradients",

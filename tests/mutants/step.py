@@ -39,8 +39,8 @@ MUTANTS = (
     Mutant(
         "the critic's steps share a batch",
         "degan/core/runtime/training.py",
-        "batches = [batch, *self._batches(self._discriminator_steps - 1)]",
-        "batches = [batch] * self._discriminator_steps",
+        "            (batch,) = self._batches(1)\n",
+        "",
         f"{CONTRACT}wgan_gp_with_five_critic_steps_on_patches_is_the_plain_loop",
     ),
     Mutant(

@@ -9,8 +9,8 @@ from __future__ import annotations
 import contextlib
 import functools
 import time
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
 from types import FrameType
 from typing import Any
 
@@ -19,7 +19,7 @@ import torch
 
 from degan import user_code
 from degan.algorithms import Correct, Layer
-from degan.core.runtime.device_steps import DeviceSteps, Update
+from degan.core.runtime.device_steps import DeviceSteps
 from degan.core.runtime.in_place_writes import NetworkVector, WriteTracker
 from degan.core.runtime.variances import Variances
 from degan.data.base import Batch
@@ -135,10 +135,7 @@ class Training:
         self.may_lag = False
         self._device_steps: DeviceSteps | None = None
         if isinstance(learner, MaskedLearner) and learner.masks:
-            self._device_steps = DeviceSteps(learner, self._accumulate)
-        # The losses that have arrived since their means were taken, and the newest means.
-        self._arrived: dict[str, list[float]] = defaultdict(list)
-        self._means: dict[str, float] = {}
+            self._device_steps = DeviceSteps(learner, self.guard, self._accumulate, self.optimiser_steps)
         self.counters: Counters = {}
         self.work = 0
         self._batch_work = settings.data.batch_size if settings.has_own_batch_size else 1
@@ -334,95 +331,71 @@ class Training:
             self.work += work
             self.total_steps += work
             return work
+        learner = stepped(self.learner)
         if correct is not None:
             self._check_one_gradient_a_step("corrects")
-        sections = stepped(self.learner).sections(self._updates)
-        # The corrections are the algorithm's own code, which needs the guard's decision.
-        device_steps = self._device_steps if correct is None else None
-        update = functools.partial(self._update, is_masked=bool(device_steps), correct=correct, on_device=on_device)
+        sections = learner.sections(self._updates)
+        batches = self._batches(self.steps) if self.time_s is None else self._data_for(self.time_s)
+        # A correction is the algorithm's own code, which needs the guard's decision.
+        if self._device_steps is not None and correct is None:
+            return self._train_on_device(self._device_steps, sections, batches)
 
-        def step(batches: Sequence[Batch]) -> list[Update]:
-            ahead = self._train_discriminator_ahead(batches[:-1], bool(device_steps))
-            return ahead + [update(section, batches[-1]) for section in sections]
-
-        steps = 0
+        sums: dict[str, float] = {}
+        steps = skipped = 0
         self._watch.begin_pass()
-        for batch in self._batches(self.steps) if self.time_s is None else self._data_for(self.time_s):
+        for batch in batches:
             steps += 1
-            batches = [batch, *self._batches(self._discriminator_steps - 1)]
-            if device_steps is None:
-                for one in step(batches):
-                    self._note_losses(one)
-                    self.optimiser_steps[one.section] += one.is_usable
-            else:
-                self.optimiser_steps.update(sections)
-                device_steps.run("train", step, batches, self._receive_applied)
+            batch = self._train_discriminator_ahead(batch)
+            for section in sections:
+                gradient, losses, is_usable = self.guard.gradients(section, batch)
+                if is_usable and correct is not None and on_device and isinstance(gradient, torch.Tensor):
+                    gradient = self._correct_on_device(correct, gradient, section)
+                elif is_usable and correct is not None:
+                    weights = self.isolated(self.learner.parameters(section))
+                    gradient = correct(self.isolated(to_numpy(gradient)), weights, slice(*section))
+                    check_vector(gradient, "the corrected gradient")
+                    is_usable = self.guard.allows(gradient)
+                if is_usable:
+                    learner.apply(section, gradient)
+                    self.optimiser_steps[section] += 1
+                elif learner.has_skipped:
+                    learner.skip_step()
+                    skipped += 1
+                for name, value in losses.items():
+                    sums[name] = sums.get(name, 0.0) + value / self.steps
         self._watch.end_pass()
-        self._take_losses(may_lag=not self.copies)
+        if self.time_s is not None or skipped:
+            sums = {name: total * self.steps / (steps - skipped) for name, total in sums.items()}
+        self.losses.update(sums | self._notes)
         self.total_steps += steps
         return steps
 
-    def _update(
-        self, section: Section, batch: Batch, is_masked: bool, correct: Correct | None = None, on_device: bool = False
-    ) -> Update:
-        """Compute a section's gradient, and apply it if it is usable."""
-        if is_masked:
-            update = Update(section, *self.guard.masked_gradients(section, batch))
-            self._masked.apply_masked(section)
-            return update
-
-        learner = stepped(self.learner)
-        gradient, losses, is_usable = self.guard.gradients(section, batch)
-        if is_usable and correct is not None and on_device and isinstance(gradient, torch.Tensor):
-            gradient = self._correct_on_device(correct, gradient, section)
-        elif is_usable and correct is not None:
-            weights = self.isolated(self.learner.parameters(section))
-            gradient = correct(self.isolated(to_numpy(gradient)), weights, slice(*section))
-            check_vector(gradient, "the corrected gradient")
-            is_usable = self.guard.allows(gradient)
-        if is_usable:
-            learner.apply(section, gradient)
-        elif learner.has_skipped:
-            learner.skip_step()
-        return Update(section, losses, is_usable)
-
-    def _train_discriminator_ahead(self, batches: Sequence[Batch], is_masked: bool) -> list[Update]:
-        """Take all but the last of the discriminator's steps, each on its own batch. Their losses are not logged."""
-        if not batches:
-            return []
-        (section,) = stepped(self.learner).sections(DISCRIMINATOR_ONLY)
-        return [self._update(section, batch, is_masked)._replace(losses={}) for batch in batches]
-
-    @property
-    def _masked(self) -> MaskedLearner:
-        assert isinstance(self.learner, MaskedLearner), "it has device steps"
-        return self.learner
-
-    def _receive_applied(self, update: Update) -> None:
-        """Note the report on a masked update, which was counted as usable."""
-        self._note_losses(update)
-        if not self.guard.count(update.is_usable):
-            self._masked.uncount(update.section)
-            self.optimiser_steps[update.section] -= 1
-
-    def _note_losses(self, update: Update) -> None:
-        for name, value in update.losses.items():
-            self._arrived[name].append(value)
-
-    def _take_losses(self, may_lag: bool) -> None:
-        """Set `losses` to the means of those that have arrived; if they lag and none has, to the earlier means."""
-        lags = self._device_steps is not None and may_lag and self.may_lag and bool(self._means)
-        if not lags:
-            self.settle()
-        if self._arrived or not lags:
-            self._means = {name: sum(values) / len(values) for name, values in self._arrived.items()}
-            self._arrived.clear()
-        self.losses.update(self._means, **self._notes)
+    def _train_on_device(self, device_steps: DeviceSteps, sections: list[Section], batches: Iterator[Batch]) -> int:
+        """The same steps, without waiting for the guard."""
+        steps = 0
+        for batch in batches:
+            steps += 1
+            device_steps.train(sections, [batch, *self._batches(self._discriminator_steps - 1)])
+        # Any other algorithm may replace the optimisers' counts, which a late report would then correct.
+        self.losses.update(device_steps.losses(self.may_lag and not self.copies), **self._notes)
+        self.total_steps += steps
+        return steps
 
     def settle(self) -> None:
         """Wait for an accelerator's reports on all steps, so that the step counts are exact. Raises as the guard."""
         if self._device_steps is not None:
             self._device_steps.settle()
+
+    def _train_discriminator_ahead(self, batch: Batch) -> Batch:
+        """Take all but the last of the discriminator's steps, each on its own batch; returns the last one's batch."""
+        learner = stepped(self.learner)
+        for _ in range(self._discriminator_steps - 1):
+            (section,) = learner.sections(DISCRIMINATOR_ONLY)
+            gradient, _, is_usable = self.guard.gradients(section, batch)
+            if is_usable:
+                learner.apply(section, gradient)
+            (batch,) = self._batches(1)
+        return batch
 
     def _check_one_gradient_a_step(self, verb: str) -> None:
         if self._discriminator_steps > 1 and not self._has_local_discriminator:
@@ -456,65 +429,45 @@ class Training:
         # The gradient leaves the GPU only here, where peers need it.
         return self.isolated(to_numpy(self._gradient(same_batch)))
 
-    def _gradient(
-        self, same_batch: bool = False, on_late_skip: Callable[[], None] | None = None
-    ) -> np.ndarray | torch.Tensor:
-        """The learner's gradient of all networks.
-
-        Args:
-            on_late_skip: called if the gradient turns out to be unusable only after this call. Without it, the call
-                waits for the guard.
-        """
+    def _gradient(self, same_batch: bool = False, may_lag: bool = False) -> np.ndarray | torch.Tensor:
         assert self._next_batch is not None, "this step has data"
         self._check_one_gradient_a_step("takes")
         self.writes.before_change()
         if not same_batch:
-            batches = list(self._batches(self._discriminator_steps))
+            self._batch = self._next_batch()
+            self.work += self._batch_work
         elif self._batch is None:
             raise ValueError("this step has had no batch yet; call gradient() before gradient(same_batch=True)")
         else:
-            batches = [self._batch]
             self.on_repeat()
-        learner = stepped(self.learner)
         section = self._full_section
         if self._alternates_by_trial:
-            (section,) = learner.sections(ALTERNATING_BY_TRIAL)
+            (section,) = stepped(self.learner).sections(ALTERNATING_BY_TRIAL)
+        looks_ahead = self._load_pending()
+
+        if (device_steps := self._device_steps) is not None:
+            further = self._batches(0 if same_batch else self._discriminator_steps - 1)
+            on_device = device_steps.gradient(section, [self._batch, *further], looks_ahead)
+            self.losses.update(device_steps.losses(may_lag), **self._notes)
+            self.has_usable_gradient = not device_steps.is_known_unusable
+            if not self.has_usable_gradient:
+                stepped(self.learner).discard_local_gradients()
+            return on_device
+
+        with stepped(self.learner).looking_ahead() if looks_ahead else contextlib.nullcontext():
+            if not same_batch:
+                self._batch = self._train_discriminator_ahead(self._batch)
+            gradient, losses, self.has_usable_gradient = self.guard.gradients(section, self._batch)
+        self.losses.update(losses, **self._notes)
+        return gradient
+
+    def _load_pending(self) -> bool:
+        """Give the learner the gradients by which it looks ahead; returns whether there are any."""
         # A step with zeros would still apply momentum and weight decay.
-        looking_ahead: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
-        if self.pending is not None and any_nonzero(self.pending) and is_finite(self.pending):
-            learner.load_gradient(self.pending, self._lookahead_scale)
-            looking_ahead = learner.looking_ahead
-
-        if self._device_steps is None:
-            with looking_ahead():
-                self._train_discriminator_ahead(batches[:-1], is_masked=False)
-                gradient, losses, self.has_usable_gradient = self.guard.gradients(section, batches[-1])
-            self.losses.update(losses, **self._notes)
-            return gradient
-
-        def step(batches: Sequence[Batch]) -> list[Update]:
-            with looking_ahead():
-                ahead = self._train_discriminator_ahead(batches[:-1], is_masked=True)
-                return [*ahead, Update(section, *self.guard.masked_gradients(section, batches[-1]))]
-
-        def discard() -> None:
-            self.has_usable_gradient = False
-            learner.restore(learner.snapshot())
-
-        def receive(update: Update) -> None:
-            if type(update.section) is not type(section):  # One of the discriminator's further steps.
-                self._receive_applied(update)
-                return
-            self._note_losses(update)
-            if not self.guard.count(update.is_usable):
-                on_skip()
-
-        on_skip: Callable[[], None] = discard
-        self.has_usable_gradient = True
-        self._device_steps.run(("gradient", looking_ahead is contextlib.nullcontext), step, batches, receive)
-        self._take_losses(may_lag=on_late_skip is not None)
-        on_skip = on_late_skip or discard
-        return self._masked.device_gradient
+        if self.pending is None or not any_nonzero(self.pending) or not is_finite(self.pending):
+            return False
+        stepped(self.learner).load_gradient(self.pending, self._lookahead_scale)
+        return True
 
     @property
     def can_step_on_device(self) -> bool:
@@ -524,15 +477,7 @@ class Training:
     @contextlib.contextmanager
     def step_on_device(self) -> Iterator[Remote]:
         """Compute a gradient on the device, for the caller to change within this context, and then apply it."""
-        # For each masked step with this gradient, whether its shared tensors obey the mask.
-        applied: list[bool] = []
-
-        def uncount() -> None:
-            for masks_shared in applied:
-                self._masked.uncount(self._full_section, masks_shared)
-                self.optimiser_steps[self._full_section] -= masks_shared
-
-        gradient = self._gradient(on_late_skip=uncount)
+        gradient = self._gradient(may_lag=self.may_lag)
         assert isinstance(gradient, torch.Tensor), "it is on the accelerator"
         # A masked gradient adds nothing to the bound. It is below `MAX_MAGNITUDE`, and 1.5 times that can be squared.
         vector = DeviceVector(gradient, self.guard.largest)
@@ -542,14 +487,11 @@ class Training:
         is_usable = vector.bound < MAX_MAGNITUDE / 2 or self.guard.allows_combined(gradient)
         if not is_usable or not (self.has_usable_gradient or vector.bound):
             return
-
-        self.optimiser_steps[self._full_section] += 1
-        if self._device_steps is None:
+        if self._device_steps is not None:
+            self._device_steps.apply(is_own=not vector.bound)
+        else:
             stepped(self.learner).apply(self._full_section, gradient)
-            return
-        is_own = not vector.bound
-        applied.append(is_own)
-        self._masked.run_step(("apply", is_own), lambda _: self._masked.apply_masked(self._full_section, is_own))
+            self.optimiser_steps[self._full_section] += 1
 
     def isolated(self, values: np.ndarray) -> np.ndarray:
         """Copy an array to or from the algorithm, unless that is `zero_copy`. The rehearsal refuses other types."""

@@ -20,6 +20,7 @@ from degan.settings import dotted
 from degan.training import build, capture, gan_pair
 from degan.training.loader import Loader
 from degan.utils import device_backend
+from peers.types import Slice
 from tests.golden import cases, runs
 from tests.support.devices import REAL, assert_same, counted, on_device
 from tests.support.pretrained import RANDOM, random_resnet
@@ -171,6 +172,31 @@ def test_a_skipped_replay_changes_no_weight_statistic_moment_or_step_count(devic
         assert np.isfinite(trainer.learner.parameters((0, trainer.learner.size))).all()
 
     assert_captured(both_ways(SMALL | values, device, train))
+
+
+@pytest.mark.parametrize("has_peers", [False, True])
+@on_device
+def test_an_exchange_of_gradients_skips_as_on_the_cpu(device, has_peers):
+    """The peers' gradients count although the worker's own is not finite, but its local network rests."""
+    mode = {"name": "partial_exchange", "exchange": "gradients", "updates": "alternating"}
+    values = SMALL | {"mode": mode, "keep_local": ["discriminator"], "regularisation": {}}
+    states = []
+    for trainer in Trainer(values, torch.device("cpu")), Trainer(values, device):
+        training, size = trainer.training, trainer.learner.size
+        of_peers = np.full(size, 0.01 * has_peers, np.float32)
+        for step in range(12):
+            batch = trainer.shard.next_batch()
+            batch = batch._replace(samples=batch.samples * (torch.nan if step in (2, 7, 8) else 1))
+            training.begin(lambda batch=batch: batch)
+            if training.can_step_on_device:
+                with training.step_on_device() as gradient:
+                    gradient.add(Slice(0, size), of_peers)
+            else:
+                training.apply(training.gradient() + of_peers)
+        states.append({name: one for name, one in trainer.state().items() if name != "device"})
+    assert_captured(trainer)
+    assert (states[1]["generator"], states[1]["discriminator.local"]) == (12 if has_peers else 9, 9)
+    assert_same(*states)
 
 
 @on_device
