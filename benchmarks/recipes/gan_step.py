@@ -29,6 +29,7 @@ from degan.training import build, device_memory
 from degan.training.device import name_of, pick_device
 from degan.training.loader import Loader
 from degan.utils.allocator import reuse_large_blocks
+from tests.support import fake_device
 
 IMAGES, CLASSES, WARM_UP_STEPS = 64, 10, 8
 PLAN: Values = {
@@ -112,13 +113,13 @@ def measure(values: Values, device: torch.device, seconds: float) -> list[str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--device", default="auto")
+    parser.add_argument("--device", default="auto", help="`simulated` only counts; its times mean nothing")
     parser.add_argument("--sizes", type=int, nargs="+", default=[64, 128, 256])
     parser.add_argument("--precisions", nargs="+", default=["float32", "bfloat16"])
     parser.add_argument("--seconds", type=float, default=3, help="for each row")
     parser.add_argument("--set", action="append", default=[], metavar="a.b=c", help="a change to the recipe")
     options = parser.parse_args()
-    device = pick_device(options.device)
+    device = fake_device.install() if options.device == "simulated" else pick_device(options.device)
     is_cpu = device.type == "cpu"
     reuse_large_blocks()
 

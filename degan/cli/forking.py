@@ -159,6 +159,8 @@ def _changed_settings(run: Path, before: Experiment, overrides: Sequence[str]) -
             raise UsageError("peers: a fork keeps the workers; give another number when you resume it")
         if isinstance(before.mode, Cellular) and key.startswith("optimiser.") and "lr" in key:
             raise UsageError(f"{key}: each individual of a cellular run has its own rate; leave it out")
+        if key == "optimiser.refresh_delay" and not (old.get(key) and new.get(key)):
+            raise UsageError(f"{key}: SOAP has another state without a delay, so a fork cannot add or remove one")
         if not may_fork_change(key):
             raise UsageError(
                 f"{key}: a fork changes only rates, schedule, length and intervals; leave it out, or start a new run "

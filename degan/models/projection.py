@@ -83,12 +83,7 @@ class Projection:
 
     def __call__(self, images: torch.Tensor) -> torch.Tensor:
         """Return the features of images (batch, channels, size, size) as (batch, values); see `maps`."""
-        if self.digest and self._mixing[0].device != images.device:
-            self._mixing = [mixing.to(images.device) for mixing in self._mixing]
-            self._layers = {
-                name: [weight.to(images.device, memory_format=image_format(images.device)), bias.to(images.device)]
-                for name, (weight, bias) in self._layers.items()
-            }
+        self._place_weights(images.device)
         maps = self._stem(pretrained.normalise(images))
         scales = [maps]
         for stage in self._stages:
@@ -102,6 +97,16 @@ class Projection:
         for fine in reversed(range(len(mixed) - 1)):
             mixed[fine] = mixed[fine] + F.interpolate(mixed[fine + 1], self.sides[fine])
         return torch.cat([one.permute(0, 2, 3, 1).flatten(1) for one in mixed], dim=1)
+
+    @torch.inference_mode(False)
+    def _place_weights(self, device: torch.device) -> None:
+        """Load them, and move them to a device. A later pass may need them for its gradient."""
+        if self.digest and self._mixing[0].device != device:
+            self._mixing = [mixing.to(device) for mixing in self._mixing]
+            self._layers = {
+                name: [weight.to(device, memory_format=image_format(device)), bias.to(device)]
+                for name, (weight, bias) in self._layers.items()
+            }
 
     def _stem(self, images: torch.Tensor) -> torch.Tensor:
         weight, bias = self._layers["conv1"]

@@ -23,7 +23,7 @@ def fork_name(name: str, digest: str) -> str:
 def may_fork_change(key: str) -> bool:
     """Whether `degan fork` may change a key of `agreed`: the tensors of a checkpoint keep their meaning."""
     if key.startswith("optimiser."):
-        return key.removeprefix("optimiser.") not in ("algorithm", "momentum", "mixed_precision", "refresh_delay")
+        return key.removeprefix("optimiser.") not in ("algorithm", "momentum", "mixed_precision")
     return key in FORK_SETTINGS or key.startswith("bus.")
 
 

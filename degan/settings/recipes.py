@@ -262,7 +262,8 @@ def _by_step(kind: Kind, settings: Experiment, given: Blocks, initial: Values) -
     if kind == "drawings" and is_tuned(settings):
         values |= FINAL_DECAY
     if final("optimiser.algorithm") == "soap":
-        values |= LATE_REFRESH
+        longest = settings.optimiser.refresh_every - 1
+        values["optimiser.refresh_delay"] = min(LATE_REFRESH["optimiser.refresh_delay"], longest)
     has_ramped_ema = value_of(given, "optimiser.ema_decay") is MISSING
     if has_ramped_ema:
         values |= RAMPED_EMA

@@ -18,7 +18,6 @@ from degan import user_code
 from degan.assemble import build_setup
 from degan.core.runtime.training import Training
 from degan.settings.schema.models import Optimiser
-from degan.training.preconditioner import REFRESH_EVERY
 from tests.golden.runs import live
 from tests.wiring.plain import DEADLINE
 from tests.wiring.relay import CLASSES, SIDE
@@ -31,8 +30,10 @@ GIVEN = {
     "sgd": COMMON | {"momentum": 0.65},
     "adam": ADAPTIVE,
     "adamw": ADAPTIVE,
-    "soap": ADAPTIVE | {"refresh_delay": 3},
+    "soap": ADAPTIVE | {"refresh_every": 7, "refresh_delay": 3},
 }
+# Until the first eigenvectors are used.
+GAN_STEPS = 10
 OF_GANS = {"generator_lr": 0.02, "discriminator_lr": 0.05, "ema_decay": 0.45, "ema_ramp": 0.3}
 WHOLE = {"name": "partial_exchange", "parts": 1, "slack": 0, "codec": "raw"}
 MODES = {
@@ -119,7 +120,7 @@ def test_a_run_takes_the_steps_of_torch(tmp_path, monkeypatch, algorithm, has_de
     # It would take longer than the training.
     monkeypatch.setattr("degan.core.job.describe.write_files", lambda *_, **__: None)
     given = {"lr": 0.01} if has_defaults else GIVEN[algorithm]
-    unrotated = REFRESH_EVERY + given.get("refresh_delay", 0)
+    unrotated = given.get("refresh_every", 10) + given.get("refresh_delay", 0)
     user_code.give({"classifier": classifier})
     values = {
         "classifier": {"name": "own", "image_size": SIDE},
@@ -159,14 +160,14 @@ def test_each_network_of_a_gan_has_its_own_rate_and_the_ema_follows_all_its_limi
     optimisers = {name: reference(algorithm, given, one, given[f"{name}_lr"]) for name, one in networks.items()}
     ema = copy.deepcopy(networks["generator"])
 
-    for step in range(1, REFRESH_EVERY + 1):
+    for step in range(1, GAN_STEPS + 1):
         training.begin(setup.shard.next_batch)
         training.train()
         training.end()
         for name, network in networks.items():
             for ours, theirs in zip(network.parameters(), pair.modules[name].parameters(), strict=True):
                 ours.grad = theirs.grad.clone()
-            take_step(optimisers[name], given, step, REFRESH_EVERY)
+            take_step(optimisers[name], given, step, GAN_STEPS)
             torch.testing.assert_close(list(pair.modules[name].parameters()), list(network.parameters()))
 
         decay = min(given["ema_decay"], (1 + step) / (10 + step), 1 - 1 / max(1, given["ema_ramp"] * step))

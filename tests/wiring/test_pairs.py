@@ -37,7 +37,7 @@ TRAINING = {
         "all_reduce": {"mode": PARTS | {"exchange": "parameters", "route": "all_reduce"}},
         "federated": {"mode": {"name": "federated", "local_steps": 1, "fraction": 1}},
     },
-    "optimiser": {"adam": {}, "soap": {"optimiser.algorithm": "soap"}},
+    "optimiser": {"adam": {}, "soap": {"optimiser.algorithm": "soap", "optimiser.refresh_every": 2}},
     "discriminator": {"shared": {}, "local": {"keep_local": ["discriminator"]}},
 }
 # The first value of each is that of the reference run.
@@ -97,7 +97,6 @@ def final_weights(case, run):
     ids=lambda case: "-".join(case.values()),
 )
 def test_neutral_features_change_no_weight(case, sources, tmp_path, monkeypatch):
-    monkeypatch.setattr("degan.training.optimisers.REFRESH_EVERY", 2)
     monkeypatch.setattr("degan.core.job.sample_grids.GRID_COLUMNS", 1)
     plain = case | {feature: next(iter(values)) for feature, values in NEUTRAL.items()}
     expected = final_weights(plain, tmp_path / "plain")

@@ -169,6 +169,14 @@ def test_resizing_by_matrices_is_antialiased_interpolation(shape):
     torch.testing.assert_close(rows.T @ images @ columns, expected)
 
 
+def test_a_discriminator_trains_after_a_first_pass_in_inference_mode():
+    network, images = degan.ProjectedDiscriminator(features=RANDOM), torch.rand(2, 3, 32, 32, requires_grad=True)
+    with torch.inference_mode():
+        network(images)
+    network(images).sum().backward()
+    assert images.grad is not None and network.heads[0].last.bias.grad.all()
+
+
 def test_the_pixel_heads_shift_mirrors_the_borders():
     images = torch.randn(2, 3, 32, 32)
     padded = F.pad(images, (2,) * 4, "reflect")

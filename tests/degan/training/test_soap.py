@@ -162,6 +162,24 @@ def test_the_refresh_follows_its_settings():
         config.load("smoke", ["optimiser.refresh_delay=10"])
 
 
+@pytest.mark.parametrize(("every", "delay"), [(1, 0), (5, 4), (40, 5)])
+def test_the_recipes_delay_gives_way_to_a_short_interval(every, delay):
+    recipe = "recipe=photos", "recipe_version=4", "mode={name: local}", f"optimiser.refresh_every={every}"
+    assert config.load("smoke", recipe).optimiser.refresh_delay == delay
+
+
+@pytest.mark.slow
+def test_a_fork_takes_a_later_refresh_but_keeps_a_delay(tmp_path):
+    run, new = tmp_path / "run", tmp_path / "new"
+    small = "model.hidden=8", "model.latent=4", "model.image_size=8", "peers=1", "run.steps=12", *cases.QUIET
+    runs.live(config.load("smoke", [*small, "optimiser.algorithm=soap", "optimiser.refresh_delay=5"]), run)
+    fork = ["fork", str(run), "--out", str(new), "--set", "run.steps=32", "--set", "optimiser.refresh_every=16"]
+    assert main([*fork, "--set", "optimiser.refresh_delay=0"]) == 2
+    assert main([*fork, "--set", "optimiser.refresh_delay=15"]) == 0
+    runs.live(cases.folder_settings(new), new, resumes=True)
+    assert (new / "w0/checkpoints/000032").is_dir()
+
+
 @pytest.mark.slow
 @on_device
 def test_a_state_moves_between_the_cpu_and_a_device_that_stacks_its_tensors(device):
