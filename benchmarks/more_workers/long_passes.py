@@ -29,7 +29,7 @@ from degan.settings.dotted import Values, with_values
 from degan.training.device import pick_device
 from degan.utils.allocator import reuse_large_blocks
 
-RESULTS = Path(__file__).parent / "results" / "long_passes.jsonl"
+RESULTS = Path(__file__).parent / "results" / "long-passes.jsonl"
 WORKERS, SPEED_UP = 4, 3
 PLAN: Values = {
     "name": "passes",

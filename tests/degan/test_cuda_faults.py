@@ -25,15 +25,16 @@ from degan.data.shard import Shard
 from degan.errors import UsageError
 from degan.features.script.split_vector import SplitVector
 from degan.metrics.rows import Cases, PerCase
-from degan.models import custom
+from degan.models import custom, projected
 from degan.settings.schema.data import Data
-from degan.settings.schema.models import OwnModel
+from degan.settings.schema.models import OwnModel, Projected
 from degan.training import class_weights, device_memory, precision, transfers
 from degan.training.loader import Loader
 from degan.training.random_generators import WorkerRandomState
 from degan.utils.index_checks import checked_indices
 from tests.support import tasks
 from tests.support.devices import REAL, on_device
+from tests.support.pretrained import RANDOM, random_resnet
 
 pytestmark = pytest.mark.slow
 
@@ -348,3 +349,26 @@ def test_release_frees_pinned_memory(device):
     assert pinned_bytes() >= 2**22
     device_memory.release()
     assert pinned_bytes() < 2**20
+
+
+class OnlyDeterministic(TorchDispatchMode):
+    """Refuses the backward passes that CUDA refuses with `torch.use_deterministic_algorithms`."""
+
+    def __torch_dispatch__(self, op, types, args=(), kwargs=None):
+        name = op.overloadpacket.__name__
+        assert not (name.endswith("backward") and any(word in name for word in ("reflection", "adaptive", "_aa_")))
+        return op(*args, **(kwargs or {}))
+
+
+@on_device
+def test_the_projected_discriminator_has_a_deterministic_backward_pass(device, tmp_path):
+    random_resnet(tmp_path)
+    pytest.MonkeyPatch().setenv("DEGAN_CACHE", str(tmp_path))
+    torch.use_deterministic_algorithms(True)
+    heads = Projected(image_size=64, features=RANDOM, head_width=2, pixel_head=1, fine_head=True)
+    resizing = degan.ProjectedDiscriminator(head_width=2, features=RANDOM)
+    for network, side in (projected.Discriminator(heads, 3), 64), (resizing, 48):
+        images = torch.rand(1, 3, side, side, device=device, requires_grad=True)
+        with OnlyDeterministic():
+            network.to(device)(images).sum().backward()
+        assert images.grad.isfinite().all()

@@ -63,6 +63,7 @@ def test_an_evaluation_has_the_metrics_of_the_cpu_and_fetches_no_samples(device,
     assert counts["wait"] < 100
 
 
+@pytest.mark.release
 @on_device
 def test_the_batch_size_of_the_evaluation_limits_the_passes_of_dinov2(device, tmp_path):
     network = Thumbnails()
@@ -95,6 +96,7 @@ def test_the_search_takes_many_queries_at_once_and_has_the_distances_of_the_cpu(
     assert counts["kernels"] < 3 * len(queries)
 
 
+@pytest.mark.release
 @on_device
 def test_a_checked_dataset_reaches_the_host_as_bytes(device, tmp_path):
     pytest.MonkeyPatch().setattr(utility, "STEPS", 5)

@@ -194,7 +194,7 @@ TABLE = {
     "optimiser.momentum": real(0.0, *FRACTION),
     "optimiser.lr_scale": real(1.0, *RATE),
     "optimiser.refresh_every": whole(10, 1, 10_000),
-    "optimiser.refresh_delay": whole(0, 0),
+    "optimiser.refresh_delay": whole(0, 0, 9),
     "optimiser.lr": real(1e-3, *RATE),
     "optimiser.generator_lr": real(2e-4, *RATE),
     "optimiser.discriminator_lr": real(2e-4, *RATE),

@@ -133,7 +133,7 @@ OPTIONS = {
 OPTIONS["augmentation"]["regularisation.augment_target"] = 0.001
 
 
-IN_CI = ("drawings", "photos with classes", "local discriminator", "accumulation", "float16")
+IN_CI = ("photos with classes", "local discriminator", "accumulation", "float16")
 
 
 @pytest.mark.parametrize(
@@ -333,7 +333,7 @@ def test_a_shard_stays_on_the_device_if_it_fits(device):
                 with counted() as counts:
                     batch = shard.next_batch()
                 assert_same(batch, plain.next_batch())
-            assert (counts["bytes_to_device"] == 4 * 8) == (is_kept or indices is not None)
+            assert (counts["bytes_to_device"] == 4 * 8) == is_kept
 
 
 class Custom(nn.Linear):

@@ -31,7 +31,8 @@ def stopping(monkeypatch):
 def test_a_save_waits_until_a_trial_step_is_undone(stopping):
     learner, saver, save = stopping
     with saver.watching(1):
-        with learner.looking_ahead(np.ones(learner.size, np.float32)):
+        learner.load_gradient(np.ones(learner.size, np.float32), 1.0)
+        with learner.looking_ahead():
             activity.safe_point()
         assert not save.called
         activity.safe_point()
