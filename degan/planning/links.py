@@ -54,7 +54,7 @@ ROUND_S, VALUE_S = 0.001, 2e-9
 MAX_EXCHANGE_SHARE = 0.5
 # A recipe's pass outlasts the slowest host's step, and a part's transfer, by this factor.
 PASS_MARGIN, PASS_PARTS, PASS_SLACK = 1.2, 2, 1
-# Four workers were better than one with passes of 10 steps, and worse with 25 (benchmarks/more_workers).
+# In long runs four workers gained much with passes of 8 steps, and no recall with 32 (benchmarks/more_workers).
 MAX_PASS_STEPS = 12
 # Passes this short cost no quality there, so a smaller loss to unequal hosts is reason enough for them.
 SHORT_PASS_STEPS, GOOD_SHARE_OF_HOSTS = 2, 0.9
