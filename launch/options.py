@@ -167,7 +167,7 @@ def hosts(parser: ArgumentParser) -> None:
         "--encryption",
         choices=("auto", "tls", "key", "off"),
         default="auto",
-        help="tls: a run key and TLS; key: a run key only; default: auto, tls if every Redis has it, else key",
+        help="tls: a run key and TLS; key: a run key, but passwords in clear; default: auto, which is tls",
     )
     _add_real_images(parser)
     _add_training_options(parser, dry="print the plan without contacting a host")

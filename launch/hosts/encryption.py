@@ -47,10 +47,10 @@ def choose(option: str, experiment: Experiment, hosts: Sequence[Host], host_info
     if not plain:
         return Encryption(True, True, f"encryption: {key} and TLS")
 
-    cause = f"there is no Redis 7 or newer with TLS on {', '.join(plain)}"
-    if option == "tls":
-        raise UsageError(f"--encryption tls: {cause}; install one (apt install redis-server), or use --encryption key")
-    return Encryption(True, False, f"encryption: {key}, without TLS: {cause}")
+    raise UsageError(
+        f"--encryption {option}: there is no Redis 7 or newer with TLS on {', '.join(plain)}; install one (apt install "
+        "redis-server), or use --encryption key, which sends the Redis passwords in clear"
+    )
 
 
 def send_secrets(

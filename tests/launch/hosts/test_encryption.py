@@ -9,6 +9,7 @@ import pytest
 from cryptography import x509
 
 import config
+from degan.errors import UsageError
 from degan.settings.security import CA, CERTIFICATE, KEY, NEWCOMER, PASSWORD, RUN_KEY, USER
 from launch.hosts import agent, encryption, nodes
 from launch.hosts.ssh import Host
@@ -105,3 +106,12 @@ def test_a_host_gets_only_the_secrets_of_its_workers_and_new_ones_at_each_start(
         secrets += [path.read_text() for path in private if path.name != RUN_KEY]
         secrets += [] if has_own_key else [run_key]
     assert len(set(secrets)) == len(secrets)
+
+
+def test_an_old_redis_is_refused_unless_the_user_gives_up_tls():
+    hosts = [Host("new", "new"), Host("old", "old")]
+    info = {one: {"has_cryptography": True, "redis_with_tls": path} for one, path in (("new", "r"), ("old", None))}
+    with pytest.raises(UsageError, match="on old; .*--encryption key"):
+        encryption.choose("auto", config.load("smoke"), hosts, info)
+    assert encryption.choose("auto", config.load("smoke"), hosts[:1], info).has_tls
+    assert not encryption.choose("key", config.load("smoke"), hosts, info).has_tls

@@ -193,12 +193,12 @@ def test_a_run_without_encryption_resumes_with_it_and_then_with_new_secrets(laun
 
 
 @needs_tls
-def test_one_redis_without_tls_leaves_the_run_key_unless_its_host_needs_none(launch):
+def test_one_redis_without_tls_needs_the_option_unless_its_host_needs_none(launch):
     launch.give_old_redis("host1")
     code, text = launch.run("stop")
-    assert (
-        code == 130 and "encryption: a run key, without TLS: there is no Redis 7 or newer with TLS on host1\n" in text
-    )
+    assert code == 2 and "with TLS on host1; " in text and "--encryption key" in text and launch.left == [], text
+    code, text = launch.run("stop", "smoke", "--encryption", "key")
+    assert code == 130, text
     seen = launch.seen(0)
     assert seen["key"] == launch.seen(1)["key"] is not None
     copied = text.encode() + b"".join(
