@@ -27,8 +27,9 @@ from degan.settings.dotted import with_defaults
 from degan.settings.schema.base import Name
 from degan.settings.schema.data import POINT_DATASETS
 from degan.settings.schema.experiment import Kind
+from degan.settings.security import SECRET_FILE, new_secret
 from degan.storage.runs.folder import SETTINGS
-from degan.utils.atomic import write_atomically
+from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.ignored_options import DefaultInt, warn_ignored
 from degan.utils.logs import Log
 from degan.utils.paths import expand, outer_path
@@ -42,6 +43,8 @@ from launch.processes import Lifetime
 from peers.doctor.link import Link
 
 ALGORITHM = "algorithm.py"
+# Not 6379, where a Redis that a package manager has installed is listening already.
+PORT = 6380
 BUILT_IN = ("digits", *POINT_DATASETS)
 KINDS: dict[str, Kind] = {
     **dict.fromkeys(("digits", "mnist", "fashion-mnist", "femnist"), "drawings"),
@@ -113,7 +116,14 @@ def run(log: Log, **parsed: Any) -> int:
     if has_data and options.is_folder:
         log.show(f"inspecting the images in {options.data['root']}, and timing this machine; this can take a minute")
     plan = _survey(options, has_data, links, speeds)
-    _write(Path(SETTINGS), experiment_text(plan.blocks))
+    blocks = plan.blocks
+    if options.hosts:
+        blocks = with_defaults(blocks, {"security.secret": SECRET_FILE})
+    text = experiment_text(blocks)
+    # A run in this folder may still need the secret that it has.
+    if options.hosts and not os.path.lexists(SECRET_FILE):
+        _write(Path(SECRET_FILE), f"{new_secret()}\n", PRIVATE)
+    _write(Path(SETTINGS), text)
     _show(plan, split_hosts(arguments.hosts), log)
     return 0
 
@@ -267,9 +277,10 @@ def _show(plan: Plan, hosts: Sequence[str], log: Log) -> None:
 
     log.show(f"{SETTINGS}: the experiment {settings.name}, with its settings explained")
     if hosts:
+        log.show(f"{SECRET_FILE}: the run's secret; copy both files to every host, and to nobody else")
         log.show(f"check the hosts with: degan doctor {SETTINGS}")
         for number, host in enumerate(hosts):
-            log.show(f"on {host}, with a Redis there and in a folder with this file: degan worker {number}")
+            log.show(f"on {host}, in the folder with these files: degan worker {number}")
     else:
         log.show(f"train all workers on this machine with: degan local {SETTINGS}")
         log.show(f"or on hosts that have the data: degan hosts {SETTINGS} --hosts HOST0,HOST1")
@@ -334,10 +345,10 @@ def write_algorithm(log: Log) -> int:
     return 0
 
 
-def _write(path: Path, text: str) -> None:
+def _write(path: Path, text: str, mode: int | None = None) -> None:
     """Write a new file. Raises UsageError if it already exists or cannot be written."""
     try:
-        write_atomically(path, text, may_replace=False)
+        write_atomically(path, text, mode=mode, may_replace=False)
     except FileExistsError:
         raise _exists(path) from None
     except OSError as error:
@@ -354,7 +365,7 @@ def _url(host: str) -> str:
     match = re.fullmatch(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+)(:[0-9]+)?", host)
     if match is None:
         raise UsageError(f"--hosts: {host!r} is not a host; give for instance --hosts host0,host1:7000")
-    return f"redis://{host}" if match[2] else f"redis://{host}:6379"
+    return f"redis://{host}" if match[2] else f"redis://{host}:{PORT}"
 
 
 def _default_name() -> str:

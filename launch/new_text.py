@@ -46,6 +46,7 @@ PRIVATE_TITLE = (
 )
 COMMENTS = {
     "peers": "a number for degan local; for hosts, [redis://host0:6379, ...]",
+    "secret": "the file that protects the run; the same on every host",
     "seed": "the random seed",
     "connect_timeout_s": "how long a worker waits for Redis and its peers at the start",
     "device": "auto, cpu, cuda, cuda:1 or mps; auto uses a CUDA GPU if there is one",

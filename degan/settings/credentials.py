@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -11,8 +12,10 @@ import msgspec
 
 from degan.errors import UsageError
 from degan.settings import Experiment, redis_urls
-from degan.settings.security import read_secrets
+from degan.settings.security import NO_SECRET, SECRET_FILE, read_secret, read_secrets
+from peers.bus.redis.secret import RunSecret
 from peers.bus.redis.tls import Access
+from peers.bus.redis.url import RedisUrl
 
 # Loopback hosts, for which traffic stays on the machine.
 LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
@@ -27,6 +30,10 @@ def access_of(settings: Experiment, worker: int) -> tuple[Access, bytes | None]:
     Raises:
         UsageError: a secret cannot be used.
     """
+    if (file := secret_file(settings)) is not None:
+        secret = load_secret(file)
+        return Access(secret=secret), secret.run_key
+
     secrets = read_secrets(settings.security.folder, worker)
     for url in settings.peers if secrets.ca is not None and isinstance(settings.peers, list) else ():
         node = redis_urls.parse(url, "peers")
@@ -39,6 +46,42 @@ def access_of(settings: Experiment, worker: int) -> tuple[Access, bytes | None]:
     return Access(
         secrets.user, secrets.password, secrets.ca, secrets.certificate, secrets.key, is_site, planned_urls(settings)
     ), secrets.run_key
+
+
+def secret_file(settings: Experiment) -> str | None:
+    """The file of the one secret of all workers; None if the run uses none."""
+    security = settings.security
+    if security.folder is not None or security.secret == NO_SECRET:
+        return None
+    return security.secret
+
+
+def load_secret(file: str) -> RunSecret:
+    """Raises as `read_secret`."""
+    return _derived(read_secret(file))
+
+
+_derived = functools.lru_cache(maxsize=16)(RunSecret)
+
+
+def check_closed(settings: Experiment, worker: int) -> None:
+    """Refuse a run that anybody on the network could read and change, and a secret that cannot be used.
+
+    Raises:
+        UsageError: names the setting.
+    """
+    if isinstance(settings.peers, int) or settings.security.study or settings.security.secret == NO_SECRET:
+        return
+    access, run_key = access_of(settings, worker)
+    if run_key or access.password or access.certificate:
+        return
+    for node in map(RedisUrl.of, settings.peers):
+        if not (node.is_local or node.has_login or "ssl_certfile" in node.tls_options):
+            raise UsageError(
+                f"peers: {node} has no password, so anybody on the network could read and change the model; run "
+                f"`(umask 77; openssl rand -hex 32 > {SECRET_FILE})`, copy that file to all hosts and set "
+                f"security.secret: {SECRET_FILE}; or accept that with security.secret: {NO_SECRET}"
+            )
 
 
 def planned_urls(settings: Experiment) -> tuple[str, ...]:

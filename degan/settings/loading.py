@@ -164,7 +164,7 @@ def read_blocks(file: Path, is_start: bool = True) -> dict[str, Any]:
     if not isinstance(data, dict):
         found = "nothing" if data is None else format_value(data)
         raise SettingsError(f"{file}: expected a block of settings, which begins with name: NAME, found {found}")
-    blocks = migrate_blocks(data, is_start)
+    blocks = relative_paths.with_secret_in(file.parent, migrate_blocks(data, is_start))
     return relative_paths.rebased(blocks, file.parent, is_start) if file.name == FILE else blocks
 
 
@@ -372,6 +372,8 @@ def dump(experiment: Experiment) -> str:
         del data["recipe_exchange"], data["recipe_minutes"], data["recipe_steps"]
     if experiment.run.extended_from is None:
         del data["run"]["extended_from"]
+    if experiment.security.secret is None:
+        del data["security"]["secret"]
     if experiment.script == Script():
         del data["script"]
     elif not experiment.script.defaulted:

@@ -22,6 +22,7 @@ TERMS = {
     "codec": "mode.codec",
     "replay_bytes": "bus.replay_bytes",
     "access": "security.folder",
+    "secret": "file of security.secret",
     "take_over": "--takeover",
     "resume": "--resume",
     "run_key": "run.key",

@@ -40,7 +40,7 @@ class _Start(msgspec.Struct):
 def record(settings: Experiment, run: Path) -> str:
     """Return the content of `FILE`; "" if the settings have no relative path."""
     data = settings.data
-    given = [*(data.site_roots or [data.folder]), *data.earlier_runs, settings.init_from]
+    given = [*(data.site_roots or [data.folder]), *data.earlier_runs, settings.init_from, settings.security.secret]
     # The root of a custom dataset may be any text, such as a URL.
     paths = [path for path in given if path and not os.path.isabs(path) and os.path.exists(outer_path(path))]
     if not paths:
@@ -58,7 +58,19 @@ def rebased(plain: dict[str, Any], run: Path, is_start: bool) -> dict[str, Any]:
     plain = _replaced(plain, ("init_from",), paths)
     if isinstance(plain.get("data"), dict):
         plain["data"] = _replaced(plain["data"], ("root", "earlier_runs"), paths)
+    if isinstance(plain.get("security"), dict):
+        plain["security"] = _replaced(plain["security"], ("secret",), paths)
     return plain
+
+
+def with_secret_in(folder: Path, plain: dict[str, Any]) -> dict[str, Any]:
+    """Return the blocks of an experiment file in this folder, with the path of a secret that lies beside it."""
+    security = plain.get("security")
+    if not isinstance(security, dict) or not isinstance(name := security.get("secret"), str):
+        return plain
+    if not os.path.isfile(folder / name):
+        return plain
+    return plain | {"security": security | {"secret": str(folder / name)}}
 
 
 def _from_here(run: Path, is_start: bool) -> dict[str, str]:

@@ -8,12 +8,14 @@
 | user                   | the name of that user, if it is not `worker-N` |
 | run.key                | 64 hexadecimal digits that all workers of the run share, to encrypt their messages |
 
-`degan secure` writes them.
+`degan secure` writes them. A run without such a folder may have one file for all workers, `security.secret`.
 """
 
 from __future__ import annotations
 
+import os
 import re
+import secrets
 import stat
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -30,6 +32,9 @@ SECRETS = (KEY, PASSWORD, RUN_KEY)
 # Prefix of the identity given to a study that predates study identities; its older checkpoints name no study.
 LEGACY_STUDY_PREFIX = "stored-"
 MAX_FILE_BYTES = 64 * 1024
+# The name that degan gives the file of `security.secret`, and the value of that setting for a run without one.
+SECRET_FILE, NO_SECRET = "run.secret", "none"
+MIN_SECRET_LENGTH = 16
 
 
 @dataclass(frozen=True)
@@ -74,7 +79,7 @@ def read_secrets(folder: str | None, worker: int) -> Secrets:
         raise UsageError(f"security.folder: {path} has none of {', '.join((CA, CERTIFICATE, *SECRETS))}")
     for name in SECRETS:
         if name in files:
-            _check_private(files[name])
+            _check_private(files[name], "security.folder")
     if (CERTIFICATE in files) != (KEY in files):
         raise UsageError(f"security.folder: {path} has only one of {CERTIFICATE} and {KEY}; both are needed")
     return Secrets(
@@ -87,13 +92,37 @@ def read_secrets(folder: str | None, worker: int) -> Secrets:
     )
 
 
+def new_secret() -> str:
+    return secrets.token_hex(32)
+
+
+def read_secret(file: str) -> str:
+    """Read the file of `security.secret`. Raises UsageError: it is missing or too short, or others can read it."""
+    path = expand(file, "security.secret")
+    if not os.path.lexists(path):
+        raise UsageError(
+            f"security.secret: there is no {path}; copy it from the host that has it, such as the one where you ran "
+            "degan new, to the folder of the experiment file"
+        )
+    text = text_files.read(path, f"security.secret: {path}", MAX_FILE_BYTES).strip()
+    # A container's secrets are mounted read-only, for any user in it.
+    if not os.statvfs(path).f_flag & os.ST_RDONLY:
+        _check_private(path, "security.secret")
+    if len(text) < MIN_SECRET_LENGTH:
+        raise UsageError(
+            f"security.secret: {path} has fewer than {MIN_SECRET_LENGTH} characters, so it can be guessed; "
+            "write the output of `openssl rand -hex 32` into it"
+        )
+    return text
+
+
 def _path_or_none(files: dict[str, Path], name: str) -> str | None:
     return str(files[name]) if name in files else None
 
 
-def _check_private(path: Path) -> None:
+def _check_private(path: Path, setting: str) -> None:
     if stat.S_IMODE(path.stat().st_mode) & 0o077:
-        raise UsageError(f"security.folder: others can read {path}; chmod 600 {path}")
+        raise UsageError(f"{setting}: others can read {path}; chmod 600 {path}")
 
 
 def _read_credential(path: Path) -> str:

@@ -14,6 +14,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 import degan.settings
 from degan.core.job import failures
 from degan.core.job.console import Console
@@ -21,14 +23,15 @@ from degan.core.job.isolation import IsolatedError
 from degan.core.job.process.origin import OWN_PROCESS, ProcessContext
 from degan.core.job.process.signals import Signals, ThreadSignals
 from degan.errors import UsageError
-from degan.settings import Experiment, code_option, default_file, extending
+from degan.settings import Experiment, code_option, default_file, extending, redis_urls
+from degan.settings.credentials import check_closed, secret_file
 from degan.settings.loading import find_experiment, read_blocks
 from degan.settings.peers_wording import degan_wording
 from degan.settings.schema.modes.local import Local
 from degan.storage.runs import events, extension, next_command
 from degan.utils.console import ISOLATED, USAGE_ERROR, Parser, open_streams
 from degan.utils.ignored_options import values_of
-from degan.utils.paths import run_folder
+from degan.utils.paths import expand, run_folder
 from degan.utils.rank import IN_TASK, Rank, launched_as, launcher_variables, size_warnings, worker_number
 
 if TYPE_CHECKING:
@@ -120,9 +123,34 @@ def _run(
         arguments.number, arguments.set = str(rank.number), [*arguments.set, f"peers={rank.size}"]
         for name in launcher_variables(os.environ):
             del os.environ[name]
-    settings, number, out = _identify(arguments, console, origin)
-    worker = _Worker(arguments, console, origin, signals, settings, number, out)
-    return _run_script(worker) if code_option.is_script(arguments.code) else _train(worker)
+    with contextlib.ExitStack() as stack:
+        settings, number, out = _identify(arguments, console, origin, partial(_serve, stack, console))
+        url = _own_url(arguments, settings, number)
+        if url is not None:
+            check_closed(settings, number)
+        if url is not None and secret_file(settings) and not arguments.dry_run and IN_TASK not in os.environ:
+            from launch.hosts import own_node
+
+            _serve(stack, console, settings, url)
+            stack.callback(own_node.record_finish, settings, number, url, out.absolute() / f"w{number}")
+        worker = _Worker(arguments, console, origin, signals, settings, number, out)
+        return _run_script(worker) if code_option.is_script(arguments.code) else _train(worker)
+
+
+def _own_url(arguments: argparse.Namespace, settings: Experiment, number: int) -> str | None:
+    """The Redis on which the worker publishes, if it has one by name."""
+    if isinstance(settings.peers, int) or isinstance(settings.mode, Local):
+        return None
+    if number < settings.places:
+        return settings.peers[number]
+    return arguments.redis and redis_urls.normalise_url(arguments.redis, "--redis")
+
+
+def _serve(stack: contextlib.ExitStack, console: Console, settings: Experiment, url: str) -> None:
+    """Keep the worker's own Redis running until the stack closes."""
+    from launch.hosts import own_node
+
+    stack.enter_context(own_node.serving(settings, url, console.log))
 
 
 def _rank_without_addresses(arguments: argparse.Namespace, origin: ProcessContext) -> Rank | None:
@@ -153,8 +181,10 @@ def _check_join_options(arguments: argparse.Namespace) -> None:
         )
 
 
-def _identify(arguments: argparse.Namespace, console: Console, origin: ProcessContext) -> tuple[Experiment, int, Path]:
-    """Find the worker's settings, number and run folder, and begin its log."""
+def _identify(
+    arguments: argparse.Namespace, console: Console, origin: ProcessContext, serve: Callable[[Experiment, str], None]
+) -> tuple[Experiment, int, Path]:
+    """Find the worker's settings, number and run folder, and begin its log. `serve` starts a newcomer's Redis."""
     file = degan.settings.file_for(arguments.config, os.environ, arguments.code)
     settings = origin.settings or _load_settings(file, arguments)
     if code_option.is_script(arguments.code):
@@ -170,7 +200,11 @@ def _identify(arguments: argparse.Namespace, console: Console, origin: ProcessCo
         from degan.worker.join import join
 
         load = partial(_load_settings, file, arguments)
-        settings, number = join(load, arguments.number, arguments.join, arguments.redis, out, console.log)
+        settings, number = join(load, arguments.number, arguments.join, arguments.redis, out, console.log, serve)
+    if arguments.code and (secret := secret_file(settings)):
+        # User code may change the working folder.
+        path = str(expand(secret, "security.secret").absolute())
+        settings = replace(settings, security=replace(settings.security, secret=path))
 
     console.set_worker(number, settings.seats)
     # User code may change the working folder.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import socket
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -31,14 +30,19 @@ from degan.training.protocol import Learner
 from degan.worker import device_check, doctor_links
 from degan.worker.doctor_report import Section
 from degan.worker.prepare import check_fit
+from launch.hosts import protected
 from launch.hosts.links import measure
+from launch.hosts.own_node import is_here
 from launch.hosts.ssh import Host
 from launch.local import servers
+from peers.bus.redis.client import connect, disconnect
 from peers.bus.redis.diagnosis import printable
+from peers.bus.redis.tls import Access
 from peers.bus.redis.url import DatabaseAddress, RedisUrl
 from peers.doctor.checkup import look
 from peers.doctor.findings import FAIL, OK, WARN, Finding, format_bytes
 from peers.doctor.link import Link
+from peers.errors import UnreachableError
 
 MAX_PARALLEL_CHECKS = 32
 # The channels to assume if the data is missing; 3 for any other dataset.
@@ -135,6 +139,8 @@ def _check_nodes(settings: degan.settings.Experiment, needs: Requirements, links
             if not is_own[url] and settings.workers > 1:
                 links[f"this host to {RedisUrl.of(url)}"] = link
 
+        if _is_stopped(url, access):
+            return Section(str(RedisUrl.of(url)), nodes[url], is_own[url], _check_stopped_node(is_own[url]))
         with degan_wording():
             findings = look(node_requirements(settings, url, needs, is_own[url], access, run_key, worker=worker), keep)
         return Section(str(RedisUrl.of(url)), nodes[url], is_own[url], findings)
@@ -143,22 +149,25 @@ def _check_nodes(settings: degan.settings.Experiment, needs: Requirements, links
         return list(pool.map(check_node, nodes))
 
 
-def is_here(url: str) -> bool:
-    """Whether a node is on this host: one of its addresses can be bound here."""
-    place = RedisUrl.of(url).place
-    if not place.port:
-        return True
+def _check_stopped_node(is_own: bool) -> list[Finding]:
+    """The findings for a node that its worker has yet to start."""
+    findings = [Finding("reachable", OK, "the host answers, and its worker will start the Redis")]
     try:
-        addresses = socket.getaddrinfo(place.host, 0, type=socket.SOCK_STREAM)
-    except OSError, UnicodeError, ValueError:
-        return False
-    for family, kind, protocol, _, address in addresses:
+        if is_own:
+            findings.append(Finding("redis", OK, printable(f"the worker will use {protected.find_program()}")))
+    except UsageError as error:
+        seen, _, fix = printable(str(error)).partition("; ")
+        findings.append(Finding("redis", FAIL, seen, fix))
+    return findings
+
+
+def _is_stopped(url: str, access: Access) -> bool:
+    """Whether a node of the run's secret refuses connections."""
+    if access.has_secret_for(url):
         try:
-            with socket.socket(family, kind, protocol) as probe:
-                probe.bind(address)
-                return True
-        except OSError:
-            continue
+            disconnect(connect(RedisUrl.of(url).far, 0.0, access=access))
+        except UnreachableError as error:
+            return error.code == "refused"
     return False
 
 

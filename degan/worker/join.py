@@ -25,6 +25,7 @@ def join(
     own: str | None,
     out: Path,
     log: Callable[[str], None],
+    serve: Callable[[Experiment, str], None] = lambda settings, url: None,
 ) -> tuple[Experiment, int]:
     """Return the settings with the run's `peers` and `bus.max_workers`, and this worker's number.
 
@@ -32,6 +33,7 @@ def join(
         load: returns the settings with further overrides.
         number: as given on the command line, by a worker that returns.
         member, own: the URLs of `--join` and `--redis`.
+        serve: starts the Redis at `own`, if this worker has to.
 
     Raises:
         UsageError: the settings do not allow it, or the run refuses this worker.
@@ -60,6 +62,8 @@ def join(
             f"--redis: {settings.security.folder} has no redis.conf (degan 0.4.0 wrote no files for a new machine's "
             "Redis); leave out --redis to publish on the member's, or resume the run with new secrets"
         )
+    if own:
+        serve(settings, own)
     try:
         worker, directory = enrol(contact, log, worker, None if worker is None else newcomers.read(out / f"w{worker}"))
     except SetupError as error:

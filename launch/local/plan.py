@@ -13,6 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 import degan.settings
 from degan.errors import UsageError, os_errors
 from degan.features.script import launching
@@ -183,7 +185,8 @@ def load_experiment(
         copy = f"; {saved_code} has a copy" if saved_code else ""
         name = experiment.mode.__struct_config__.tag
         raise UsageError(f"mode.name: {name} is an algorithm of your own; give its file with --code FILE{copy}")
-    return experiment
+    # A launcher has its own servers, and secrets for them.
+    return replace(experiment, security=replace(experiment.security, secret=None))
 
 
 def folder_to_resume(file: str | None, out: str | None) -> str | None:

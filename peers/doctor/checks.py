@@ -137,7 +137,8 @@ def access(node: InspectedNode) -> Finding:
     open_commands = [name for name, words in dangerous.items() if node.may(*words)]
     node.check()
     advice = term("own_users")
-    if not node.login.get("password"):
+    # With the run's secret, the connection logs in by itself.
+    if not node.login.get("password") and node.user == "default":
         fix = f"{_config_fix(node, 'requirepass', '...')}, or {advice}"
         return Finding("access", WARN, f"{who}, no password: anybody who reaches the port can write", fix)
     if open_commands:

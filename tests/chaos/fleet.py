@@ -44,6 +44,7 @@ data: {{name: digits, batch_size: 16}}
 model: {{name: mlp, latent: 16, hidden: 64, image_size: 16}}
 mode: {{name: {mode}}}
 bus: {{lease_s: {lease_s}}}
+security: {{secret: none}}
 run: {{steps: 100000, log_every: 1, evaluate_every: 0, snapshot_every: 0, checkpoint_every: 20}}
 """
 

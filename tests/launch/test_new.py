@@ -124,7 +124,7 @@ def test_every_setting_has_an_explanation():
 def test_the_words_of_the_command(here, capsys):
     assert main(["new", "first", "--data", "folder", "--root", "/data/my pictures", "--hosts", "a, b:7000,::1"]) == 0
     found = config.load(here / FILE)
-    assert found.peers == ["redis://a:6379", "redis://b:7000", "redis://[::1]:6379"]
+    assert found.peers == ["redis://a:6380", "redis://b:7000", "redis://[::1]:6380"]
     assert (found.name, found.data.root, found.data.split) == (
         "first",
         "/data/my pictures",

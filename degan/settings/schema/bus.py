@@ -111,6 +111,9 @@ class Security(Settings, frozen=True):
 
     folder: Private[str | None] = None
     """Folder with this worker's certificates, password and run key. `{worker}` in it stands for its number."""
+    secret: Private[str | None] = None
+    """File with the [secret of workers that are started by hand](hosts.md#by-hand), the same on every host. `none`
+    allows open Redis servers on a network, without encryption. It has no effect with `folder`."""
     study: Name | None = None
     """The identity of the study in which this worker is a site; `degan join` sets it from the invitation. Checkpoints
     and results of another study are refused, and a request to stop ends this site only."""

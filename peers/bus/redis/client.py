@@ -21,7 +21,7 @@ from peers.bus.busy import BusyTimer
 from peers.bus.parallel import ask_all
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.cipher import Cipher, ReplayDetector
-from peers.bus.redis.diagnosis import PARSE_ERRORS, Cause, bus_error, diagnose
+from peers.bus.redis.diagnosis import OTHER_SECRET, PARSE_ERRORS, Cause, bus_error, diagnose
 from peers.bus.redis.node_client import MAX_AHEAD_BYTES, NodeClient
 from peers.bus.redis.resp import Connection, ReplyError, encode_bulks
 from peers.bus.redis.tls import Access, TlsLink
@@ -115,7 +115,7 @@ def connect_all(
             if not access.tls(url).verifies:
                 log(f"ssl_cert_reqs: the certificate of {RedisUrl.of(url)} is not checked; any server could pose as it")
         waiting = list(clients)
-        logged = set[str]()
+        logged = set[tuple[str, bool]]()
         while True:
             causes = {url: cause for url, cause in zip(waiting, ask_all(greet, waiting), strict=True) if cause}
             if not causes:
@@ -128,10 +128,16 @@ def connect_all(
             if time.monotonic() >= deadline:
                 url, cause = next(iter(causes.items()))
                 raise UnreachableError(str(RedisUrl.of(url)), cause.seen, cause.fix, timeout_s, cause.code) from None
-            for url in causes.keys() - logged:
-                duration = f"for {timeout_s:g} s" if timeout_s < UNLIMITED_TIMEOUT_S else "until it does"
-                log(f"no Redis answers at {RedisUrl.of(url)} yet ({causes[url].seen}); trying {duration}")
-                logged.add(url)
+            duration = f"for {timeout_s:g} s" if timeout_s < UNLIMITED_TIMEOUT_S else "until it does"
+            for url, cause in causes.items():
+                is_stranger = cause.code == OTHER_SECRET.code
+                if (url, is_stranger) in logged:
+                    continue
+                logged.add((url, is_stranger))
+                if is_stranger:
+                    log(f"the Redis at {RedisUrl.of(url)}: {cause.seen}; {cause.fix}; trying {duration}")
+                else:
+                    log(f"no Redis answers at {RedisUrl.of(url)} yet ({cause.seen}); trying {duration}")
             time.sleep(min(0.2, max(0.0, deadline - time.monotonic())))
     except BaseException:
         for client in clients.values():

@@ -184,6 +184,13 @@ SERVER_ERRORS = {
 }
 
 _NO_TLS = Cause("it does not speak TLS there", "{start_with_tls}, or write redis:// in {urls}", code="no_tls")
+# The node of an earlier run stays until that host's new worker replaces it.
+OTHER_SECRET = Cause(
+    "it has another secret than this worker",
+    "give all hosts the same {secret}, and start that host's worker",
+    may_pass=True,
+    code="other_secret",
+)
 _OTHER_CA_FIX = "{new_files}, all of one CA"
 # Keyed by a regular expression over the error's type, errno name and text, including OpenSSL's alert name.
 CONNECTION_ERRORS = {
@@ -299,6 +306,8 @@ def diagnose(error: BaseException, url: str, access: Access) -> Cause:
         if isinstance(chained, ProxyError):
             return Cause(chained.seen, chained.fix, chained.may_pass)
         if isinstance(chained, ssl.SSLCertVerificationError):
+            if access.has_secret_for(url):
+                return OTHER_SECRET.with_wording()
             if access.is_for_relay and (inspection := _detect_tls_inspection(RedisUrl.of(url), access)):
                 return inspection
             tls = access.tls(url)
@@ -311,7 +320,13 @@ def diagnose(error: BaseException, url: str, access: Access) -> Cause:
     error_text = " ".join(map(_describe, errors))
     for pattern, cause in CONNECTION_ERRORS.items():
         if re.search(pattern, error_text):
+            if cause.code == "refused" and access.has_secret_for(url):
+                cause = cause._replace(fix="start that host's worker and open the port, or correct {urls}")
             return cause.with_wording()
+    if access.has_secret_for(url):
+        # The connection has probed the port itself. A node that ends breaks off the handshake.
+        fix = f"check that no other program has that port, or correct {term('urls')}"
+        return Cause(quote(errors[-1]), fix, may_pass=True)
     if any(isinstance(chained, ssl.SSLError) and not isinstance(chained, ssl.SSLEOFError) for chained in errors):
         return Cause(f"the TLS handshake failed: {quote(error)}", fix_for("other_ca", _OTHER_CA_FIX), code="other_ca")
     if url.startswith("unix:"):

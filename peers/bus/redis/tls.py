@@ -5,15 +5,20 @@ certificate that the run's own CA issued for the host in the URL or, at an unpla
 
 A run without its own CA may use redis-py's `ssl_` options in its URLs, as hosted Redis providers supply them. These
 options can neither replace nor weaken the run's own CA and certificate.
+
+A run with one secret for all workers needs no files; see `SecretConnection`.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import hmac
 import os
 import socket
 import ssl
+import tempfile
+import threading
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -21,6 +26,7 @@ from typing import Any, NamedTuple
 import redis
 
 from peers.bus.redis.proxy import route_to
+from peers.bus.redis.secret import USER, RunSecret
 from peers.bus.redis.url import RedisUrl
 from peers.errors import SetupError
 
@@ -106,6 +112,7 @@ class Access:
         is_for_relay: whether the Redis is a study's relay. Only relays fall back to an HTTP proxy when there is no
             direct route (`peers.bus.redis.proxy`).
         planned: the planned workers' URLs. With them and `ca`, any other address may have the newcomers' certificate.
+        secret: replaces all of these at every Redis whose URL has no credentials of its own.
     """
 
     user: str = ""
@@ -115,6 +122,10 @@ class Access:
     key: str | None = None
     is_for_relay: bool = False
     planned: Sequence[str] = field(default=(), repr=False)
+    secret: RunSecret | None = field(default=None, repr=False)
+
+    def has_secret_for(self, url: str) -> bool:
+        return self.secret is not None and RedisUrl.of(url).takes_secret
 
     def is_used_for(self, url: str) -> bool:
         """Whether these credentials, which have only a worker's permissions, are used to log in at `url`."""
@@ -126,6 +137,11 @@ class Access:
         Raises:
             SetupError: a file or an option of the URL cannot be used.
         """
+        if self.secret is not None and self.has_secret_for(url):
+            needs_tls = threading.Event()
+            if RedisUrl.of(url).is_tls:
+                needs_tls.set()
+            return {"connection_class": SecretConnection, "secret": self.secret, "needs_tls": needs_tls}
         login = {} if self.password is None else {"username": self.user, "password": self.password}
         if not url.startswith("rediss:"):
             return login
@@ -198,6 +214,54 @@ class UnplannedConnection(TlsConnection):
             return self._secure(self._connect_directly(), NEWCOMER_HOST)
         self.password = self._own_password
         return super()._connect()
+
+
+class SecretConnection(TlsConnection):
+    """A connection that sends the password only inside TLS, to a server that has proved that it has the run's secret.
+
+    A user's own server may answer without TLS. It gets no password, and the run key protects the messages there.
+
+    Args:
+        needs_tls: shared by a client's connections; set for `rediss://`, and once the server has had the secret.
+    """
+
+    def __init__(self, *, secret: RunSecret, needs_tls: threading.Event, **options: Any):
+        self._secret, self._needs_tls = secret, needs_tls
+        super().__init__(context=_context_of(secret), **options)
+
+    def _connect(self) -> Any:
+        self.username = self.password = None
+        if not self._needs_tls.is_set() and answers_without_tls(self._connect_directly()):
+            return self._connect_directly()
+        secured = super()._connect()
+        self._needs_tls.set()
+        self.username, self.password = USER, self._secret.password
+        return secured
+
+
+def answers_without_tls(probe: socket.socket) -> bool:
+    """Whether a Redis answers in clear on this connection, which is closed afterwards. Raises TimeoutError.
+
+    A server with TLS hangs up at once, whereas one without would let a handshake time out.
+    """
+    with probe, contextlib.suppress(ConnectionError):
+        probe.sendall(b"PING\r\n")
+        return probe.recv(1024)[:1] in (b"+", b"-")
+    return False
+
+
+@functools.lru_cache(maxsize=16)
+def _context_of(secret: RunSecret) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    # OpenSSL reads a key only from a file. This one is private.
+    with tempfile.NamedTemporaryFile("w", encoding="ascii") as file:
+        file.write(secret.pem)
+        file.flush()
+        context.load_verify_locations(file.name)
+        context.load_cert_chain(file.name)
+    return context
 
 
 def password_at_newcomers(password: str) -> str:

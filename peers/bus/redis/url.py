@@ -72,6 +72,11 @@ class RedisUrl:
         """Whether only its own machine can reach the node at this address."""
         return not self.place.port or self.place.host in ("localhost", "::1") or self.place.host.startswith("127.")
 
+    @property
+    def takes_secret(self) -> bool:
+        """Whether a run's secret is the login here: the URL has a port, and no credentials of its own."""
+        return bool(self.place.port) and not self.has_login and not self.tls_options
+
     def at(self, place: DatabaseAddress) -> str:
         """The URL of another node, with this one's login and TLS."""
         if not place.port:

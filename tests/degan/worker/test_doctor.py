@@ -250,7 +250,7 @@ def test_a_name_without_an_address_is_not_of_this_host(monkeypatch):
     def unknown(*words: object, **named: object) -> None:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
-    monkeypatch.setattr(doctor_checks.socket, "getaddrinfo", unknown)
+    monkeypatch.setattr("socket.getaddrinfo", unknown)
     assert doctor_checks.is_here("redis://no-such-host.invalid:6379") is False
 
 
