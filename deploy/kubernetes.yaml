@@ -1,20 +1,18 @@
-# eight with 8 workers; written by `degan kubernetes`. This file has a password.
+# eight with 8 workers; written by `degan kubernetes`. This file has the run's secret.
 apiVersion: v1
 kind: Secret
 metadata:
   name: eight
   labels: {app.kubernetes.io/name: degan, app.kubernetes.io/instance: eight}
-# Another run of this name must not replace the password or the code of this one.
+# Another run of this name must not replace the secret or the code of this one.
 immutable: true
 stringData:
-  password: change-me
   experiment.yaml: |
     name: eight
     seed: 1
-    peers: ['redis://:change-me@eight-0.eight:6379', 'redis://:change-me@eight-1.eight:6379',
-      'redis://:change-me@eight-2.eight:6379', 'redis://:change-me@eight-3.eight:6379',
-      'redis://:change-me@eight-4.eight:6379', 'redis://:change-me@eight-5.eight:6379',
-      'redis://:change-me@eight-6.eight:6379', 'redis://:change-me@eight-7.eight:6379']
+    peers: ['rediss://eight-0.eight:6379', 'rediss://eight-1.eight:6379', 'rediss://eight-2.eight:6379',
+      'rediss://eight-3.eight:6379', 'rediss://eight-4.eight:6379', 'rediss://eight-5.eight:6379',
+      'rediss://eight-6.eight:6379', 'rediss://eight-7.eight:6379']
     connect_timeout_s: 3600.0
     device: auto
     capture: auto
@@ -93,7 +91,7 @@ stringData:
     bus: {lease_s: 30.0, replay_bytes: null, unbounded_backlog: 64, finish_timeout_s: 60.0,
       keep_result_h: 72.0, stall_timeout_s: 600.0, begin_with: null, min_peers: 0, on_isolation: stop,
       norm_gate: 10.0, offences: 10, threads: null, share: 1.0, max_workers: null, divergence_limit: 30.0}
-    security: {folder: null, study: null, inputs: null}
+    security: {folder: null, secret: /etc/degan/run.secret, study: null, inputs: null}
     privacy:
       secure_sum: null
       change_range: 8.0
@@ -133,6 +131,24 @@ stringData:
       evaluate_only: false
       cross_test: false
       share_lone_model: true
+  run.secret: |
+    change-me
+  redis.conf: |
+    port 0
+    tls-port 6379
+    tls-cert-file /etc/degan/node.pem
+    tls-key-file /etc/degan/node.pem
+    tls-ca-cert-file /etc/degan/node.pem
+    tls-auth-clients yes
+    user default off resetpass
+    user degan on #5b6ef7ec54104d988d4cce1a9fa5a6288079e1bbb5d255bf352566f729721793 ~* +@all -@admin -@scripting +client
+    tcp-keepalive 60
+    save ""
+    appendonly no
+    maxmemory-policy noeviction
+    client-output-buffer-limit normal 64mb 32mb 5
+  node.pem: |
+    (the certificate and its key)
 ---
 # Headless: the pod of worker 0 has the name eight-0.eight.
 apiVersion: v1
@@ -202,12 +218,9 @@ spec:
           image: redis:7
           restartPolicy: Always
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-          command: [redis-server, --port, '6379', --requirepass, $(PASSWORD), --save, '', --appendonly, 'no',
-                    --maxmemory-policy, noeviction, --client-output-buffer-limit, normal 64mb 32mb 5]
-          env:
-            - name: PASSWORD
-              valueFrom:
-                secretKeyRef: {name: eight, key: password}
+          command: [redis-server, /etc/degan/redis.conf]
+          volumeMounts:
+            - {name: settings, mountPath: /etc/degan, readOnly: true}
           resources:
             requests: {"cpu": "100m", "memory": "512Mi"}
           ports:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import config
@@ -9,8 +10,9 @@ from launch.cluster import compose, grid5000, kubernetes, slurm
 
 FOLDER = Path(__file__).parent.parent / "deploy"
 EXPERIMENT = "deploy/experiment.yaml"
-# The commands make a random one.
-PASSWORD = "change-me"
+# The commands make a random one. Workers refuse this one, and the files omit its certificate and key.
+SECRET = "change-me"
+PEM = re.compile("-----BEGIN CERTIFICATE-----.*-----END PRIVATE KEY-----", re.DOTALL)
 
 
 def files() -> dict[str, str]:
@@ -18,13 +20,14 @@ def files() -> dict[str, str]:
     words = ["name=eight", "peers=8", "data.root=/data", "data.download=true"]
     experiment = config.load("mnist-iid", words)
     manifests = kubernetes.render_manifests(
-        experiment, "registry/degan:1", PASSWORD, {"/data": "pictures", "/runs": "runs"}
+        experiment, "registry/degan:1", SECRET, {"/data": "pictures", "/runs": "runs"}
     )
     script = slurm.render_script(experiment, Path("/shared/runs/eight"), ["--time=8:00:00"], python="python3")
-    return {
+    texts = {
         "experiment.yaml": config.dump(experiment),
         "kubernetes.yaml": manifests,
         "slurm.sh": script,
         "grid5000.py": grid5000.program(experiment, [EXPERIMENT], "paravance", "02:00:00", "10ms,1gbit"),
-        **{f"compose/{name}": text for name, text in compose.files(experiment, PASSWORD, ["/pictures:/data"]).items()},
+        **{f"compose/{name}": text for name, text in compose.files(experiment, SECRET, ["/pictures:/data"]).items()},
     }
+    return {name: PEM.sub("(the certificate and its key)", text) for name, text in texts.items()}

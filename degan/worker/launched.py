@@ -31,7 +31,6 @@ class TorchStore:
 
         host, port = os.environ["MASTER_ADDR"], os.environ["MASTER_PORT"]
         self.name = f"PyTorch's store at {host}:{port}"
-        self.readers = f"anyone who can reach {self.name}"
         timeout = datetime.timedelta(seconds=rendezvous.TIMEOUT_S)
         with self._explaining():
             self._store, _, _ = next(open_store("env://", rank.number, rank.size, timeout=timeout))

@@ -5,11 +5,13 @@ x-redis: &redis
   image: redis:7
   command: [redis-server, /run/secrets/redis.conf]
   user: '1000:1000'
-  secrets: [redis.conf]
+  secrets: [redis.conf, node.pem]
   restart: unless-stopped
   healthcheck:
     # Without its password a server that is up answers NOAUTH.
-    test: [CMD-SHELL, redis-cli ping 2>&1 | grep -q 'PONG\|NOAUTH']
+    test:
+      - CMD-SHELL
+      - cd /run/secrets && redis-cli --tls --cert node.pem --key node.pem --cacert node.pem ping 2>&1 | grep -q NOAUTH
     interval: 2s
     timeout: 3s
     retries: 30
@@ -17,7 +19,7 @@ x-redis: &redis
 x-worker: &worker
   image: degan-eight
   user: '1000:1000'
-  secrets: [experiment.yaml]
+  secrets: [experiment.yaml, run.secret]
   volumes:
     - ./runs:/runs
     - /pictures:/data:ro
@@ -103,4 +105,6 @@ services:
 
 secrets:
   redis.conf: {file: ./redis.conf}
+  node.pem: {file: ./node.pem}
   experiment.yaml: {file: ./experiment.yaml}
+  run.secret: {file: ./run.secret}

@@ -2,8 +2,9 @@
 
     compose.yaml      the services
     Dockerfile        an image with degan; its packages are in degan.tar.gz
-    experiment.yaml   the settings, with the password of the nodes
-    redis.conf
+    experiment.yaml   the settings
+    run.secret        the run's secret
+    redis.conf        with node.pem, the servers' files that follow from it
     project/          the user's code, if any
     runs/             the run folder
 
@@ -22,11 +23,10 @@ from pathlib import Path
 import degan.settings
 from degan.errors import UsageError
 from degan.project import packing, remote_copy
-from degan.settings.loading import FILE as SETTINGS
+from degan.settings.security import new_secret
 from degan.utils.ignored_options import warn_overridden
 from launch import package
 from launch.cluster import manifests
-from launch.hosts.nodes import new_password, password_conf
 from launch.local.plan import needs_of
 
 # The image's own user, used if root writes the folder.
@@ -66,7 +66,7 @@ def run(
     packed = packing.pack(code, experiment)
     if stored and not target.exists():
         experiment = manifests.prepare(stored, experiment)
-    texts = files(experiment, new_password(), mounts, gpus, user, packed.words(f"/{remote_copy.FOLDER}"))
+    texts = files(experiment, new_secret(), mounts, gpus, user, packed.words(f"/{remote_copy.FOLDER}"))
     try:
         target.mkdir(mode=0o700, parents=True)
         for name, text in texts.items():
@@ -92,15 +92,15 @@ def run(
 
 def files(
     experiment: degan.settings.Experiment,
-    password: str,
+    secret: str,
     mounts: Sequence[str] = (),
     gpus: int = 0,
     user: str = USER,
     words: Sequence[str] = (),
 ) -> dict[str, str]:
     """The content of the folder's files by name, without the project; `words` are the arguments that run it."""
-    urls = [f"redis://:{password}@redis-{number}:{manifests.PORT}" for number in range(experiment.places)]
-    worker_files = {SETTINGS: degan.settings.dump(degan.settings.changed(experiment, peers=urls))}
+    hosts = [f"redis-{number}" for number in range(experiment.places)]
+    worker_files, server_files = manifests.secured(experiment, hosts, secret, "/run/secrets")
     services = manifests.render(
         "compose.yaml",
         # Compose project names allow fewer characters than experiment names.
@@ -108,6 +108,7 @@ def files(
         workers=experiment.places,
         user=user,
         files=worker_files,
+        server_files=server_files,
         words=words,
         runs_alone=needs_of(experiment).runs_alone,
         mounts=mounts,
@@ -116,6 +117,6 @@ def files(
     return {
         "compose.yaml": services,
         "Dockerfile": manifests.render("Dockerfile", needed=package.dependencies(*EXTRAS), user=user),
-        "redis.conf": password_conf(manifests.PORT, password),
+        **server_files,
         **worker_files,
     }

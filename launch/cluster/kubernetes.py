@@ -18,11 +18,10 @@ from typing import NamedTuple
 import degan.settings
 from degan.errors import UsageError
 from degan.project import packing, remote_copy
-from degan.settings.loading import FILE as SETTINGS
+from degan.settings.security import new_secret
 from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.ignored_options import warn_overridden
 from launch.cluster import manifests
-from launch.hosts.nodes import new_password
 from launch.local.plan import needs_of
 
 # A pod may have to wait for a node.
@@ -127,7 +126,7 @@ def run(
     if stored and not target.exists():
         experiment = manifests.prepare(stored, experiment)
         write_atomically(stored / JOB_FILE, f"{resumed_as}\n")
-    text = render_manifests(experiment, image, new_password(), claims, gpus, packed, resources, resumed_as)
+    text = render_manifests(experiment, image, new_secret(), claims, gpus, packed, resources, resumed_as)
     manifests.write_new(target, text, PRIVATE)
     if stored:
         print(
@@ -153,7 +152,7 @@ def folder_of(
 def render_manifests(
     experiment: degan.settings.Experiment,
     image: str,
-    password: str,
+    secret: str,
     claims: Mapping[str, str],
     gpus: int = 0,
     packed: packing.PackedCode | None = None,
@@ -162,12 +161,14 @@ def render_manifests(
 ) -> str:
     """Render the manifests of a run; `claims` maps mount paths to claims. `resumed_as` names the Job of a resume."""
     name, resources = resumed_as or experiment.name, resources or Resources()
-    urls = [f"redis://:{password}@{name}-{number}.{name}:{manifests.PORT}" for number in range(experiment.places)]
-    settings = degan.settings.changed(experiment, peers=urls, connect_timeout_s=CONNECT_TIMEOUT_S)
+    hosts = [f"{name}-{number}.{name}" for number in range(experiment.places)]
+    worker_files, server_files = manifests.secured(
+        experiment, hosts, secret, "/etc/degan", connect_timeout_s=CONNECT_TIMEOUT_S
+    )
     packed = packed or packing.PackedCode({})
     # A key of a Secret cannot be a path.
     paths = {f"file-{number}": path for number, path in enumerate(packed.files)}
-    texts, binaries = {SETTINGS: degan.settings.dump(settings)}, {}
+    texts, binaries = worker_files | server_files, {}
     for key, content in zip(paths, packed.files.values(), strict=True):
         try:
             texts[key] = content.decode()
@@ -179,7 +180,7 @@ def render_manifests(
         workers=experiment.places,
         image=image,
         port=manifests.PORT,
-        password=password,
+        own_files=[*worker_files, *server_files],
         files=texts,
         binaries=binaries,
         paths=paths,

@@ -24,13 +24,17 @@ import yaml
 
 from degan.errors import UsageError
 from degan.project.packing import PackedCode
-from degan.settings import Experiment, script
+from degan.settings import Experiment, changed, dump, script
+from degan.settings.security import SECRET_FILE
 from degan.storage.runs import lock
 from degan.storage.runs.folder import SETTINGS
 from degan.utils.atomic import write_atomically
+from launch.hosts import protected
 from launch.hosts.control import resume_here
+from launch.hosts.nodes import NodeAddress
 from launch.local.plan import check_folder, load_experiment
 from launch.output import Output
+from peers.bus.redis.secret import RunSecret
 
 # The port of the Redis in each container.
 PORT = 6379
@@ -76,6 +80,20 @@ def block(text: str, indent: int) -> str:
     if not has_plain_ends or not all(line.isprintable() for line in lines):
         return scalar(text)
     return "\n".join(["|", *(" " * indent + line if line else "" for line in lines)])
+
+
+def secured(
+    experiment: Experiment, hosts: Sequence[str], secret: str, folder: str, **values: object
+) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the files of the workers, and those of their servers. Each container has its files in `folder`.
+
+    Args:
+        hosts: each worker's Redis.
+        values: further settings.
+    """
+    urls = [NodeAddress(host, PORT).url for host in hosts]
+    settings = changed(experiment, peers=urls, security={"secret": f"{folder}/{SECRET_FILE}"}, **values)
+    return {SETTINGS: dump(settings), SECRET_FILE: f"{secret}\n"}, protected.files(RunSecret(secret), PORT, folder)
 
 
 def show_plan(packed: PackedCode) -> None:

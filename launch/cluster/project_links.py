@@ -17,6 +17,7 @@ from pathlib import Path
 
 from degan.project import remote_copy
 from degan.settings import Experiment
+from degan.settings.security import SECRET_FILE
 from degan.utils.logs import Log
 from degan.utils.spelling import short_list
 
@@ -52,11 +53,11 @@ class ProjectLinks:
         links = [
             (path, original) for path, original in self._pairs() if path.is_symlink() and path.readlink() == original
         ]
-        # Hidden folders are those of tools, and the other runs change by themselves.
+        # Hidden folders are those of tools, and the other runs change by themselves. A secret is never copied.
         return [
             (path, original)
             for path, original in links
-            if original.stat().st_mode & stat.S_IWUSR
+            if original.stat().st_mode & stat.S_IWUSR and original.name != SECRET_FILE
             if original.is_file()
             or not (
                 original.name.startswith(".") or remote_copy.is_run(original) or os.path.exists(original / "pyvenv.cfg")

@@ -4,8 +4,8 @@ A store may outlive a restart, and the ranks have no common count of restarts. S
 digest of all nonces that it sees. Once all show the same digest, all are of this start, and that digest prefixes the
 further keys.
 
-With `$DEGAN_SECRET`, every value is encrypted, and authenticated together with its key. So whoever else reaches the
-store learns no password, and cannot direct a worker to another server.
+With a secret, every value is encrypted, and authenticated together with its key. So whoever else reaches the store
+learns nothing, and cannot direct a worker to another server.
 """
 
 from __future__ import annotations
@@ -22,14 +22,13 @@ from typing import Any, Protocol
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
 from degan.errors import UsageError, os_errors
 from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.rank import Rank
+from peers.bus.redis.secret import RunSecret
 
 SECRET = "DEGAN_SECRET"
-MIN_SECRET_LENGTH = 16
 TIMEOUT_S, TELL_AFTER_S = 600.0, 15.0
 # An unreadable value may be that of an earlier start, which its rank has yet to replace.
 UNREADABLE_S = 30.0
@@ -43,13 +42,11 @@ class Store(Protocol):
 
     Attributes:
         name, advice: for the message that a rank is missing.
-        readers: who else can read and write it; empty if only the user can.
         own_address, address: of this node and of the store, on the route between them.
     """
 
     name: str
     advice: str
-    readers: str
     own_address: str
     address: str
 
@@ -62,7 +59,7 @@ class FileStore:
     """A private folder that all nodes share."""
 
     advice = "check that it has started, and that all nodes share this folder"
-    readers = address = ""
+    address = ""
 
     def __init__(self, folder: Path):
         self._folder, self.name, self.own_address = folder, str(folder), socket.gethostname()
@@ -87,12 +84,15 @@ class Rendezvous:
 
     def __init__(self, store: Store, rank: Rank, secret: str | None, log: Callable[[str], None]):
         self._store, self._rank, self._log = store, rank, log
-        key = None if secret is None else Scrypt(b"degan rendezvous", 32, 2**15, 8, 1).derive(os.fsencode(secret))
-        self._cipher = None if key is None else AESGCM(key)
+        self._cipher = None if secret is None else AESGCM(RunSecret(secret).derive("rendezvous"))
         self._unreadable_since_s: dict[str, float] = {}
         self._gathers = 0
         self._nonce, self.start = os.urandom(16).hex(), ""
         self._await(self._greet)
+
+    def encrypt(self, secret: RunSecret) -> None:
+        """Use this secret for all further gathers."""
+        self._cipher = AESGCM(secret.derive("rendezvous"))
 
     def _greet(self) -> list[int]:
         hellos = [self._get(f"hello.{number}") or ["", ""] for number in range(self._rank.size)]

@@ -1,6 +1,6 @@
 """One rank of any launcher: it starts a Redis, finds the other ranks, and runs a worker as its child.
 
-    meet -> prepare the run folder, once for each disk -> exchange addresses -> train -> wait for the others -> report
+    meet -> share a secret -> prepare each disk's run folder -> exchange addresses -> train -> wait for all -> report
 
 A run folder that holds a run is resumed, so a launcher only has to repeat its command. The exit code is the worker's,
 or `EXIT_UNFINISHED` if a signal or a lost rank has interrupted the run.
@@ -27,6 +27,7 @@ import degan.settings
 from degan.errors import UsageError, os_errors
 from degan.settings import Experiment, code_option, newcomers
 from degan.settings.resuming import lacks_leader, with_any_leader
+from degan.settings.security import MIN_SECRET_LENGTH, new_secret, read_secret
 from degan.storage.runs import events, next_command
 from degan.storage.runs.folder import SETTINGS, worker_folders
 from degan.utils.atomic import PRIVATE, write_atomically
@@ -34,16 +35,18 @@ from degan.utils.logs import Log
 from degan.utils.rank import IN_TASK, Rank
 from launch import placement, processes
 from launch.cluster import resuming, task_redis
-from launch.cluster.rendezvous import MIN_SECRET_LENGTH, SECRET, Rendezvous, Store
+from launch.cluster.rendezvous import SECRET, Rendezvous, Store
 from launch.cluster.task_redis import ENDED, FAILED, GONE, INTERRUPTED, RUNNING, STOPPING
 from launch.hosts.control import resume_here
-from launch.hosts.nodes import new_password
 from launch.local import pages
 from launch.local.plan import check_folder, check_none_running, needs_of
 from launch.placement import SavedWorker
 from peers.bus.parallel import ask_all
+from peers.bus.redis.secret import RunSecret
+from peers.bus.redis.url import RedisUrl
 
 ADDRESS = "DEGAN_ADDRESS"
+SECRET_FIX = f"set it to the same {MIN_SECRET_LENGTH} or more random characters on all nodes (openssl rand -hex 32)"
 EXIT_UNFINISHED = 75
 STOP_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 POLL_S, PEER_POLL_S = 0.1, 1.0
@@ -51,6 +54,16 @@ POLL_S, PEER_POLL_S = 0.1, 1.0
 PEERS_EXIT_TIMEOUT_S = 120.0
 # How long a worker may save when all ranks must start again.
 RESTART_GRACE_S = 60.0
+
+
+def _given_secret() -> str | None:
+    """Raises UsageError."""
+    if SECRET not in os.environ:
+        return None
+    secret = os.environ[SECRET].strip()
+    if len(secret) < MIN_SECRET_LENGTH:
+        raise UsageError(f"{SECRET} is empty, or short enough to guess; {SECRET_FIX}")
+    return secret
 
 
 class Task:
@@ -66,6 +79,9 @@ class Task:
     """
 
     resume_hint = "to resume, run the same command again"
+    # Known once the ranks have met: the secret of this start, and the workers' block `security`.
+    _secret: RunSecret
+    _security: dict[str, str]
 
     def __init__(
         self, rank: Rank, settings: Experiment, folder: Path, code: str | None, options: Sequence[str], log: Log
@@ -96,9 +112,7 @@ class Task:
                     stack.callback(signal.signal, number, signal.signal(number, self._note_signal))
             local = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="degan-")))
             try:
-                self._meet(
-                    store, lambda password: stack.enter_context(task_redis.serving(local, password, STOP_SIGNALS))
-                )
+                self._meet(store, local, stack)
                 code = self._work(local)
             except KeyboardInterrupt:
                 return self.conclude(EXIT_UNFINISHED)
@@ -148,36 +162,57 @@ class Task:
 
     # --- before the training ------------------------------------------------------------------
 
-    def _meet(self, store: Store, start_redis: Callable[[str], int]) -> None:
-        ranks = Rendezvous(store, self.rank, self._secret(store), self.log.log)
+    def _meet(self, store: Store, local: Path, stack: contextlib.ExitStack) -> None:
+        """The secret's file and the Redis last until the stack closes."""
+        given = _given_secret()
+        ranks = Rendezvous(store, self.rank, given, self.log.log)
         # A file store is in the run folder, which the nodes therefore share.
         self._disks = self._find_disks(ranks) if store.address else [0] * self.rank.size
+        stack.callback(self._remove_secret, ranks)
+        self._share_secret(ranks, store, given is not None)
         found = ranks.gather(self._read_disk)
         if any(ranks.gather(lambda: self._arrange(found))):
             self.settings = with_any_leader(self.settings)
 
-        password, address = ranks.gather(new_password)[0], os.environ.get(ADDRESS) or store.own_address
-        self._urls = task_redis.urls_of(ranks.gather(lambda: (address, store.address, start_redis(password))), password)
+        address = os.environ.get(ADDRESS) or store.own_address
+        is_one_node = len(set(ranks.gather(lambda: address))) == 1
+        serving = task_redis.serving(local, self._secret, is_one_node, STOP_SIGNALS)
+        self._urls = task_redis.urls_of(ranks.gather(lambda: (address, store.address, stack.enter_context(serving))))
         if not self.rank.number:
             what = "resuming the run" if any(found) else "beginning a run"
             self.log.log(
                 f"{what} in {self.folder}, with one worker for each rank of {self.rank.launcher} ({self.rank.size})"
             )
 
-    def _secret(self, store: Store) -> str | None:
-        secret, fix = (
-            os.environ.get(SECRET),
-            f"set {SECRET} to the same {MIN_SECRET_LENGTH} or more random characters on all nodes",
-        )
-        if secret is not None and not secret.strip():
-            raise UsageError(f"{SECRET} is empty; {fix}, or unset it")
-        if store.readers and not self.rank.number and len(secret or "") < MIN_SECRET_LENGTH:
-            how = "guess the short secret, " if secret else ""
-            self.log.warn(
-                f"warning: this run trusts {store.readers}: they can {how}get its Redis password, "
-                f"and read or change the model; {fix}"
+    def _share_secret(self, ranks: Rendezvous, store: Store, is_encrypted: bool) -> None:
+        """Give all ranks a new secret of the first one: through an encrypted store, or else through their one disk."""
+        if not is_encrypted and any(self._disks):
+            raise UsageError(
+                f"{SECRET} is not set, so anyone who reaches {store.name} could read and change the model; {SECRET_FIX}"
             )
-        return secret and secret.strip()
+
+        def write(text: str) -> None:
+            with os_errors(f"cannot write to {self.folder}", "choose another --out"):
+                self.folder.mkdir(parents=True, exist_ok=True)
+                write_atomically(self._secret_file(ranks, self.rank.number), text, mode=PRIVATE)
+
+        if is_encrypted:
+            text = ranks.gather(new_secret)[0]
+        else:
+            ranks.gather(lambda: write(new_secret()))
+            text = read_secret(str(self._secret_file(ranks, 0)))
+        self._secret = RunSecret(text)
+        ranks.encrypt(self._secret)
+        ranks.gather(lambda: write(text))
+        self._security = {"secret": str(self._secret_file(ranks, self.rank.number).absolute())}
+
+    def _secret_file(self, ranks: Rendezvous, rank: int) -> Path:
+        """In the run folder, so that `degan stop` with the stored settings works on a login node."""
+        return self.folder / f".secret-{ranks.start}-{rank}"
+
+    def _remove_secret(self, ranks: Rendezvous) -> None:
+        with contextlib.suppress(OSError):
+            self._secret_file(ranks, self.rank.number).unlink()
 
     def _find_disks(self, ranks: Rendezvous) -> list[int]:
         """For each rank, the first one that has the same run folder."""
@@ -235,9 +270,8 @@ class Task:
 
     def _work(self, local: Path) -> int:
         urls = [url for _, url in sorted(zip(self._numbers, self._urls, strict=True))]
-        write_atomically(
-            local / SETTINGS, degan.settings.dump(degan.settings.changed(self.settings, peers=urls)), mode=PRIVATE
-        )
+        settings = degan.settings.changed(self.settings, peers=urls, security=self._security)
+        write_atomically(local / SETTINGS, degan.settings.dump(settings), mode=PRIVATE)
         command = [sys.executable, "-m", "degan.worker", str(self._numbers[self.rank.number])]
         command += [
             "--config",
@@ -268,12 +302,13 @@ class Task:
 
     def _show(self, state: str) -> None:
         self._states[self.rank.number] = state
-        task_redis.show(self._urls[self.rank.number], state)
+        task_redis.show(self._urls[self.rank.number], self._secret, state)
 
     def _poll(self, ranks: Sequence[int]) -> None:
         """Update the states of these ranks. A final state stays, although its Redis ends."""
         ranks = [one for one in ranks if one != self.rank.number and self._states[one] in (RUNNING, STOPPING, GONE)]
-        for rank, state in zip(ranks, ask_all(task_redis.state_at, [self._urls[one] for one in ranks]), strict=True):
+        states = ask_all(lambda one: task_redis.state_at(self._urls[one], self._secret), ranks)
+        for rank, state in zip(ranks, states, strict=True):
             self._states[rank] = state
 
     def _find_loss(self) -> str:
@@ -288,7 +323,7 @@ class Task:
         if self._states[peer] != GONE:
             self._seen_at_s = self._polled_at_s
         elif self._polled_at_s - self._seen_at_s > self.settings.bus.lease_s:
-            address = self._urls[peer].rpartition("@")[2]
+            address = RedisUrl.of(self._urls[peer])
             return f"rank {peer} does not answer at {address} (if it runs, check its firewall and its {ADDRESS})"
         return "" if self._states[peer] in (RUNNING, ENDED, GONE) or self.signals else f"rank {peer} is ending"
 

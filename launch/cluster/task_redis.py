@@ -8,16 +8,12 @@ import signal
 import socket
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-
-import redis
+from urllib.parse import quote
 
 from degan.errors import UsageError
-from degan.utils.atomic import PRIVATE, write_atomically
-from launch import processes
-from launch.hosts import agent, nodes
+from launch.hosts import agent, nodes, protected
 from launch.local import servers
-from peers.bus.redis.client import disconnect, make_client
-from peers.bus.redis.tls import Access
+from peers.bus.redis.secret import RunSecret
 
 STATE_KEY = "degan-task"
 # A task is `STOPPING` from a signal until its worker has ended, and then `INTERRUPTED`. `GONE` is never stored.
@@ -25,35 +21,46 @@ RUNNING, STOPPING, INTERRUPTED, ENDED, FAILED, GONE = "running", "stopping", "in
 
 
 @contextlib.contextmanager
-def serving(folder: Path, password: str, ignored: Sequence[signal.Signals]) -> Iterator[int]:
-    """Run a server that dies with this process, and yield its port. Raises UsageError."""
-    if (program := agent.describe()["redis"]) is None:
-        raise UsageError(f"{socket.gethostname()}: {servers.INSTALL_HINTS['redis']}")
+def serving(
+    folder: Path, secret: RunSecret, is_one_node: bool, ignored: Sequence[signal.Signals]
+) -> Iterator[int | str]:
+    """Run a server that dies with this process. Raises UsageError.
+
+    Args:
+        is_one_node: whether all tasks are on this machine. Then a server without TLS can use a private Unix socket.
+        ignored: a scheduler may send these to all processes of a job, and the workers need Redis to stop together.
+
+    Yields:
+        Its port, or the URL of its socket.
+    """
+    try:
+        program, has_tls = protected.find_program(), True
+    except UsageError as error:
+        program, has_tls = agent.describe()["redis"], False
+        if program is None or not is_one_node:
+            raise UsageError(f"{socket.gethostname()}: {error}") from None
+
+    if not has_tls:
+        path = folder / "redis.sock"
+        url = f"unix://{quote(str(path))}"
+        conf = "\n".join(["port 0", f'unixsocket "{path}"', *nodes.SETTINGS])
+        with protected.running(program, folder, {nodes.CONF: conf}, url, secret, ignored):
+            yield url
+        return
+
     with socket.create_server(("", 0)) as probe:
         port = probe.getsockname()[1]
-    write_atomically(folder / nodes.CONF, nodes.password_conf(port, password), mode=PRIVATE)
-
-    # A scheduler may signal all processes of a job, and the workers need Redis to stop together. It would replace
-    # an ignored signal's handler, but keeps a mask.
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, ignored)
-    try:
-        with open(folder / "redis.txt", "wb") as log:
-            server = processes.start([program, str(folder / nodes.CONF)], log, folder=folder)
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-    try:
-        agent.await_redis(server, port, folder / "redis.txt")
+    url = nodes.NodeAddress(servers.HOST, port).url
+    with protected.running(program, folder, protected.files(secret, port), url, secret, ignored):
         yield port
-    finally:
-        processes.stop([server], None, 0)
 
 
-def urls_of(routes: Sequence[tuple[str, str, int]], password: str) -> list[str]:
-    """`routes` has each task's address, the address at which it reaches the store, and its port."""
+def urls_of(routes: Sequence[tuple[str, str, int | str]]) -> list[str]:
+    """`routes` has each task's address, the address at which it reaches the store, and what `serving` has yielded."""
     # On the store's own node, its name may resolve to a loopback address.
     outside = next((store for _, store, _ in routes if store and not _is_loopback(store)), "")
     hosts = [(outside if outside and _is_loopback(own) else own, port) for own, _, port in routes]
-    return [f"redis://:{password}@{f'[{host}]' if ':' in host else host}:{port}" for host, port in hosts]
+    return [port if isinstance(port, str) else nodes.NodeAddress(host, port).url for host, port in hosts]
 
 
 def _is_loopback(address: str) -> bool:
@@ -62,24 +69,13 @@ def _is_loopback(address: str) -> bool:
     return False
 
 
-def show(url: str, state: str) -> None:
-    with _client(url) as client:
+def show(url: str, secret: RunSecret, state: str) -> None:
+    with protected.visiting(url, secret) as client:
         client.set(STATE_KEY, state)
 
 
-def state_at(url: str) -> str:
-    state = GONE
-    with _client(url) as client:
+def state_at(url: str, secret: RunSecret) -> str:
+    with protected.visiting(url, secret) as client:
         value = client.get(STATE_KEY)
-        state = value.decode() if isinstance(value, bytes) else RUNNING
-    return state
-
-
-@contextlib.contextmanager
-def _client(url: str) -> Iterator[redis.Redis]:
-    client = make_client(url, Access(), fails_fast=True)
-    try:
-        with contextlib.suppress(redis.RedisError):
-            yield client
-    finally:
-        disconnect(client)
+        return value.decode() if isinstance(value, bytes) else RUNNING
+    return GONE

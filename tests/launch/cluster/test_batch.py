@@ -9,10 +9,11 @@ import time
 from pathlib import Path
 
 import pytest
-import redis
 
 import config
+from degan.settings.credentials import access_of
 from launch.cluster import slurm_queue
+from peers.bus.redis.client import make_client
 from tests.launch.cluster.test_slurm import program
 
 # It ends when the test writes its exit code and event, or on SIGUSR2 unless its pass is long.
@@ -74,8 +75,8 @@ class Job:
         )
 
     def redis(self, rank):
-        url = config.load(self.folder / "run/w0/settings.yaml").peers[rank]
-        return self._stack.enter_context(redis.Redis.from_url(url))
+        settings = config.load(self.folder / "run/w0/settings.yaml")
+        return self._stack.enter_context(make_client(settings.peers[rank], access_of(settings, 0)[0]))
 
     def signal(self, number):
         for task in self.tasks:
@@ -107,7 +108,7 @@ def test_the_redis_of_a_task_stays_until_the_others_have_ended(job):
         job.tasks[0].wait(2)
     assert server.ping()
     job.write("run/w1/end", "0 finished")
-    assert job.outcome() == ([0, 0], 0) and not list(job.folder.glob("degan-*"))
+    assert job.outcome() == ([0, 0], 0) and not [*job.folder.glob("degan-*"), *job.folder.glob("run/.secret-*")]
 
 
 @pytest.mark.slow

@@ -15,6 +15,10 @@ import yaml
 import config
 from config import UsageError
 from launch.cluster import compose
+from launch.hosts import protected
+from peers.bus.redis.secret import RunSecret
+from tests.support.secured import tls_server
+from tests.support.servers import free_port
 
 
 def write(out, workers: int = 8, mounts=(), gpus: int = 0, code=None) -> int:
@@ -34,15 +38,28 @@ def test_eight_workers_by_the_schema(tmp_path, capsys):
     text = file.read_text()
     found = yaml.safe_load(text)
     settings = config.load(out / "experiment.yaml")
-    (password,) = {url.removeprefix("redis://:").partition("@")[0] for url in settings.peers}
-    assert f'requirepass "{password}"' in (out / "redis.conf").read_text() and password not in text
-    assert settings.peers[7] == f"redis://:{password}@redis-7:6379" and out.stat().st_mode & 0o077 == 0
+    password = (out / "run.secret").read_text().strip()
+    assert password not in text and settings.security.secret == "/run/secrets/run.secret"
+    assert settings.peers[7] == "rediss://redis-7:6379" and out.stat().st_mode & 0o077 == 0
     worker = found["services"]["worker-7"]
     assert worker["command"][0] == "7" and "/project/mine.py:at_sync=at_sync" in worker["command"]
     assert (out / "project/mine.py").read_text() == own.read_text() and "/pictures:/data:ro" in worker["volumes"]
     # Every file that a service gets is there.
     assert all((out / secret["file"]).is_file() for secret in found["secrets"].values())
-    assert set(worker["secrets"]) | {"redis.conf"} == set(found["secrets"])
+    assert set(worker["secrets"]) | set(found["services"]["redis-7"]["secrets"]) == set(found["secrets"])
+
+
+@pytest.mark.skipif(tls_server() is None, reason="no redis-server >= 7 with TLS on PATH")
+def test_a_server_starts_with_the_folders_files_and_becomes_healthy(tmp_path):
+    port, secret = free_port(), RunSecret("secret")
+    texts = compose.files(config.load("smoke"), "secret")
+    _, check = yaml.safe_load(texts["compose.yaml"])["services"]["redis-0"]["healthcheck"]["test"]
+    check = check.replace("/run/secrets", str(tmp_path)).replace("--tls", f"--tls -p {port}")
+    conf = texts["redis.conf"].replace("/run/secrets", str(tmp_path)).replace(" 6379", f" {port}")
+    files = {"redis.conf": f"{conf}bind 127.0.0.1\n", "node.pem": texts["node.pem"]}
+    with protected.running(protected.find_program(), tmp_path, files, f"rediss://127.0.0.1:{port}", secret):
+        assert subprocess.run(["sh", "-c", check]).returncode == 0
+    assert subprocess.run(["sh", "-c", check]).returncode
 
 
 def content_of(setting: str, gpus: int = 0) -> dict:

@@ -12,6 +12,8 @@ import yaml
 import config
 from config import UsageError
 from launch.cluster import kubernetes
+from launch.hosts import protected
+from peers.bus.redis.secret import RunSecret
 
 
 def write(out, name: str = "eight", mounts=(), gpus: int = 0, workers: int = 8, code=None) -> int:
@@ -30,8 +32,10 @@ def test_eight_workers_by_the_schemas(tmp_path, capsys, version):
     secret, service, policy, job = documents
     (tmp_path / "mine.yaml").write_text(secret["stringData"]["experiment.yaml"])
     urls = config.load(tmp_path / "mine.yaml").peers
-    password = secret["stringData"]["password"]
-    assert urls == [f"redis://:{password}@eight-{number}.eight:6379" for number in range(8)] and len(password) > 20
+    password = secret["stringData"]["run.secret"].strip()
+    assert urls == [f"rediss://eight-{number}.eight:6379" for number in range(8)] and len(password) > 20
+    assert config.load(tmp_path / "mine.yaml").security.secret == "/etc/degan/run.secret"
+    assert protected.files(RunSecret(password), 6379, "/etc/degan").items() <= secret["stringData"].items()
     pod = job["spec"]["template"]["spec"]
     assert (job["spec"]["completions"], pod["subdomain"], service["spec"]["clusterIP"]) == (8, "eight", "None")
     # The Service and the rule of the network mean the pods of the Job.

@@ -1,20 +1,32 @@
 """How a launcher's ranks find each other, and their saved workers."""
 
+import contextlib
 import os
 import random
 import subprocess
+import tempfile
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
+import config
 from degan.errors import UsageError
+from degan.settings.security import read_secret
 from degan.utils.rank import Rank, launched_as
 from launch.cluster import rendezvous, resuming, task_redis
+from launch.cluster.task import Task
+from launch.hosts import protected
+from launch.local import servers
+from launch.output import Output
 from launch.placement import SavedWorker
+from peers.bus.redis.secret import RunSecret
+from tests.support.secured import tls_server
 
 
 class Store(dict):
     name = advice = ""
+    address = own_address = "127.0.0.1"
     put = dict.__setitem__
 
 
@@ -63,6 +75,56 @@ def test_a_value_does_not_count_under_another_key():
     assert all("DEGAN_SECRET" in one for one in gather(Swapping(), ["secret"] * 2, str))
 
 
+@contextlib.contextmanager
+def meeting(store, folders):
+    """Yields each task once it has met the others, or else its error."""
+    settings = config.load("smoke", [f"peers={len(folders)}"])
+
+    def meet(number):
+        task = Task(Rank("", number, len(folders)), settings, folders[number], None, [], Output())
+        local = stack.enter_context(tempfile.TemporaryDirectory())
+        try:
+            task._meet(store, Path(local), stack)
+        except UsageError as error:
+            return str(error)
+        return task
+
+    # A server dies with the thread that has started it.
+    with ThreadPoolExecutor(len(folders)) as pool, contextlib.ExitStack() as stack:
+        yield list(pool.map(meet, range(len(folders))))
+
+
+@pytest.mark.skipif(tls_server() is None, reason="no redis-server >= 7 with TLS on PATH")
+@pytest.mark.parametrize(("folders", "given"), [("aa", None), ("ab", "x" * 16)])
+def test_the_store_has_no_secret_of_the_run(tmp_path, monkeypatch, folders, given):
+    monkeypatch.setenv("DEGAN_SECRET", given) if given else monkeypatch.delenv("DEGAN_SECRET", raising=False)
+    with meeting(store := Store(), [tmp_path / one for one in folders]) as tasks:
+        (text,) = {read_secret(task._security["secret"]) for task in tasks}
+        secret = RunSecret(text)
+        assert all(protected.answers(url, secret) and url.startswith("rediss://1") for url in tasks[0]._urls)
+    assert not [one for one in (text, secret.password) if one.encode() in b"".join(store.values())]
+    assert not list(tmp_path.glob("*/.secret*"))
+
+
+@pytest.mark.parametrize("given", [None, "", "short"])
+def test_nodes_without_a_common_disk_need_a_secret(tmp_path, monkeypatch, given):
+    monkeypatch.delenv("DEGAN_SECRET", raising=False) if given is None else monkeypatch.setenv("DEGAN_SECRET", given)
+    with meeting(Store(), [tmp_path / "a", tmp_path / "b"]) as errors:
+        assert all(one.startswith("DEGAN_SECRET") for one in errors)
+
+
+def test_a_redis_without_tls_serves_one_node_only(tmp_path, monkeypatch):
+    def no_tls(*_):
+        raise UsageError("no TLS")
+
+    monkeypatch.setattr(servers, "find_with_tls", no_tls)
+    secret = RunSecret("secret")
+    with pytest.raises(UsageError, match="no TLS"), task_redis.serving(tmp_path, secret, False, ()):
+        pass
+    with meeting(Store(), [tmp_path] * 2) as tasks:
+        assert all(protected.answers(url, secret) and url.startswith("unix://") for url in tasks[0]._urls)
+
+
 def test_one_ranks_error_ends_all():
     def compute(number):
         if number == 1:
@@ -80,7 +142,7 @@ def test_one_ranks_error_ends_all():
     ],
 )
 def test_no_node_gets_anothers_loopback_address(routes, hosts):
-    assert task_redis.urls_of([(*one, 1) for one in routes], "p") == [f"redis://:p@{one}:1" for one in hosts]
+    assert task_redis.urls_of([(*one, 1) for one in routes]) == [f"rediss://{one}:1" for one in hosts]
 
 
 @pytest.mark.parametrize(
