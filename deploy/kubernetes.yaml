@@ -91,7 +91,7 @@ stringData:
     bus: {lease_s: 30.0, replay_bytes: null, unbounded_backlog: 64, finish_timeout_s: 60.0,
       keep_result_h: 72.0, stall_timeout_s: 600.0, begin_with: null, min_peers: 0, on_isolation: stop,
       norm_gate: 10.0, offences: 10, threads: null, share: 1.0, max_workers: null, divergence_limit: 30.0}
-    security: {folder: null, secret: /etc/degan/run.secret, study: null, inputs: null}
+    security: {folder: null, secret: /etc/degan/experiment.secret, study: null, inputs: null}
     privacy:
       secure_sum: null
       change_range: 8.0
@@ -131,7 +131,7 @@ stringData:
       evaluate_only: false
       cross_test: false
       share_lone_model: true
-  run.secret: |
+  experiment.secret: |
     change-me
   redis.conf: |
     port 0

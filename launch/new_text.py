@@ -45,7 +45,7 @@ PRIVATE_TITLE = (
     "# The recipe is fixed: each try with other settings spends the budget again."
 )
 COMMENTS = {
-    "peers": "a number for degan local; for hosts, [redis://host0:6379, ...]",
+    "peers": "a number for degan local; for hosts, [redis://host0:6380, ...]",
     "secret": "the file that protects the run; the same on every host",
     "seed": "the random seed",
     "connect_timeout_s": "how long a worker waits for Redis and its peers at the start",

@@ -33,7 +33,7 @@ SECRETS = (KEY, PASSWORD, RUN_KEY)
 LEGACY_STUDY_PREFIX = "stored-"
 MAX_FILE_BYTES = 64 * 1024
 # The name that degan gives the file of `security.secret`, and the value of that setting for a run without one.
-SECRET_FILE, NO_SECRET = "run.secret", "none"
+SECRET_FILE, NO_SECRET = "experiment.secret", "none"
 MIN_SECRET_LENGTH = 16
 
 

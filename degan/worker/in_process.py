@@ -208,6 +208,8 @@ def _serving_redis(settings: Experiment) -> Iterator[Path]:
     except ModuleNotFoundError:
         raise UsageError(f"workers that are threads need fakeredis: {install_command('local')}") from None
     values = dict(degan.settings.parse(degan.settings.dump(settings)))
+    # The secret is for the servers of hosts.
+    values["security"].pop("secret", None)
     with serving() as port:
         peers = [f"redis://{HOST}:{port}"] * settings.places
         with settings_file(degan.settings.build(values | {"peers": peers})) as file:

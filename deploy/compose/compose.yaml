@@ -19,7 +19,7 @@ x-redis: &redis
 x-worker: &worker
   image: degan-eight
   user: '1000:1000'
-  secrets: [experiment.yaml, run.secret]
+  secrets: [experiment.yaml, experiment.secret]
   volumes:
     - ./runs:/runs
     - /pictures:/data:ro
@@ -107,4 +107,4 @@ secrets:
   redis.conf: {file: ./redis.conf}
   node.pem: {file: ./node.pem}
   experiment.yaml: {file: ./experiment.yaml}
-  run.secret: {file: ./run.secret}
+  experiment.secret: {file: ./experiment.secret}

@@ -81,7 +81,7 @@ mode: {name: partial_exchange, parts: 5, slack: 2, codec: int8, topk_fraction: 0
 bus: {lease_s: 30.0, replay_bytes: null, unbounded_backlog: 64, finish_timeout_s: 60.0,
   keep_result_h: 72.0, stall_timeout_s: 600.0, begin_with: null, min_peers: 0, on_isolation: stop,
   norm_gate: 10.0, offences: 10, threads: null, share: 1.0, max_workers: null, divergence_limit: 30.0}
-security: {folder: null, secret: /run/secrets/run.secret, study: null, inputs: null}
+security: {folder: null, secret: /run/secrets/experiment.secret, study: null, inputs: null}
 privacy:
   secure_sum: null
   change_range: 8.0

@@ -3,7 +3,7 @@
     compose.yaml      the services
     Dockerfile        an image with degan; its packages are in degan.tar.gz
     experiment.yaml   the settings
-    run.secret        the run's secret
+    experiment.secret        the run's secret
     redis.conf        with node.pem, the servers' files that follow from it
     project/          the user's code, if any
     runs/             the run folder

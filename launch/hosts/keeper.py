@@ -1,4 +1,4 @@
-"""The process that owns the Redis of a worker that was started by hand: `python -m launch.hosts.keeper FILE URL BIND`.
+"""Owns the Redis of a worker that was started by hand: `python -m degan.worker.keeper FILE URL BIND`.
 
 FILE has the run's secret, and URL is the server's on this host; see `main`. The keeper prints why it cannot start, or
 nothing, and closes its output. It outlives the worker (`launch.hosts.own_node`), because the peers still read the node.
@@ -161,7 +161,3 @@ def main(file: str, url: str, bind: str = "") -> int:
         print(error)
         return 2
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main(*sys.argv[1:]))

@@ -110,7 +110,7 @@ class _Node:
     def start(self) -> None:
         """Raises UsageError."""
         # The shell exits at once, so that the keeper is no child of the worker.
-        command = ["sh", "-c", '"$@" &', "sh", sys.executable, "-m", "launch.hosts.keeper", *self._arguments]
+        command = ["sh", "-c", '"$@" &', "sh", sys.executable, "-m", "degan.worker.keeper", *self._arguments]
         output, _ = processes.start(command, processes.PIPE, bond=processes.Lifetime.FREE).communicate()
         if not self.answers():
             raise UsageError(output.decode(errors="replace").strip().rpartition("\n")[2] or "it has ended at once")

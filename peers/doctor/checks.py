@@ -137,8 +137,7 @@ def access(node: InspectedNode) -> Finding:
     open_commands = [name for name, words in dangerous.items() if node.may(*words)]
     node.check()
     advice = term("own_users")
-    # With the run's secret, the connection logs in by itself.
-    if not node.login.get("password") and node.user == "default":
+    if not node.login.get("password") and not node.has_secret:
         fix = f"{_config_fix(node, 'requirepass', '...')}, or {advice}"
         return Finding("access", WARN, f"{who}, no password: anybody who reaches the port can write", fix)
     if open_commands:
@@ -251,6 +250,8 @@ def maxmemory(node: InspectedNode) -> Finding:
     if system_bytes and wanted_bytes > system_bytes:
         fix = f"use fewer workers per node, a smaller {term('replay_bytes')}, or more memory"
         return Finding("maxmemory", FAIL, f"the host has {format_bytes(system_bytes)}; {need}", fix)
+    if not limit_bytes and node.has_secret:
+        return Finding("maxmemory", OK, need)
     if not limit_bytes:
         fix = f"{raise_limit_fix()} keeps Redis from filling the host's memory"
         return Finding("maxmemory", WARN, f"no limit; {need}", fix)

@@ -97,6 +97,8 @@ def look(requirements: NodeRequirements, on_link: Callable[[Link], None] = lambd
             findings.append(_check_socket(url.near, requirements.access))
         node = InspectedNode(client, requirements)
         for check in CHECKS:
+            if check in (output_buffer, persistence) and node.has_secret:
+                continue
             findings += _run_check(check, node)
         if node.bytes_s:
             on_link(Link(node.round_trip_s, node.bytes_s))

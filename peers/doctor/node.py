@@ -14,6 +14,7 @@ from peers.bus.redis.client import open_link
 from peers.bus.redis.diagnosis import READING_CONNECTIONS, WRITING_CONNECTIONS, printable, quote
 from peers.bus.redis.keys import Keys
 from peers.bus.redis.resp import ReplyError, command
+from peers.bus.redis.secret import USER
 from peers.bus.redis.tls import Access
 from peers.errors import NotReportedError
 from peers.types import Lease
@@ -182,6 +183,11 @@ class InspectedNode:
         except NotReportedError:
             # If ACL is denied, use the user name from the URL.
             return str(self.login.get("username") or "default")
+
+    @property
+    def has_secret(self) -> bool:
+        """Whether the server has the run's secret, so that the user has not configured it."""
+        return self.visit.access.has_secret_for(self.visit.url) and self.user == USER
 
     @property
     def login(self) -> dict[str, Any]:

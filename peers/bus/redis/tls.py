@@ -245,7 +245,7 @@ def answers_without_tls(probe: socket.socket) -> bool:
     A server with TLS hangs up at once, whereas one without would let a handshake time out.
     """
     with probe, contextlib.suppress(ConnectionError):
-        probe.sendall(b"PING\r\n")
+        probe.sendall(b"*1\r\n$4\r\nPING\r\n")
         return probe.recv(1024)[:1] in (b"+", b"-")
     return False
 

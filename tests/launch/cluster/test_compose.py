@@ -38,8 +38,8 @@ def test_eight_workers_by_the_schema(tmp_path, capsys):
     text = file.read_text()
     found = yaml.safe_load(text)
     settings = config.load(out / "experiment.yaml")
-    password = (out / "run.secret").read_text().strip()
-    assert password not in text and settings.security.secret == "/run/secrets/run.secret"
+    password = (out / "experiment.secret").read_text().strip()
+    assert password not in text and settings.security.secret == "/run/secrets/experiment.secret"
     assert settings.peers[7] == "rediss://redis-7:6379" and out.stat().st_mode & 0o077 == 0
     worker = found["services"]["worker-7"]
     assert worker["command"][0] == "7" and "/project/mine.py:at_sync=at_sync" in worker["command"]

@@ -32,9 +32,9 @@ def test_eight_workers_by_the_schemas(tmp_path, capsys, version):
     secret, service, policy, job = documents
     (tmp_path / "mine.yaml").write_text(secret["stringData"]["experiment.yaml"])
     urls = config.load(tmp_path / "mine.yaml").peers
-    password = secret["stringData"]["run.secret"].strip()
+    password = secret["stringData"]["experiment.secret"].strip()
     assert urls == [f"rediss://eight-{number}.eight:6379" for number in range(8)] and len(password) > 20
-    assert config.load(tmp_path / "mine.yaml").security.secret == "/etc/degan/run.secret"
+    assert config.load(tmp_path / "mine.yaml").security.secret == "/etc/degan/experiment.secret"
     assert protected.files(RunSecret(password), 6379, "/etc/degan").items() <= secret["stringData"].items()
     pod = job["spec"]["template"]["spec"]
     assert (job["spec"]["completions"], pod["subdomain"], service["spec"]["clusterIP"]) == (8, "eight", "None")

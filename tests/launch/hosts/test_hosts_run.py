@@ -193,7 +193,7 @@ def test_a_run_without_encryption_resumes_with_it_and_then_with_new_secrets(laun
 
 
 @needs_tls
-def test_one_redis_without_tls_needs_the_option_unless_its_host_needs_none(launch):
+def test_one_redis_without_tls_leaves_the_run_key_unless_its_host_needs_none(launch):
     launch.give_old_redis("host1")
     code, text = launch.run("stop")
     assert code == 2 and "with TLS on host1; " in text and "--encryption key" in text and launch.left == [], text

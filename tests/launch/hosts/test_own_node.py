@@ -17,6 +17,8 @@ from safetensors.numpy import load_file
 
 import config
 from benchmarks.support import namespaces
+from degan.core.runtime.connect import node_requirements
+from degan.core.runtime.requirements import Requirements
 from degan.errors import UsageError
 from degan.planning import template
 from degan.planning.inputs import Plan
@@ -33,6 +35,8 @@ from peers.bus.redis.client import connect, disconnect
 from peers.bus.redis.keys import Keys
 from peers.bus.redis.secret import RunSecret
 from peers.bus.redis.tls import Access
+from peers.doctor.checkup import look
+from peers.doctor.findings import OK
 from peers.errors import UnreachableError
 from tests.launch.cluster.test_batch import until
 from tests.launch.hosts.test_two_hosts import CAN_MAKE_HOSTS
@@ -121,7 +125,7 @@ def test_the_secret_is_found_beside_the_file_and_from_the_stored_one(tmp_path, m
 def test_a_missing_public_or_short_secret_is_refused(spoil):
     settings = settings_of(["redis://a", "redis://b"])
     spoil(Path(SECRET_FILE))
-    with pytest.raises(UsageError, match=r"^security\.secret: .*run\.secret"):
+    with pytest.raises(UsageError, match=r"^security\.secret: .*experiment\.secret"):
         check_closed(settings, 0)
 
 
@@ -185,6 +189,8 @@ def test_a_node_outlives_its_worker_and_yields_its_port_only_when_unused(keepers
 
     with own_node.serving(first, url, lines.append), protected.visiting(url, secret) as client:
         assert_closed("127.0.0.1", int(url.rpartition(":")[2]))
+        findings = look(node_requirements(first, url, Requirements(), True, *access_of(first, 0)))
+        assert [one for one in findings if one.state != OK and one.check not in ("round trip", "version")] == []
         os.kill(client.info()["process_id"], 9)
         until(lambda: len(lines) == 2)
     with protected.visiting(url, secret) as client:

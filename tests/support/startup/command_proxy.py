@@ -47,6 +47,9 @@ def conditions() -> str:
 def loads_torch(arguments: list[str]) -> bool:
     """Whether Python is expected to load torch with these arguments. A wrong answer only costs time."""
     first, second, third, *_ = [*arguments, "", "", ""]
+    if second == "degan.worker.keeper":
+        # Its caller waits until it closes its output, which a proxy would keep open.
+        return False
     if first == "-m":
         return third in COMMANDS if second in ("degan", "launch") else second.startswith(MODULES)
     if first.endswith("/bin/degan"):
