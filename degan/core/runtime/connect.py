@@ -74,10 +74,10 @@ def open_bus(
         peers.errors.UnreachableError: a Redis does not answer, or cannot serve the run.
     """
     if isinstance(settings.peers, int):
-        urls = [f"redis://host{number}:6379" for number in range(min(settings.peers, MAX_SHOWN_URLS))]
+        urls = [f"redis://host{number}:6380" for number in range(min(settings.peers, MAX_SHOWN_URLS))]
         raise degan.settings.UsageError(
-            "peers: a number is for the local launcher (degan local ...); to start workers by hand, run redis-server "
-            f"on each host, and replace that line in the file with these two: `peers: [{', '.join(urls)}]` (one URL "
+            "peers: a number is for the local launcher (degan local ...); to start workers by hand, use degan new "
+            f"--hosts, or replace that line in the file with these two: `peers: [{', '.join(urls)}]` (one URL "
             "for each worker, with your host names) and `connect_timeout_s: 600` (the time to start them all)"
         )
     access, run_key = access_of(settings, worker)

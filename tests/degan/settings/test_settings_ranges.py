@@ -409,6 +409,7 @@ TABLE = {
     "script.defaulted": Row((), (["mode.weighting"], []), ("x", [1], None)),
     "security.folder": Row(None, (None, "x"), (1, True, [])),
     "security.inputs": Row(None, (None, "x"), (1, True, [], "a b")),
+    "security.secret": Row(None, (None, "x"), (1, True, [])),
     "security.study": Row(None, (None, "x"), (1, True, [], "a b")),
     "run.steps": whole(2000, 1),
     "run.log": Row((), (["tensorboard"], ["mlflow", "wandb"], []), ("wandb", ["tensorflow"], [1], None, 0)),

@@ -619,6 +619,8 @@ def test_every_setting_of_a_mode_has_its_row(mode):
     mine -= {"data.num_workers", "data.prefetch_factor"}
     # Of this see tests/degan/features/study/test_life.py.
     mine -= {"security.inputs"}
+    # Of this see tests/launch/hosts/test_own_node.py.
+    mine -= {"security.secret"}
     # Of this see tests/degan/training/test_gan_contract.py.
     mine -= {"discriminator_steps"}
     # Of these see tests/degan/modes/test_all_reduce.py and tests/degan/worker/test_newcomers.py.

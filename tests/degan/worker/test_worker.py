@@ -255,7 +255,7 @@ def test_a_file_in_the_place_of_a_folder_or_the_other_way_round(run, tmp_path):
 def test_peers_as_a_number_are_for_the_launcher(run, tmp_path):
     out = tmp_path / "out"
     text = refused(run(0, "--config", experiment(tmp_path, "counted", 2), "--out", out))
-    assert "peers: a number is for the local launcher" in text and "redis://host0:6379" in text
+    assert "peers: a number is for the local launcher" in text and "redis://host0:6380" in text
     assert not list(out.glob("w0/checkpoints")) and not (out / "experiment.yaml").exists()
 
 
