@@ -16,8 +16,10 @@ shows its count is treated as exact, and is compared with those of any kind that
 
 Any two different cohorts need approval, however many sites differ, because three or more sums can isolate a site even
 if no two do. A cohort or a set of samples that has been released before needs no approval, since it gives no new
-difference. A seat's name identifies a site only within a study; across studies, another weight shows another site, or
-other data. Sums with differential privacy are not exact; the ledger accounts for them.
+difference. A seat's name identifies a site only within a study, where its identity is pinned; so the seats of another
+study count as other sites. Sums with differential privacy are not exact; the ledger accounts for them.
+
+The others see who waits. So other classes count as other samples, also at a site that has no sample of them.
 """
 
 from __future__ import annotations
@@ -57,6 +59,7 @@ class Contribution(msgspec.Struct, frozen=True, kw_only=True):
         samples: the samples that it is computed from. None if they are unknown, or if it is not exact, as the updates
             of batches in a secret order.
         data: all of the site's samples, in whichever part; None if they are unknown.
+        classes: the declared classes, sorted; None in a record that lacks them.
         folds: for a fold of a cross-validation, a digest that all its folds share; else "".
         shows_count: whether the others can read the number of `samples`.
         min_change: for unmasked statistics, the least number of samples that are certainly `min_count` patients.
@@ -73,6 +76,7 @@ class Contribution(msgspec.Struct, frozen=True, kw_only=True):
     weights: dict[str, int] = {}
     samples: Samples | None = None
     data: Samples | None = None
+    classes: tuple[str, ...] | None = None
     folds: str = ""
     shows_count: bool = False
     min_change: int = 0
@@ -103,7 +107,8 @@ class Contribution(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def key(self) -> str:
         """The digest by which an operator approves these samples, and with them the other folds of the same data."""
-        return digest_of([self.study, self.kind, self.folds or digest_of_samples(self.samples)])
+        lacking = [name for name in self.classes or () if name not in (self.samples or {}) and not self.folds]
+        return digest_of([self.study, self.kind, self.folds or digest_of_samples(self.samples), *lacking])
 
 
 class Difference(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -149,6 +154,11 @@ def approval_of(cohort: Iterable[str]) -> str:
     return "+".join(sorted(cohort))
 
 
+def declared_classes(settings: Experiment) -> tuple[str, ...]:
+    """`Contribution.classes`."""
+    return tuple(sorted(settings.data.class_names))
+
+
 def is_guarded(settings: Experiment) -> bool:
     """Whether a worker is a site of a study that sends exact values of data which only it holds."""
     has_own_data = settings.is_script or not settings.splits_one_dataset
@@ -169,6 +179,8 @@ def find_difference(new: Contribution, record: Iterable[Contribution]) -> Differ
 
     samples_reason = ""
     same_samples = [one for one in released if one.kind == new.kind and one.samples == new.samples]
+    if any(one.classes is not None for one in released):
+        same_samples = [one for one in same_samples if one.classes == new.classes]
     # The count of an unmasked run has not been compared as a masked sum is.
     same_samples = [one for one in same_samples if one.cohort or one.is_masked or not new.is_masked]
     if any(_changes(new, one) for one in _not_compared(released, same_samples)):
@@ -203,13 +215,15 @@ def _not_compared(released: Sequence[Contribution], repeated: Sequence[Contribut
 def _compare_cohorts(new: Contribution, released: Sequence[Contribution]) -> tuple[tuple[str, ...], str]:
     """The sites that the new cohort would expose, and why; none if it is safe."""
     same_cohort = [one for one in released if one.is_masked == new.is_masked and not _other_seats(new, one)]
-    unmasked = {seat for one in (*released, new) if not one.is_masked for seat in one.cohort}
+    unmasked = {(one.study, seat) for one in (*released, new) if not one.is_masked for seat in one.cohort}
     exposures = []
     for one in _not_compared(released, same_cohort):
         if one.is_masked and new.is_masked:
             exposures.append((_other_seats(new, one), one))
         elif one.is_masked or new.is_masked:
-            exposures.append((set((one if one.is_masked else new).cohort) - unmasked, one))
+            masked = one if one.is_masked else new
+            hidden = {seat for seat in masked.cohort if (masked.study, seat) not in unmasked}
+            exposures.append((hidden - {masked.seat}, one))
     exposures = [(seats, one) for seats, one in exposures if seats]
     if not exposures:
         return (), ""
@@ -218,10 +232,11 @@ def _compare_cohorts(new: Contribution, released: Sequence[Contribution]) -> tup
     seats, closest = min(exposures, key=lambda pair: (len(pair[0]), pair[1].kind != new.kind))
     exposed = tuple(sorted({seat for seats, _ in exposures for seat in seats}))
     others = ", ".join(seat for seat in exposed if seat not in seats)
-    if closest.cohort == new.cohort and closest.is_masked == new.is_masked:
+    if closest.study != new.study:
         return exposed, (
-            f"in {closest.experiment} of another study, {', '.join(sorted(seats))} had another number of samples, as "
-            f"another site would: the difference of the {_describe(new)} gives away that change"
+            f"this site's samples were in the {_describe(closest)} of {closest.experiment}, in another study of "
+            f"{', '.join(closest.cohort)}; unless {', '.join(new.cohort)} are the same sites with the same data, the "
+            f"difference from these {_describe(new)} gives away the part that has changed"
         )
     return exposed, (
         f"the {_describe(closest)} of {closest.experiment} were over {', '.join(closest.cohort)}, and these "
@@ -231,12 +246,10 @@ def _compare_cohorts(new: Contribution, released: Sequence[Contribution]) -> tup
 
 
 def _other_seats(new: Contribution, other: Contribution) -> set[str]:
-    """The seats that are in only one cohort, or that another study gives to another site."""
-    seats = set(new.cohort) ^ set(other.cohort)
-    # If this site's own weight differs, the settings weight the sites differently.
-    if new.study != other.study and new.weights.get(new.seat) == other.weights.get(other.seat):
-        seats |= {seat for seat, weight in new.weights.items() if other.weights.get(seat, weight) != weight}
-    return seats
+    """The seats whose sites may be in only one of the cohorts."""
+    if new.study != other.study:
+        return (set(new.cohort) - {new.seat}) | (set(other.cohort) - {other.seat})
+    return set(new.cohort) ^ set(other.cohort)
 
 
 def _changes(new: Contribution, other: Contribution) -> dict[str, int]:
@@ -258,7 +271,10 @@ def _changes(new: Contribution, other: Contribution) -> dict[str, int]:
 
     counts = {name: len(ours.get(name, frozenset()) ^ theirs.get(name, frozenset())) for name in {*ours, *theirs}}
     if new.is_masked or other.is_masked:
-        return {name: count for name, count in counts.items() if count}
+        changed = {name: count for name, count in counts.items() if count}
+        if changed or new.classes is None or other.classes is None:
+            return changed
+        return dict.fromkeys(set(new.classes) ^ set(other.classes), 0)
     if new.kind == other.kind == "statistics":
         min_change = max(new.min_change, other.min_change)
         return {name: counts[name] for name in ours.keys() & theirs.keys() if 0 < counts[name] < min_change}
@@ -267,6 +283,11 @@ def _changes(new: Contribution, other: Contribution) -> dict[str, int]:
 
 def _describe_change(new: Contribution, changed: Mapping[str, int], other: Contribution) -> str:
     total = sum(changed.values())
+    if not total:
+        return (
+            f"the {_describe(other)} of {other.experiment} and these {_describe(new)} differ in the class "
+            f"{', '.join(sorted(changed))}: their difference can show that this site has no samples of it"
+        )
     fewest_first = sorted(changed, key=lambda name: (changed[name], name))
     by_class = ", ".join(f"{name}: {changed[name]:,}" for name in fewest_first[:MAX_CLASSES_SHOWN])
     by_class += ", ..." if len(changed) > MAX_CLASSES_SHOWN else ""

@@ -7,6 +7,9 @@
 
 A pinned identity can change only to one in `privacy.identities`. If that list is not empty, it outranks the pins: no
 other identity is accepted. A site's service also accepts those that its operator has approved.
+
+The pins must outlive an experiment: if another site took over a seat unnoticed, two sums would give away its part. A
+service has one folder for all experiments, and `degan join` calls `carry_over`.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.provenance import seats_of
 from degan.utils import service_terms
 from degan.utils.atomic import PRIVATE, write_atomically
+from degan.utils.paths import LEDGER_VARIABLE, ledger_folder
 
 FOLDER, KEY, PINNED = "keys", "identity.key", "pinned.json"
 
@@ -58,6 +62,20 @@ def read_pinned(folder: Path) -> dict[str, bytes]:
             f"cannot read the pinned identities in {path}: {error}; restore the file, or delete it and compare the "
             "fingerprint with the other sites again"
         ) from None
+
+
+def carry_over(run: Path, study: str, seat: str) -> None:
+    """Copy a seat's folder into the ledger's, or from there into a run that has none. Raises UsageError."""
+    source, target = run / FOLDER / seat, ledger_folder() / FOLDER / f"{study}-{seat}"
+    if not source.exists():
+        source, target = target, source
+    with os_errors(f"cannot copy this site's identities to {target}", f"make room, or set {LEDGER_VARIABLE}"):
+        ledger_folder().mkdir(mode=0o700, parents=True, exist_ok=True)
+        for name in filter(lambda name: (source / name).exists(), (KEY, PINNED)):
+            content = (source / name).read_bytes()
+            if not (target / name).exists() or (target / name).read_bytes() != content:
+                target.mkdir(parents=True, exist_ok=True)
+                write_atomically(target / name, content, mode=PRIVATE)
 
 
 def summaries(run: Path, settings: Experiment) -> list[str]:
@@ -114,9 +132,11 @@ class Identities:
             others = [fingerprint(key) for name, key in self.pinned.items() if name != seat]
             accepted = ", ".join([*(self._allowed or others), shown])
             fix = f"start again with --set 'privacy.identities=[{accepted}]'"
+            if service_terms.is_served():
+                fix = "accept it with `degan approve`"
             raise UntrustedError(
                 f"the identity of seat {seat} is {shown}, and {which}; ask that site outside of degan, and only if it "
-                f"confirms, {'accept it with `degan approve`' if service_terms.is_served() else fix}"
+                f"is the same site, or agrees that two sums may give away its part, {fix}"
             )
         self._pin(seat, identity)
         return before != identity

@@ -13,7 +13,6 @@ from degan.core.job.setup import Setup
 from degan.core.job.workload import Workload
 from degan.data.base import Source
 from degan.data.custom.raw_contents import item_digests
-from degan.errors import UsageError
 from degan.features.secure_sum import differences
 from degan.features.secure_sum.differences import ANY_CLASS, UNKNOWN, Contribution, labelled_contents, samples_of
 from degan.features.secure_sum.masks import BeforeMask
@@ -32,29 +31,17 @@ class SumGuard:
 
     Raises:
         HeldError: in each method, if the operator must approve the contribution first.
-        UsageError: the record cannot be used, and the contribution is masked.
+        UsageError: the record cannot be used.
     """
 
-    def __init__(self, contribution: Contribution, run: Path, warn: Callable[[str], None]):
+    def __init__(self, contribution: Contribution, run: Path):
         self._contribution = contribution
         self._run = run
-        self._warn = warn
         self._released: set[tuple[str, ...]] = set()
 
     def check(self) -> None:
         """Check early, so that no other site waits for a sum that this one will refuse."""
-        new = self._contribution
-        self._ask(SumRecord.check, new)
-        related = [
-            one
-            for one in SumRecord().contributions()
-            if one.is_released and one.cohort and differences.is_related(new, one)
-        ]
-        if related and all(one.study != new.study for one in related):
-            self._warn(
-                f"warning: this site's samples were in {related[-1].experiment} of another study; if one of the seats "
-                f"{', '.join(new.cohort)} is another site here, the difference of the sums gives away its part"
-            )
+        self._ask(SumRecord.check, self._contribution)
 
     def release_masked(self, weights: Mapping[str, int]) -> None:
         """Check and record the contribution to a sum with these weights by seat, just before it leaves."""
@@ -84,14 +71,9 @@ class SumGuard:
             if service_terms.is_served():
                 write_atomically(self._run / service_terms.HELD, msgspec.json.encode(error.difference))
             raise
-        except UsageError as error:
-            if new.is_masked:
-                raise
-            # A study that masks nothing needs no ledger.
-            self._warn(f"warning: this release is not compared with earlier ones: {error}")
 
 
-def guard_training(setup: Workload, run: Path, has_trained: bool, warn: Callable[[str], None]) -> BeforeMask:
+def guard_training(setup: Workload, run: Path, has_trained: bool) -> BeforeMask:
     """Check what a run will send; returns the function to call before each masked message leaves.
 
     Raises:
@@ -100,7 +82,7 @@ def guard_training(setup: Workload, run: Path, has_trained: bool, warn: Callable
     if (contribution := contribution_of(setup, has_trained)) is None:
         return lambda cohort: None
 
-    guard = SumGuard(contribution, run, warn)
+    guard = SumGuard(contribution, run)
     if not contribution.cohort:
         guard.release_count()
         return lambda cohort: None
@@ -131,7 +113,7 @@ class SumGuardHook(WorkerHook):
             site.console.warn(f"warning: this experiment will need the operator's approval: {reasons}")
 
     def running(self, site: Site, is_resumed: bool) -> contextlib.AbstractContextManager[None]:
-        self.before_mask = guard_training(site.workload, site.run, is_resumed, site.console.warn)
+        self.before_mask = guard_training(site.workload, site.run, is_resumed)
         return contextlib.nullcontext()
 
 
@@ -174,8 +156,9 @@ def contribution_of(setup: Workload, has_trained: bool = False) -> Contribution 
         assert isinstance(setup, Setup), "degan has read the samples of an exact contribution"
         trained = read_contents(setup.shard.source, setup.found.digest if term is None else digest_of(term))
     folds = differences.digest_of_folds(settings, data)
+    classes = differences.declared_classes(settings)
     return msgspec.structs.replace(
-        contribution, samples=samples_of(trained), data=data, folds=folds, shows_count=shows_count
+        contribution, samples=samples_of(trained), data=data, classes=classes, folds=folds, shows_count=shows_count
     )
 
 

@@ -69,7 +69,8 @@ class Review(NamedTuple):
                     additions["identities"] = (*additions.get("identities", ()), entry)
                     reasons.append(
                         f"seat {seat} has the new identity {identity}, as after a lost folder, or because another "
-                        "party poses as it; ask that site outside of degan whether its `degan approve` shows the same"
+                        "party has the seat, whose part two sums could then give away; ask that site outside of degan "
+                        "whether its `degan approve` shows the same"
                     )
             found.append(self._known_difference(is_exposed))
 

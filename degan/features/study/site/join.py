@@ -18,7 +18,7 @@ from degan.assemble_outgoing import outgoing_of
 from degan.errors import UsageError, os_errors
 from degan.features.privacy import privacy_record, protection
 from degan.features.privacy.run_units import RunUnits
-from degan.features.secure_sum.identities import Identities
+from degan.features.secure_sum.identities import Identities, carry_over
 from degan.features.study import invitation, study_code
 from degan.features.study.disclosure import approver_page, disclosure
 from degan.features.study.options import override
@@ -29,6 +29,7 @@ from degan.settings.loading import FILE
 from degan.settings.schema.bus import Bus
 from degan.settings.schema.data import POINT_DATASETS
 from degan.storage.runs import events, next_command
+from degan.storage.runs.provenance import seats_of
 from degan.utils.atomic import write_atomically
 from degan.utils.command_names import INVITED
 from degan.utils.ignored_options import warn_ignored, warn_overridden
@@ -138,8 +139,14 @@ def run(
                 name = experiment.name_of(invited.worker)
                 _write_page(Path(page), approver_page(outgoing, RunUnits({name: record.kind}, {name: record})))
 
+        def keep_identities() -> None:
+            if experiment.privacy.has_secure_sum:
+                carry_over(folder, invited.study_identity, seats_of(experiment)[invited.worker])
+
+        keep_identities()
         if is_check and experiment.privacy.has_secure_sum:
             identity = Identities(experiment, invited.worker, folder).own_fingerprint
+            keep_identities()
             log.log(f"This site's identity is {identity}; the others can require it by privacy.identities.")
         if experiment.is_script and invited.code is not None:
             _describe_script(invited.code, experiment, script_words, log)
@@ -168,6 +175,9 @@ def run(
 
             def must_leave() -> bool:
                 seat.restore_secrets(Path(secrets), files)
+                # The call after the worker's end reports an error.
+                with contextlib.suppress(UsageError):
+                    keep_identities()
                 return watch.poll()
 
             while True:
@@ -176,6 +186,7 @@ def run(
                 exit_code = _run_worker(command, invited.until, Path(secrets), terms, must_leave)
                 if not watch.is_undone or time.time() >= invited.until:
                     break
+        keep_identities()
         complete_page(folder / f"w{invited.worker}")
         if exit_code == 0 and (folder / FILE).exists():
             pages.report(folder, log)

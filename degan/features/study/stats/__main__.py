@@ -106,7 +106,7 @@ def answer(
         final = StatsAnswer(refusal=Refusal.FEW_PATIENTS)
     else:
         write_atomically(options.out / SUMMARY_FILE, msgspec.json.format(msgspec.json.encode(summary)))
-        cohort, before_mask = _check_record(dataset, settings, worker, options, log)
+        cohort, before_mask = _check_record(dataset, settings, worker, options)
         final = StatsAnswer(summary=summary)
         if options.share == "sum":
             keyring = _keyring(settings, worker, options, log, before_mask)
@@ -121,7 +121,7 @@ def answer(
 
 
 def _check_record(
-    dataset: DataSet, settings: Experiment, worker: int, options: argparse.Namespace, log: Callable[[str], None]
+    dataset: DataSet, settings: Experiment, worker: int, options: argparse.Namespace
 ) -> tuple[tuple[str, ...], BeforeMask]:
     """Compare the answer with the site's earlier sums; an unmasked one is then recorded. Raises as `SumGuard`.
 
@@ -132,11 +132,11 @@ def _check_record(
         return (), lambda cohort: None
     new = contribution_of(dataset, settings, worker, options.min_count, is_masked=options.share == "sum")
     if not new.is_masked:
-        SumGuard(new, options.out, log).release_unmasked(seats_of(settings))
+        SumGuard(new, options.out).release_unmasked(seats_of(settings))
         return (), lambda cohort: None
 
     cohort = accepted_cohort(new, SumRecord().of_seat(new.study, new.seat), approved())
-    guard = SumGuard(msgspec.structs.replace(new, cohort=cohort or new.seats), options.out, log)
+    guard = SumGuard(msgspec.structs.replace(new, cohort=cohort or new.seats), options.out)
     guard.check()
     return cohort, guard.release_masked
 

@@ -8,7 +8,7 @@ import msgspec
 import numpy as np
 
 from degan.data.data_set import PARTS, DataSet
-from degan.features.secure_sum.differences import Contribution, labelled_contents, samples_of
+from degan.features.secure_sum.differences import Contribution, declared_classes, labelled_contents, samples_of
 from degan.features.secure_sum.sum_guard import read_contents
 from degan.features.study.stats.summarise import shown_samples
 from degan.settings.schema.experiment import Experiment
@@ -28,6 +28,7 @@ def contribution_of(
         Contribution.of(settings, worker, "statistics", is_masked),
         samples=samples_of(sample for sample in contents if sample[0] not in small),
         data=samples_of(recorded) or None,
+        classes=declared_classes(settings),
         min_change=(min_count - 1) * int(np.bincount(shown.patients).max()) + 1,
     )
 

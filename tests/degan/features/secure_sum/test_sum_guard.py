@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import random
+import shutil
 from collections import Counter
 from pathlib import Path
 
@@ -92,7 +93,7 @@ class Site:
 def run(settings, has_trained=False):
     """Do what a worker does up to its first masked message; returns its setup."""
     setup = build_setup(settings, 0)
-    sum_guard.guard_training(setup, Path(), has_trained, print)(dict.fromkeys(settings.seats, 1))
+    sum_guard.guard_training(setup, Path(), has_trained)(dict.fromkeys(settings.seats, 1))
     return setup
 
 
@@ -131,22 +132,24 @@ def test_in_any_sequence_exactly_the_new_differences_wait(tmp_path, monkeypatch,
             case "study":
                 study = draw.choice("123")
         settings = settings_of(site.root, seats, study, data, seed=draw.randrange(9))
-        samples = trained_on(build_setup(settings, 0))
+        samples = trained_on(build_setup(settings, 0)), set(settings.data.classes)
+        cohort = {(study, seat) for seat in seats}
         monkeypatch.delenv(service_terms.APPROVED, raising=False)
 
         difference = held(settings)
-        is_new_cohort = bool(cohorts) and set(seats) not in cohorts
+        is_new_cohort = bool(cohorts) and cohort not in cohorts
         is_new_samples = bool(sample_sets) and samples not in sample_sets
         assert (difference is not None) == (is_new_cohort or is_new_samples)
         if difference is not None:
             assert (bool(difference.cohort), bool(difference.key)) == (is_new_cohort, is_new_samples)
-            assert set(difference.exposed) == {seat for one in cohorts * is_new_cohort for seat in one ^ set(seats)}
+            exposed = {seat for one in cohorts * is_new_cohort for _, seat in one ^ cohort}
+            assert set(difference.exposed) == exposed - {"a"}
             if draw.random() < 0.4:
                 continue
             approved += difference.approvals
             monkeypatch.setenv(service_terms.APPROVED, "\n".join(approved))
             assert held(settings) is None
-        cohorts.append(set(seats))
+        cohorts.append(cohort)
         sample_sets.append(samples)
 
 
@@ -175,14 +178,14 @@ def test_rounds_of_secret_batches_and_resumed_runs_are_compared_by_their_sites_a
 
 def test_a_sum_that_never_left_holds_up_no_other(tmp_path):
     Site(tmp_path)
-    sum_guard.guard_training(build_setup(settings_of(tmp_path, "abcd"), 0), tmp_path, False, print)
+    sum_guard.guard_training(build_setup(settings_of(tmp_path, "abcd"), 0), tmp_path, False)
     assert held(settings_of(tmp_path, "abc")) is None
 
 
 def test_two_runs_at_once_are_compared_before_the_second_leaves(tmp_path):
     Site(tmp_path)
     setups = [build_setup(settings_of(tmp_path, seats), 0) for seats in ("abc", "abcd")]
-    first, second = (sum_guard.guard_training(setup, tmp_path, False, print) for setup in setups)
+    first, second = (sum_guard.guard_training(setup, tmp_path, False) for setup in setups)
     first(dict.fromkeys("abc", 1))
     with pytest.raises(HeldError, match="--approve a[+]b[+]c[+]d"):
         second(dict.fromkeys("abcd", 1))
@@ -209,7 +212,7 @@ def test_the_sums_of_a_table_wait_if_a_row_has_changed(tmp_path, monkeypatch, is
             blocks = {"classifier": {"name": "own"}, "privacy": {"secure_sum": secure_sum}}
             setup = build_setup(settings_of("", "abcd", data=table, **blocks), 0)
             setup.history = setup.history if is_hashable else None
-            sum_guard.guard_training(setup, tmp_path, False, print)(dict.fromkeys("abcd", 1))
+            sum_guard.guard_training(setup, tmp_path, False)(dict.fromkeys("abcd", 1))
         except HeldError as error:
             return error.difference
         finally:
@@ -260,45 +263,48 @@ def test_the_reason_names_an_earlier_sum_of_the_same_kind():
     assert "sums of training" in find_difference(contribution("abcd"), earlier).cohort_reason
 
 
-def test_a_record_that_cannot_be_used_stops_only_a_masked_sum(tmp_path, monkeypatch):
+def test_a_record_that_cannot_be_used_stops_every_sum(tmp_path, monkeypatch):
     SumRecord().add(contribution("abc"))
     (entry,) = SumRecord().folder.glob("*.json")
     entry.write_text("{")
-    warnings = []
-    sum_guard.SumGuard(contribution("abc", is_masked=False), tmp_path, warnings.append).release_unmasked(list("abc"))
-    assert entry.name in warnings[0]
     with pytest.raises(UsageError, match=entry.name):
-        sum_guard.SumGuard(contribution("abc"), tmp_path, print).check()
+        sum_guard.SumGuard(contribution("abc", is_masked=False), tmp_path).release_unmasked(list("abc"))
+    with pytest.raises(UsageError, match=entry.name):
+        sum_guard.SumGuard(contribution("abc"), tmp_path).check()
 
     monkeypatch.setenv("DEGAN_LEDGER", str(entry))
     with pytest.raises(UsageError, match="DEGAN_LEDGER"):
-        sum_guard.SumGuard(contribution("abc"), tmp_path, print).check()
+        sum_guard.SumGuard(contribution("abc"), tmp_path).check()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("study", "weights", "exposed"),
-    [("2", (10, 40, 30), ()), ("2", (10, 26, 30), ("b",)), ("2", (1, 1, 1), ()), ("1", (10, 26, 30), ())],
-    ids=["the same sites", "another site as b", "uniform weights", "the same study, where b compares its samples"],
-)
-def test_a_seat_of_the_same_name_in_another_study_may_be_another_site(tmp_path, monkeypatch, study, weights, exposed):
-    root, warnings = Site(tmp_path / "a").root, []
+@pytest.mark.parametrize(("first", "second"), [(True, True), (True, False), (False, True), (False, False)])
+def test_a_seat_of_the_same_name_in_another_study_may_be_another_site(first, second):
+    earlier, new = contribution("abc", first), replace(contribution("abc", second), study="2")
+    assert find_difference(new, [earlier]).exposed == (("b", "c") if first or second else ())
+    assert not find_difference(new, [earlier]).without(["a+b+c"])
+    assert not find_difference(new, [earlier, new]), "only the study's first sum waits"
 
-    def release(study, weights):
-        setup = build_setup(settings_of(root, study=study), 0)
-        sum_guard.guard_training(setup, tmp_path, False, warnings.append)(dict(zip("abc", weights, strict=True)))
 
-    release("1", (10, 40, 30))
-    if exposed:
-        with pytest.raises(HeldError) as raised:
-            release(study, weights)
-        assert raised.value.difference.exposed == exposed
-        monkeypatch.setenv(service_terms.APPROVED, "a+b+c")
-    release(study, weights)
-    assert bool(warnings) == (study == "2")
+@pytest.mark.parametrize("order", [1, -1], ids=["dropped", "added"])
+def test_a_site_that_lacks_a_class_waits_like_one_that_has_it(tmp_path, monkeypatch, order):
+    Site(tmp_path / "has", seed=1), Site(tmp_path / "lacks", seed=2)
+    for folder in tmp_path.glob("lacks/*/rare"):
+        shutil.rmtree(folder)
+    first, second = [{"classes": CLASSES}, {"classes": CLASSES[:2]}][::order]
+    for study, site in enumerate(("has", "lacks")):
+        settings = functools.partial(settings_of, tmp_path / site, "abc", str(study))
+        run(settings(first))
+        assert held(settings(first | {"classes": first["classes"][::-1]})) is None
+        difference = held(settings(second))
+        assert "rare" in difference.samples_reason
+        monkeypatch.setenv(service_terms.APPROVED, difference.key)
+        assert held(settings(second)) is None
 
-    monkeypatch.delenv(service_terms.APPROVED, raising=False)
-    release(study, weights)
+
+def test_a_stored_sum_without_classes_holds_up_no_repetition():
+    stored, new = contribution("abc"), contribution("abc", classes=("ill", "rare"))
+    assert not find_difference(new, [contribution("abc", count=30), stored])
+    assert find_difference(replace(new, classes=("ill",)), [stored, new]).key not in ("", new.key)
 
 
 # --- counts beside the sums ----------------------------------------------------------------------------
@@ -309,7 +315,7 @@ SMALL_BATCHES = {"batch_size": 2}
 def count_in_hello(settings):
     """The site's number of samples, which the organiser reads before any sum is made."""
     setup = build_setup(settings, 0)
-    sum_guard.guard_training(setup, Path(), False, print)
+    sum_guard.guard_training(setup, Path(), False)
     assert setup.outgoing.sends("samples")
     return setup.context(print).peer_info["samples"]
 

@@ -55,7 +55,7 @@ def work(secure, seats):
             for name, value in run.process.job.environment.items():
                 patch.setenv(name, value)
             try:
-                sum_guard.guard_training(build_setup(settings, run.worker), Path(words[4]), False, print)(
+                sum_guard.guard_training(build_setup(settings, run.worker), Path(words[4]), False)(
                     dict.fromkeys(settings.seats, 1)
                 )
                 run.process.returncode = 0
