@@ -10,6 +10,8 @@ It belongs to the data, so it is stored outside the run folders. An image is ide
     NAME.receipt     the mu^2 that one worker of one run has been charged, by which a resume recognises its ledger
     STUDY-SEAT.seen  the charges of all sites of a study; see `lost_charges`
     STUDY-SEAT.gaps  what a site's service knows to be missing from these
+    NAME.settled     marks a run that has no charges besides those here; see `earlier_runs`
+    noised/NAME      the steps that a worker has sent with gossip noise; see `degan.storage.runs.noised_steps`
     NAME.reserved    the mu^2 that a running worker still needs; void once its process no longer locks the file
 
 A patient is a connected component of all links, so charges follow a patient whose images come and go. A patient's

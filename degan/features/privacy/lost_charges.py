@@ -5,6 +5,7 @@
 | the ledger | the site's run folders |
 | these too | the mark of its charges, which a site leaves at the relay before each answer |
 | the relay too | the other sites, whose workers and services keep these charges, and repeat them in their own marks |
+| the partners too | none; see `earlier_runs` |
 
 Of two amounts for one run the larger counts, so no party can lower a ledger. A restored site may repeat a run before it
 hears of the first time, so each start of a worker also has an amount of its own, and a run costs at least their sum.

@@ -21,8 +21,9 @@ from degan.data.history import History
 from degan.data.shard import Shard
 from degan.errors import SettingsError, UsageError
 from degan.features.privacy import privacy_record, units
-from degan.features.privacy.gaussian import mu_of
-from degan.features.privacy.ledger import BUDGET_TOLERANCE, Ledger, charged, released_digests
+from degan.features.privacy.earlier_runs import EarlierRun, EarlierRuns
+from degan.features.privacy.gaussian import epsilon_of, mu_of
+from degan.features.privacy.ledger import BUDGET_TOLERANCE, BudgetError, Ledger, charged, released_digests
 from degan.features.privacy.lost_charges import Witness, lost_charges, receipt_of
 from degan.features.privacy.noisy_sum import NoisySum, noise_std, patient_weights
 from degan.features.privacy.paid_answers import PaidAnswer, PaidAnswers
@@ -32,9 +33,9 @@ from degan.settings import agreed, parse
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.privacy import Epsilon
 from degan.storage.runs import contributors
-from degan.storage.runs.provenance import digest_of, seats_of
+from degan.storage.runs.provenance import digest_of, seat_of, seats_of
 from degan.utils.paths import LEDGER_VARIABLE
-from degan.utils.service_terms import POLICY, own_keys
+from degan.utils.service_terms import POLICY, note_empty_budget, own_keys
 from peers.bus.interface import Bus
 from peers.errors import LeaseExpiredError
 
@@ -110,6 +111,7 @@ class PrivateSite:
         if may_resume and settings.security.study is not None:
             receipt = receipt_of(settings, seats_of(settings)[worker])
         self._record = stored or PrivacyRecord(receipt, has_released_units=bool(self._step))
+        self._earlier = EarlierRuns(settings, self._record.receipt)
 
         released = released_digests()
         own = settings.data if settings.security.study is None else own_settings(settings.data, own_keys())
@@ -172,14 +174,20 @@ class PrivateSite:
                 f"stops there, unless privacy.budget is {self.ledger.budget_for(remaining):g}"
             )
         if privacy.delta * counts.units > 1:
+            # Gaussian noise has an epsilon at every delta, so it never exposes a patient outright.
+            delta = 0.1 / counts.units
             lines.append(
-                f"warning: privacy.delta is above 1 / {counts.units:,}, which allows a patient to be exposed; lower it"
+                f"privacy: the same noise gives epsilon {epsilon_of(self._mu, delta):.2f} at delta {delta:.1e}"
             )
         return lines
 
     def _describe_spending(self, lost: float) -> str:
         spent, budget = self.ledger.epsilon(lost), self.ledger.budget
         known = f"epsilon {spent:.2f} of the budget {budget:g} has been spent on this data"
+        unknown, runs = self._earlier.unknown(self._witness.own)
+        if unknown:
+            most = self.ledger.epsilon(lost + unknown)
+            return f"{known}; {most:.2f} counts, because no record shows the end of {_names(runs)}"
         if not (unheard := self._witness.gaps.unheard):
             return known
         amount = f"at least {known}" if spent else f"it is unknown how much of the budget {budget:g} has been spent"
@@ -188,7 +196,24 @@ class PrivateSite:
     def check_budget(self) -> None:
         """Refuse a run that the budget cannot cover, and reserve nothing. Raises UsageError."""
         if needed := self.needed():
-            self.ledger.check(needed, sum(self._lost_charges().values()))
+            lost = sum(self._lost_charges().values())
+            self.ledger.check(needed, lost)
+            self._check_earlier_runs(lost + needed)
+
+    def _check_earlier_runs(self, amount: float) -> None:
+        """Raise BudgetError if only the unknown charges of earlier runs keep this mu^2 from the budget."""
+        unknown, runs = self._earlier.unknown(self._witness.own)
+        if not unknown or self.ledger.is_available(amount + unknown) or not self.ledger.is_available(amount):
+            return
+        fix = "add " + " ".join(f"--approve {run.key}" for run in runs)
+        if note_empty_budget():
+            fix = f"add {', '.join(run.key for run in runs)} to differences in the policy"
+        raise BudgetError(
+            f"privacy.budget: {self.ledger.budget:g} may not be enough: this site was invited to {_names(runs)}, "
+            f"and no record shows what that has cost; with it, this run makes epsilon "
+            f"{self.ledger.budget_for(amount + unknown):g}; restore the ledger {self.ledger.folder}, raise the budget, "
+            f"or, if the site has never lost its ledger or has never taken part in that, {fix}"
+        )
 
     @contextlib.contextmanager
     def reserving_budget(self, check_cancelled: Callable[[], None]) -> Iterator[None]:
@@ -199,7 +224,12 @@ class PrivateSite:
             self._record = msgspec.structs.replace(self._record, units=(self.counts,))
         with contextlib.closing(self.ledger):
             if needed := self.needed():
+                self._check_earlier_runs(needed)
                 self._reserve(needed, check_cancelled)
+            # An extended or finished run is not charged for its new invitation.
+            invited = EarlierRun.of(self._settings, seat_of(self._settings, self._worker))
+            is_free = not needed or invited.receipt != self._record.receipt
+            self._earlier.settle([invited.key] if is_free else [])
             yield
 
     def read_marks(self, relay: Bus) -> None:
@@ -315,6 +345,7 @@ class PrivateSite:
             stages = enumerate(self.recipe.stages[stage:], stage)
             unpaid = [sums for number, sums in stages if (number, sharing) not in self._answers.paid]
             self.ledger.check(self._share(unpaid) * self._mu**2)
+            self._check_earlier_runs(self._share(unpaid) * self._mu**2)
             self._can_finish = True
         self._answers.pay(stage, sharing, answer, amount, planned, record.receipt)
         self._charged += amount
@@ -388,6 +419,10 @@ class PrivateSite:
             values = noisy_sum.release(terms, self._share(stages[stage + 1 :]))
             answer[: values.size] = values
         return answer
+
+
+def _names(runs: Sequence[EarlierRun]) -> str:
+    return ", ".join(f"the experiment {run.name!r}" for run in runs)
 
 
 def _is_close(first: np.ndarray, second: np.ndarray) -> bool:

@@ -67,7 +67,7 @@ def join(parser: ArgumentParser) -> None:
         action="append",
         default=[],
         metavar="DIFFERENCE",
-        help="allow a sum that differs from this site's earlier ones, as its refusal names it; repeatable",
+        help="allow a sum that differs from earlier ones, or settle an earlier run, as a refusal names it; repeatable",
     )
     _add_site_data_options(parser)
 

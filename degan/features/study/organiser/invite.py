@@ -8,19 +8,23 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import degan.settings
+from degan.assemble_outgoing import outgoing_of
 from degan.errors import UsageError, os_errors
 from degan.features.study import study_code
-from degan.features.study.invitation import MAX_BYTES, Invitation, check_weights_complete, weights_sha256
+from degan.features.study.invitation import MAX_BYTES, Invitation, check_weights_complete, inputs_digest, weights_sha256
 from degan.features.study.organiser import study_folder
 from degan.features.study.organiser.commands import Organiser
+from degan.features.study.organiser.private_runs import PrivateRuns
 from degan.features.study.organiser.study_folder import IDENTITY, MARKS_ENTRY, ORGANISER_ENTRY, VALIDITY_DAYS
 from degan.features.study.relay import server as relay
 from degan.settings import Experiment, code_option, yaml_text
 from degan.settings.across_sites import check_model_given
 from degan.settings.loading import dump_for_sites, for_sites
+from degan.settings.schema.data import Iid
 from degan.settings.security import CA, CERTIFICATE, KEY, RUN_KEY, user_of
 from degan.storage.runs import absence, initial_weights
 from degan.storage.runs.provenance import seats_of
+from degan.utils import text_files
 from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.ignored_options import DefaultInt, warn_ignored
 from degan.utils.logs import Log
@@ -80,18 +84,23 @@ def invite(
 def _write_invitation(organiser: Organiser, site: str, path: Path, days: int, log: Log, has_new_key: bool) -> None:
     experiment, custom, folder = organiser.settings, organiser.code, organiser.folder
     check_model_given(experiment)
+    _check_split(organiser)
     if experiment.init_from:
         check_weights_complete(experiment.init_from)
     weights = weights_sha256(experiment.init_from) if experiment.init_from else ""
     worker = _seat_number(experiment, site)
     passwords = _without_sites(organiser.passwords()) if has_new_key else organiser.passwords()
-    password = passwords.setdefault(seats_of(experiment)[worker], new_password())
+    seat = seats_of(experiment)[worker]
+    password = passwords.setdefault(seat, new_password())
 
     with study_folder.folder_errors(folder):
         run_key = secrets.token_hex(32) if has_new_key else (folder / RUN_KEY).read_text()
         authority = study_folder.load_authority(folder, days)
         identity = (folder / IDENTITY).read_text().strip() if (folder / IDENTITY).exists() else ""
         organiser_key = organiser.queue.public_key()
+    inputs = inputs_digest(custom, weights, experiment.data.batch_size)
+    security = {"study": study_folder.identity_of(folder), "inputs": inputs}
+    private_runs = PrivateRuns(organiser, degan.settings.changed(experiment, security=security), seat)
     certificate, key = authority.issue(user_of(worker), hosts=[])
     invitation = Invitation(
         study=experiment.name,
@@ -107,6 +116,7 @@ def _write_invitation(organiser: Organiser, site: str, path: Path, days: int, lo
             KEY: key.decode(),
             "password": password,
             RUN_KEY: run_key,
+            **private_runs.files(),
         },
         identity=identity,
         code=custom,
@@ -120,6 +130,7 @@ def _write_invitation(organiser: Organiser, site: str, path: Path, days: int, lo
         )
     with os_errors(f"{path}", "choose another --out"):
         write_atomically(path, invitation.text(), mode=PRIVATE, may_replace=False)
+    private_runs.save()
 
     study_folder.warn_if_one_dataset(experiment, log)
     study_folder.store_inputs(folder, experiment.name, custom, weights, log)
@@ -139,6 +150,19 @@ def _write_invitation(organiser: Organiser, site: str, path: Path, days: int, lo
         log.log(f"send the initial weights too: {initial_weights.locate(experiment.init_from)} (sha256 {weights})")
     log.log(f"there: degan join {path.name} --root THEIR-DATA{' --init-from FILE' if weights else ''}")
     log.log(f"or, for all experiments that you submit: degan serve {path.name} --root THEIR-DATA")
+
+
+def _check_split(organiser: Organiser) -> None:
+    """Refuse the default split where the sites could not notice that their data differs. Raises UsageError."""
+    experiment = organiser.settings
+    if experiment.data.name != "folder" or not isinstance(experiment.data.split, Iid):
+        return
+    written = degan.settings.parse(text_files.read(Path(organiser.file), organiser.file, MAX_BYTES))
+    if "split" not in written.get("data", {}) and not outgoing_of(experiment).sends("digest"):
+        raise UsageError(
+            "data.split: the default divides one dataset, and these sites cannot check that they have the same; write "
+            "data.split: {kind: own} if each has its own images, or else {kind: iid}"
+        )
 
 
 def _withdraw(organiser: Organiser, site: str, log: Log, has_new_key: bool) -> None:

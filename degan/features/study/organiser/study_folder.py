@@ -8,6 +8,7 @@
 | code.json, weights.sha256 | the code and the digest of the initial weights, as in the newest invitation |
 | inputs.json | the same for each `name` under which sites were invited |
 | organiser.key, queue/ | the submitted experiments; see `degan.features.study.organiser.queue_folder` |
+| private.json | the private experiments to which each seat was invited |
 | rules | the digest of the relay's ACL, which names it in a rule |
 | identity | distinguishes this study from another of the same name; older studies have none |
 

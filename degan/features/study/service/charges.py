@@ -152,12 +152,12 @@ class ChargeKeeper:
             needs_all = submission.needed == submission.trainers
             is_in_sums = any(one.state == "finished" and (needs_all or own in one.contributors) for one in answers)
             if is_in_sums and not self._has_finished(submission):
-                finished |= _full_charge(submission, own, self._relay_url)
+                finished |= full_charge(submission, own, self._relay_url)
         return finished
 
 
 @functools.cache
-def _full_charge(submission: Submission, seat: str, relay_url: str) -> dict[str, float]:
+def full_charge(submission: Submission, seat: str, relay_url: str) -> dict[str, float]:
     """The mu^2 of a whole experiment by the seat's receipt; empty if that depends on its attachments."""
     if submission.code or submission.weights:
         return {}
