@@ -8,6 +8,7 @@ GAUSSIAN, PROVEN, VIEW = (
     "degan/features/privacy/gossip/proven.py",
     "degan/features/privacy/gossip/view.py",
 )
+RELEASES = "degan/features/privacy/gossip/releases.py"
 EXPOSURE = "degan/features/privacy/gossip/exposure.py"
 MEASURES, LINKABILITY = "degan/features/attack/measures.py", "degan/features/attack/linkability.py"
 SHARING = "peers/neighbours/sharing.py"
@@ -31,14 +32,14 @@ MUTANTS = (
     ),
     Mutant(
         "a guarantee without a clip",
-        ACCOUNTING,
+        RELEASES,
         '"mode.noise.clip is 0, so an update may have any length": not noise.clip,',
         "",
         f"{OF_ACCOUNTS}test_what_takes_the_guarantee_away",
     ),
     Mutant(
         "noise that can be computed is counted",
-        ACCOUNTING,
+        RELEASES,
         "noise.seed is not None,",
         "noise.seed is None and False,",
         f"{OF_ACCOUNTS}test_what_takes_the_guarantee_away",

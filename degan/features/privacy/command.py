@@ -20,6 +20,7 @@ from degan.settings import Experiment, code_option
 from degan.settings.default_file import chosen_file
 from degan.storage.runs.folder import PRIVACY
 from degan.storage.runs.lines import read_object
+from degan.storage.runs.noised_steps import repeated_steps
 from degan.utils import console
 from degan.utils.atomic import write_atomically
 from degan.utils.ignored_options import warn_ignored
@@ -66,7 +67,10 @@ def main(argv: list[str]) -> int:
     if settings.has_epsilon:
         return _print_epsilon(settings, Path(file), arguments)
     releases = _releases(settings, Path(file), arguments)
-    accounting = account(settings, arguments.delta, arguments.every, arguments.coalition, releases=releases)
+    repeated = repeated_steps(Path(file))
+    accounting = account(
+        settings, arguments.delta, arguments.every, arguments.coalition, releases=releases, repeated=repeated
+    )
     if accounting is None:
         raise UsageError(
             "the experiment has no noise; use `degan new --epsilon E`, or set mode.name: gossip and mode.noise"

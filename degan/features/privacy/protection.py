@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import math
 
+from degan.features.privacy.gossip.releases import guarantee_gaps, noise_of
 from degan.features.privacy.run_units import RunUnits
 from degan.features.secure_sum import statement as secure_sum_text
 from degan.outgoing.policy import Audience, Outgoing
 from degan.settings.schema.data import NONE
 from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.modes.gossip import Zip
 from degan.storage.runs.provenance import RunUnit
 
 NOT_REVIEWED = "No cryptographer has reviewed the protocol."
@@ -37,7 +39,7 @@ def statement(outgoing: Outgoing, units: RunUnits | None = None, is_group_by_own
         dp_paragraphs = _dp_paragraphs(settings, units, is_group_by_own) if settings.has_epsilon else []
         return [*dp_paragraphs, *secure_sum_text.statement(outgoing), NOT_REVIEWED]
     if settings.has_noise:
-        return ["The vectors have noise, which protects a worker's data as a whole; `degan privacy` says how much."]
+        return [_gossip_noise(settings)]
     if not outgoing.kinds:
         return ["Nothing leaves a worker, but the model can reveal something about single samples."]
     return [
@@ -45,6 +47,16 @@ def statement(outgoing: Outgoing, units: RunUnits | None = None, is_group_by_own
         "on its own. It can reveal the site's classes and their shares, and something about single samples. So can "
         "the model itself."
     ]
+
+
+def _gossip_noise(settings: Experiment) -> str:
+    gaps = list(guarantee_gaps(settings))
+    noise = noise_of(settings)
+    if isinstance(noise, Zip) and not noise.own_noise:
+        gaps.append("without mode.noise.own_noise, all neighbours together can cancel it")
+    if gaps:
+        return f"The vectors have noise, but it guarantees nothing: {'; '.join(gaps)}."
+    return "The vectors have noise; `degan privacy` says how well it protects a worker's data as a whole."
 
 
 def guarantee(settings: Experiment, unit: RunUnit) -> str:
@@ -102,6 +114,9 @@ def _dp_paragraphs(settings: Experiment, units: RunUnits | None, is_group_by_own
         promise = _planned_guarantee(settings, is_own)
     else:
         promise = " ".join([guarantee(settings, units.unit), *units.sentences()])
+        assert privacy.epsilon is not None, "the run has an epsilon"
+        if units.has_repeated(privacy.epsilon):
+            promise += f" {units.spending(privacy.epsilon)}"
     simulated = (
         "The workers divide one dataset, and that division depends on all of it: the guarantee is for the sums over "
         "all workers and for the model, not for one worker's messages."

@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping
 
+from degan.errors import UsageError
 from degan.features.privacy import protection, run_units
-from degan.features.privacy.gossip.resumes import RESUMES
+from degan.features.privacy.gossip.resumes import RESUMES, is_outdated
 from degan.features.secure_sum import identities
 from degan.outgoing.policy import Outgoing
 from degan.reports.blocks import Alert, Block, Cell, Grid, Heading, Row, Table
@@ -28,6 +29,8 @@ def section(run: Run, outgoing_of: Callable[[Experiment], Outgoing]) -> list[Blo
     record = run.privacy
     if not record:
         return hidden(run, outgoing_of)
+    if reason := _why_unknown(run):
+        return [Heading("Privacy"), Alert([f"Epsilon is unknown: {reason}."])]
     gaps = [str(gap) for gap in as_list(record.get("gaps"))]
     resumes = [str(step) for step in map(as_count, as_list(record.get(RESUMES))) if step is not None]
     lower_bound = _proven_epsilon(run)
@@ -45,6 +48,16 @@ def section(run: Run, outgoing_of: Callable[[Experiment], Outgoing]) -> list[Blo
         f"The bounds for single workers are unknown: {record['why']}." if record.get("why") and not gaps else None,
         Grid([_by_distance(record), _by_pair(record, labels)], "wide"),
     ]
+
+
+def _why_unknown(run: Run) -> str:
+    """Why the record's epsilon may be too low, as in a folder that was collected from several hosts; else ""."""
+    try:
+        if is_outdated(run.privacy, run.folder):
+            return "steps were sent again; run `degan privacy RUN`, which counts them for this report"
+    except UsageError as error:
+        return str(error)
+    return ""
 
 
 def hidden(run: Run, outgoing_of: Callable[[Experiment], Outgoing]) -> list[Block]:
@@ -71,6 +84,8 @@ def _guarantee_sentences(record: Mapping[str, object], resumes: list[str]) -> It
         "The bound against all together holds whatever they do. That of a single worker holds while the others' "
         "training does not react to what it has sent."
     )
+    if repeated := as_count(record.get("repeated")):
+        yield f"The bound includes up to {repeated:,} steps that were sent again, after a crash or going back."
     if resumes:
         yield (
             f"The run was resumed from step {' and from step '.join(resumes)}. After a crash, steps are sent twice, "

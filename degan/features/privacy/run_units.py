@@ -52,6 +52,10 @@ class RunUnits(NamedTuple):
             return [f"The unit at each worker: {next(iter(by_site.values()))}."]
         return [f"The unit at {name}: {words}." for name, words in by_site.items()]
 
+    def has_repeated(self, epsilon: float) -> bool:
+        """Whether a site has lost an answer, and so has sent more than a run with this epsilon needs."""
+        return any(round(one or 0, 2) > round(epsilon, 2) for one in self.spent.values())
+
     def spending(self, epsilon: float) -> str:
         """State what the ledgers have charged for a run with this epsilon."""
         known = {name: one for name, one in self.spent.items() if one is not None}
@@ -59,7 +63,7 @@ class RunUnits(NamedTuple):
         if known:
             amounts = ", ".join(f"{one:.2f} at {name}" for name, one in known.items())
             sentences.append(f"For this experiment the sites' ledgers charged epsilon {amounts}.")
-        if round(max(known.values(), default=0), 2) > round(epsilon, 2):
+        if self.has_repeated(epsilon):
             sentences.append(f"Repeated rounds were charged again: epsilon {epsilon:g} covers only the model.")
         if unknown := [name for name in self.spent if name not in known]:
             sentences.append(f"The epsilon spent at {', '.join(unknown)} was not reported.")

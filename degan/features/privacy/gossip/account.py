@@ -32,6 +32,7 @@ class Account:
         noise, std, clip, steps: from the settings.
         every: the protected data is used in every `every`-th step.
         releases: the noised vectors sent in each step.
+        repeated: the number of steps that were sent again, after a crash or going back.
         together: the Gaussian privacy parameter mu of a worker against all others together; infinite if nothing is
             guaranteed.
         gaps: the reasons why nothing is guaranteed, as sentences.
@@ -48,6 +49,7 @@ class Account:
     every: int
     delta: float
     releases: Releases = GOSSIP_RELEASES
+    repeated: int = 0
     together: float = math.inf
     gaps: tuple[str, ...] = ()
     pairs: np.ndarray | None = None
@@ -113,7 +115,7 @@ class Account:
 
         fields = ("noise", "std", "clip", "steps", "every", "delta", "gaps", "why", "epsilon", "by_distance", "std_for")
         record = {name: plain(getattr(self, name)) for name in fields}
-        record |= self.releases._asdict() | {"mu": plain(self.together)}
+        record |= self.releases._asdict() | {"mu": plain(self.together), "repeated": self.repeated}
         record["pairs"] = None if self.epsilons is None else plain(self.epsilons.tolist())
         for name in ("worst", "coalition"):
             worst = getattr(self, name)

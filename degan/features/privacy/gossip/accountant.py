@@ -4,6 +4,8 @@ Another algorithm on the same graph may exchange several vectors, several times 
 way. Everything that a worker sends is clipped and noised, so each vector of each exchange is a separate release with
 sensitivity 2 * clip. The releases compose against all others together. What the graph hides from a single worker
 depends on the algorithm, and is unknown.
+
+A step that is sent again has new noise, so it counts as a further step that uses the protected data.
 """
 
 from __future__ import annotations
@@ -19,9 +21,8 @@ from degan.errors import UsageError
 from degan.features.privacy.gaussian import epsilon_of
 from degan.features.privacy.gossip.account import Account, WorstCase
 from degan.features.privacy.gossip.exposure import NO_TIME_LIMIT, TimeLimit, TooLongError, exposure
-from degan.features.privacy.gossip.releases import GOSSIP_RELEASES, Releases, is_gossip, noise_of
+from degan.features.privacy.gossip.releases import GOSSIP_RELEASES, Releases, guarantee_gaps, is_gossip, noise_of
 from degan.features.privacy.gossip.view import Mixing, StepView, disconnect
-from degan.features.privacy.outgoing import describe_unnoised
 from degan.settings.graph import graph_of
 from degan.settings.schema.base import kind_of
 from degan.settings.schema.experiment import Experiment
@@ -41,6 +42,7 @@ def account(
     coalition: int = 0,
     wait_s: float = math.inf,
     releases: Releases = GOSSIP_RELEASES,
+    repeated: int = 0,
 ) -> Account | None:
     """Compute the privacy guarantee of the noise; None for an experiment without noise.
 
@@ -50,6 +52,7 @@ def account(
         coalition: find the worst coalition of this many neighbours of one worker; 0 for none.
         wait_s: the time limit, after which the account is returned without `pairs`.
         releases: the noised vectors per step, for an algorithm other than gossip.
+        repeated: the number of steps that were sent again.
 
     Raises:
         UsageError: the graph is invalid, or `every` is above 1 and a sample affects all later steps.
@@ -82,21 +85,25 @@ def account(
         every=every,
         delta=delta,
         releases=releases,
-        gaps=_guarantee_gaps(settings),
+        repeated=repeated,
+        gaps=guarantee_gaps(settings),
     )
     if result.gaps:
         return result
     if not is_gossip(settings):
         why = f"they are computed for gossip alone, and not for {settings.mode.algorithm}"
-        signal = math.sqrt(releases.vectors) * _vector_mu(result.noise, np.ones(result.steps * releases.exchanges))
+        uses_data = np.ones((result.steps + repeated) * releases.exchanges)
+        signal = math.sqrt(releases.vectors) * _vector_mu(result.noise, uses_data)
         return replace(result, together=result.change * signal, why=why)
     graph = graph_of(settings)
     mixing = _build_mixing(settings, graph)
     absences = _absences(settings, deadline)
     # The noise of zip depends on the weights, and a dynamic graph changes them in each round.
     is_known = result.noise != "zip" or not graph.is_dynamic
-    signal = together(mixing, result.steps, every, absences, deadline) if is_known else math.inf
+    signal = together(mixing, result.steps, every, absences, deadline, repeated) if is_known else math.inf
     result = replace(result, together=result.change * signal)
+    if repeated:
+        return replace(result, why="steps were sent again")
     if why := _why_pairs_unknown(settings, graph):
         return replace(result, why=why)
     try:
@@ -109,20 +116,6 @@ def account(
     if worst is not None:
         worst = worst._replace(epsilon=float(epsilon_of(result.change * worst.epsilon, delta)))
     return replace(result, pairs=pairs, distances=_distances(mixing.weights), coalition=worst)
-
-
-def _guarantee_gaps(settings: Experiment) -> tuple[str, ...]:
-    """The reasons why nothing is guaranteed."""
-    noise = noise_of(settings)
-    checks = {
-        "mode.noise.clip is 0, so an update may have any length": not noise.clip,
-        "mode.noise.seed is set, so the noise can be computed": noise.seed is not None,
-        f"the guarantee of zip noise is known for gossip alone, and not for {settings.mode.algorithm}": (
-            kind_of(noise) == "zip" and not is_gossip(settings)
-        ),
-    }
-    unnoised = (f"{phrase} are sent without noise" for phrase in describe_unnoised(settings))
-    return (*(reason for reason, applies in checks.items() if applies), *unnoised)
 
 
 def _why_pairs_unknown(settings: Experiment, graph: Graph) -> str:
@@ -171,6 +164,7 @@ def together(
     every: int = 1,
     absences: Sequence[Collection[int]] = (),
     deadline: TimeLimit = NO_TIME_LIMIT,
+    repeated: int = 0,
 ) -> float:
     """mu of the worst worker against all others together, for a change of norm `std`.
 
@@ -179,18 +173,25 @@ def together(
     """
     uses_data = np.arange(steps) % every == 0
     if mixing.noise != "zip":
-        return _vector_mu(mixing.noise, uses_data)
+        return _vector_mu(mixing.noise, np.append(uses_data, np.ones(repeated)))
     if not mixing.own_noise:
         return math.inf
     weights, self_weights = mixing.weights, np.diag(mixing.weights)
     precisions = np.array([_precision(mixing, worker) for worker in range(len(weights))])
-    change, mu_squared = np.zeros(len(weights)), np.zeros(len(weights))
+    change, mu_squared, worst_step = np.zeros((3, len(weights)))
     for step in range(steps):
         deadline.check()
         change = change + uses_data[step]
         mu_squared += precisions * change**2
+        worst_step = np.maximum(worst_step, precisions * change**2)
         kept = np.diag(disconnect(weights, absences[step])) if absences else self_weights
         change = change * kept / self_weights * weights.sum(axis=0)
+    # A repeated step may be any earlier one, or one beyond a lowered `run.steps`.
+    for _ in range(repeated):
+        change = change + 1
+        worst_step = np.maximum(worst_step, precisions * change**2)
+        mu_squared += worst_step
+        change = change * weights.sum(axis=0)
     return float(np.sqrt(mu_squared.max()))
 
 

@@ -1,36 +1,24 @@
-"""Records the steps at which a run with gossip noise was resumed, because its epsilon omits repeated steps."""
+"""The record of a run with gossip noise after its resumes."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
-# The key of the record.
+from degan.storage.runs.noised_steps import repeated_steps
+from degan.storage.runs.records import as_count
+
+# In a record of degan 0.7.0 or earlier: the steps from which the run was resumed without a count of repeated steps.
 RESUMES = "resumes"
 
 
-def record_resume(
-    record: dict[str, Any], earlier: Mapping[str, Any], step: int, log: Callable[[str], None]
-) -> dict[str, Any]:
-    """Return the privacy record for a run that starts at `step`; after a resume, log what epsilon omits.
-
-    After a crash the steps since the checkpoint are sent a second time, with new noise. Their number is not known,
-    because a crash does not record its last step.
-
-    Args:
-        earlier: the record in the run folder; empty at the first start.
-    """
-    if not earlier:
-        return record
-    log(
-        f"the run resumes from step {step}; if it had gone further, it sends these steps twice, and epsilon counts "
-        "them once; degan privacy RUN --set run.steps=N gives the true epsilon, where N counts all steps sent"
-    )
-    merged = with_resumes(record, earlier)
-    return merged | {RESUMES: [*merged.get(RESUMES, []), step]}
+def is_outdated(record: Mapping[str, Any], run: Path) -> bool:
+    """Whether a worker of the run folder has repeated more steps than the record counts. Raises UsageError."""
+    return repeated_steps(run) > (as_count(record.get("repeated")) or 0)
 
 
 def with_resumes(record: dict[str, Any], earlier: Mapping[str, Any]) -> dict[str, Any]:
-    """A record with the resume steps of an earlier one."""
+    """A record with the uncounted resumes of an earlier one."""
     steps = earlier.get(RESUMES)
     return record | {RESUMES: steps} if isinstance(steps, list) else record

@@ -13,13 +13,18 @@ TIME_LIMIT_S = 0.5
 
 
 def log_guarantee(
-    settings: Experiment, log: Callable[[str], None], wait_s: float = TIME_LIMIT_S, releases: Releases = GOSSIP_RELEASES
+    settings: Experiment,
+    log: Callable[[str], None],
+    wait_s: float = TIME_LIMIT_S,
+    releases: Releases = GOSSIP_RELEASES,
+    repeated: int = 0,
 ) -> dict[str, Any] | None:
     """Log what the noise of a run guarantees; returns the record for the report, None without gossip noise.
 
     Args:
         wait_s: the time limit for the epsilons of pairs, which `degan privacy` computes otherwise.
         releases: the noised vectors per step, for an algorithm other than gossip.
+        repeated: the number of steps that were sent again.
     """
     if noise_of(settings) is None:
         return None
@@ -29,7 +34,7 @@ def log_guarantee(
     from degan.features.privacy.gossip.text import line
 
     try:
-        result = account(settings, wait_s=wait_s, releases=releases)
+        result = account(settings, wait_s=wait_s, releases=releases, repeated=repeated)
     except TooLongError:
         log("the noise's guarantee takes long to compute; run `degan privacy` for it")
         return None

@@ -39,6 +39,8 @@ def tables(found: Account) -> Iterator[str]:
     if exchanges * vectors > 1:
         header += f" of {exchanges} exchange{'s' if exchanges > 1 else ''}"
         header += f" with {vectors} vector{'s' if vectors > 1 else ''}"
+    if found.repeated:
+        header += f", and up to {found.repeated:,} sent again"
     yield f"{header}; epsilon at delta {found.delta:g}"
     if found.gaps:
         yield from ("", "Nothing is guaranteed:", *(f"  {gap}" for gap in found.gaps))

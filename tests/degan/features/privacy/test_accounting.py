@@ -196,18 +196,3 @@ def test_a_run_keeps_the_account_for_its_report(tmp_path, monkeypatch):
     other = Live(tmp_path / "other", monkeypatch, steps=1)
     other.run()
     assert not (tmp_path / "other" / "privacy.json").exists()
-
-
-@pytest.mark.slow
-def test_a_resumed_run_tells_that_steps_may_have_been_sent_twice(tmp_path, monkeypatch):
-    """The record keeps each step from which the run has gone on; a worker that joins sends no step again."""
-    resumes, logged = [], []
-    for resume_from, begins_at in ((), 0), ((), 0), ((2,), 2), ((2,), 3):
-        live = Live(tmp_path, monkeypatch, resume_from=resume_from, steps=4, checkpoint_every=2)
-        keep_account(live)
-        live.mode.begin = lambda checkpoints, saved, load, step=begins_at: step
-        live.run()
-        resumes.append(json.loads((tmp_path / "privacy.json").read_text()).get("resumes"))
-        logged.append([text for text in live.logged if "--set run.steps=N" in text])
-    assert resumes == [None, [0], [0, 2], [0, 2]]
-    assert [len(lines) for lines in logged] == [0, 1, 1, 0] and "resumes from step 2;" in logged[2][0]
