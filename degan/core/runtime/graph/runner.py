@@ -39,6 +39,7 @@ from degan.settings.graph import graph_of
 from degan.settings.schema.base import kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.gossip import Gossip
+from degan.storage.runs.noised_steps import NoisedSteps
 from degan.storage.runs.recordings import Recorder, create_recorder
 from degan.training.protocol import Counters, Learner
 from degan.utils.installing import install_command
@@ -121,6 +122,7 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
     """
 
     graph_setting = "mode.graph"
+    _noised: NoisedSteps | None = None
 
     def __init__(
         self,
@@ -248,6 +250,8 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         # A model that the algorithm loads at its start is private, so begin the transport first, with the earlier
         # model.
         transport.begin(self._states, round, arrays)
+        if self._settings.mode.traits.has_noise and self.context.home is not None:
+            self._noised = NoisedSteps(self._settings, self.context.home, last, max(checkpoints, default=0))
         self.restore(last, arrays, values)
         self._log(f"{('joins' if start.kind == 'join' else 'begins')} at step {last}; connected to {peers_met(start)}")
         return last
@@ -267,6 +271,8 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
     # --- a step -------------------------------------------------------------------------------
 
     def step(self, step: int, next_batch: Callable[[], Batch], is_sync_point: bool) -> dict[str, float]:
+        if self._noised is not None:
+            self._noised.note(step)
         self._exchanges = 0
         losses = self.driver.step(step, next_batch)
         if self._exchanges != self.rehearsal.exchanges:
@@ -356,6 +362,8 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         return stats | {"dropped": self._training.guard.dropped(stats["dropped"])}
 
     def close(self) -> None:
+        if self._noised is not None:
+            self._noised.close()
         try:
             self.way.close()
         finally:
