@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from PIL import Image, TiffImagePlugin
 
 from degan.data.dataset_summary import LeftOut
-from degan.data.pixels import WIDE_KINDS, has_alpha, kind_of
+from degan.data.pixels import WIDE_KINDS, kind_of
 
 # Each completes "the image is ...".
 CROPPED = "not square, and cropped to the central square"
@@ -30,7 +30,7 @@ def losses_of(image: Image.Image) -> tuple[str, ...]:
     stored_bands = getattr(image, "tag_v2", {}).get(TiffImagePlugin.SAMPLESPERPIXEL, bands)
     has_16_bits = any(";16" in str(decoder_arguments) for *_, decoder_arguments in getattr(image, "tile", ()))
     found = {
-        EXTRA_CHANNEL: has_alpha(image) or (bands > 3 and image.mode != "CMYK") or stored_bands > bands,
+        EXTRA_CHANNEL: image.has_transparency_data or (bands > 3 and image.mode != "CMYK") or stored_bands > bands,
         NARROWED: has_16_bits and image.format in ("PNG", "TIFF") and kind_of(image.mode) not in WIDE_KINDS,
     }
     return tuple(loss for loss, applies in found.items() if applies)

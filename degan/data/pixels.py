@@ -12,6 +12,7 @@ range is chosen over all files in the training and test sets, never per image:
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
@@ -77,6 +78,7 @@ class Scale:
 HOUNSFIELD = Scale(-1024, 3071)
 # The values of air or padding in CT. No other kind of image has its minimum in this range.
 _AIR_OR_PADDING = -3100, -900
+_BONE = 1000
 
 
 class Ranges(dict[str, tuple[float, float]]):
@@ -98,9 +100,27 @@ class Ranges(dict[str, tuple[float, float]]):
         scales = {}
         for kind in (kind for kind in WIDE_KINDS if kind in self):
             low, high = self[kind]
-            is_ct = is_site and _AIR_OR_PADDING[0] <= low <= _AIR_OR_PADDING[1] and high > 0
+            is_ct = is_site and looks_like_ct(low, high)
             scales[kind] = Scale(*window) if window else HOUNSFIELD if is_ct else choose_scale(kind, low, high)
         return scales
+
+    def ct_without_window(self, scales: Mapping[str, Scale]) -> str:
+        """Ask for `data.window` if the values look like CT, whose whole range leaves a tissue few grey levels."""
+        for kind in (kind for kind in WIDE_KINDS if kind in self):
+            low, high = self[kind]
+            # Values that end at a round number below bone, such as -1000 to 400, are already clipped to a window.
+            is_clipped = high < _BONE and high % 50 == 0 and scales.get(kind) != HOUNSFIELD
+            if looks_like_ct(low, high) and not is_clipped:
+                return f"the values from {low:g} to {high:g} look like CT; {ask_for_window(Scale(low, high))}"
+        return ""
+
+
+def looks_like_ct(low: float, high: float) -> bool:
+    return _AIR_OR_PADDING[0] <= low <= _AIR_OR_PADDING[1] and high > 0
+
+
+def ask_for_window(whole: Scale) -> str:
+    return f"set data.window, to [-160, 240] for soft tissue, or to [{whole.low:g}, {whole.high:g}] for all values"
 
 
 def choose_scale(kind: str, low: float, high: float) -> Scale:
@@ -166,7 +186,11 @@ def to_pixels(
     """
     kind = kind_of(image.mode)
     if kind in scales:
-        image = Image.fromarray(scales[kind].apply(np.asarray(image)))
+        values = np.asarray(image)
+        scaled = scales[kind].apply(values)
+        if "transparency" in image.info:
+            scaled[values == image.info["transparency"]] = 255
+        image = Image.fromarray(scaled)
     image = _remove_alpha(image, "L" if channels == 1 else "RGB")
     if size is not None and aspect != 1:
         width = min(image.width, image.height * aspect)
@@ -193,15 +217,14 @@ def make_upright(image: Image.Image) -> Image.Image:
     return image if transpose is None else image.transpose(transpose)
 
 
-def has_alpha(image: Image.Image) -> bool:
-    return "transparency" in image.info or image.mode in ("LA", "La", "PA", "RGBA", "RGBa")
-
-
 def _remove_alpha(image: Image.Image, mode: str) -> Image.Image:
     """Convert an 8-bit image to "L" or "RGB", without transparency."""
-    if has_alpha(image):
+    if image.has_transparency_data:
         if image.mode in ("La", "RGBa"):
             image = image.convert("LA" if image.mode == "La" else "RGBA")
         rgba = image.convert("RGBA")
         image = Image.alpha_composite(Image.new("RGBA", rgba.size, "white"), rgba)
+    if image.mode == "LAB":
+        # Pillow converts it only to colour.
+        image = image.convert("RGB")
     return image.convert(mode)

@@ -43,7 +43,7 @@ from degan.utils.paths import cache_folder
 
 log = logging.getLogger(__name__)
 
-VERSION = 11  # The format version of the cached metadata; increment it when that changes.
+VERSION = 12  # The format version of the cached metadata; increment it when that changes.
 
 SKIP_UNREADABLE = "to leave out all unreadable images, set data.skip_unreadable: true"
 
