@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 
 import msgspec
@@ -44,9 +45,10 @@ def export(read: Reader, saved: Saved, out: Path) -> tuple[Description, float | 
     with without_corrections(saved.network):
         # Logits may have any magnitude.
         is_relative = described.kind != "generator"
-        return described, export_formats.write(
-            saved.network, _trial_inputs(saved), out, described.as_metadata(), is_relative
-        )
+        inputs = _trial_inputs(saved)
+        if described.kind == "classifier":
+            inputs = {"samples": _accepted_samples(saved.network, inputs["samples"])}
+        return described, export_formats.write(saved.network, inputs, out, described.as_metadata(), is_relative)
 
 
 def load_for_user(path: Path, worker: int | None, model: Name | None, step: int | None = None) -> torch.nn.Module:
@@ -87,3 +89,14 @@ def _trial_inputs(saved: Saved) -> export_formats.Inputs:
         return {"samples": trial_samples(saved.network, TRIAL_BATCH_SIZE, saved.sample_shape, random)}
     inputs = {"latents": torch.randn(TRIAL_BATCH_SIZE, saved.latent, generator=random)}
     return inputs | ({"labels": torch.arange(TRIAL_BATCH_SIZE) % saved.classes} if saved.settings.conditional else {})
+
+
+@torch.no_grad()
+def _accepted_samples(network: torch.nn.Module, samples: torch.Tensor) -> torch.Tensor:
+    """Return the most varied samples on which a classifier runs; it may use some of their values as indices."""
+    for candidate in (samples, (samples > 0).to(samples.dtype)):
+        with contextlib.suppress(IndexError, RuntimeError):
+            network(candidate)
+            return candidate
+    # Every custom classifier has run on zeros when it was built.
+    return torch.zeros_like(samples)
