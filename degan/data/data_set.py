@@ -13,7 +13,7 @@ import numpy as np
 
 from degan.data import contents
 from degan.data.base import Content, Source, sha256_of
-from degan.data.dataset_summary import DatasetSummary, LeftOut
+from degan.data.dataset_summary import DatasetSummary, LeftOut, Unsettled
 from degan.data.history import History
 from degan.data.names import shown
 from degan.data.pixels import Scale
@@ -41,7 +41,6 @@ class DataSet:
             digest, so the content of a released dataset must never change.
         history: what a run records about its samples; None for data that cannot grow.
         changes: how the data has changed since the run's last start; "" if it has not.
-        ct_window: the most common window of the CT images, (lowest, highest); None if no header states one.
         valid: the validation set, or None. It is not in `content`, because the weights do not depend on it.
         proposed, in_folds: as in the summary.
         files: the number of files or volumes that hold the samples; None for one per sample.
@@ -61,7 +60,6 @@ class DataSet:
     content: Callable[[], Content] | None = None
     history: History | None = None
     changes: str = ""
-    ct_window: tuple[float, float] | None = None
     valid: Source | None = None
     proposed: Mapping[str, Any] = field(default_factory=dict)
     files: int | None = None
@@ -91,6 +89,11 @@ class DataSet:
         content = _content_of(train, test) if self.content is None else self.content()
         used = self.files or len(train) + len(test) + len(self.valid or ())
         most_lost = self.left_out.most_lost(used, are_masks_guessed="masks" in self.proposed)
+        warnings = [
+            *self.warnings,
+            *([] if len(test) or self.lacks_test_by_choice else [NO_TEST_WARNING]),
+            *filter(None, [most_lost]),
+        ]
         return DatasetSummary(
             data=name,
             root="" if self.root is None else shown(self.root),
@@ -104,14 +107,11 @@ class DataSet:
             values=self.values,
             scales={kind: str(scale) for kind, scale in self.scales.items()},
             left_out=dict(self.left_out),
-            warnings=(
-                *self.warnings,
-                *([] if len(test) or self.lacks_test_by_choice else [NO_TEST_WARNING]),
-                *filter(None, [most_lost]),
-            ),
+            warnings=tuple(map(str, warnings)),
+            unsettled=tuple(str(one) for one in warnings if isinstance(one, Unsettled)),
             digest=sha256_of(content)[:DIGEST_DIGITS],
             proposed=dict(self.proposed),
-            most_lost=most_lost,
+            most_lost=str(most_lost),
             in_folds=self.in_folds,
             contents=contents.of_sources(name, sources) if with_contents else None,
         )

@@ -34,6 +34,14 @@ LOSSES = {
     MASK: "confirm or correct that guess with data.masks",
     UNREADABLE: "replace them, or list them in data.exclude",
 }
+# No setting selects the images that remain after these losses.
+_ACCIDENTS = (OUTSIDE_CLASSES, NO_PART, UNREADABLE)
+
+
+class Unsettled(str):
+    """A warning with which no training starts (`degan.data.readiness`). It names the setting that settles it."""
+
+    __slots__ = ()
 
 
 class LeftOut(dict[str, tuple[int, str]]):
@@ -61,9 +69,10 @@ class LeftOut(dict[str, tuple[int, str]]):
             return ""
         reason = max(lost, key=lost.__getitem__)
         count = sum(lost.values())
-        return (
+        text = (
             f"most images are left out, {count:,} of {count + used:,} ({reason}: {self[reason][1]}); {LOSSES[reason]}"
         )
+        return Unsettled(text) if reason in _ACCIDENTS else text
 
 
 class DatasetSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,6 +91,7 @@ class DatasetSummary(msgspec.Struct, frozen=True, kw_only=True):
         scales: the range of each kind of value with more than 8 bits; other hosts' data may have different ones.
         left_out: as in `LeftOut`.
         warnings: probable mistakes, one sentence each.
+        unsettled: those of the warnings that are `Unsettled`; they are not stored.
         digest: 16 hex digits over the names and sampled content, or all content; equal for two copies of the data.
             Of a custom dataset it covers only the sizes and labels.
         proposed: the data settings, by key, that would replace the guesses made while reading.
@@ -103,6 +113,7 @@ class DatasetSummary(msgspec.Struct, frozen=True, kw_only=True):
     scales: dict[str, str] = {}
     left_out: dict[str, tuple[int, str]] = {}
     warnings: tuple[str, ...] = ()
+    unsettled: tuple[str, ...] = ()
     digest: str = ""
     proposed: dict[str, Any] = {}
     most_lost: str = ""
@@ -125,7 +136,7 @@ class DatasetSummary(msgspec.Struct, frozen=True, kw_only=True):
     def as_json(self) -> str:
         optional = ("valid", "proposed", "most_lost", "in_folds")
         fields = {name: value for name, value in msgspec.structs.asdict(self).items() if value or name not in optional}
-        del fields["contents"]
+        del fields["contents"], fields["unsettled"]
         return msgspec.json.format(msgspec.json.encode(fields), indent=1).decode()
 
     def details(self) -> list[str]:

@@ -8,12 +8,15 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from degan.data.dataset_summary import Unsettled
 from degan.data.names import shown
 from degan.settings import yaml_text
-from degan.settings.schema.data import NONE
+from degan.settings.schema.data import NONE, Data
 
 # A column with fewer values holds categories, such as sex or scanner.
 MIN_PATIENTS = 5
+# The last word of a header such as `exam_id` or `RecordNo`, or a word for a person anywhere in it.
+_ID_HEADER = re.compile(r"(?i:(?<![a-z])(?:u?id|no|nr|num|number)$|patient|subject|donor)|(?<=[a-z])(?:U?ID|Id|No|Nr)$")
 # A longer value is truncated in a warning; `data.json` has it in full.
 _MAX_CHARACTERS = 300
 
@@ -38,6 +41,10 @@ class Guesses:
         self.propose(key, value)
         self.warn(f"{guess}; to confirm, write {line(key, value)}{f'; {otherwise}' if otherwise else ''}")
 
+    def require(self, problem: str, key: str, value: Any) -> None:
+        """Like `note`, for a guess on which no run may train. `degan new` does not confirm it for the user."""
+        self.warn(Unsettled(f"{problem}; to confirm, write {line(key, value)}"))
+
     def warn(self, text: str) -> None:
         """Add a warning, once."""
         if text not in self.warnings:
@@ -54,16 +61,23 @@ class Guesses:
         return {key: values[0] for key, values in self._values.items() if len(values) == 1}
 
 
-def warn_of_id_columns(columns: Mapping[str, Sequence[str]], labels: Sequence[int], guesses: Guesses) -> None:
-    """Warn of unused columns whose values repeat like patient IDs.
+def question_id_columns(
+    columns: Mapping[str, Sequence[str]], labels: Sequence[int], data: Data, guesses: Guesses
+) -> None:
+    """Ask for `data.group_by` if the values of an unused column repeat like patient IDs.
+
+    The question is `Unsettled` if the header is that of an ID, or if the values determine one of several labels.
 
     Among the columns in which nearly every value has a single label, the one with the fewest values is proposed.
 
     Args:
         columns: each sample's value, by column header; "" for a missing value.
     """
+    if not data.needs_patients:
+        return
     repeating = []
     pure = {}
+    certain = []
     for title, values in columns.items():
         counts = Counter(filter(None, values))
         pairs = {(value, label) for value, label in zip(values, labels, strict=True) if value}
@@ -71,18 +85,22 @@ def warn_of_id_columns(columns: Mapping[str, Sequence[str]], labels: Sequence[in
         repeated = sum(count for count in counts.values() if count > 1)
         if len(counts) >= MIN_PATIENTS and 10 * repeated >= len(values) and not repeats_labels:
             repeating.append(title)
-            if 10 * (len(pairs) - len(counts)) <= sum(count > 1 for count in counts.values()):
+            groups = sum(count > 1 for count in counts.values())
+            if 10 * (len(pairs) - len(counts)) <= groups:
                 pure[title] = len(counts)
+            if _ID_HEADER.search(title) or (title in pure and groups >= MIN_PATIENTS and len(set(labels)) > 1):
+                certain.append(title)
     if not repeating:
         return
 
-    likely = min(pure, key=pure.__getitem__, default=repeating[0])
+    likely = min(pure, key=pure.__getitem__, default=(certain or repeating)[0])
     if pure:
         guesses.propose("group_by", likely)
-    guesses.warn(
+    text = (
         f"the values of {', '.join(map(shown, repeating))} repeat like patient IDs but are not used, so a patient may "
         f"be in two parts; write {line('group_by', likely)} if that names the patients, or {line('group_by', NONE)}"
     )
+    guesses.warn(Unsettled(text) if certain else text)
 
 
 def line(key: str, value: Any) -> str:

@@ -135,6 +135,14 @@ def load_for_run(data: Data) -> History | None:
     return None if worker_dir is None else load_for_worker(worker_dir)
 
 
+def has_trained(data: Data) -> bool:
+    """Whether the run on this data has a checkpoint, whichever release has written it."""
+    if not isinstance(data, RunData) or not data.history:
+        return False
+    folder = Path(data.history) if isinstance(data.split, Own) else run_of(Path(data.history))
+    return any(folder.glob("checkpoints/[0-9]*")) or any(folder.glob("w[0-9]*/checkpoints/[0-9]*"))
+
+
 def load_for_worker(home: Path) -> History | None:
     """Return the history in a worker's folder, if any. Raises like `load_for_run`."""
     file = home / FILE

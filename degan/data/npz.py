@@ -17,13 +17,13 @@ from PIL import Image
 from degan.data import generated, history, npz_arrays, train_test
 from degan.data.base import ImageSource, Source, sha256_of
 from degan.data.data_set import DIGEST_DIGITS, DataSet
-from degan.data.dataset_summary import LeftOut
+from degan.data.dataset_summary import LeftOut, Unsettled
 from degan.data.declared import UNUSED_PLANE, UNUSED_WINDOW, ClassMap, class_map
 from degan.data.discarded import EXTRA_CHANNEL, GREYED, Discarded
 from degan.data.extras import BY_CODE
 from degan.data.folder.reading import LATEST
 from degan.data.formats import Format, Formats
-from degan.data.guesses import Guesses, warn_of_id_columns
+from degan.data.guesses import Guesses, question_id_columns
 from degan.data.history import Rules
 from degan.data.holdout import EMPTY_HOLDOUT_HINT
 from degan.data.names import few, shown
@@ -118,8 +118,8 @@ def dataset(data: Data, file: Path) -> DataSet:
     class_ids = [classes.numbers[labels[one]] for one in kept_indices]
     patients = [patients[one] for one in kept_indices]
     if data.group_by is None and not any(patients):
-        warn_of_id_columns(
-            {name: [values[one] for one in kept_indices] for name, values in columns.items()}, class_ids, guesses
+        question_id_columns(
+            {name: [values[one] for one in kept_indices] for name, values in columns.items()}, class_ids, data, guesses
         )
 
     contents = [history.short_hash(images[number].tobytes()) for number in kept_indices]
@@ -147,6 +147,8 @@ def dataset(data: Data, file: Path) -> DataSet:
     scales = ranges.scales(data.window, isinstance(data.split, Own)) | (
         before.scales if before and not data.window else {}
     )
+    if not data.window and (problem := ranges.ct_without_window(scales)):
+        warnings.append(Unsettled(problem))
     array_format = Format.of_array(images)
     remarks = LeftOut()
     if (model := Preprocessing.of_evaluated_model(data)) is not None:

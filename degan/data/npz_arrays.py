@@ -21,7 +21,7 @@ from degan.data.extras import BY_CODE
 from degan.data.folder import patterns
 from degan.data.folder.released_rules import role
 from degan.data.folder.tree import EXCLUDED
-from degan.data.guesses import Guesses
+from degan.data.guesses import Guesses, line
 from degan.data.names import error_line, few, shown
 from degan.data.tables.headers import FULL_NAME, is_inexact, loosely_titled, normalise_header, titled
 from degan.data.units import WINDOW_KEY
@@ -97,6 +97,12 @@ def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses
     _drop_masks(parts, file, left_out, guesses)
     if part_column is not None:
         parts = _split_by_column(parts, part_column, where, file, left_out, guesses)
+    elif data.part_column is None and len(parts) == 1 and not data.is_one_part:
+        for name in columns:
+            marks = set(map(role, set(_to_strings(first[name].ravel())))) - {None, ""}
+            if name != label and marks - {"train"}:
+                problem = f"the array {shown(name)} marks held-out images, but degan holds out its own"
+                guesses.require(f"{problem}; to use it, write {line('part_column', name)}", "part_column", NONE)
 
     unused = [key for key, name in others.items() if name not in (label, part_column, patient)]
     if unused and data.label_column != NONE:

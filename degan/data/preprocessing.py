@@ -13,7 +13,7 @@ import msgspec
 
 from degan.data.custom.sample import UNSCALED
 from degan.data.dataset_summary import DatasetSummary
-from degan.data.folder.reading import FIRST, LATEST
+from degan.data.folder.reading import FIRST, LATEST, Reading
 from degan.data.formats import EIGHT_BITS, Format, Formats
 from degan.data.history import History
 from degan.data.pixels import CT, FILE_RANGE, HOUNSFIELD, RULE_OF_8_BITS, WIDE_KINDS, Scale
@@ -35,8 +35,8 @@ class Preprocessing(msgspec.Struct, frozen=True, kw_only=True):
         kinds: for a custom dataset, which of `8 bits` and `free` floats it returned; None if that is unknown.
         plane, reading: as in `degan.data.folder.reading.Reading`; `reading` is None if it is unknown.
         jpeg_draft: the size passed to Pillow's `draft`, which decodes a large JPEG at a fraction of its size.
-        orientation, background, mode: the image is rotated upright, composited on this colour, and converted to this
-            mode.
+        orientation, colour_profile, background, mode: the image is rotated upright, converted from its embedded profile
+            to this one, composited on this colour, and converted to this mode.
         crop, size, resize: its largest central square is resampled to this side with this filter.
         mean, std: a sample is `(pixels - mean) / std` for pixels from 0 to 255, with its channels first.
     """
@@ -51,6 +51,7 @@ class Preprocessing(msgspec.Struct, frozen=True, kw_only=True):
     reading: Annotated[int, msgspec.Meta(ge=FIRST, le=LATEST)] | None = None
     jpeg_draft: int | None = None
     orientation: Literal["exif"] | None = None
+    colour_profile: Literal["sRGB"] | None = None
     background: Literal["white"] | None = None
     mode: Literal["L", "RGB"] | None = None
     crop: Literal["centre"] | None = None
@@ -58,6 +59,12 @@ class Preprocessing(msgspec.Struct, frozen=True, kw_only=True):
     resize: Literal["lanczos", "bilinear"] | None = None
     mean: float | None = None
     std: float | None = None
+
+    def __post_init__(self) -> None:
+        # It follows from the other fields, and so is also right for a model that was stored without it.
+        is_decoded = self.origin != "dataset" and self.mode is not None
+        applies = is_decoded and Reading(self.reading or LATEST).applies_profiles
+        msgspec.structs.force_setattr(self, "colour_profile", "sRGB" if applies else None)
 
     @property
     def scales(self) -> dict[str, Scale]:
@@ -94,8 +101,9 @@ def derive_for_run(
     origin: Origin = "files" if data.name == "folder" else "dataset" if data.name == "own" else "built_in"
     scales = dict(history.scales) if history else _parse_scales(found.scales if found else {})
     reading = history.reading if history else LATEST if is_current else None
-    if origin == "files" and isinstance(data.split, Own) and history is None and is_current:
-        # The organiser has read no data, but every site scales CT this way.
+    is_organiser = isinstance(data.split, Own) and history is None and is_current
+    if origin == "files" and is_organiser and "window" not in data.per_site:
+        # The organiser has read no data. A study that has CT but no `data.window` scales it this way at every site.
         scales.setdefault(CT, HOUNSFIELD)
 
     steps = Preprocessing(origin=origin, ranges={kind: (one.low, one.high) for kind, one in scales.items()})

@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from degan.data import history
+from degan.data.dataset_summary import Unsettled
 from degan.data.history import History, Matches, Rules, SampleRecord
 from degan.data.holdout import hold_out, hold_out_independently, merge_groups
 from degan.data.names import normal, shown
@@ -29,6 +30,7 @@ from degan.settings.schema.data import Data
 
 # The reason in `LeftOut`.
 COPY = "copy of an image in another part"
+ONE_PART = "keep each patient in one part, or write data.group_by: none to count each image as a patient"
 # The metrics of a GAN need at least two test images.
 MIN_TEST_IMAGES = 2
 
@@ -215,15 +217,13 @@ def assign_validation(samples: SampleTable, others: Assignment, past: Past) -> A
 
 
 def patient_warnings(patients: Sequence[str], is_test: Sequence[bool]) -> list[str]:
-    """Warn if a patient has both training and test samples. "" means no patient."""
+    """Return an `Unsettled` warning if a patient has both training and test samples. "" means no patient."""
     trained = {patient for patient, in_test in zip(patients, is_test, strict=True) if patient and not in_test}
     shared = sum(patient in trained for patient in itertools.compress(patients, is_test))
     if not shared:
         return []
-    return [
-        f"{shared:,} of {sum(is_test):,} test images are from patients who also have training images, so the test "
-        "results are too good"
-    ]
+    problem = f"{shared:,} of {sum(is_test):,} test images are from patients who also have training images"
+    return [Unsettled(f"{problem}, so the test results are too good; {ONE_PART}")]
 
 
 def _move_inherited(parts: Assignment, inherited: Collection[str], is_resumed: bool) -> None:

@@ -19,10 +19,11 @@ import torch.nn.functional as F
 from PIL import Image
 
 import degan.settings
+from degan.data import readiness
 from degan.data.base import Source
 from degan.data.data_set import DataSet
 from degan.data.dataset_summary import DatasetSummary
-from degan.data.pixels import COLOUR_CHECK_SIDE, shows_colour
+from degan.data.pixels import COLOUR_CHECK_SIDE, CT, shows_colour
 from degan.data.sharding import split
 from degan.datasets import dataset
 from degan.errors import DataError, WeightsError
@@ -129,6 +130,7 @@ def _inspect_data(options: Options) -> tuple[Dataset, Source]:
         started_s = time.process_time()
         data_set, summary = _read(options, guessed)
         listing_s = time.process_time() - started_s
+    readiness.check_settled(summary)
     train = data_set.read("train")
     lines = [summary.summary(), *(summary.details() if options.is_folder or options.kind else ())]
     declared = declared_data(data_set, summary) if options.is_folder else {}
@@ -207,9 +209,12 @@ def declared_data(dataset: DataSet, found: DatasetSummary) -> dict[str, Any]:
     declared: dict[str, Any] = {"channels": found.channels}
     if 1 < len(found.classes) <= MAX_DECLARED_CLASSES:
         declared["classes"] = list(found.classes)
-    # Each site derives a standard range from its own bit depth, so only other ranges are declared.
+    # Sites compare a standard range when they meet, so only other ranges are declared.
     ranges = [(one.low, one.high) for one in dataset.scales.values() if not one.is_usual]
-    if window := dataset.ct_window or (ranges[0] if len(ranges) == len(dataset.scales) == 1 else None):
+    window = ranges[0] if len(ranges) == len(dataset.scales) == 1 else None
+    if ct := dataset.scales.get(CT):
+        window = ct.low, ct.high
+    if window:
         declared["window"] = [int(value) if value.is_integer() else value for value in map(float, window)]
     return declared
 

@@ -112,7 +112,8 @@ def _scaled_by_site(settings: Experiment, own: DatasetSummary, others: Sequence[
     return tuple(
         kind
         for kind, scale in own.scales.items()
-        if (may_differ and kind in WIDE_KINDS) or any(one.scales.get(kind, scale) != scale for one in summaries if one)
+        if (may_differ and (kind in WIDE_KINDS or "window" in settings.data.per_site))
+        or any(one.scales.get(kind, scale) != scale for one in summaries if one)
     )
 
 

@@ -24,11 +24,11 @@ MUTANTS = (
         FORMATS + "test_a_voi_lut_of_any_form",
     ),
     Mutant(
-        "a site keeps the window of its CT",
+        "a site ignores the window of its CT",
         MEDICAL,
+        "len(windows) > 1 or is_uncompared",
         "len(windows) > 1 or isinstance(data.split, Own)",
-        "len(windows) > 1",
-        TESTS + "test_sites_map_ct_alike_whatever_their_files_ask_for",
+        TESTS + "test_a_site_takes_the_window_that_its_files_share",
     ),
     Mutant(
         "a transposed slice keeps the aspect of its pixels",

@@ -71,8 +71,8 @@ MUTANTS = (
     Mutant(
         "the range of the training part alone",
         FOLDER,
-        "scales = _scales(files,",
-        "scales = _scales({file: files[file] for file in train},",
+        "ranges = _ranges(files)",
+        "ranges = _ranges({file: files[file] for file in train})",
         f"{TESTS}/test_pixels.py::test_the_scale_is_that_of_all_pictures_of_both_parts",
     ),
     Mutant(

@@ -24,7 +24,7 @@ OF_CLASSIFIERS = ("classifier", "optimiser.lr")
 # Settings of data that comes from a site's files.
 OF_SITES = ("classes", "channels", "size", "window", "group_by", "label_file", "label_column", "label_map")
 OF_SITES += ("plane", "extra_images", "skip_unreadable", "archives", "zip_encoding", "train_on_all")
-OF_SITES += ("exclude", "masks", "part_folders", "file_column", "part_column")
+OF_SITES += ("exclude", "masks", "part_folders", "file_column", "part_column", "per_site")
 # The blocks that a setting or a value needs.
 BLOCKS = {
     "secure_sum": {"mode": {"name": "federated", "fraction": 1.0}},

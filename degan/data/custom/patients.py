@@ -11,6 +11,8 @@ from torch.utils.data import ConcatDataset, Subset
 
 from degan import user_code
 from degan.data.base import Source
+from degan.data.dataset_summary import Unsettled
+from degan.data.train_test import ONE_PART
 from degan.errors import DataError
 from degan.settings.schema.data import NONE
 
@@ -38,8 +40,10 @@ def set_groups(parts: Sequence[tuple[Source, np.ndarray]], ids: list[np.ndarray]
         patients.append(source.groups)
     counts = [(int(np.isin(part, patients[0]).sum()), len(part)) for part in patients[1:]]
     return [
-        f"{count:,} of {total:,} {name} samples are from patients who also have training samples, so the {name} "
-        "results are too good"
+        Unsettled(
+            f"{count:,} of {total:,} {name} samples are from patients who also have training samples, so the {name} "
+            f"results are too good; {ONE_PART}"
+        )
         for (count, total), name in zip(counts, ("test", "validation"), strict=False)
         if count
     ]

@@ -28,7 +28,7 @@ from degan.data.custom.patients import patients_of, set_groups
 from degan.data.custom.raw_contents import is_reproducible
 from degan.data.custom.sample import BYTES, EIGHT_BITS, UNSCALED, ParsedSample, common, format_shape, read
 from degan.data.data_set import DIGEST_DIGITS, PARTS, DataSet
-from degan.data.dataset_summary import LeftOut
+from degan.data.dataset_summary import LeftOut, Unsettled
 from degan.data.declared import UNUSED_WINDOW, ClassMap, class_map
 from degan.data.discarded import Discarded
 from degan.data.history import Rules, SampleRecord
@@ -186,6 +186,8 @@ def build_data_set(datasets: Sequence[Any], data: Data = _DEFAULT_SETTINGS, vali
         )
 
     scales = _scales(ranges, data, past)
+    if not data.window and len(shape) == 3 and (problem := ranges.ct_without_window(scales)):
+        warnings.append(Unsettled(problem))
     source_of = functools.partial(CustomSource, classes=classes.names, sample_shape=shape, scales=scales)
     sources = {"train": source_of(train, labels[0]), "test": source_of(test, labels[1])}
     if valid is not None:
@@ -528,7 +530,8 @@ def _value_warnings(ranges: Ranges, shape: tuple[int, ...], data: Data) -> Itera
     for kind, (low, high) in ranges.items():
         span = f"from {low:.3g} to {high:.3g}"
         scale = ranges.scales().get(kind, Scale(0, 255))
-        if kind == UNSCALED and (low >= 0 or low < -1.5 or high > 1.5):
+        # `degan.models.reach` refuses wider values where they are wrong.
+        if kind == UNSCALED and low >= 0 and high <= 1.5 and user_code.optional_part("classifier") is None:
             fix = "scale them, for instance by torchvision's Normalize"
             yield f"the values are {span}, but a generator's are from -1 to 1; {fix}"
         if kind != UNSCALED and high - low < _MIN_SPAN * (scale.high - scale.low):
@@ -543,7 +546,8 @@ def _part_warnings(
 ) -> Iterator[str]:
     """Yield warnings about the test set and about the labels. `classes` is empty if the classes are declared."""
     if test.labels and test.labels[0].value is None and train.labels[0].value is not None and classes:
-        yield f"the test samples have no labels, so all are treated as class {classes[0]}"
+        fix = "give them labels, or return only the training samples"
+        yield Unsettled(f"the test samples have no labels, so all are treated as class {classes[0]}; {fix}")
     if train.digest == test.digest:
         yield "the test samples are the training samples, so the metrics say nothing about new ones"
     if 0 not in labels and classes:

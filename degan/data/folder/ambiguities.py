@@ -9,13 +9,15 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from degan.data.dataset_summary import Unsettled
 from degan.data.folder.layout import SPLIT_TABLE, FolderLayout, as_one_class
 from degan.data.folder.layout_warnings import STYLEGAN_IMAGE, is_shard_folder
 from degan.data.folder.shards import series_of, without_hub_affix
-from degan.data.folder.tree import Folder, is_hidden
+from degan.data.folder.tree import Folder, is_hidden, stem_of
 from degan.data.guesses import Guesses, line
 from degan.data.history import Rules
 from degan.data.names import few
+from degan.errors import UsageError
 from degan.settings.schema.data import FOLDER, NONE, Data
 
 _NUMBERED_FOLDER = re.compile(r"\d{3,}|(?:.*[-_ ])?(?:shard|part|batch|chunk|images?|data)[-_ ]?\d+", re.IGNORECASE)
@@ -27,6 +29,9 @@ _IMAGE_FOLDER = re.compile(r"(?:jpeg)?(?:images?|imgs?|jpe?g|png)(?![a-z]).*", r
 _LIST_FOLDER = re.compile(r"meta(?:data)?|labels?|annotations?|splits?|lists?|imagesets", re.IGNORECASE)
 _TRAINING_LIST = re.compile(r"(?:train|split|partition|setid).*\.(?:txt|csv|json|mat)$", re.IGNORECASE)
 _MAX_ENTRIES_OUTSIDE = 1000
+# Such a file may hold indices instead of names.
+_CERTAIN_LIST = re.compile(r"^\.\./|(?:split|partition|setid)[^/]*$|\.mat$", re.IGNORECASE)
+_SEARCHED_BYTES = 2**16
 
 
 def resolve(layout: FolderLayout, tree: Folder, others: Sequence[str], data: Data, guesses: Guesses) -> FolderLayout:
@@ -94,15 +99,32 @@ def _question_archives(layout: FolderLayout, may_be_classes: bool, guesses: Gues
 
 
 def _question_holdout(tree: Folder, others: Sequence[str], layout: FolderLayout, guesses: Guesses) -> None:
-    """Warn of files that may hold the published split, such as Food-101's meta/test.txt."""
+    """Ask about files that may hold the published split, such as Food-101's meta/test.txt."""
     outside = (path for path in tree.members if path.startswith("../"))
     paths = [*others, *outside, *_lists_beside(tree.root)]
     lists = [one for one in paths if _SPLIT_LIST.search(os.path.basename(one))]
-    if lists := [one for one in lists if not layout.lists.is_used(tree.root, one)]:
-        guesses.warn(
-            f"degan holds out its own test images, and does not read {few(lists)}; to confirm, write "
-            f"{line('part_column', NONE)}; for a published split, {SPLIT_TABLE}"
-        )
+    lists = [one for one in lists if not layout.lists.is_used(tree.root, one)]
+    if not lists:
+        return
+    text = (
+        f"degan holds out its own test images, and does not read {few(lists)}; to confirm, write "
+        f"{line('part_column', NONE)}; for a published split, {SPLIT_TABLE}"
+    )
+    stems = {stem_of(os.path.basename(file.path)) for file in tree.all_images()}
+    is_certain = any(_CERTAIN_LIST.search(one) or _names_images(tree, one, stems) for one in lists)
+    guesses.warn(Unsettled(text) if is_certain else text)
+
+
+def _names_images(tree: Folder, path: str, stems: set[str]) -> bool:
+    """Whether the start of a file has the name of an image, with or without its folder and suffix."""
+    try:
+        with tree.on_disk(path) as file, open(file, "rb") as stream:
+            text = stream.read(_SEARCHED_BYTES).decode(errors="ignore").replace("\0", "")
+    except OSError, UsageError:
+        return False
+    names = [name.strip() for name in re.split(r"[\n\t,;\"'/\\]", text)]
+    names += [word for name in names for word in name.split()]
+    return any(name in stems or os.path.splitext(name)[0] in stems for name in names)
 
 
 def _lists_beside(root: Path) -> Iterator[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
-from degan.data.dataset_summary import LeftOut
+from degan.data.dataset_summary import LeftOut, Unsettled
 from degan.data.declared import UNUSED_PLANE
 from degan.data.folder.image_format import ImageMetadata
 from degan.data.folder.parts import OTHER_CLASS, ImageRecord, LabelledFiles
@@ -14,15 +14,16 @@ from degan.data.folder.reading import (
     CAPTURE,
     LOCALISER,
     MASK,
-    NOT_HOUNSFIELD,
     SCREEN,
     SECTION,
+    TEXT,
+    UNCHECKED,
     WITHOUT_PROFILES,
     Reading,
 )
 from degan.data.folder.tree import ImageFile
-from degan.data.names import shown
-from degan.data.pixels import CT, HOUNSFIELD, WIDE_KINDS, Scale
+from degan.data.names import few, shown
+from degan.data.pixels import CT, HOUNSFIELD, Scale, ask_for_window
 from degan.errors import DataError
 from degan.settings.schema.data import Data, Own
 
@@ -34,6 +35,8 @@ REASONS = {
     SCREEN: "dose screen or other screen capture",
 }
 OTHER_PLANE = "image of another plane than data.plane"
+WITH_TEXT = "image with burned-in text"
+_KEEP_TEXT = f"if the text identifies nobody, set data.extra_images: [{TEXT}]"
 
 
 def select(
@@ -45,15 +48,18 @@ def select(
         facts: the metadata of all files with a header.
 
     Raises:
-        DataError: no image is in `data.plane`.
+        DataError: no image remains.
     """
     images = _images(labelled.records, facts)
     extras = _auxiliary_images(images, data)
     if reading.is_first:
-        return labelled._replace(warnings=[*labelled.warnings, *_version_1_warnings(extras, data)])
+        warnings = [*_version_1_warnings(extras, data), *_text_warnings(labelled, images, {}, data)]
+        return labelled._replace(warnings=[*labelled.warnings, *warnings])
 
-    reasons = _skip_reasons(images, extras, data)
+    reasons = _skip_reasons(images, extras, data, reading)
     if images and len(reasons) == len(images):
+        if WITH_TEXT in reasons.values():
+            raise DataError(f"all images declare text in their pixels (BurnedInAnnotation); {_KEEP_TEXT}")
         raise DataError(f"data.plane: none of the images is {data.plane}; set it to their plane, or remove it")
     records = _drop_records(labelled.records, reasons, left_out)
 
@@ -70,7 +76,12 @@ def select(
         names=tuple(labelled.names[label] for label in kept_labels),
         records=[record._replace(label=new_labels[record.label]) for record in records],
         valid=[record._replace(label=new_labels[record.label]) for record in valid],
-        warnings=[*labelled.warnings, *_type_warnings(samples, extras, facts, data), *_plane_warnings(samples, data)],
+        warnings=[
+            *labelled.warnings,
+            *_type_warnings(samples, extras, facts, data),
+            *_text_warnings(labelled, images, reasons, data),
+            *_plane_warnings(samples, data),
+        ],
     )
 
 
@@ -85,21 +96,21 @@ def select_valid(
     if reading.is_first:
         return labelled
     images = _images([*labelled.records, *labelled.valid], facts)
-    return labelled._replace(
-        valid=_drop_records(labelled.valid, _skip_reasons(images, _auxiliary_images(images, data), data), left_out)
-    )
+    reasons = _skip_reasons(images, _auxiliary_images(images, data), data, reading)
+    return labelled._replace(valid=_drop_records(labelled.valid, reasons, left_out))
 
 
 def ct_scale(files: Mapping[ImageFile, ImageMetadata], data: Data, reading: Reading) -> dict[str, Scale]:
     """Return the common scale of all CT, unless `data.window` sets it.
 
-    This is the files' window if all have the same one. A site cannot know the other sites' windows, so it uses the full
-    Hounsfield range.
+    This is the files' window if all have the same one, and else the full range, with which no new run starts. A site
+    that does not compare its window with those of the others takes the full range too.
     """
     windows = {metadata.window for metadata in files.values() if metadata.window}
     if not windows or data.window or reading.is_first:
         return {}
-    return {CT: HOUNSFIELD if len(windows) > 1 or isinstance(data.split, Own) else Scale(*windows.pop())}
+    is_uncompared = isinstance(data.split, Own) and (reading.version <= UNCHECKED or data.is_external)
+    return {CT: HOUNSFIELD if len(windows) > 1 or is_uncompared else Scale(*windows.pop())}
 
 
 def digest_suffix(files: Mapping[ImageFile, ImageMetadata], data: Data, reading: Reading) -> bytes:
@@ -113,54 +124,23 @@ def digest_suffix(files: Mapping[ImageFile, ImageMetadata], data: Data, reading:
     return suffix
 
 
-def check_units(files: Mapping[ImageFile, ImageMetadata], data: Data) -> None:
-    """Refuse CT that would get the Hounsfield range although it holds another quantity. Raises DataError."""
-    others = [file for file, facts in files.items() if facts.other_unit in NOT_HOUNSFIELD]
-    if others and not data.window:
-        raise DataError(
-            f"data.window: {_in_other_unit(others)}, so their range is unknown; set data.window to the values that are "
-            "black and white, or list the files in data.exclude"
-        )
-
-
-def of_units(files: Mapping[ImageFile, ImageMetadata], data: Data) -> Iterator[str]:
-    """Warn of CT in another unit that is scaled like Hounsfield units: in a stored run, or if the unit is unknown."""
-    others = [file for file, facts in files.items() if facts.other_unit]
-    if others and not data.window:
-        yield (
-            f"{_in_other_unit(others)}, but are scaled as Hounsfield units; if that is wrong, start a run with "
-            "data.window, or list them in data.exclude"
-        )
-    elif others and any(facts.window and not facts.other_unit for facts in files.values()):
-        yield f"{_in_other_unit(others)}, but share data.window with CT in Hounsfield units; data.exclude omits them"
-
-
-def _in_other_unit(files: Sequence[ImageFile]) -> str:
-    return f"{len(files):,} CT files ({shown(files[0].path)}) have no window, and their RescaleType is not HU"
-
-
-def range_warnings(files: Mapping[ImageFile, ImageMetadata], scales: Mapping[str, Scale], data: Data) -> Iterator[str]:
-    """Yield warnings about ranges that `data.window` should replace."""
-    if data.window:
+def ct_warnings(files: Mapping[ImageFile, ImageMetadata], scales: Mapping[str, Scale], data: Data) -> Iterator[str]:
+    """Ask for `data.window` if the CT files do not give one range, and warn of a window over different units."""
+    windows = {metadata.window for metadata in files.values() if metadata.window}
+    if others := [file for file, metadata in files.items() if metadata.other_unit]:
+        problem = f"{len(others):,} CT files ({shown(others[0].path)}) have no window, and their RescaleType is not HU"
+        if not data.window:
+            fix = "set data.window to the values that are black and white, or list the files in data.exclude"
+            yield Unsettled(f"{problem}, so their range is unknown; {fix}")
+        elif any(metadata.window and not metadata.other_unit for metadata in files.values()):
+            yield f"{problem}, but share data.window with CT in Hounsfield units; data.exclude omits them"
+    elif data.window:
         return
-    windows = {Scale(*metadata.window) for metadata in files.values() if metadata.window}
-    is_site = isinstance(data.split, Own)
-    if CT in scales and windows - {scales[CT]}:
-        yield (
-            f"all CT images are scaled by {scales[CT]} HU, and not by the windows in their files; data.window selects "
-            "a range, such as [-160, 240] for soft tissue"
-        )
+    elif windows and scales.get(CT) == HOUNSFIELD:
+        problem = "the CT images have no common window, and their whole range leaves a tissue few grey levels"
+        yield Unsettled(f"{problem}; {ask_for_window(HOUNSFIELD)}")
     elif CT not in scales and len(windows) > 1:
         yield f"the CT images have {len(windows):,} different windows; set data.window to use the same one for all"
-    elif CT not in scales and is_site and windows - {HOUNSFIELD}:
-        yield "CT is scaled by the window of this site's files; a new run would scale it identically at all sites"
-
-    for kind in WIDE_KINDS if is_site else ():
-        if kind in scales and not scales[kind].is_usual:
-            yield (
-                f"{kind} are scaled by {scales[kind]}, the range of this site's images, but other sites have other "
-                "ranges; set data.window to use the same one everywhere"
-            )
 
 
 def _images(
@@ -172,12 +152,45 @@ def _images(
 
 
 def _skip_reasons(
-    images: Mapping[ImageFile, ImageMetadata | None], extras: Mapping[ImageFile, str], data: Data
+    images: Mapping[ImageFile, ImageMetadata | None], extras: Mapping[ImageFile, str], data: Data, reading: Reading
 ) -> dict[ImageFile, str]:
+    reasons = dict.fromkeys(_with_text(images, data) if reading.version > UNCHECKED else (), WITH_TEXT)
     off_plane = [
         file for file, metadata in images.items() if data.plane and metadata and set(metadata.planes) - {data.plane}
     ]
-    return dict.fromkeys(off_plane, OTHER_PLANE) | {file: REASONS[image_type] for file, image_type in extras.items()}
+    reasons |= dict.fromkeys(off_plane, OTHER_PLANE)
+    return reasons | {file: REASONS[image_type] for file, image_type in extras.items()}
+
+
+def _with_text(images: Mapping[ImageFile, ImageMetadata | None], data: Data) -> list[ImageFile]:
+    """Return the files that declare burned-in text, unless the user accepts it."""
+    if TEXT in data.extra_images:
+        return []
+    return [file for file, metadata in images.items() if metadata and metadata.has_text]
+
+
+def _text_warnings(
+    labelled: LabelledFiles,
+    images: Mapping[ImageFile, ImageMetadata | None],
+    reasons: Mapping[ImageFile, str],
+    data: Data,
+) -> Iterator[str]:
+    """Report the files that declare burned-in text. A class must not vanish with them, unless other sites have it."""
+    files = _with_text(images, data)
+    declare = "DICOM files declare text in their pixels (BurnedInAnnotation)"
+    if used := [file for file in files if file not in reasons]:
+        yield f"{len(used):,} {declare}, which this run learns ({shown(used[0].path)}); a new run leaves them out"
+    if not (dropped := {file for file in files if reasons.get(file) == WITH_TEXT}):
+        return
+
+    text = f"{len(dropped):,} {declare}, and are left out"
+    emptied = {one.label for one in labelled.records if one.file in dropped}
+    emptied -= {one.label for one in labelled.records if one.file in images and one.file not in reasons}
+    if emptied and not (isinstance(data.split, Own) and data.classes):
+        names = few([labelled.names[label] for label in sorted(emptied)])
+        yield Unsettled(f"{text}, so {names} has no images; {_KEEP_TEXT}, or else add them to data.exclude")
+    else:
+        yield f"{text}; {_KEEP_TEXT}"
 
 
 def _drop_records(
@@ -236,10 +249,11 @@ def _type_warnings(
             )
         used = [file for file, header in samples.items() if header.image_type == image_type]
         if used and image_type not in data.extra_images and (image_type != CAPTURE or is_mixed):
-            yield (
+            text = (
                 f"{len(used):,} files of the type {reason} are samples, because no acquired image accompanies them "
                 f"({shown(used[0].path)}); check that they show no names, and set data.extra_images: [{image_type}]"
             )
+            yield Unsettled(text) if image_type == SCREEN else text
 
 
 def _plane_warnings(samples: Mapping[ImageFile, ImageMetadata], data: Data) -> Iterator[str]:

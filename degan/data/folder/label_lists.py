@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from degan.data.dataset_summary import LeftOut
+from degan.data.dataset_summary import LeftOut, Unsettled
 from degan.data.declared import count_declared
 from degan.data.folder import released_rules, split_column, tables
 from degan.data.folder.released_rules import (
@@ -263,10 +263,8 @@ class LabelLists(Lists):
         pairs = parse_stylegan(text, where)
         if pairs == []:
             if _has_several_labels(text):
-                self._guesses.warn(
-                    f"{shown(path)} gives an image several labels, so all labels are dropped; for classes, "
-                    f"give each image one label; to confirm, write {line('label_column', NONE)}"
-                )
+                problem = f"{shown(path)} gives an image several labels, so all labels are dropped"
+                self._guesses.require(f"{problem}; for classes, give each image one label", "label_column", NONE)
             self.labels |= {file.path: SINGLE_CLASS for file in place.all_images()}
             self.used[path] = ["labels"]
         elif pairs:
@@ -373,9 +371,10 @@ class LabelLists(Lists):
         """An image has one class. Say what becomes of its other labels."""
         several = f"{shown(path)} gives an image several labels"
         if table.overlong and column == len(table.titles) - 1:
-            self._guesses.warn(
-                f"{several} ({few(table.overlong)}), and all but the first are dropped; give each image one label"
-            )
+            text = f"{several} ({few(table.overlong)}), and all but the first are dropped; give each image one label"
+            if "labels" not in self._named_columns:
+                text = Unsettled(f"{text}; to confirm, write {line('label_column', table.titles[column])}")
+            self._guesses.warn(text)
         if listed := _combinations(set(table.values(column))):
             self._guesses.warn(
                 f"{several} ({shown(listed[0])}), and each combination is a class; give each image one label"
@@ -385,10 +384,8 @@ class LabelLists(Lists):
         others = [one for one, stem in enumerate(stems) if one != column and stem == stems[column]]
         others = list(filter(table.values, others))
         if others and "labels" not in self._named_columns:
-            self._guesses.warn(
-                f"{several}, and those of {table.listed(others)} are dropped; to confirm, write "
-                f"{line('label_column', table.titles[column])}"
-            )
+            problem = f"{several}, and those of {table.listed(others)} are dropped"
+            self._guesses.require(problem, "label_column", table.titles[column])
 
     def _skip_unreadable(self, error: UsageError, place: Folder, has_labels: bool) -> None:
         """Warn of an unreadable list if class folders exist and nothing suggests that it has labels; else raise."""
@@ -532,9 +529,10 @@ class LabelLists(Lists):
                 self.labels.pop(file.path, None)
             self._skip_list(AmbiguousList(error, place))
         elif use == "split":
-            self._guesses.note(f"a column of parts is not used ({error})", "part_column", NONE)
-        else:
-            self._guesses.warn(f"a column of patients is not used, so a patient may be in two parts: {error}")
+            self._guesses.require(f"a column of parts is not used ({error})", "part_column", NONE)
+        elif self._data.group_by is None and self._data.needs_patients:
+            problem = f"a column of patients is not used, so a patient may be in two parts ({error})"
+            self._guesses.require(problem, "group_by", NONE)
 
 
 def format_use(use: str, column: ListColumn) -> str:

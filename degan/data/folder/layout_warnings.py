@@ -6,7 +6,7 @@ import os
 import re
 from collections.abc import Iterator
 
-from degan.data.dataset_summary import DAMAGED, NO_PART, OUTSIDE_CLASSES, UNLISTED, LeftOut
+from degan.data.dataset_summary import DAMAGED, NO_PART, OUTSIDE_CLASSES, UNLISTED, LeftOut, Unsettled
 from degan.data.discarded import GREYED, Discarded
 from degan.data.folder.image_format import ImageMetadata
 from degan.data.folder.label_lists import MISSING, SINGLE_CLASS, STYLEGAN_FOLDER
@@ -15,7 +15,7 @@ from degan.data.folder.packed import NESTED_ARCHIVE
 from degan.data.folder.parts import AssignedSamples
 from degan.data.folder.tree import BROKEN_LINK, Folder, ImageFile, heic_fix
 from degan.data.generated import GENERATED
-from degan.data.guesses import line
+from degan.data.guesses import Guesses, line
 from degan.data.history import Rules
 from degan.data.names import few, shown
 from degan.data.pixels import COLOUR, WIDE_KINDS, Scale, choose_scale
@@ -41,6 +41,10 @@ _TABLE_REASONS = ("suffix .csv", "suffix .xlsx", "suffix .tsv", "suffix .xls", "
 _COMPANION = re.compile(
     r"suffix \.(?:bib|bval|bvec|cache|caption|cff|cfg|cls|csv|db|docx?|html?|ini|ipynb|jsonl?|lock|log|m|md|md5|ods|py"
     r"|msgpack|rst|sh|sha256|toml|tsv|txt|xlsx?|xml|ya?ml|bz2|gz|parquet|pq|tar|tgz|xz|zip)"
+)
+# A folder such as patient_07, sub-01, Case 3 or P0012.
+_PATIENT_FOLDER = re.compile(
+    r"(?:^|[\W_])(?:patient|pat|pt|subject|subj|sub|participant|person|proband|donor|case|p|id)[\W_]*\d", re.IGNORECASE
 )
 _LABEL_HINT = re.compile("label|diagnos|finding|befund|ground.?truth", re.IGNORECASE)
 
@@ -117,9 +121,13 @@ def is_shard_folder(folder: Folder) -> bool:
     return bool(folder.files) and not folder.filled and all(_IN_SHARD_FOLDER.search(one.path) for one in folder.files)
 
 
-def subfolder_warnings(layout: FolderLayout, parts: AssignedSamples, data: Data) -> Iterator[str]:
+def subfolder_warnings(layout: FolderLayout, parts: AssignedSamples, data: Data, guesses: Guesses) -> Iterator[str]:
     """Warn, in one line, of sub-folders of the classes that may be classes themselves, or patients."""
     patients = list(_patient_warnings(layout, parts, data))
+    if any(isinstance(one, Unsettled) for one in patients):
+        guesses.propose("group_by", FOLDER)
+        yield from patients
+        return
     first, *others = layout.classes
     inside = _subfolder_names(first)
     is_open = bool(others) and data.label_column is None
@@ -156,23 +164,26 @@ def _nested(layout: FolderLayout) -> list[str]:
 
 def _patient_warnings(layout: FolderLayout, parts: AssignedSamples, data: Data) -> Iterator[str]:
     """Warn of sub-folders that may be patients, and that span the training and test sets."""
-    if (
-        data.group_by is None
-        and not any(parts.assignment.samples.patients)
-        and (layout.lists.labels or layout.tested is None)
-    ):
-        trained, tested = ({layout.folder_of(one.file) for one in parts.of(is_test)} for is_test in (False, True))
-        # A small number of sub-folders more often means image types than patients.
+    if data.group_by is not None or any(parts.assignment.samples.patients):
+        return
+    if layout.tested is not None and not layout.lists.labels:
+        return
+    trained, tested = ({layout.folder_of(one.file) for one in parts.of(is_test)} for is_test in (False, True))
+    if not (trained & tested) - {""}:
+        return
+
+    folders = trained | tested
+    text = (
+        f"the images are in {len(folders):,} folders, and test images come from folders that are trained on; if each "
+        f"folder is a patient, set {line('group_by', FOLDER)}"
+    )
+    if 2 * sum(bool(_PATIENT_FOLDER.search(name)) for name in folders) > len(folders) > len(parts.names):
+        yield Unsettled(f"{text}, or else {line('group_by', NONE)}")
+    elif data.label_column != NONE and not all(map(STYLEGAN_FOLDER.fullmatch, trained)):
+        # Without labels these are the class folders. A small number of sub-folders more often means image types.
         min_folders = len(parts.names) if layout.lists.labels else max(len(parts.names), _FEW_FOLDERS)
-        if (
-            len(trained) > min_folders
-            and (trained & tested) - {""}
-            and not all(map(STYLEGAN_FOLDER.fullmatch, trained))
-        ):
-            yield (
-                f"the images are in {len(trained | tested):,} folders, and test images come from folders that are "
-                "trained on; if each folder is a patient, set data.group_by: folder"
-            )
+        if len(trained) > min_folders:
+            yield text
 
 
 def file_warnings(files: dict[ImageFile, ImageMetadata], scales: dict[str, Scale]) -> Iterator[str]:
@@ -186,12 +197,6 @@ def file_warnings(files: dict[ImageFile, ImageMetadata], scales: dict[str, Scale
     if animated := [file for file, metadata in files.items() if metadata.is_animation]:
         yield (
             f"{len(animated):,} files hold several images, of which only the first is used ({shown(animated[0].path)})"
-        )
-
-    if with_text := [file for file, metadata in files.items() if metadata.has_text]:
-        yield (
-            f"{len(with_text):,} DICOM files have text in their pixels (BurnedInAnnotation), which a model can learn; "
-            f"remove it if it identifies a patient ({shown(with_text[0].path)})"
         )
 
     decoded = [(file, metadata.kind, metadata.values) for file, metadata in files.items() if metadata.values]

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from degan.data import train_test
-from degan.data.dataset_summary import NO_PART, LeftOut
+from degan.data.dataset_summary import NO_PART, LeftOut, Unsettled
 from degan.data.declared import class_map, find_class_index
 from degan.data.folder.image_format import ImageMetadata
 from degan.data.folder.layout import FolderLayout
@@ -20,9 +20,9 @@ from degan.data.folder.patients import PatientResolver
 from degan.data.folder.tree import ImageFile
 from degan.data.history import Rules, short_hash
 from degan.data.names import normal, shown
-from degan.data.train_test import COPY, MIN_TEST_IMAGES, Assignment, Past, SampleTable, SplitRules
+from degan.data.train_test import COPY, MIN_TEST_IMAGES, ONE_PART, Assignment, Past, SampleTable, SplitRules
 from degan.errors import DataError
-from degan.settings.schema.data import Data, Own
+from degan.settings.schema.data import NONE, Data, Own
 
 NO_IMAGE = "DICOM file that is not an image"
 BLANK = "blank slice"
@@ -185,19 +185,16 @@ class PartAssigner:
 
         is_sliced = parts.unit == "slice" and any(parts.is_test) and len(set(samples.files)) < len(records)
         named = self.patients.named([record.file for record in records], facts)
-        parts.warnings = [
-            *self.labelled.warnings,
-            *(
-                ["no class has a second volume, so test slices come from volumes that are trained on"]
-                if is_sliced
-                else []
-            ),
-            *parts.warnings,
-            *(
-                train_test.patient_warnings(patients, parts.is_test)
-                or train_test.patient_warnings(named, parts.is_test)
-            ),
-        ]
+        overlaps = train_test.patient_warnings(patients, parts.is_test)
+        if not overlaps:
+            # The user has chosen another unit than these patients.
+            ignored = train_test.patient_warnings(named, parts.is_test)
+            overlaps = [one.removesuffix(f"; {ONE_PART}") for one in ignored]
+        if is_sliced:
+            sliced = "no class has a second volume, so test slices come from volumes that are trained on"
+            fix = "add volumes, or write data.group_by: none"
+            overlaps.insert(0, sliced if self.data.group_by == NONE else Unsettled(f"{sliced}; {fix}"))
+        parts.warnings = [*self.labelled.warnings, *parts.warnings, *overlaps]
         if any(patients) and (count := patients.count("")):
             parts.warnings.append(f"{count:,} images have no patient, so each counts as a separate patient")
         return AssignedSamples(self.labelled.names, records, parts, origin)
@@ -216,10 +213,8 @@ class PartAssigner:
         for name, is_test in (("training", False), ("test", True)):
             others = set(parts.select(parts.assignment.samples.patients, is_test)) - {""}
             if shared := sum(patient in others for patient in valid.samples.patients):
-                valid.warnings.append(
-                    f"{shared:,} of {len(valid.kept):,} validation images are from patients who also have {name} "
-                    "images; keep each patient in one part"
-                )
+                problem = f"{shared:,} of {len(valid.kept):,} validation images are from patients who also have {name}"
+                valid.warnings.append(Unsettled(f"{problem} images; {ONE_PART}"))
         return AssignedSamples(parts.names, [records[position] for position in valid.kept], valid)
 
     def _list(

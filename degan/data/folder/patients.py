@@ -12,7 +12,7 @@ from degan.data.folder.image_format import IDENTIFIERS, ImageMetadata, hash_iden
 from degan.data.folder.label_lists import ListColumn, format_use
 from degan.data.folder.layout import FolderLayout, as_one_class
 from degan.data.folder.tree import ImageFile
-from degan.data.guesses import MIN_PATIENTS, Guesses, line, warn_of_id_columns
+from degan.data.guesses import MIN_PATIENTS, Guesses, line, question_id_columns
 from degan.data.history import Rules
 from degan.data.names import few, shown
 from degan.data.tables.headers import normalise_header
@@ -112,7 +112,7 @@ class PatientResolver:
             for column in layout.lists.others:
                 columns.setdefault(column.title, {}).update(column.values)
             values = {title: [by_path.get(file.path, "") for file in labels] for title, by_path in columns.items()}
-            warn_of_id_columns(values, list(labels.values()), guesses)
+            question_id_columns(values, list(labels.values()), data, guesses)
 
     def of(self, files: Sequence[ImageFile], facts: Mapping[ImageFile, ImageMetadata]) -> list[str]:
         """Return the patient of each file; "" if it is unknown."""

@@ -20,11 +20,12 @@ from degan.data.archives.index import format_of
 from degan.data.archives.member import on_disk, open_file
 from degan.data.base import Content, Indices, Source, as_digests, scale_pixels, sha256_of
 from degan.data.data_set import DIGEST_DIGITS, PARTS, DataSet, Part, root_of
-from degan.data.dataset_summary import DAMAGED, UNREADABLE, LeftOut
+from degan.data.dataset_summary import DAMAGED, UNREADABLE, LeftOut, Unsettled
 from degan.data.declared import UNUSED_WINDOW
+from degan.data.discarded import EXTRA_CHANNEL
 from degan.data.extras import BY_CODE
 from degan.data.folder import ambiguities, header_rules, layout, layout_warnings, packed, patients
-from degan.data.folder.check import ImageScanner, read_extremes, unreadable_error
+from degan.data.folder.check import SKIP_UNREADABLE, ImageScanner, read_extremes, unreadable_error
 from degan.data.folder.image_format import ImageFormat, ImageMetadata
 from degan.data.folder.parts import AssignedSamples, ImageRecord, LabelledFiles, PartAssigner, content_digest, label
 from degan.data.folder.reading import LATEST, WITHOUT_PROFILES, Reading
@@ -89,7 +90,7 @@ def folder(data: Data, formats: Sequence[ImageFormat]) -> DataSet:
 
     stored = unrecorded_runs.ancestor_without_history(data, root)
     ancestor = first_release.recover_history(build, *stored) if stored else None
-    data_set = build(None, Rules.CURRENT, ancestor=ancestor, is_new=not unrecorded_runs.first_release_info(data))
+    data_set = build(None, Rules.CURRENT, ancestor=ancestor)
     return replace(data_set, warnings=[*data_set.warnings, _UNKNOWN_ANCESTOR]) if stored and not ancestor else data_set
 
 
@@ -102,7 +103,6 @@ def _build(
     existed: Callable[[ImageFile], bool] | None = None,
     version: int = LATEST,
     ancestor: History | None = None,
-    is_new: bool = False,
 ) -> DataSet:
     """Build the dataset of a folder.
 
@@ -111,7 +111,6 @@ def _build(
         existed: selects the files to use; None for all.
         version: the version of the decoding rules, unless the history has one.
         ancestor: the reconstructed history of `init_from`, if that run kept none.
-        is_new: whether the run has not trained yet, so that no scaling has to be kept.
     """
     left_out = LeftOut()
     guesses = Guesses()
@@ -178,15 +177,14 @@ def _build(
         # Only its pixels show whether an RGB file loses colour.
         rgb = [file for file, metadata in files.items() if metadata.kind == COLOUR and file.reader is None]
         files |= scanner.check(rgb, rgb)
-    if is_new:
-        header_rules.check_units(files, data)
     revision = header_rules.digest_suffix(files, data, reading)
     contents = {part: revision + _digest_input(records[part], parts.names, files) for part in PARTS}
     digest_input = [b"\0part\0" + content for content in contents.values()]
 
     # A resumed run keeps its number of channels and its scaling.
     has_colour = any(metadata.kind == COLOUR for metadata in files.values())
-    scales = _scales(files, data, is_site=isinstance(data.split, Own) and not is_first_release)
+    ranges = _ranges(files)
+    scales = _scales(ranges, files, data, is_site=isinstance(data.split, Own) and not is_first_release)
     scales |= header_rules.ct_scale(files, data, reading)
     properties = _FolderProperties(
         root=root,
@@ -219,8 +217,9 @@ def _build(
         # The weights do not depend on the validation set, so a problem with it is only a warning.
         valid_warnings = [f"the validation part is not used: {error}"]
 
-    scale_warnings = [*header_rules.of_units(files, data), *header_rules.range_warnings(files, properties.scales, data)]
-    windows = Counter(metadata.window for metadata in files.values() if metadata.window)
+    scale_warnings = list(header_rules.ct_warnings(files, properties.scales, data))
+    if not data.window and (problem := ranges.ct_without_window(properties.scales)):
+        scale_warnings.append(Unsettled(problem))
     return DataSet(
         read,
         parts=parts.origin,
@@ -234,7 +233,7 @@ def _build(
             *layout_warnings.class_warnings(folder_layout, parts, data, left_out),
             *layout_warnings.skipped_warnings(left_out, rules),
             *valid_warnings,
-            *layout_warnings.subfolder_warnings(folder_layout, parts, data),
+            *layout_warnings.subfolder_warnings(folder_layout, parts, data, guesses),
             *layout_warnings.file_warnings(files, {} if model else properties.scales),
             *layout_warnings.loss_warnings(files, properties.channels),
             *([] if model else scale_warnings),
@@ -243,7 +242,6 @@ def _build(
         content=lambda: digest_input,
         history=current,
         changes=changes,
-        ct_window=windows.most_common(1)[0][0] if windows else None,
         valid=valid,
         proposed=guesses.proposed,
         files=len(files) + len(labelled.valid),
@@ -294,7 +292,7 @@ def _valid_source(
 def _drop_unreadable(
     labelled: LabelledFiles, scanner: ImageScanner, left_out: LeftOut, guesses: Guesses
 ) -> LabelledFiles:
-    """Drop unreadable medical files if every class has ordinary images, on which earlier releases trained."""
+    """Drop unreadable medical files if every class has ordinary images, so that a run on those alone can resume."""
     medical = [record.file for record in labelled.records if record.file.reader is not None]
     classes = {record.label for record in labelled.records}
     if classes != {record.label for record in labelled.records if record.file.reader is None}:
@@ -304,7 +302,8 @@ def _drop_unreadable(
     except DataError as error:
         failed = {file for file in medical if not scanner.is_scanned(file)}
         left_out.add(UNREADABLE, *(file.path for file in medical if file in failed))
-        guesses.warn(f"{len(failed):,} DICOM or NIfTI files are left out: {error}")
+        problem = str(error).removesuffix(f"; {SKIP_UNREADABLE}")
+        guesses.warn(Unsettled(f"{len(failed):,} DICOM or NIfTI files are left out: {problem}; {SKIP_UNREADABLE}"))
         return labelled._replace(records=[record for record in labelled.records if record.file not in failed])
     return labelled
 
@@ -401,7 +400,10 @@ class FolderSource(Source):
 
     def content(self) -> Content:
         model = [] if self._common.model is None else [repr(self._common.model).encode()]
-        return [repr(sorted(self._common.scales.items())).encode(), self._content, *model]
+        # Keeps this key of cached networks apart from that of a decoder that made transparent pixels black.
+        has_alpha = any(EXTRA_CHANNEL in metadata.losses for metadata in self._common.files.values())
+        background = [b"on white"] if has_alpha else []
+        return [repr(sorted(self._common.scales.items())).encode(), self._content, *model, *background]
 
     def sample_digests(self) -> np.ndarray:
         return as_digests(self.file_digests)
@@ -463,11 +465,15 @@ def _digest_input(
     )
 
 
-def _scales(files: dict[ImageFile, ImageMetadata], data: Data, is_site: bool) -> dict[str, Scale]:
+def _ranges(files: dict[ImageFile, ImageMetadata]) -> Ranges:
     ranges = Ranges()
     for metadata in files.values():
         if metadata.values:
             ranges.widen(metadata.kind, metadata.values.low, metadata.values.high)
+    return ranges
+
+
+def _scales(ranges: Ranges, files: dict[ImageFile, ImageMetadata], data: Data, is_site: bool) -> dict[str, Scale]:
     scales = ranges.scales(data.window, is_site)
     if data.window and any(metadata.kind == FILE_RANGE for metadata in files.values()):
         scales[FILE_RANGE] = Scale(*data.window)

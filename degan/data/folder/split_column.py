@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from degan.data.dataset_summary import Unsettled
 from degan.data.folder import released_rules
 from degan.data.folder.released_rules import (
     DIAGNOSIS_HEADERS,
@@ -44,7 +45,8 @@ def find(table: LabelTable, labels: int | None, rules: Rules) -> int | None:
 def parts_by_value(table: LabelTable, column: int, rules: Rules, guesses: Guesses) -> dict[str, str]:
     """Map the column's values to "train", "test" or "valid".
 
-    The images of other values are left out, or trained on if the column marks only held-out images.
+    The images of other values are left out. If the column marks only held-out images, the other values may be
+    misspelt marks, and so are `Unsettled`.
 
     Raises:
         DataError: the training set is unclear.
@@ -63,7 +65,7 @@ def parts_by_value(table: LabelTable, column: int, rules: Rules, guesses: Guesse
         guesses.warn(f"{problem}, which are left out; {_FIX}")
         return parts
     if parts and rules >= Rules.CURRENT:
-        guesses.warn(f"{problem}, which are read as train; {_FIX}")
+        guesses.warn(Unsettled(f"{problem}, which are read as train; {_FIX} there, or set data.part_column: none"))
         return parts | dict.fromkeys(unknown, "train")
     raise DataError(f"{table.where}: {problem}; {_FIX}")
 

@@ -51,6 +51,8 @@ _IMAGE_TYPES = {"LOCALIZER": LOCALISER, "SCOUT": LOCALISER, "SCREEN SAVE": SCREE
 _CROSS_SECTIONAL_MODALITIES = ("CT", "MR", "PT")
 # The values of RescaleType that say Hounsfield units, or nothing: many scanners write US, which means unspecified.
 _MAY_BE_HOUNSFIELD = ("", "HU", "HU_MOD", "US")
+# The standard allows only YES.
+_TRUE = ("YES", "Y", "TRUE", "1")
 # Each holds a pixel's height, then its width.
 _SPACINGS = ("PixelSpacing", "ImagerPixelSpacing", "NominalScannedPixelSpacing", "PixelAspectRatio")
 
@@ -110,7 +112,7 @@ def scan(request: ScanRequest) -> ImageMetadata:
         frames=frames,
         identifiers=identifiers,
         window=(scale.low, scale.high) if scale else None,
-        has_text=dataset.get("BurnedInAnnotation") == "YES",
+        has_text=str(dataset.get("BurnedInAnnotation")).strip().upper() in _TRUE,
         image_type=_image_type(dataset, sop_class),
         planes=planes,
         is_revised=not reading.is_first and (is_remapped or not all(view.is_as_stored for view in views)),

@@ -154,7 +154,11 @@ class Data(Settings, frozen=True):
     """The values that become black and white in images of more than 8 bits, such as `[-1000, 400]`."""
     plane: Added[Literal["axial", "coronal", "sagittal"] | None] = None
     """NIfTI volumes are cut in this [plane](data.md#orientation); slices of others are left out."""
-    extra_images: Private[tuple[Literal["localisers", "screens", "secondary_captures", "masks"], ...]] = ()
+    per_site: Added[tuple[Literal["window", "plane"], ...]] = ()
+    """What the sites [may infer differently](data.md#declared-data), such as the range of 12-bit and 16-bit images."""
+    extra_images: Private[
+        tuple[Literal["localisers", "screens", "secondary_captures", "masks", "burned_in_text"], ...]
+    ] = ()
     """Other [types of medical images](data.md#which-images-are-samples) to train on as well."""
     exclude: Private[tuple[Text, ...]] = ()
     """The [patterns](data.md#skipping-files) of files and folders not to read: `[scouts, '*_old.png']`."""
@@ -235,20 +239,25 @@ class Data(Settings, frozen=True):
         return False
 
     @property
+    def needs_patients(self) -> bool:
+        """Whether a result depends on which images are one patient's."""
+        return self.is_private or not self.train_on_all
+
+    @property
     def class_names(self) -> tuple[str, ...]:
         """The declared classes, in label order; empty if they are inferred."""
         return tuple(map(str, self.classes))
 
     @property
     def is_declared(self) -> bool:
-        """Whether the experiment declares its data. Each site then scales its values by its own bit depth."""
-        return bool(self.classes or self.channels or self.window)
+        """Whether the experiment declares its data. Sites may then hold different kinds of values."""
+        return bool(self.classes or self.channels or self.window or self.per_site)
 
     def _check_declaration(self) -> None:
         datasets_by_key: dict[str, tuple[str, ...]]
         datasets_by_key = dict.fromkeys((*FILE_SETTINGS, "plane", "extra_images", "train_on_all"), SITE_DATASETS[:1])
         datasets_by_key |= dict.fromkeys(
-            ("classes", "channels", "size", "window", "label_map", "group_by"), SITE_DATASETS
+            ("classes", "channels", "size", "window", "per_site", "label_map", "group_by"), SITE_DATASETS
         )
         datasets_by_key["label_column"] = SITE_DATASETS
         values = msgspec.structs.asdict(self)

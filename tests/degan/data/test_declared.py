@@ -94,18 +94,17 @@ def test_grey_and_colour_and_all_bit_depths_agree_and_look_alike(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("window", [None, (-1000, 400)])
+@pytest.mark.parametrize("window", [(-1024, 3071), (-1000, 400)])
 def test_ct_of_two_scanners_agrees(tmp_path, window):
-    roots, (low, high) = [], window or (-1024, 3071)
+    roots, (low, high) = [], window
     for padding, bone in ((-1024, 3071), (-2048, 1800)):
         units = np.full((4, 4), 50, np.int32)
         units[0, :2] = padding, bone
         roots.append(site(tmp_path / str(bone), units, "a", suffix="tif"))
-    if window:
-        for number in range(3):
-            stored = np.full((4, 4), 1074, np.uint16)
-            save_dicom(tmp_path / "dicom" / "a" / f"{number}.dcm", stored, RescaleSlope=1, RescaleIntercept=-1024)
-        roots.append(tmp_path / "dicom")
+    for number in range(3):
+        stored = np.full((4, 4), 1074, np.uint16)
+        save_dicom(tmp_path / "dicom" / "a" / f"{number}.dcm", stored, RescaleSlope=1, RescaleIntercept=-1024)
+    roots.append(tmp_path / "dicom")
     for root in roots:
         assert agreed_at(root, window=window) == agreed_at(roots[0], window=window)
         value = everything(load(settings(root, window=window).data, 4, "train"))[0, 0, 2, 2]

@@ -14,6 +14,7 @@ from safetensors.torch import load_file
 import degan.settings
 from degan import user_code
 from degan.assemble import build_setup
+from degan.data.folder.reading import UNCHECKED
 from degan.datasets import load
 from degan.errors import UsageError
 from degan.storage.artifacts.rebuilding import load_settings
@@ -56,6 +57,11 @@ class Site:
             given = ["--config", str(self.file), "--out", str(self.run), "--set", f"run.steps={steps}", *words]
             code = main(["0", *given, "--resume", "latest"])
         return code, self._capsys.readouterr().err
+
+    def as_earlier_release(self):
+        """Mark the run as begun before `degan.data.readiness` existed."""
+        file = self.run / "w0/samples.json"
+        file.write_text(json.dumps(json.loads(file.read_text()) | {"reading": UNCHECKED}))
 
     def parts(self):
         return [set(labels_of(load_settings(self.run).data, part)) for part in ("train", "test")]

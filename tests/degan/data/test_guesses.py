@@ -314,7 +314,9 @@ def test_class_folders_train_beside_an_unclear_list(root, name, content, above):
 
 def test_a_flat_folder_keeps_the_labels_that_an_unclear_list_gave_before(root):
     listed(root, "file,diagnosis,label,split", [(f"{n}.png", n % 3, "ab"[n % 2], n % 5) for n in range(20)])
-    assert confirmed(root, {"label_column": "label", "part_column": "none"}).train == (9, 9)
+    found = confirmed(root, {"label_column": "label"})
+    assert found.train == (9, 9) and "data.part_column: none" in found.unsettled[0]
+    assert not found_in(root, part_column="none").unsettled
 
 
 def test_folders_of_patients_do_not_replace_an_unclear_list(root):

@@ -128,8 +128,10 @@ def test_own_data_may_differ_in_pictures_and_not_in_kind(tmp_path):
         (odd / name).unlink()
     integers, floats = "data (range of integers)", "data (range of floats)"
     none = "none"
-    assert [facts(root)[integers] for root in (eight, twelve, odd)] == [none, "0 to 4095", "-1024 to 3071"]
-    assert [facts(root)[floats] for root in (eight, twelve, odd)] == [none] * 3
+    assert [facts(root)[integers] for root in (eight, twelve)] == [none, "0 to 4095"]
+    assert [facts(root)[floats] for root in (eight, twelve)] == [none] * 2
+    with pytest.raises(DataError, match="data.window"):
+        facts(odd)
     for number, name in enumerate(NAMES):
         save(odd / f"{name}.tif", (4095 * ramp - number).astype(np.int32).clip(0))
         (odd / name).with_suffix(".tif").unlink()

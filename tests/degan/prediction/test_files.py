@@ -12,19 +12,23 @@ import msgspec
 import numpy as np
 import pytest
 import torch
+from PIL import ExifTags, Image
 from safetensors.torch import save_file
 from scipy.stats import binomtest
 
 import degan
+from degan import datasets, user_code
 from degan.cli import evaluate, export, generate
 from degan.models import pretrained
 from degan.models.backbone import PretrainedNetwork
 from degan.storage.artifacts import model_file
-from degan.trained import export_formats
+from degan.trained import export_formats, exporting
 from degan.trained.saved import Saved
-from tests.degan.prediction.conftest import CLASSES, as_in_training, trained
+from tests.degan.data.test_users_folder import linear_grey_profile, swapped_profile
+from tests.degan.prediction.conftest import CLASSES, as_in_training, noise, trained
 from tests.degan.prediction.test_predict import dataset, write_tiff
 from tests.golden.__main__ import FOLDERS
+from tests.golden.runs import live
 from tests.support.torchscript import HAS_TORCHSCRIPT, TRACED, needs_torchscript
 
 pytestmark = pytest.mark.slow
@@ -55,6 +59,35 @@ def test_a_file_predicts_as_its_run_and_names_nothing_of_the_site(ending, predic
     assert "one model" in predicted(file, image, "--best").refusal
 
 
+def write_unusual_images(folder: Path, has_8_bits: bool) -> int:
+    """Write images with profiles, orientations and transparency, and return their number."""
+    turned = Image.Exif()
+    turned[ExifTags.Base.Orientation] = 6
+    rgba = Image.fromarray(noise(0, 40, 50, 4))
+    rgb, grey = rgba.convert("RGB"), rgba.convert("L")
+    images = {
+        "rgb.png": (rgb, {"icc_profile": swapped_profile(), "exif": turned}),
+        "rgb.jpg": (rgb, {"icc_profile": swapped_profile(), "exif": turned}),
+        "rgb.tif": (rgb, {"icc_profile": swapped_profile(), "exif": turned}),
+        "rgba.png": (rgba, {"icc_profile": swapped_profile()}),
+        "palette.png": (rgba.quantize(8), {}),
+        "tagged-palette.png": (rgba.quantize(8), {"icc_profile": swapped_profile()}),
+        "palette.gif": (rgb.quantize(4), {"transparency": 1}),
+        "grey.png": (grey, {"icc_profile": linear_grey_profile(), "transparency": 128}),
+        "grey-alpha.png": (rgba.convert("LA"), {"icc_profile": linear_grey_profile()}),
+        "other-space.png": (grey, {"icc_profile": swapped_profile()}),
+        "damaged.png": (rgb, {"icc_profile": b"damaged"}),
+        "cmyk.jpg": (rgb.convert("CMYK"), {}),
+        "bits.png": (grey.convert("1"), {}),
+    }
+    if not has_8_bits:
+        wide = Image.fromarray(1000 * noise(1, 9, 12, top=4, dtype=np.uint16))
+        images["wide.png"] = wide, {"transparency": 0, "exif": turned, "icc_profile": linear_grey_profile()}
+    for name, (image, options) in images.items():
+        image.save(folder / name, **options)
+    return len(images)
+
+
 @pytest.mark.parametrize("has_8_bits", [True, False])
 def test_the_guide_predicts_with_onnx_runtime_alone(has_8_bits, run, photos, predicted, tmp_path):
     if not has_8_bits:
@@ -63,9 +96,13 @@ def test_the_guide_predicts_with_onnx_runtime_alone(has_8_bits, run, photos, pre
     assert "import degan" not in snippet and "torch" not in snippet
     exec(snippet, names := {"__name__": "guide"})
     file = exported(run, tmp_path / "model.onnx")
-    for name, (prediction, *probabilities) in predicted(run, photos / "test").rows.items():
-        found = names["predict"](file, photos / "test" / name)
-        np.testing.assert_allclose(list(found.values()), np.array(probabilities, float), atol=1e-6)
+    new = shutil.copytree(photos / "test", tmp_path / "new")
+    count = sum(path.is_file() for path in new.rglob("*")) + write_unusual_images(new, has_8_bits)
+    rows = predicted(run, new).rows
+    assert len(rows) == count
+    for name, (prediction, *probabilities) in rows.items():
+        found = names["predict"](file, new / name)
+        np.testing.assert_allclose(list(found.values()), np.array(probabilities, float), atol=1e-6, err_msg=name)
         assert max(found, key=found.get) == prediction
 
 
@@ -175,3 +212,22 @@ def test_the_card_has_the_figures_of_the_exported_weights_with_or_without_the_da
     assert f"| accuracy (8 cases) {figures}" in card.read_text() and "As recorded" in card.read_text()
     exported(run, tmp_path / "m.safetensors", "--no-card")
     assert not card.exists()
+
+
+def test_a_classifier_may_index_with_an_input_column(tmp_path):
+    class Table(torch.nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.sex, self.head = torch.nn.Embedding(2, 2), torch.nn.Linear(2, 2)
+
+        def forward(self, rows):
+            return self.sex(rows[:, 0].long()) + self.head(rows[:, 1:])
+
+    labels = torch.arange(20) % 2
+    rows = torch.cat([labels[:, None].float(), torch.rand(20, 2)], dim=1)
+    settings = {"name": "table", "peers": 1, "device": "cpu", "data": {"name": "own"}, "mode": {"name": "local"}}
+    settings |= {"classifier": {"name": "own"}, "run": {"steps": 2, "evaluate_every": 0}}
+    user_code.give({"classifier": Table, "dataset": lambda: torch.utils.data.TensorDataset(rows, labels)})
+    live(degan.settings.build(settings), tmp_path / "run")
+    _, difference = exporting.export(datasets.dataset, Saved.load(tmp_path / "run", None), tmp_path / "m.safetensors")
+    assert difference == 0

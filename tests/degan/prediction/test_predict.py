@@ -130,14 +130,14 @@ def test_runs_without_records_say_what_they_do_not_know(predicted, tmp_path):
     root = dataset(dataset(tmp_path / "data", write_tiff), write_ct)
     run = trained(tmp_path / "run", root, split={"kind": "own"})
     tiff, ct = root / "test/dark/4.tif", root / "test/dark/4.dcm"
-    of_tiff, of_ct = predicted(run, tiff).rows, predicted(run, ct).rows
+    of_tiff, of_ct = predicted(run, tiff).rows, predicted(run, ct, "--window", -1024, 3071).rows
     save(tmp_path / "bright.tif", np.full((8, 8), 60000, np.uint16))
     assert "clipped to 0 to 4095" in predicted(run, tmp_path / "bright.tif").said
 
     (run / "w0/samples.json").unlink()
     assert predicted(run, tiff).rows == of_tiff and "does not record" in predicted(run, ct).refusal
 
-    # The folder of a study's organiser.
+    # The folder of a study's organiser. Without a declared window, its sites have used the whole range of CT.
     (run / "w0/data.json").unlink()
     sites.write(run, sites.Study([]))
     settings = yaml.safe_load((run / "experiment.yaml").read_text())

@@ -30,6 +30,7 @@ def sites(tmp_path_factory):
             path = folder / name / ("train", "test")[seed // 2] / classes[seed % 2] / f"{seed}.png"
             save(path, noise(seed, 8, 8, top=top, dtype=np.uint16))
     data = {"name": "folder", "root": [str(folder / name) for name in TOPS], "split": {"kind": "own"}}
+    data["per_site"] = ["window"]
     plain = {"name": "sites", "peers": 2, "device": "cpu", "data": data | {"classes": list("abcd"), "batch_size": 2}}
     plain |= {"classifier": {"name": "logistic", "image_size": 8}, "mode": {"name": "partial_exchange", "parts": 1}}
     settings = degan.settings.build(plain | {"run": {"steps": 2, "evaluate_every": 0, "baseline": False}})
@@ -83,7 +84,7 @@ def test_ct_in_another_unit_is_named(predicted, tmp_path):
     fields = {"Modality": "CT", "SOPClassUID": "1.2.840.10008.5.1.4.1.1.2"}
     for seed in range(4):
         path = tmp_path / "data" / ("train", "test")[seed // 2] / "ab"[seed % 2] / f"{seed}.dcm"
-        save_dicom(path, noise(seed, 8, 8, top=900, dtype=np.uint16), **fields)
+        save_dicom(path, noise(seed, 8, 8, top=900, dtype=np.uint16), **fields, WindowCenter=450, WindowWidth=900)
     run = trained(tmp_path / "run", tmp_path / "data")
     save_dicom(file := tmp_path / "iodine.dcm", noise(0, 8, 8, top=20, dtype=np.uint16), **fields, RescaleType="MGML")
     assert "RescaleType" in predicted(run, file).said

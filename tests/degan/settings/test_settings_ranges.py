@@ -96,7 +96,10 @@ TABLE = {
     "data.classes": Row((), (["a", "b"], [0, 1], []), ("a", ["a", "a"], [1, "1"], [""], [True], None)),
     "data.channels": Row(None, (None, 1, 3), (0, 2, "1", True)),
     "data.plane": Row(None, (None, "axial", "coronal", "sagittal"), ("oblique", 1)),
-    "data.extra_images": Row((), ([], ["localisers", "screens", "secondary_captures", "masks"]), (["x"], "masks")),
+    "data.per_site": Row((), ([], ["window", "plane"]), (["size"], "window")),
+    "data.extra_images": Row(
+        (), ([], ["localisers", "screens", "secondary_captures", "masks", "burned_in_text"]), (["x"], "masks")
+    ),
     "data.size": whole(None, 4, 1024).but((None,)),
     "data.window": Row(None, (None, [-1000.0, 400.0]), ([40, 40], [40, -400], [1], [0, INF], 400)),
     **dict.fromkeys(

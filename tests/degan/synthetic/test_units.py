@@ -82,7 +82,7 @@ CASES = {
     "array": ("npz", levels(-1000, 400, "int16"), {}, {}, "int16", (-1000, 400)),
     "colour": ("npz", levels(0, 50000, "uint16", (3,)), {}, {}, "uint16", (0, 65535)),
     "nifti": ("nii", levels(-1000, 2000, "int16"), {}, {"window": [-160, 240]}, "int16", (-160, 240)),
-    "ct": ("dcm", levels(0, 3000, "uint16"), CT, {}, "int16", (-1024, 3071)),
+    "ct": ("dcm", levels(0, 3000, "uint16"), CT | {"WindowCenter": 40.5, "WindowWidth": 401}, {}, "int16", (-160, 240)),
     "ct in a window": ("dcm", levels(0, 3000, "uint16"), CT, {"window": [-160, 240]}, "int16", (-160, 240)),
     "inverted": ("dcm", levels(0, 4000, "uint16"), INVERTED, {}, "uint16", (3000, 1000)),
 }

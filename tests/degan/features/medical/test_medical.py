@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from pydicom import Dataset, uid
 
+from degan.data import readiness
 from degan.data.folder import reading, source
 from degan.datasets import dataset, load
 from degan.errors import DataError
@@ -222,8 +223,8 @@ def scaled(low, high):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("window", [None, (-200, 300)])
-def test_sites_map_ct_alike_whatever_their_files_ask_for(tmp_path, window):
+def test_sites_map_ct_alike_whatever_their_files_ask_for(tmp_path):
+    window = -200, 300
     table = item(LUTDescriptor=[2, 0, 16])
     table.add_new("LUTData", "US", [0, 65535])
     writers = {
@@ -235,9 +236,15 @@ def test_sites_map_ct_alike_whatever_their_files_ask_for(tmp_path, window):
     }
     for name, write in writers.items():
         site = in_both_parts(tmp_path / name, write, name)
-        expected = scaled(*(window or (-1024, 3071)))
+        expected = scaled(*window)
         np.testing.assert_allclose(shown(site, split=Own(), window=window)[0], expected, atol=0.51, err_msg=name)
-    assert len(of_values(tmp_path / "lung.dcm", split=Own(), window=window)) == (window is None)
+    assert not of_values(tmp_path / "lung.dcm", split=Own(), window=window)
+
+
+def test_a_site_takes_the_window_that_its_files_share(root):
+    in_both_parts(root, lambda path: save_dicom(path, UNITS, **SLICE, **SOFT))
+    np.testing.assert_array_equal(shown(root, split=Own()), shown(root))
+    assert not of_values(root, split=Own())
 
 
 def of_values(root, **settings):
@@ -256,12 +263,6 @@ def test_one_dataset_keeps_its_one_window_and_has_one_range_for_several(root):
     np.testing.assert_allclose(shown(root), [scaled(-1024, 3071)] * 2 + [scaled(-160, 239)] * 2, atol=0.51)
     assert "CT, -1024 to 3071 becomes -1 to 1 (3 images)" in found_in(root).values
     assert "data.window" in of_values(root)[0]
-
-
-def test_a_site_is_told_that_its_range_is_its_own(root):
-    in_both_parts(root, lambda path: save_dicom(path, UNITS + 500))
-    assert "data.window" in of_values(root, split=Own())[0]
-    assert not of_values(root) and not of_values(root, split=Own(), window=(0, 1))
 
 
 # --- types of images ------------------------------------------------------------------------------
@@ -313,7 +314,7 @@ def test_converted_images_are_samples(root):
     found = found_in(export(root, XRAY, CAPTURE, patients=range(10, 20)))
     assert types_in(root) == {0} and sum(found.train + found.test) == 20
     assert found.left_out["secondary capture"][0] == 10 and "data.extra_images" in found.warnings[0]
-    assert not found_in(root, extra_images=("secondary_captures",)).warnings
+    assert not found_in(root, extra_images=("secondary_captures",), window=(-200, 200)).warnings
 
 
 @pytest.mark.slow
@@ -330,7 +331,7 @@ def test_captures_beside_ordinary_images_are_samples(root):
 
 @pytest.mark.slow
 def test_a_dataset_of_localisers_trains_with_a_warning(root):
-    assert types_in(export(root, LOCALISER, SCREEN)) == {0}
+    assert types_in(export(root, LOCALISER | SOFT, SCREEN)) == {0}
     assert "data.extra_images: [localisers]" in found_in(root).warnings[0]
     assert not found_in(root, extra_images=("localisers",)).warnings
 
@@ -402,8 +403,8 @@ def test_data_that_all_rules_read_alike_has_one_digest(root, monkeypatch):
 
 def test_ct_in_another_unit_does_not_get_the_hounsfield_range_silently(root):
     in_both_parts(root, lambda path: save_dicom(path, UNITS, **SLICE, RescaleType="Z_EFF"))
-    with pytest.raises(DataError, match=r"^data\.window: 2 CT files"):
-        found_in(root)
+    (problem,) = found_in(root).unsettled
+    assert problem.startswith("2 CT files") and "data.window" in problem
     np.testing.assert_allclose(shown(root, window=(0, 20))[0], scaled(0, 20), atol=0.51)
     assert not of_values(root, window=(0, 20))
 
@@ -411,7 +412,7 @@ def test_ct_in_another_unit_does_not_get_the_hounsfield_range_silently(root):
     assert "share data.window" in of_values(root, window=(0, 20))[0]
     shutil.rmtree(root)
     in_both_parts(root, lambda path: save_dicom(path, UNITS, **SLICE, RescaleType="ug/cm3"))
-    assert of_values(root)[0].startswith("2 CT files")
+    assert found_in(root).unsettled[0].startswith("2 CT files")
 
 
 @pytest.mark.parametrize("has_history", [True, False])
@@ -421,12 +422,13 @@ def test_a_stored_run_keeps_the_hounsfield_range_of_another_unit(tmp_path, capsy
     shutil.rmtree(site.root)
     in_both_parts(site.root, lambda path: save_dicom(path, UNITS, **SLICE, RescaleType="MGML"))
     with monkeypatch.context() as patch:
-        patch.setattr(source.header_rules, "check_units", lambda files, data: None)
+        patch.setattr(readiness, "check", lambda *arguments: None)
         assert site.train()[0] == 0
+    site.as_earlier_release()
     if not has_history:
         (site.run / "w0/samples.json").unlink()
 
     code, said = site.train(4)
-    assert code == 0 and "scaled as Hounsfield units" in said
+    assert code == 0 and "RescaleType is not HU" in said
     samples = everything(load(load_settings(site.run).data, 4, "train"))
     np.testing.assert_allclose(levels(samples)[0, 0], scaled(-1024, 3071), atol=0.51)
