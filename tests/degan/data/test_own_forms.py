@@ -199,7 +199,7 @@ def test_names_as_labels_are_numbered_in_their_order_over_both_parts():
 def test_without_labels_there_is_one_class():
     assert classes_of([None, None]) == (("0",), [0, 0])
     data_set = build_data_set([Named([1, 0]), Named([None, None])])
-    assert "the test samples have no labels, so all are treated as class 0" in data_set.record("own").warnings
+    assert data_set.record("own").unsettled[0].startswith("the test samples have no labels")
 
 
 @pytest.mark.parametrize(
