@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -24,8 +24,6 @@ from degan.utils.index_checks import checked_indices
 LABEL_PARAMETER = re.compile(r"y|c|cls|.*(label|class|cond|target).*")
 # The attribute of a generator that has the name of its last activation.
 ENDING = "_degan_ending"
-# How far the data may fall below a generator's lowest output without a warning.
-RANGE_TOLERANCE = 0.25
 
 
 def build(
@@ -196,17 +194,6 @@ def build_model(name: str) -> nn.Module:
         raise UsageError(f"your {name}'s {lazy[0]} has no shape yet; {fix}")
     lightning.check(name, network)
     return network
-
-
-def check_range(networks: Mapping[str, nn.Module], samples: torch.Tensor) -> None:
-    """Warn about a custom generator whose last activation cannot reach the values of these training samples."""
-    layers = networks["generator"].modules() if "generator" in networks else ()
-    ending = next((vars(layer)[ENDING] for layer in layers if ENDING in vars(layer)), "")
-    if ending and (lowest := float(samples.min())) < endings.LOWEST[ending] - RANGE_TOLERANCE:
-        user_code.warn(
-            f"your generator ends with {ending}, which gives no value below {endings.LOWEST[ending]:g}, and the data "
-            f"has values down to {lowest:.2g}; end it with tanh for data from -1 to 1, or scale the data"
-        )
 
 
 def _build_network(name: str, key: str) -> nn.Module:

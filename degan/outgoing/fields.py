@@ -142,7 +142,7 @@ HELLO_FIELDS = (
     *("checkpoints", "is_interim", "takes_newest", "samples", "peer_info"),
 )
 # The message kind of each field. `noise` is a random name.
-PEER_INFO_KINDS = {"samples": "samples", "histogram": "histogram", "card": "card", "noise": "card"}
+PEER_INFO_KINDS = {"samples": "samples", "histogram": "histogram", "card": "card", "noise": "card", "inferred": "hello"}
 # The values that workers compare, besides settings and value ranges, each with its message kind. The data format is
 # the same at all workers of a run, so it reveals nothing about another worker.
 METADATA_KINDS = {

@@ -455,8 +455,9 @@ KINDS = (
     ),
     MessageKind(
         ("hello",),
-        "what all workers must agree on (settings, class names or their digest, channels, bit depth, shapes and "
-        "checksums of the initial networks and the code), the steps of its checkpoints, and whether it saved in a step",
+        "what all workers must agree on (settings, class names or their digest, channels, bit depth, plane, CT window, "
+        "shapes and checksums of the initial networks and the code), the steps of its checkpoints, and whether it "
+        "saved in a step",
         "always",
         has_peers,
         WithNoise.PUBLIC,

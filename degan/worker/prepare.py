@@ -23,6 +23,7 @@ from degan.core.job.process import inherited
 from degan.core.job.rehearse import rehearse
 from degan.core.job.setup import LoadedData, check_classes, read
 from degan.core.runtime.task_check import check_task
+from degan.data import readiness
 from degan.data.base import Source
 from degan.data.shard import Shard
 from degan.data.sharding import split
@@ -35,7 +36,7 @@ from degan.settings import code_option
 from degan.settings.schema.data import SITE_DATASETS
 from degan.settings.schema.models import Pretrained
 from degan.storage.artifacts.checkpoints import Checkpoints, check_same_data, read_manifest
-from degan.training import build, keep_local
+from degan.training import build, keep_local, reach
 from degan.training.device import fallback_warning, take_device
 from degan.training.flat import count_parameters
 from degan.training.names import DISCRIMINATOR, GENERATOR
@@ -168,11 +169,7 @@ def _load_and_check(
                 f"run.test_sites: worker {worker} has other classes than worker 0; declare those of all sites in "
                 "data.classes"
             )
-    if len({str(sorted(site.found.scales.items())) for site in sites if site.found.scales}) > 1:
-        log.warn(
-            "data: warning: the sites scale their images by different ranges, and a model records only that of its "
-            "worker; declare data.window for one range, or predict with each site's own --worker"
-        )
+    readiness.check_alike([readiness.inferred(settings.at_site(n), site.history) for n, site in enumerate(sites)])
     if held_out.has_identical_shards(settings) and not settings.run.evaluate_only:
         log.show(f"data: warning: {held_out.SAME_DATA_WARNING}")
     capacity.check(settings, settings.places, check_fit(settings, data.source))
@@ -200,6 +197,7 @@ def check_fit(settings: degan.settings.Experiment, source: Source) -> int:
     else:
         networks = dict(zip((GENERATOR, DISCRIMINATOR), models.pair_of(settings, shape, classes), strict=True))
     keep_local.check(settings, networks)
+    reach.check(settings, networks, source)
     return sum(map(count_parameters, networks.values()))
 
 

@@ -20,6 +20,8 @@ from peers.wording import term
 
 # How an error names `Description.samples`.
 SAMPLES = "data (digest of the samples)"
+# The field of a hello's `peer_info` with values that two workers compare only if both have them.
+INFERRED = "inferred"
 
 
 class Description(NamedTuple):
@@ -114,6 +116,9 @@ class Comparison:
         ours = {**own.implied, **self._values}
         if own.samples is not None and (samples := self._other_samples(peer, hello)):
             ours[SAMPLES], theirs[SAMPLES] = own.samples[0], samples
+        our_inferred, their_inferred = _inferred(self.hello), _inferred(hello)
+        for key in our_inferred.keys() & their_inferred.keys():
+            ours[key], theirs[key] = our_inferred[key], their_inferred[key]
         different = sorted(key for key in ours.keys() | theirs.keys() if ours.get(key) != theirs.get(key))
         if not different:
             return True
@@ -210,6 +215,13 @@ class Comparison:
         error.ours = {key: self._values.get(key) for key in mismatch.values}
         error.theirs = mismatch.values
         return error
+
+
+def _inferred(hello: Mapping[str, Any]) -> dict[str, Any]:
+    match hello:
+        case {"peer_info": {"inferred": dict(values)}}:
+            return values
+    return {}
 
 
 def _open_in(hello: Mapping[str, Any], keys: list[str]) -> list[str]:

@@ -22,6 +22,7 @@ from degan.core.job.workload import Evaluation, ModeState, Workload
 from degan.core.runtime.context import Context
 from degan.core.runtime.run_values import INITIAL_WEIGHTS
 from degan.core.runtime.task_check import check_task
+from degan.data import readiness
 from degan.data.base import Batch, Source
 from degan.data.contents import comparable
 from degan.data.data_set import Reader, reading_once
@@ -40,7 +41,7 @@ from degan.parsing.hook_names import HOOKS
 from degan.settings.across_sites import check_model_given
 from degan.settings.schema.data import Own
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.models import AnyOwn, OwnModel
+from degan.settings.schema.models import AnyOwn
 from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, WORKER_COUNT_KEY, Checkpoint, data_identity
 from degan.storage.artifacts.image_grids import grid, is_drawable
@@ -48,7 +49,7 @@ from degan.storage.artifacts.tensor_file import write_tensors
 from degan.storage.runs import class_gain, named_classes
 from degan.storage.runs.initial_weights import COPY
 from degan.storage.runs.named_classes import CLASS_NAMES
-from degan.training import class_digest, class_weights, initial_weights
+from degan.training import class_digest, class_weights, initial_weights, reach
 from degan.training.device import pick_device
 from degan.training.learner import GradientLearner
 from degan.training.loader import Loader
@@ -57,6 +58,7 @@ from degan.training.random_generators import RNG_LOCK, WorkerRandomState, seeded
 from degan.utils.allocator import reuse_large_blocks
 from degan.utils.atomic import write_atomically
 from degan.utils.seeds import seed_libraries, spawn_seed
+from peers.membership.comparison import INFERRED
 
 if TYPE_CHECKING:
     from degan.metrics.task_evaluator import TaskEvaluator
@@ -93,6 +95,7 @@ def read(reader: Reader, settings: Experiment) -> LoadedData:
     check_model_given(settings)
     data_set = reader(settings.data)
     summary = data_set.record(settings.data.name, with_contents=True)
+    readiness.check(settings, summary, data_set.history)
     source = data_set.read("test" if settings.data.is_test_only else "train").resized(settings.image_size)
     has_user_code = _has_custom_networks(settings) or settings.data.name == "own"
     generators = inherited.generators(source, data_set, *map(user_code.optional_part, HOOKS)) if has_user_code else ()
@@ -169,6 +172,7 @@ class Setup(Workload):
         learner = build_learner(settings, source, summary, worker, device, log.info)
         if trains:
             with seeded(settings.seed) if is_serialised else contextlib.nullcontext():
+                reach.check(settings, learner.modules, source)
                 learner.adapt_to(shard)
         learner.samples = len(shard)
         evaluator = create_evaluator(reader, settings, inception, device, source, valid, generators or ())
@@ -206,10 +210,6 @@ class Setup(Workload):
             random = np.random.default_rng(spawn_seed(settings.seed, "reals"))
             return source.take(random.choice(len(source), min(size, len(source)), replace=False))
 
-        if isinstance(settings.model, OwnModel):
-            from degan.models.custom import check_range
-
-            check_range(learner.modules, sample_reals(64))
         return cls(
             settings=settings,
             worker=worker,
@@ -228,6 +228,11 @@ class Setup(Workload):
             changes=changes,
             parts=parts[: settings.workers] if settings.splits_one_dataset else (),
         )
+
+    @property
+    def peer_info(self) -> dict[str, Any]:
+        inferred = readiness.inferred(self.settings, self.history)
+        return super().peer_info | ({INFERRED: inferred} if inferred else {})
 
     @property
     def samples(self) -> int:

@@ -21,6 +21,7 @@ from degan.training.total import Summed
 from peers.board import Wait
 from peers.bus.interface import Bus
 from peers.errors import BusError, StalledError
+from peers.membership.comparison import INFERRED
 from peers.membership.lease import live_leases
 from peers.membership.lifecycle import HasRoster, Lifecycle
 from peers.membership.rendezvous import POLL_S, Policy, Start
@@ -110,6 +111,8 @@ class Meeting[Pattern: HasRoster](Lifecycle[Pattern]):
             from degan.core.runtime.newcomers import keeper_of
 
             keeper = keeper_of(directory, context.home, bus, settings.bus.lease_s, context.log)
+        if INFERRED in context.peer_info:
+            peer_info = (peer_info or {}) | {INFERRED: context.peer_info[INFERRED]}
         policy = Policy(
             peer_info=peer_info,
             may_replay=may_replay,

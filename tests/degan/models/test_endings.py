@@ -121,18 +121,6 @@ def test_a_network_that_trains_on_logits_is_left_alone(network, caplog):
 
 
 @pytest.mark.parametrize(
-    ("last", "lowest", "is_named"), [(nn.Sigmoid(), -1, True), (nn.Sigmoid(), 0, False), (nn.Tanh(), -1, False)]
-)
-def test_a_generator_that_cannot_reach_the_data_is_named(last, lowest, is_named, caplog):
-    user_code.give(
-        {"generator": lambda: nn.Sequential(nn.Linear(4, 3), last), "discriminator": lambda: nn.Linear(3, 1)}
-    )
-    generator, _ = custom.build(OwnModel(latent=4), (3,))
-    custom.check_range({"generator": generator}, torch.linspace(lowest, 1, 6).view(2, 3))
-    assert ("your generator ends with" in caplog.text) == is_named
-
-
-@pytest.mark.parametrize(
     ("role", "last", "is_named"),
     [
         ("discriminator", lambda x: x.sigmoid().clamp(1e-6, 1 - 1e-6), True),

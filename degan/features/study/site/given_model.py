@@ -137,12 +137,12 @@ def _check_settings(settings: Experiment, trained: dict[str, Any], shape: tuple[
 
 
 def _check_scales(settings: Experiment, summary: DatasetSummary, trained: dict[str, str]) -> None:
-    """Check the intensity scaling. With declared data, each site scales by its own bit depth, as in training."""
-    for kind, scale in () if settings.data.is_declared else summary.scales.items():
-        if trained.get(kind) != scale:
+    """Check the intensity scaling. With declared data, a site may have other kinds of values than the training."""
+    for kind, scale in () if "window" in settings.data.per_site else summary.scales.items():
+        if trained.get(kind, scale if settings.data.is_declared else None) != scale:
             raise UsageError(
                 f"data.window: this site would scale its {kind} by {scale}, but the model was trained with "
-                f"{trained.get(kind, 'no such images')}; declare data.window"
+                f"{trained.get(kind, 'no such images')}; declare data.window, or data.per_site: [window]"
             )
 
 
