@@ -38,8 +38,10 @@ from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.keys import KEY_TTL_S
 from peers.bus.redis.tls import Access
 from peers.carry import Carry
+from peers.codecs.compact import Compact
 from peers.errors import AbsentError, OutrankedError, PeersError, SetupError
 from peers.graphs.graph import build
+from peers.initial_values import InitialValues
 from peers.membership import digests
 from peers.membership.directory import DirectoryKeeper
 from peers.membership.enrolment import Contact, find_node
@@ -52,6 +54,7 @@ from peers.sharded import Ranks, Status, WholeTensors
 from peers.streaming import StreamedAverage
 from peers.types import MAX_SEATS
 from peers.vectors import divergence
+from peers.vectors.loop_check import LoopCheck
 from peers.vectors.reduce import is_finite
 from peers.vectors.tensors import Tensors, as_container
 
@@ -80,10 +83,12 @@ class Averaging:
         worker: this worker's number, counted from 0. With `join`, None for a new number or the one in `resume`.
         urls: each worker's Redis, in worker order; several workers may share one. With `join`, only this worker's,
             or none to publish on the member's.
-        values: the initial values, of any shape. They are converted to float32, and should be equal on all workers.
+        values: the initial values, of any shape. They are converted to float32.
         module: instead of `values`, a `torch.nn.Module` or a list or dict of tensors, on any device. The average is
             written into its parameters and floating-point buffers. If it is sharded (FSDP2), all its ranks make the
             same calls; only the first one connects, and has `values`, `yielded` and a `state`.
+        init_sync: whether a fresh start gives all workers the values of the lowest one, as DDP does. By default it does
+            so for a `module` and for a stream. With False, the first round averages the workers' own values.
         carry: a dict or list of tensors, arrays, and objects with `state_dict` and `load_state_dict`, such as an
             optimiser. They are not averaged; a worker that joins copies them from the peer that gives it the values.
         graph, degree: who averages with whom: complete, ring, torus, star, exponential or one_peer_exponential; or
@@ -134,7 +139,7 @@ class Averaging:
     Raises:
         LeaseExpiredError: every attempt to join the others has failed.
         SetupError: an argument is invalid, the other workers are absent or use different arguments, this worker's
-            number is in use, or a Redis is unreachable.
+            number is in use, a Redis is unreachable, or the modules differ in an integer buffer.
         BusError: a Redis has failed after the connection was made.
     """
 
@@ -146,6 +151,7 @@ class Averaging:
         values: Any = None,
         *,
         module: Any = None,
+        init_sync: bool | None = None,
         carry: Any = None,
         graph: str = "complete",
         degree: int | None = None,
@@ -194,7 +200,6 @@ class Averaging:
             self._streaming = stream = arguments.streaming_of(size, parts, outer_lr, outer_momentum, seconds)
             arguments.check_route(route, graph, weight, reduce, byzantine, slack, workers, stream is not None)
             self._method = Method(size, tensors, route, graph, codec, slack, stream, reduce, byzantine, float(weight))
-            self._watch = None if tensors is None else tensors.watch(user_torch.types(), log)
             carry = [self._ranks] if self._ranks and carry else carry
             self._carry = Carry([] if carry is None else carry, self.values.nbytes)
             self._load_state(resume)
@@ -219,7 +224,9 @@ class Averaging:
             self.peers: tuple[int, ...] = ()
             self.has_joined = False
             self.joint_with: tuple[int, ...] = ()
-            self._start(take_over)
+            if init_sync is None:
+                init_sync = tensors is not None or stream is not None
+            self._start(take_over, init_sync)
 
     # --- the ranks of a sharded model ---------------------------------------------------------
 
@@ -313,8 +320,15 @@ class Averaging:
 
     # --- incarnations -------------------------------------------------------------------------
 
-    def _start(self, may_take_over: bool) -> None:
+    def _start(self, may_take_over: bool, init_sync: bool) -> None:
         """Begin the first incarnation."""
+        tensors, method = self._tensors, self._method
+        self._initial: InitialValues | None = None
+        self._is_starting = True
+        if init_sync:
+            codec = Compact([(method.size, "float32")] if tensors is None else tensors.dtypes)
+            constants = {} if tensors is None else tensors.constants()
+            self._initial = InitialValues(self.values.reshape(-1), codec, constants)
         self._agreed = self._describe()
         self._stream: StreamedAverage | None = None
         # The bytes of earlier incarnations.
@@ -330,6 +344,13 @@ class Averaging:
             # The caller gets no object to close.
             self._life.close()
             raise
+
+        self._is_starting = False
+        self._check: LoopCheck | None = None
+        # A run that is under way must be able to continue.
+        if tensors is not None and self._graph.workers > 1 and not self.round:
+            is_synchronous = method.slack == 0 and method.stream is None and method.encoding.is_exact
+            self._check = LoopCheck(user_torch.module(), tensors.originals, self.values, is_synchronous)
 
     def _note_start(self, start: Start) -> None:
         is_resumed = self._stream is not None and start.kind == "together" and self.round > 0
@@ -377,6 +398,8 @@ class Averaging:
             start = life.meet(rounds)
             if is_new:
                 self._method.check_link(self._bus, start, options.share)
+            if self._is_starting and start.kind == "together" and not start.step:
+                self._take_initial_values(start)
             life.attach()
 
             self.has_joined = start.kind == "join"
@@ -394,6 +417,24 @@ class Averaging:
             stack.pop_all()
         return start
 
+    def _take_initial_values(self, start: Start) -> None:
+        if self._initial is None:
+            return
+        own, timeout_s = self.values.reshape(-1), self._options.stall_timeout_s
+        values = self._initial.agree(self._bus, start, own, self._follows_all, timeout_s)
+        if values is not None:
+            self._log("begins with a peer's initial values, because its own differ")
+            self._set_values(values)
+            self._history.health.adopt(self._magnitude(values), is_initial=True)
+            # A route keeps the values with which it was opened.
+            self._life.pattern.close()
+            self._shared = {}
+            self._life.pattern = self._open_route()
+
+    @property
+    def _follows_all(self) -> bool:
+        return len(self._near) + 1 == self._graph.workers
+
     def _policy(self, options: Options, is_new: bool) -> Policy:
         def check_members() -> Collection[int]:
             # A newcomer without a state never begins by itself.
@@ -402,8 +443,9 @@ class Averaging:
                 raise AbsentError("the other workers have finished, or become unreachable, before this one could join")
             return ()
 
-        directory, follows_all = self._directory, len(self._near) + 1 == self._graph.workers
+        directory, follows_all = self._directory, self._follows_all
         return Policy(
+            peer_info=self._initial.peer_info if self._initial and self._is_starting else None,
             may_replay=False,
             # With `begin_with`, workers that all follow each other agree on who begins.
             workers=None if follows_all and options.begin_with is not None else self._graph.workers,
@@ -510,7 +552,8 @@ class Averaging:
         Raises:
             PeersError: this worker cannot continue, for example because its Redis stays unreachable, or because it has
                 diverged and no peer is left.
-            SetupError: `work` is invalid, or is given although the rounds are not a stream.
+            SetupError: `work` is invalid, or is given although the rounds are not a stream; an optimiser has a copy of
+                the weights that is not averaged; or all workers compute the same update.
         """
         if not self._follows():
             with self._leading():
@@ -525,11 +568,7 @@ class Averaging:
             self._stream.exchange.work = self._method.weight * work
         self.has_joined = False
         self._activity.has_pace = True
-        if self._watch is not None:
-            self._watch.end_pass()
         self._healing(partial(self._run_round, work))
-        if self._watch is not None:
-            self._watch.begin_pass()
 
     def steps(self, rounds: int) -> Iterator[int]:
         """Yield step numbers from 0 until `round` is `rounds`, and average after each pass of `seconds`.
@@ -573,6 +612,8 @@ class Averaging:
         if self.has_joined:
             return
         local_values = self._read_values()
+        if self._check is not None:
+            self._check.before_mean(local_values)
         self._activity.note_progress()
         self._life.inspect(magnitude := self._magnitude(local_values))
         roster = self._life.pattern.roster
@@ -591,6 +632,10 @@ class Averaging:
             magnitude = self._magnitude(average)
         self._life.note_weights(self.round, magnitude, is_accepted=bool(self.peers))
         self._life.lease.progress(self.round)
+        if self._initial is not None:
+            self._initial.note_contributors(self._bus, self.peers)
+        if self._check is not None:
+            self._check.after_mean(average, bool(self.peers))
 
     def state(self) -> dict[str, Any]:
         """Return the state to save beside the weights: a small dict that JSON and `torch.save` can serialise.
@@ -642,6 +687,8 @@ class Averaging:
         finally:
             if self._told is None:
                 self._life.close()
+                if self._check is not None:
+                    self._check.close()
 
     def _finish(self) -> None:
         self._activity.note_progress()

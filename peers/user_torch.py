@@ -3,8 +3,6 @@
 import sys
 from typing import Any
 
-from peers.vectors.discards import TorchTypes
-
 
 def is_imported() -> bool:
     return "torch" in sys.modules
@@ -13,8 +11,3 @@ def is_imported() -> bool:
 def module() -> Any:
     """Raises KeyError: the user has not imported torch."""
     return sys.modules["torch"]
-
-
-def types() -> TorchTypes:
-    torch = module()
-    return TorchTypes(torch.Tensor, torch.nn.Parameter, torch.optim.Optimizer)

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import hashlib
 import itertools
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import numpy as np
 
 from peers.errors import SetupError
 from peers.types import Slice
-from peers.vectors.discards import DiscardWatch, TorchTypes
 
 
 class Tensors:
@@ -81,12 +80,19 @@ class Tensors:
             start += tensor.numel()
         return spans
 
-    def watch(self, types: TorchTypes, warn: Callable[[str], None]) -> DiscardWatch:
-        """Return a watch for copies of these tensors."""
-        weights = self._module.parameters() if _is_module(self._module) else self._tensors().values()
-        trained = [one for one in weights if one.requires_grad or not _is_module(self._module)]
-        remedy = "average that copy too: module=[*net.state_dict().values(), *copies]"
-        return DiscardWatch(trained, lambda: [*self._tensors().values(), *self._parts.values()], types, remedy, warn)
+    def originals(self) -> list[Any]:
+        """The tensors that are averaged."""
+        return list(float_tensors(self._module).values())
+
+    def constants(self) -> dict[str, str]:
+        """A digest of each persistent buffer that is not averaged, such as a permutation, except for counters."""
+        named = self._module.state_dict() if _is_module(self._module) else {}
+        return {
+            name: hashlib.sha256(one.cpu().numpy().tobytes()).hexdigest()[:16]
+            for name, one in named.items()
+            if _is_tensor(one) and not (one.is_floating_point() or one.is_quantized or one.is_sparse or is_sharded(one))
+            if one.numel() > 1 and not name.endswith("_extra_state")
+        }
 
     def read(self) -> np.ndarray:
         """Copy the current values into `values`, and return that array.

@@ -67,7 +67,9 @@ def test_a_model_of_16_bits_travels_in_16_bits(redis_url, dtype):
     expected = ((nets[0].weight.float() + nets[1].weight.float()) / 2).to(dtype)
 
     def work(worker: int) -> int:
-        with Averaging(f"narrow-{dtype}", worker, [redis_url] * 2, module=nets[worker], log=quietly) as mean:
+        with Averaging(
+            f"narrow-{dtype}", worker, [redis_url] * 2, module=nets[worker], init_sync=False, log=quietly
+        ) as mean:
             for _ in range(2):
                 mean.average()
         return mean.sent_bytes
@@ -112,7 +114,7 @@ def test_the_average_is_written_into_the_module(redis_url):
         net = nn.Sequential(nn.Linear(3, 2), nn.BatchNorm1d(2)).to([torch.float32, torch.float16][worker])
         for tensor in net.state_dict().values():
             tensor.fill_(worker)
-        with Averaging("module", worker, [redis_url] * 2, module=net, log=quietly) as mean:
+        with Averaging("module", worker, [redis_url] * 2, module=net, init_sync=False, log=quietly) as mean:
             assert mean.peers == ()
             mean.average()
             assert mean.peers == (1 - worker,)

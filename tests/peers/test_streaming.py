@@ -380,7 +380,7 @@ def test_a_slack_alone_averages_unequal_values_and_buffers_and_keeps_variances_p
         net.weight.data += 2 * worker
         net.running_mean += 4 * worker
         net.running_var.fill_(100**worker)
-        with open_worker(worker, 2, None, module=net, slack=2, codec=codec) as mean:
+        with open_worker(worker, 2, None, module=net, init_sync=False, slack=2, codec=codec) as mean:
             while mean.round < 3:
                 mean.average()
                 assert net.running_var > 0
@@ -396,20 +396,6 @@ def test_gossip_with_late_values_warns_of_their_cost(open_worker, arguments):
     lines = []
     with open_worker(0, 1, log=lines.append, **arguments):
         assert any(line.startswith("warning") and "`slack`" in line for line in lines)
-
-
-@pytest.mark.parametrize("is_declared", [False, True])
-def test_master_weights_are_warned_of_unless_they_are_averaged(open_worker, is_declared):
-    def work(worker):
-        weight, master = torch.ones(7), torch.ones(7)
-        with open_worker(worker, 2, None, module=[weight, master][: 1 + is_declared], log=lines.append) as mean:
-            while mean.round < 4:
-                weight.copy_(master.add_(0.1 - 0.2 * worker))
-                mean.average()
-
-    lines = []
-    in_threads([lambda: work(0), lambda: work(1)])
-    assert any("module=" in line for line in lines) != is_declared
 
 
 def test_steps_average_by_the_clock_and_weigh_each_worker_by_its_steps(open_worker):

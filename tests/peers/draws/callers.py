@@ -97,6 +97,7 @@ class AveragingCaller:
             node.urls,
             values if self._module is None else None,
             module=self._module,
+            init_sync=False,
             carry=[self._carried_round] if draw.carries else None,
             route=draw.route,
             # It connects up to four workers completely. With a slack "complete" is a stream; see test_streaming.py.
