@@ -265,7 +265,8 @@ class Optimiser(Settings, frozen=True):
     discriminator_lr: Rate = 2e-4
     """Learning rate of the discriminator."""
     betas: tuple[Fraction, Fraction] = (0.5, 0.999)
-    """Adam's decay rates of the first and the second moment."""
+    """Adam's decay rates of the first and the second moment. For a classifier or a custom model with `adam` or
+    `adamw`, the default is [0.9, 0.999], except in `one_shot`."""
     ema_decay: Fraction = 0.999
     """Decay of the EMA of the generator's weights. Evaluations and samples use the EMA."""
     ema_ramp: Added[Fraction] = 0.0
