@@ -127,11 +127,12 @@ class SyncPoint(NamedTuple):
 
 
 class _Process:
-    """Process-wide state: the user code, whether its file is being executed, and the warnings logged per thread."""
+    """Process-wide state: the user code, whether its file is being executed, its warnings and its objections."""
 
     code = LoadedCode()
     is_running = False
     warned: set[tuple[int, str]] = set()
+    objections: list[str] = []
 
 
 # The networks of an earlier run while a thread rebuilds them; they override the process-wide parts.
@@ -294,6 +295,7 @@ def give(
     if "dataset" in parts:
         parts["dataset"] = DatasetFactory(parts["dataset"])
     _Process.code, _Process.warned = LoadedCode(name, parts, digest, unread, classes), set()
+    _Process.objections = []
 
 
 def register_classes(variables: Mapping[str, Any]) -> None:
@@ -318,6 +320,20 @@ def warn(text: str, is_announced: bool = False) -> None:
     if _PART_OVERRIDES.get() is None and key not in _Process.warned:
         _Process.warned.add(key)
         log.warning("%s", text, extra={"is_announced": is_announced})
+
+
+def object_to(text: str) -> None:
+    """Note why the user code would train wrongly. Its networks can still be loaded; see `raise_objections`."""
+    if _PART_OVERRIDES.get() is None and text not in _Process.objections:
+        _Process.objections.append(text)
+
+
+def raise_objections(has_trained: bool) -> None:
+    """Before the training: raise UsageError for the first objection. A stored run must resume, and only warns."""
+    for text in _Process.objections:
+        if not has_trained:
+            raise UsageError(text)
+        warn(text)
 
 
 def announce(text: str) -> None:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import inspect
 import logging
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
@@ -132,11 +131,19 @@ class CustomMetrics:
         named = {}
         for key in self._keys:
             _warn_if_inexact(key, statistics[key])
-            name = custom_name(
-                key, better.get(key) or directions.infer_direction(key, owner_name), ranks=key == self._keys[0]
-            )
-            named[name] = statistics[key]
+            ranks = key == self._keys[0]
+            direction = better.get(key) or directions.known_direction(key) or self._stored_directions.get(key)
+            if direction is None and ranks:
+                raise directions.UnknownDirectionError(
+                    f"your main metric {key} may be better when higher or lower; state it with "
+                    f'{owner_name}.better = {{"{key}": "higher"}}, or "lower"'
+                )
+            named[custom_name(key, direction, ranks)] = statistics[key]
         return named
+
+    @functools.cached_property
+    def _stored_directions(self) -> dict[str, Better]:
+        return directions.stored_directions(self._settings)
 
     def _should_skip_loss(self, cases: Cases) -> bool:
         """Whether to skip the loss: it failed earlier, or these samples are far larger than the training samples."""
@@ -303,12 +310,4 @@ def _checked_shape(key: str, shape: tuple[int, ...], count: int, user_fn: Callab
 
 def _find_stateful_metrics(network: nn.Module, user_fn: Any) -> list[Any]:
     """Return the torchmetrics objects that a function may update: in the network, or referenced by the function."""
-    candidates = [*network.modules(), user_fn, *getattr(getattr(user_fn, "__self__", user_fn), "__dict__", {}).values()]
-    if inspect.isfunction(user_fn):
-        with contextlib.suppress(ValueError):  # A variable of its closure has no value yet.
-            variables = inspect.getclosurevars(user_fn)
-            candidates += [*variables.nonlocals.values(), *variables.globals.values()]
-    for one in list(candidates):
-        if isinstance(one, dict | list | tuple):
-            candidates += one.values() if isinstance(one, dict) else one
-    return [one for one in candidates if task.is_stateful(one)]
+    return [one for one in (*network.modules(), *task.objects_of(user_fn)) if task.is_stateful(one)]

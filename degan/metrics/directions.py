@@ -1,27 +1,40 @@
-"""Whether a custom metric is better when lower or when higher: as the user states it, or by its exact name."""
+"""Whether a custom metric is better when lower or when higher: as the user states it, or by its exact name.
+
+No direction is guessed. A stored run keeps the directions that it has recorded.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
-from degan import user_code
+from degan.data.history import run_of
 from degan.errors import UsageError
+from degan.settings.schema.data import RunData
+from degan.settings.schema.experiment import Experiment
+from degan.storage.runs.folder import METRICS
+from degan.storage.runs.lines import read_lines
 from degan.storage.runs.metrics import Better
 
 _LOWER_IS_BETTER = re.compile(
     r"loss(es)?|err(ors?)?|n?r?ms?l?e|s?mape|m(ed)?ae|l1|l2|nll|bce|ce|kld?|entropy|perplexity|ppl|bp[bcd]|dist(ance)?"
     r"|hausdorff|hd(95)?|as?sd|fid|kid|lpips|[wce]er|ece|brier|f[pn]r|cost|regret|deviance|residuals?"
-    r"|hamming|deviation|mad"
+    r"|hamming|deviation|mad|(log|brierscore)loss|crossentropy"
+    r"|(mean|median)absolute(percentage)?error|(root)?meansquared(log)?error"
 )
 _HIGHER_IS_BETTER = re.compile(
     r"acc(uracy)?|dice|dsc|m?iou|jaccard|f1|au(ro|pr)?c|m?ap|precision|recall|sensitivity|specificity|r2|psnr|ssim"
     r"|bleu|rouge\w*|mcc|kappa|corr(elation)?|pearson|spearman|concordance|top\d+|ndcg|mrr|likelihood|elbo|reward"
-    r"|rocauc|cindex|balancedaccuracy|averageprecision"
+    r"|rocauc|cindex|balancedaccuracy|averageprecision|matthewscorrcoef|cohenkappa"
 )
 # `val_loss` and `f1_score` are exact names too.
 _AFFIXES = re.compile(r"^(val|valid|test)[\W_]|[\W_]score$")
+
+
+class UnknownDirectionError(UsageError):
+    """The main metric has no direction."""
 
 
 def declared_directions(given: Any, keys: list[str]) -> Mapping[str, Better]:
@@ -40,27 +53,10 @@ def known_direction(key: str) -> Better | None:
     return "lower" if _LOWER_IS_BETTER.fullmatch(name) else "higher" if _HIGHER_IS_BETTER.fullmatch(name) else None
 
 
-def infer_direction(key: str, owner: str) -> Better:
-    """Return the direction of a well-known name; otherwise guess it, and warn.
-
-    Args:
-        owner: the object whose attribute `better` would state it.
-    """
-    if better := known_direction(key):
-        return better
-
-    better = _guess_from_words(key)
-    user_code.warn(
-        f"your metric {key} is assumed to be better when {better}; state it with {owner}.better = "
-        f'{{"{key}": "{better}"}}, or "{"higher" if better == "lower" else "lower"}"'
-    )
-    return better
-
-
-def _guess_from_words(key: str) -> Better:
-    """Guess the direction from the name's words, as existing runs did. Text after `at` is an operating point."""
-    key = re.split(r"@|[\W_]at[\W_]", key, flags=re.IGNORECASE)[0]
-    # `valMSE`, `val_mse` and `val/mse` have the same words.
-    words = re.findall(r"[a-z0-9]+", f"{key} {re.sub(r'(?<=[a-z])(?=[A-Z])', ' ', key)}".casefold())
-    is_negated = not {"neg", "negative"}.isdisjoint(words) and not {"likelihood", "elbo"}.isdisjoint(words)
-    return "lower" if is_negated or any(map(_LOWER_IS_BETTER.fullmatch, words)) else "higher"
+def stored_directions(settings: Experiment) -> dict[str, Better]:
+    """The directions in the records of the run that these settings belong to, by the metric's name."""
+    if not isinstance(settings.data, RunData) or not settings.data.history:
+        return {}
+    file = run_of(Path(settings.data.history)) / METRICS
+    lines = read_lines(file) if file.is_file() else []
+    return {str(line.get("metric")): line["better"] for line in lines if line.get("better") in ("lower", "higher")}

@@ -29,6 +29,8 @@ from torch import nn
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
+from degan import user_code
+
 # Functions that preserve an activation's range: they reshape, select, convert or average.
 RANGE_PRESERVING = frozenset(
     {"view", "view_as", "reshape", "flatten", "unflatten", "squeeze", "unsqueeze", "permute", "transpose", "t"}
@@ -231,6 +233,9 @@ def ensure_logits(role: str, network: nn.Module, inputs: Sequence[Any], outputs:
         network.register_forward_hook(_logit)
     elif can_hook and ending.name == "softmax" and is_normalised:
         network.register_forward_hook(_log)
+    elif ending.name in ("sigmoid", "softmax"):
+        user_code.object_to(f"{problem}; end the network with its last linear layer")
+        return ""
     else:
         return f"{problem}; it will train badly: end the network with its last linear layer"
     return f"{problem}; degan trains on the values before the {ending.name}. Remove it from the network"

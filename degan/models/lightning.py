@@ -11,7 +11,7 @@ This adapter is maintained, but gets no new features. `degan.lightning_callback`
 
 The user's functions `loss`, `metrics` and `optimiser` take precedence over these methods. Each method of the module
 that is ignored gets a warning: when the network is built, or in the trial of the loss before the first step. A `model`
-that needs more than this is refused. A `classifier` has a built-in task, and trains on that with a warning.
+or `classifier` that needs more than this is refused, and so is a hook that replaces a part of the training step.
 """
 
 from __future__ import annotations
@@ -39,6 +39,11 @@ HOOKS = frozenset(
     | {"backward", "optimizer_step", "optimizer_zero_grad", "lr_scheduler_step", "transfer_batch_to_device"}
     | {f"{part}_dataloader" for part in ("train", "val", "test")}
     | {f"{part}_{unit}_end" for part in ("training", "validation", "test") for unit in ("step", "epoch")}
+)
+# Those that exist only to change the training.
+TRAINING_HOOKS = frozenset(
+    {"configure_model", "configure_gradient_clipping", "backward", "optimizer_step", "lr_scheduler_step"}
+    | {"on_before_batch_transfer", "on_after_batch_transfer"}
 )
 # The values of a module's attributes without a `Trainer`.
 CONSTANTS = {"current_epoch": "0", "global_step": "0", "logger": "None"}
@@ -118,7 +123,7 @@ def check(role: str, network: nn.Module, batch: Any = None) -> None:
             raise
         vars(network)[UNUSABLE_FLAG] = True
         cause = str(error).splitlines()[0]
-        user_code.warn(f"{cause}. Your classifier trains without its {TRAINING} and {OPTIMISERS}")
+        user_code.object_to(f"{cause}. To train without your {TRAINING} and {OPTIMISERS}, remove them")
     else:
         _warn_unused({name: one for name, one in methods.items() if name != _epoch_end(network, methods)})
 
@@ -144,9 +149,16 @@ def _warn_unused(methods: Mapping[str, Function]) -> None:
             user_code.warn(f"your {part} overrides your module's {name}")
     hooks = [name for name in methods if name.startswith("on_") or name in HOOKS]
     hooks += [TEST] if TEST in methods and VALIDATION in methods else []
-    if hooks:
+    if needed := [name for name in hooks if name in TRAINING_HOOKS]:
+        user_code.object_to(
+            f"degan has no Trainer, and would train without your module's {', '.join(needed)}; remove that, or keep "
+            "your Trainer with degan.lightning_callback"
+        )
+    if hooks := [name for name in hooks if name not in needed]:
         user_code.warn(f"degan has no Trainer, and does not call your module's {', '.join(hooks)}")
-    read = {name for one in methods.keys() - set(hooks) for name in inspect.unwrap(methods[one]).__code__.co_names}
+    read = {
+        name for one in methods.keys() - {*hooks, *needed} for name in inspect.unwrap(methods[one]).__code__.co_names
+    }
     for name in sorted(read & CONSTANTS.keys()):
         user_code.warn(f"degan has no Trainer, so your module's {name} is always {CONSTANTS[name]}")
     if _reads_index(methods[TRAINING]):
@@ -273,7 +285,7 @@ def _wrap_optimiser(method: Function) -> Function:
             if isinstance(one, LRScheduler) and not isinstance(one, ReduceLROnPlateau):
                 schedulers.append(TimedScheduler(one, interval == "epoch", frequency))
                 continue
-            user_code.warn(
+            user_code.object_to(
                 f"degan does not step the {type(one).__name__} of your {OPTIMISERS}; use a scheduler of torch that "
                 "needs no metric, or set optimiser.schedule"
             )

@@ -25,8 +25,9 @@ from torch import nn
 from degan import user_code
 from degan.errors import UsageError
 from degan.models.lightning import ConfiguredOptimiser
+from degan.settings.classifier_defaults import ADAM_BETAS
 from degan.settings.schema.models import Optimiser
-from degan.training import state_tree
+from degan.training import copy_trial, state_tree
 from degan.training.custom_schedule import CustomSchedule
 from degan.training.flat import Flat
 from degan.training.names import CUSTOM_STATE
@@ -146,6 +147,28 @@ class CustomOptimiser(Descent):
             group.gradient.zero_()
         self._begin()
         return layout
+
+    def undoes_means(self) -> bool:
+        """Whether it overwrites the weights from a copy; see `degan.training.copy_trial`. Call it before any step."""
+        is_of_torch = type(self._inner).__module__.startswith("torch.optim.")
+        if is_of_torch or self.needs_closure or self.needs_backward or not self._flat.places:
+            return False
+        groups = self._flat, self._flat.local
+        had_gradient, epoch_steps = self._flat.has_gradient, self.epoch_steps
+
+        def step() -> None:
+            for group in groups:
+                group.gradient.fill_(TRIAL_GRADIENT)
+            self._flat.has_gradient = True
+            self.step()
+
+        try:
+            return copy_trial.undoes_means([group.values.data for group in groups], self._begin, step)
+        finally:
+            for group in groups:
+                group.gradient.zero_()
+            self._begin()
+            self._flat.has_gradient, self.epoch_steps = had_gradient, epoch_steps
 
     # --- a step -----------------------------------------------------------------------------------
 
@@ -306,8 +329,8 @@ def _build_optimiser(make: Callable[..., Any], network: nn.Module, rate: float) 
         why = f"returns {what}; return one torch.optim optimiser, and set a schedule with optimiser.schedule"
         raise user_code.result_error("optimiser", make, why)
     if not is_configured and any("initial_lr" in group for group in result.param_groups):
-        user_code.warn(
-            "degan does not step the scheduler in your optimiser; set optimiser.schedule and warm_up instead"
+        user_code.object_to(
+            "degan does not step the scheduler in your optimiser; remove it, and set optimiser.schedule and warm_up"
         )
         # The scheduler has already set the rate of its first step, which is 0 in a warm-up.
         for group in result.param_groups:
@@ -331,5 +354,7 @@ def _takes_rate(make: Callable[..., Any]) -> bool:
 
 def warn_overridden_settings(settings: Optimiser, make: Callable[..., Any]) -> None:
     names = ["algorithm", "betas", "weight_decay", "momentum", "decay_after", *([] if _takes_rate(make) else [LR_KEY])]
+    if settings.betas == ADAM_BETAS:
+        names.remove("betas")
     if changed := [f"optimiser.{name}" for name in names if getattr(settings, name) != getattr(Optimiser(), name)]:
         user_code.warn(f"your optimiser overrides {', '.join(changed)}")

@@ -7,6 +7,7 @@ ones. `loss` and `metrics` take `(model, batch)` or, in the short form, `(output
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import itertools
@@ -88,8 +89,6 @@ def task_of(settings: Experiment, network: nn.Module, sample_shape: tuple[int, .
         return Task(_skip_step, ("c_loss", "accuracy"))
     if user_loss is not None:
         loss = deduplicate_backward(loss_of(settings, user_loss), user_loss)
-        if isinstance(user_loss, nn.Module) and any(one.requires_grad for one in user_loss.parameters()):
-            user_code.warn("your loss's parameters are not trained; make it a layer of the model, and call it there")
         backward = functools.partial(_backward, user_loss, itertools.count())
         return Task(lambda model, batch: (loss(model, batch),), (TRAIN_LOSS,), backward)
     if isinstance(settings.classifier, MatrixFactorisation):
@@ -189,6 +188,21 @@ def as_outputs_fn(settings: Experiment, name: str, given: Callable[..., Any]) ->
         return call(outputs, stars(targets) if has_ratings else targets)
 
     return function
+
+
+def objects_of(function: Any) -> list[Any]:
+    """The objects that a user's function may use: itself, its attributes or variables, and their items."""
+    found = [function, *getattr(getattr(function, "__self__", function), "__dict__", {}).values()]
+    if isinstance(function, functools.partial):
+        found += [*function.args, *function.keywords.values()]
+    if inspect.isfunction(function):
+        with contextlib.suppress(ValueError):  # A variable of its closure has no value yet.
+            variables = inspect.getclosurevars(function)
+            found += [*variables.nonlocals.values(), *variables.globals.values()]
+    for one in list(found):
+        if isinstance(one, dict | list | tuple):
+            found += one.values() if isinstance(one, dict) else one
+    return found
 
 
 def inputs_and_targets(name: str, given: Callable[..., Any], batch: Any) -> tuple[Any, Any]:

@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
+from collections.abc import Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import torch
+from torch import nn
 
 from degan import user_code
+from degan.data.history import run_of
 from degan.data.shard import Shard
 from degan.errors import SettingsError, UsageError
+from degan.metrics.directions import UnknownDirectionError
 from degan.metrics.evaluate import Evaluator
+from degan.settings.schema.data import RunData
+from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import RoundSettings
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.training import loss_trial
+from degan.training import loss_trial, task
 from degan.training.learner import GradientLearner
 from degan.training.protocol import Step
 
@@ -33,25 +41,77 @@ def check_task(learner: GradientLearner, shard: Shard, evaluator: Evaluator | Ta
     """
     if learner.sample_shape and user_code.optional_part("collate_fn") is not None and learner.settings.model is None:
         raise UsageError("your collate_fn needs your own dataset, network and loss; add these, or leave it out")
-    has_gan_losses = learner.settings.loss == "own"
-    if not any(learner.custom) and not has_gan_losses:
-        return
-    _check_mode(learner)
+    has_trained = _has_trained(learner.settings)
+    if any(learner.custom) or learner.settings.loss == "own":
+        _check_mode(learner)
+        try:
+            _try_functions(learner, shard, evaluator)
+        except UnknownDirectionError:
+            # Only the host that has evaluated a stored run has its records.
+            if not has_trained:
+                raise
+    user_code.raise_objections(has_trained)
+
+
+def _has_trained(settings: Experiment) -> bool:
+    if not isinstance(settings.data, RunData) or not settings.data.history:
+        return False
+    return any(run_of(Path(settings.data.history)).glob("w[0-9]*/checkpoints/[0-9]*"))
+
+
+def _try_functions(learner: GradientLearner, shard: Shard, evaluator: Evaluator | TaskEvaluator) -> None:
     restore = learner.stash_state()
     try:
         if learner.custom.loss is not None:
-            with learner.passes.trial_mode(), loss_trial.forbid_grad_scaler():
+            with learner.passes.trial_mode(), loss_trial.forbid_grad_scaler(), _watching_loss_parameters(learner):
                 _check_loss(learner, shard.rewound())
-        elif has_gan_losses:
+        elif learner.settings.loss == "own":
             with learner.passes.trial_mode(), loss_trial.forbid_grad_scaler():
                 learner.gradients((0, learner.size), shard.rewound().next_batch())
         if learner.custom_optimiser is not None:
             learner.custom_optimiser.saved()
+            _check_weight_copies(learner)
         run = learner.settings.run
         if not isinstance(evaluator, Evaluator) and (run.evaluate_every or run.has_verdict):
             learner.measure(evaluator.rehearse)
     finally:
         restore()
+
+
+@contextlib.contextmanager
+def _watching_loss_parameters(learner: GradientLearner) -> Iterator[None]:
+    """Object to a parameter of the loss that gets a gradient. A module in eval mode, such as a teacher, is fixed."""
+    candidates: set[nn.Parameter] = set()
+    for one in task.objects_of(learner.custom.loss):
+        if isinstance(one, nn.Parameter):
+            candidates.add(one)
+        elif isinstance(one, nn.Module):
+            candidates.update(own for layer in one.modules() if layer.training for own in layer.parameters(False))
+    candidates.difference_update(one for module in learner.modules.values() for one in module.parameters())
+
+    def note(parameter: torch.Tensor) -> None:
+        user_code.object_to(
+            f"your loss has a parameter of shape {tuple(parameter.shape)} that would never be trained; make it a part "
+            "of the model, or freeze it with requires_grad_(False)"
+        )
+
+    with contextlib.ExitStack() as hooks:
+        for one in candidates:
+            if one.requires_grad:
+                hooks.callback(one.register_post_accumulate_grad_hook(note).remove)
+        yield
+
+
+def _check_weight_copies(learner: GradientLearner) -> None:
+    settings, optimiser = learner.settings, learner.custom_optimiser
+    mode = settings.mode
+    averages_weights = settings.max_workers > 1 and mode.traits.averages and not mode.traits.exchanges_gradients
+    keeps_state = not isinstance(mode, RoundSettings) or mode.optimiser_state in ("keep", "carry")
+    if optimiser is not None and averages_weights and keeps_state and optimiser.undoes_means():
+        user_code.object_to(
+            "your optimiser keeps a copy of the weights, which would undo each mean; set mode.name: federated with "
+            "mode.optimiser_state: average, or choose another optimiser"
+        )
 
 
 def _check_loss(learner: GradientLearner, shard: Shard) -> None:

@@ -39,7 +39,6 @@ from degan.training.masked import MaskedLearner
 from degan.training.protocol import ALTERNATING_BY_TRIAL, DISCRIMINATOR_ONLY, Counters, Learner, Section, stepped
 from degan.training.transfers import any_nonzero, vector_to_device
 from peers.rules.remote import Remote
-from peers.vectors.discards import DiscardWatch, TorchTypes
 from peers.vectors.reduce import is_finite
 
 TABLES_APART = (
@@ -139,13 +138,6 @@ class Training:
         self.counters: Counters = {}
         self.work = 0
         self._batch_work = settings.data.batch_size if settings.has_own_batch_size else 1
-        custom = [one for name, one in learner.modules.items() if f"{name}.{names.CUSTOM_STATE}" in learner.sizes]
-        # A copy does harm only from a pass's second step on, and the watch makes a device wait twice in each pass.
-        custom = custom if self.steps > 1 or self.time_s else []
-        weights = [one for network in custom for one in network.parameters() if one.requires_grad]
-        remedy = "choose another optimiser, or mode.name: federated with mode.optimiser_state: average"
-        types = TorchTypes(torch.Tensor, torch.nn.Parameter, torch.optim.Optimizer)
-        self._watch = DiscardWatch(weights, lambda: weights, types, remedy, user_code.warn)
         self._tables = None
         is_custom = settings.is_script or isinstance(settings.model or settings.classifier, AnyOwn)
         if is_custom and settings.max_workers > 1 and mode.traits.averages:
@@ -342,7 +334,6 @@ class Training:
 
         sums: dict[str, float] = {}
         steps = skipped = 0
-        self._watch.begin_pass()
         for batch in batches:
             steps += 1
             batch = self._train_discriminator_ahead(batch)
@@ -363,7 +354,6 @@ class Training:
                     skipped += 1
                 for name, value in losses.items():
                     sums[name] = sums.get(name, 0.0) + value / self.steps
-        self._watch.end_pass()
         if self.time_s is not None or skipped:
             sums = {name: total * self.steps / (steps - skipped) for name, total in sums.items()}
         self.losses.update(sums | self._notes)

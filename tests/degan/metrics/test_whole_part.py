@@ -224,6 +224,8 @@ def test_the_objects_of_other_libraries_work_as_they_are(make):
 @pytest.mark.slow
 def test_what_a_lightning_module_computes_at_the_end_of_its_epoch_is_of_all_cases():
     class Module(nn.Module):
+        better = {"largest": "higher"}
+
         def __init__(self):
             super().__init__()
             self.layer, self.auroc = linear(), torchmetrics.AUROC("binary")
@@ -377,18 +379,7 @@ def test_user_code_changes_no_weight_no_buffer_and_no_random_stream():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "better", "is_assumed"),
-    [
-        ("val_loss", "lower", False),
-        ("f1_score", "higher", False),
-        ("C-index", "higher", False),
-        ("sensitivity_at_5_fpr", "higher", True),
-        ("dice_loss", "lower", True),
-        ("one_minus_dice", "higher", True),
-    ],
-)
-def test_only_an_exact_name_has_a_direction_without_a_warning(name, better, is_assumed, caplog):
+@pytest.mark.parametrize(("name", "better"), [("val_loss", "lower"), ("f1_score", "higher"), ("C-index", "higher")])
+def test_a_well_known_name_has_a_direction(name, better):
     setup = task(lambda outputs, targets: {name: 0.5}, table(20))
     assert kind_of(setup.learner.measure(setup.evaluator.evaluate)[0].name).better == better
-    assert (f"assumed to be better when {better}" in caplog.text) == is_assumed

@@ -151,9 +151,14 @@ def test_a_cycle_that_ends_before_the_run_keeps_its_last_rate(caplog):
     assert setup.learner.rate == pytest.approx(0.1 / 25 / 1e4) and "has ended before the run" in caplog.text
 
 
-def test_a_scheduler_that_needs_a_metric_is_named(caplog):
-    module = scheduled(lambda one: each(schedulers.ReduceLROnPlateau(one), monitor="val_loss"))
-    assert torch.equal(stepped(module), by_hand()) and "does not step the ReduceLROnPlateau" in caplog.text
+def test_a_scheduler_that_needs_a_metric_is_refused():
+    with pytest.raises(UsageError, match="ReduceLROnPlateau"):
+        set_up(scheduled(lambda one: each(schedulers.ReduceLROnPlateau(one), monitor="val_loss")))
+
+
+def test_a_hook_that_changes_the_step_is_refused():
+    with pytest.raises(UsageError, match="optimizer_step"):
+        set_up(changed(optimizer_step=lambda self: None))
 
 
 def logs_more(self, batch):
@@ -194,22 +199,28 @@ def test_a_model_that_cannot_be_honoured_is_refused_with_its_line(methods, line)
 
 
 @pytest.mark.parametrize(("methods", "line"), UNUSABLE)
-def test_such_a_classifier_trains_as_in_the_release_with_a_warning(methods, line, caplog):
+def test_such_a_classifier_is_refused_and_trains_without_them_in_a_stored_run(methods, line, caplog):
     def plain():
         return nn.Sequential(Regression().layer)
 
     assert torch.equal(stepped(changed(**methods), "classifier"), stepped(plain, "classifier"))
+    stepped(changed(**methods), "classifier")
+    with pytest.raises(UsageError, match=line):
+        user_code.raise_objections(has_trained=False)
+    user_code.raise_objections(has_trained=True)
     assert line in caplog.text
 
 
 @pytest.mark.slow
-def test_a_run_that_has_passed_over_the_methods_resumes_with_them(tmp_path, caplog):
+def test_a_run_that_has_passed_over_the_methods_resumes_with_them(tmp_path, caplog, monkeypatch):
     def train(module, steps):
         settings = LOCAL | {"data": {"batch_size": 4}, "run": {"steps": steps}}
         data = torch.utils.data.TensorDataset(INPUTS, torch.arange(16) % 2)
         return degan.train(settings, classifier=module, data=data, out=tmp_path, resume=steps > 2, processes=False)
 
-    train(changed(automatic_optimization=False), 2)
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(user_code, "raise_objections", lambda has_trained: None)
+        train(changed(automatic_optimization=False), 2)
     assert max(line["step"] for line in train(Regression, 4).metrics()) == 4
     assert "its optimiser begins again" in caplog.text
 
