@@ -1,6 +1,6 @@
 """Parallel SGD: each worker trains alone, and the mean of all models is the result; they communicate once.
 
-Invariant: the result is the mean of the models that arrived before the deadline, with weights that sum to 1.
+Invariant: the result is the mean of the models that have arrived, with weights that sum to 1.
 
 Source: Zinkevich et al., "Parallelized Stochastic Gradient Descent", NIPS 2010, algorithm 3. Departure: a worker is
 weighted by its number of samples, which is equal in the paper.

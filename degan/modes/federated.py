@@ -6,7 +6,7 @@ Invariant: with all workers in the cohort, equal shards, one local SGD step and 
 step on the union of the batches.
 
 Sources: McMahan et al. 2017, algorithm 1; Guerraoui, Guirguis, Kermarrec, Le Merrer, "FeGAN", Middleware 2020, with
-its released code. Departures: succession of leaders and an adaptive deadline (in the sources, the server is one process
+its released code. Departures: succession of leaders and an optional deadline (in the sources, the server is one process
 and waits indefinitely), weights over the workers that answered, and the departures in
 `degan.core.runtime.rounds.selection`.
 """

@@ -21,7 +21,7 @@ from degan.settings.schema.privacy import Privacy
 # The number of rounds in which each recipe releases sums, and the spare rounds that make up for void rounds.
 ROUNDS = {"classifier": 61, "model": 5}
 SPARE_ROUNDS = 4
-# An adaptive deadline would reveal how long the sites compute.
+# No deadline, as without privacy. The floor is in the digests of stored runs.
 DEADLINE_S = 300.0
 REQUIRED_MODE_SETTINGS: dict[str, Any] = {
     "fraction": 1.0,
@@ -86,10 +86,6 @@ def check(settings: Experiment) -> None:
         if value != required:
             shown = msgspec.json.encode(required).decode()
             raise SettingsError(f"{key}: with privacy.epsilon it must be {shown}; leave it out")
-    if settings.mode.deadline.floor_s != settings.mode.deadline.ceiling_s:
-        raise SettingsError(
-            "mode.deadline: with privacy.epsilon it must not adapt; give floor_s and ceiling_s one value"
-        )
     if settings.run.steps < ROUNDS[block]:
         raise SettingsError(f"run.steps: the private recipe takes {ROUNDS[block]} rounds; raise it, or leave it out")
 

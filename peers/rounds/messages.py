@@ -1,7 +1,6 @@
 """The mailbox of a mode with rounds, which keeps the latest few messages of each kind and sender.
 
-A message for a closed round is counted as late and dropped. Answer times are recorded, including those of late answers,
-so that a deadline that was too short for all workers grows.
+A message for a closed round is counted as late and dropped.
 """
 
 from __future__ import annotations
@@ -10,14 +9,11 @@ import time
 from collections.abc import Callable, Iterable
 
 from peers.membership.roster import Roster
-from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.pace import ENDED
 from peers.session.mailbox import Mailbox
 from peers.types import PeerMessage
 
 MAX_KEPT_MESSAGES = 4
-# How many rounds' start times are remembered, to time late answers.
-MAX_TIMED_ROUNDS = 16
 # The field of a hello with which a worker reports on its download of the state of the hello's round.
 READS = "reads"
 
@@ -26,7 +22,6 @@ class RoundMailbox(Mailbox):
     """See `peers.session.mailbox.Mailbox`.
 
     Args:
-        deadline: receives the answer times.
         now: a monotonic clock, in seconds.
 
     Attributes:
@@ -34,23 +29,16 @@ class RoundMailbox(Mailbox):
         slow_reads: the round and the content of each peer's latest report (`peers.rounds.pace`).
     """
 
-    def __init__(
-        self,
-        roster: Roster,
-        deadline: AdaptiveDeadline,
-        refused: Callable[[int, str], None],
-        now: Callable[[], float] = time.monotonic,
-    ):
+    def __init__(self, roster: Roster, refused: Callable[[int, str], None], now: Callable[[], float] = time.monotonic):
         super().__init__(roster, refused, MAX_KEPT_MESSAGES)
-        self._deadline = deadline
         self._now = now
         self.arrivals = 0
         self.slow_reads: dict[int, tuple[int, str]] = {}
         # By kind, the newest sender whose message came after its round was closed.
         self.late_senders: dict[str, int] = {}
         self._closed: dict[str, int] = {}
-        # When the answers were requested, by kind and round.
-        self._opened_at: dict[tuple[str, int], float] = {}
+        # By kind, when the answers of the newest round were requested.
+        self.opened_at: dict[str, float] = {}
 
     def restarted(self, sender: int, incarnation: str) -> None:
         """Until its hello arrives, a restarted peer can neither lead nor be in a cohort."""
@@ -72,7 +60,6 @@ class RoundMailbox(Mailbox):
         if received.round <= self._closed.get(received.kind, -1):
             self.count("late")
             self.late_senders[received.kind] = received.sender
-            self.note_answer(received.kind, received.round, received.at_s)
             return
         super().keep(received)
         self.arrivals += 1
@@ -85,28 +72,17 @@ class RoundMailbox(Mailbox):
         return [message for message in candidates if message.at_s >= at_s]
 
     def open_round(self, kind: str, round: int) -> None:
-        """Start accepting and timing the answers of this kind and round."""
+        """Start accepting the answers of this kind and round."""
         with self.roster.lock:
-            self._opened_at[kind, round] = self._now()
+            self.opened_at[kind] = self._now()
             # A leader may repeat a round.
             self._closed[kind] = min(round - 1, self._closed.get(kind, -1))
-            for old in sorted(self._opened_at, key=self._opened_at.__getitem__)[:-MAX_TIMED_ROUNDS]:
-                del self._opened_at[old]
-
-    def opened_at(self, kind: str, round: int) -> float | None:
-        """The time of `open_round` for these answers, if it is known."""
-        return self._opened_at.get((kind, round))
 
     def close_round(self, kind: str, round: int) -> None:
         """From now on, count messages of this kind as late if they belong to this round or an earlier round."""
         with self.roster.lock:
             self._closed[kind] = max(round, self._closed.get(kind, -1))
             self.take(kind, round)
-
-    def note_answer(self, kind: str, round: int, at_s: float) -> None:
-        with self.roster.lock:
-            if (kind, round) in self._opened_at:
-                self._deadline.note(at_s - self._opened_at[kind, round])
 
     def take_newest(self, kind: str, sender: int) -> PeerMessage | None:
         """Return a sender's latest message of a kind, and discard it along with the older ones."""

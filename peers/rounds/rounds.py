@@ -2,7 +2,7 @@
 
     rounds.session.publish("round_start", t, {...})     one XADD, which every worker reads
     rounds.session.send(leader, "result", t, vector)    the direct stream for one peer
-    rounds.gather(AwaitedAnswers(...), add)             until all live senders have answered, or the deadline
+    rounds.gather(AwaitedAnswers(...), add)             until all live senders have answered, or a deadline
     rounds.post("model", t, {...})                      a state on a board, which retains the latest ones
     rounds.look_up(announcement, "model", t, ...)       read only by the workers that need it
 
@@ -14,8 +14,9 @@ A worker whose download of a state is slow says so by repeating its hello. While
 later round, which would trim the state. The deadline of a gather is for stragglers, so it does not cut off a transfer
 that most of the cohort is still busy with, or that a returning worker needs for its first answer.
 
-Invariants: a gather ends by its deadline, or a lease after the last such transfer. An answer counts only in
-its own round, or is counted as late. A departed peer blocks nobody.
+Invariants: a gather ends by its deadline, or a lease after the last such transfer. Without a deadline it waits while
+any peer works or transfers, and for the stall timeout after that. An answer counts only in its own round, or is counted
+as late. A departed peer blocks nobody, and neither does one that hangs (`peers.membership.hangs`).
 """
 
 from __future__ import annotations
@@ -36,7 +37,6 @@ from peers.errors import BusError, MessageError, StalledError
 from peers.membership.rendezvous import Start
 from peers.membership.roster import Roster, no_progress
 from peers.options import Options
-from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import ANNOUNCEMENTS, RoundLayout
 from peers.rounds.leadership import Leadership
 from peers.rounds.messages import READS, RoundMailbox
@@ -64,7 +64,7 @@ class AwaitedAnswers(NamedTuple):
 
     Attributes:
         senders: the workers that were asked, excluding this one.
-        timeout_s: the time until the deadline.
+        timeout_s: the time until the deadline; infinite for none.
         incarnations: the incarnation in which each sender was asked, if known. A sender that has restarted since will
             not answer.
         least, grace_s: the deadline is extended by `grace_s` while there are fewer than `least` answers. The wait ends
@@ -90,7 +90,6 @@ class LeaderRounds:
     Args:
         bus: this worker's bus. Call the rendezvous's `claim` and `meet` before `start`.
         leadership: chooses the leader.
-        deadline: the deadline estimator for gathers.
         options: the timeouts. This worker does not lead while fewer than `min_peers` peers are alive or have finished.
 
     Attributes:
@@ -104,7 +103,6 @@ class LeaderRounds:
         bus: Bus,
         layout: RoundLayout,
         leadership: Leadership,
-        deadline: AdaptiveDeadline,
         options: Options,
         log: Callable[[str], None],
     ):
@@ -118,10 +116,9 @@ class LeaderRounds:
             bus.worker, options.norm_gate, options.offences, log=log, gates_early=options.begin_with is not None
         )
         self.leadership = leadership
-        self.deadline = deadline
         self.buffers = BufferPool()
         self.roster = Roster([peer for group in bus.servers for peer in group], options, log)
-        self.messages = RoundMailbox(self.roster, deadline, self.screen.note_invalid)
+        self.messages = RoundMailbox(self.roster, self.screen.note_invalid)
         self.messages.hears = lambda sender: self.leader() in (bus.worker, sender)
         self.session = Session(bus, layout, self.messages, options, log, self.buffers)
         self.divergence = self.session.divergence
@@ -350,7 +347,7 @@ class LeaderRounds:
         """Wait until all live senders have answered, the deadline passes, or another worker leads.
 
         Only a sender's first answer counts, and only if it is of the current term. A round may have several gathers;
-        call `close_round` after the last.
+        call `messages.close_round` after the last.
 
         Args:
             add: called with each answer as it arrives.
@@ -371,8 +368,12 @@ class LeaderRounds:
         def collect(ends_s: Callable[[], float]) -> bool:
             """Take answers until the gather is done, or until the time `ends_s()`; returns whether it is done."""
             while True:
+                end_s = ends_s()
                 try:
-                    self.roster.until(is_ready, describe, (end_s := ends_s()) - time.monotonic(), no_progress)
+                    if math.isinf(end_s):
+                        self.roster.until(is_ready, describe)
+                    else:
+                        self.roster.until(is_ready, describe, end_s - time.monotonic(), no_progress)
                 except StalledError:
                     if ends_s() > end_s:
                         continue
@@ -391,7 +392,7 @@ class LeaderRounds:
             if collect(lambda: until_s + (awaited.grace_s if len(answers) < awaited.least else 0.0)):
                 return answers
 
-        opened_s = self.messages.opened_at(awaited.kind, awaited.round) or began_s
+        opened_s = self.messages.opened_at.get(awaited.kind, began_s)
         are_most_missing = 2 * len(answers) < len(awaited.senders)
 
         def transfers_end_s() -> float:
@@ -404,7 +405,8 @@ class LeaderRounds:
             is_late = transfers_end_s() <= time.monotonic() or not collect(transfers_end_s)
         if is_late:
             who = names(self._missing(awaited, answers))
-            self._log(f"round {awaited.round}: no {awaited.kind} from workers {who} within {awaited.timeout_s:.1f} s")
+            waited_s = time.monotonic() - began_s if math.isinf(awaited.timeout_s) else awaited.timeout_s
+            self._log(f"round {awaited.round}: no {awaited.kind} from workers {who} within {waited_s:.1f} s")
             # A worker that hangs would cost each round its deadline.
             activity.current().note_waiting(math.inf)
         return answers
@@ -412,12 +414,6 @@ class LeaderRounds:
     def _note_contribution(self, received: PeerMessage) -> None:
         if received.incarnation == self.roster.peers[received.sender].incarnation:
             self.roster.note_contribution(received.sender, received.round)
-
-    def close_round(self, kind: str, round: int, answers: Iterable[PeerMessage]) -> None:
-        """Treat further answers as late, and record the times of these answers for the deadline."""
-        self.messages.close_round(kind, round)
-        for received in answers:
-            self.messages.note_answer(kind, round, received.at_s)
 
     def _find_answer(self, kind: str, sender: int, round: int, tag: Mapping[str, float]) -> PeerMessage | None:
         received = self.messages.get(kind, sender, round)

@@ -106,7 +106,7 @@ MUTANTS = (
         STATE,
         '"void": self.void_rounds}',
         '"void": 0}',
-        f"{PARTS}deadlines_and_void_rounds_are_shared_and_each_step_names_its_leader",
+        f"{PARTS}void_rounds_are_shared_and_each_step_names_its_leader",
     ),
     Mutant(
         "an answer to an earlier term counts",
@@ -116,11 +116,11 @@ MUTANTS = (
         "tests/peers/rounds/test_gathers.py::test_an_answer_that_names_another_term_is_none",
     ),
     Mutant(
-        "a deadline may fall under its floor",
-        "peers/rounds/deadline.py",
-        "return min(self._ceiling_s, max(self._floor_s, median + 3 * spread))",
-        "return min(self._ceiling_s, median + 3 * spread)",
-        "tests/peers/rounds/test_rounds.py::test_a_deadline_is_the_median_and_three_deviations_between_floor_and_ceiling",
+        "a round has a deadline by default",
+        "degan/core/runtime/rounds/link.py",
+        "deadline.ceiling_s + training_s if deadline.is_set else math.inf",
+        "deadline.floor_s + training_s",
+        "tests/simulator/test_workers.py::test_rounds_wait_for_a_slow_worker_by_default",
     ),
     Mutant(
         "a new incarnation finishes a message of the one before",

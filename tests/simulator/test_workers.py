@@ -124,7 +124,7 @@ def test_a_leader_that_fails_costs_one_round_and_returns_as_a_follower(kind, sec
     [
         (WEIGHTS, (9, "hang", (1,), 40), "stall_timeout_s"),
         (WEIGHTS, (9, "freeze", (1,), 20), "bus.lease_s"),
-        (LEADER, (15, "hang", (1,), 14), "mode.deadline.floor_s"),
+        (LEADER | {"deadline": {"ceiling_s": 10}}, (15, "hang", (1,), 14), "mode.deadline.ceiling_s"),
     ],
 )
 def test_the_launcher_learns_which_setting_has_dropped_a_slow_worker(mode, fault, setting, tmp_path):
@@ -133,6 +133,23 @@ def test_the_launcher_learns_which_setting_has_dropped_a_slow_worker(mode, fault
     for tracker in trackers:
         tracker.update()
     assert any(setting in notice for tracker in trackers for notice in tracker.notices)
+
+
+@pytest.mark.parametrize("leaders", [4, 1])
+def test_rounds_wait_for_a_slow_worker_by_default(leaders, tmp_path, monkeypatch):
+    """Its rounds take longer than the stall timeout, but each step shows progress."""
+    # Workers that follow only one leader do not compare their models.
+    monkeypatch.setattr(Scenario, "compares_weights", leaders > 1)
+    mode = LEADER | {"leaders": leaders}
+    hosts = simulated(mode | {"local_steps": 12}, folder=tmp_path, step_s=(0.1, 0.1, 0.1, 2.5), last_round=3)
+    assert all(host.outcome == "finished" and not host.joins for host in hosts)
+    leader = read_run(tmp_path).workers[0]
+    assert leader.last("answered") == 4 and leader.last("late") == 0
+
+
+def test_a_hung_worker_does_not_block_rounds_without_a_deadline():
+    hosts = simulated(LEADER, (9, "hang", (1,), 60), last_round=16)
+    assert any("made no progress" in line for line in hosts[1].lines) and hosts[0].outcome == "finished"
 
 
 def test_a_second_succession(tmp_path):

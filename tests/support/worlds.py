@@ -65,7 +65,6 @@ from peers.membership.roster import Roster
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.options import Options as NeighbourOptions
 from peers.neighbours.parcels import Parcels
-from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership
 from peers.rounds.rounds import LeaderRounds
@@ -86,7 +85,6 @@ CLASSES_WATCHED = (
         Checkpoints,
         Bound,
         Roster,
-        AdaptiveDeadline,
         Evaluator,
         GanPair,
         JoinStates,

@@ -14,7 +14,6 @@ from peers.codecs.registry import CODECS
 from peers.errors import LeaseExpiredError, MessageError
 from peers.membership.rendezvous import Start
 from peers.options import Options
-from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership
 from peers.rounds.rounds import LeaderRounds
@@ -44,9 +43,7 @@ def pair():
         bus.acquire_lease(Lease(bus.worker, bus.incarnation, "host", 1, ""), 60.0, lambda old: True)
         layout = RoundLayout(bytes(8), {"result": (SIZE, CODECS["raw"])})
         options = Options(lease_s=30.0, stall_timeout_s=20.0, finish_timeout_s=20.0)
-        opened.append(
-            LeaderRounds(bus, layout, Leadership([0]), AdaptiveDeadline(0.1, 60.0), options, lambda line: None)
-        )
+        opened.append(LeaderRounds(bus, layout, Leadership([0]), options, lambda line: None))
     opened[0].start(Start("together", 0, {1: buses[1].incarnation}), 0)
     yield opened
     for thing in (*(rounds.session for rounds in opened), *buses):

@@ -41,7 +41,7 @@ LONG_S = 60.0
 def test_every_setting_of_bus_and_mode_reaches_its_place(monkeypatch, mode):
     """Each setting has a value of its own."""
     seen = {}
-    for module, name in ((rounds, "LeaderRounds"), (rounds, "AdaptiveDeadline"), (lifecycle, "Rendezvous")):
+    for module, name in ((rounds, "LeaderRounds"), (lifecycle, "Rendezvous")):
         own = getattr(module, name)
 
         def build(*words, name=name, own=own, **named):
@@ -49,7 +49,7 @@ def test_every_setting_of_bus_and_mode_reaches_its_place(monkeypatch, mode):
             return own(*words, **named)
 
         monkeypatch.setattr(module, name, build)
-    block = {"leaders": [2, 0], "deadline": {"floor_s": 3.5, "ceiling_s": 41.0}}
+    block = {"leaders": [2, 0]}
     numbers = {"lease_s": 17.0, "stall_timeout_s": 33.0, "finish_timeout_s": 44.0, "min_peers": 2}
     bus = BusSettings(**numbers, norm_gate=6.5, offences=7)
     if mode == "federated":
@@ -62,7 +62,6 @@ def test_every_setting_of_bus_and_mode_reaches_its_place(monkeypatch, mode):
     made.close()
     wanted = Options(timeout_s=55.0, norm_gate=6.5, offences=7, **numbers)
     assert seen["LeaderRounds"]["options"] == seen["Rendezvous"]["options"] == wanted
-    assert (seen["AdaptiveDeadline"]["floor_s"], seen["AdaptiveDeadline"]["ceiling_s"]) == (3.5, 41.0)
     assert made.meeting.pattern.leadership.leaders == (2, 0)
     met = seen["Rendezvous"]
     assert met["policy"].may_replay is False
@@ -479,11 +478,10 @@ def test_all_stop_after_the_same_round_whoever_was_asked_to(asking):
     assert len(set(fleet.stats)) == 1 and fleet.stats[0] >= 3
 
 
-def test_deadlines_and_void_rounds_are_shared_and_each_step_names_its_leader():
+def test_void_rounds_are_shared_and_each_step_names_its_leader():
     settings = experiment(3, local_steps=1, leaders=2, quorum=1.0)
     attacks = {2: lambda change: change * (float("nan") if step_of(fleet.modes[2]) == 1 else 1.0)}
     fleet = Fleet(settings, memory_buses(3), attacks=attacks)
-    fleet.modes[0].meeting.pattern.deadline.load_plain([12.5] * 60)
     leases = [[] for _ in fleet.modes]
     for each, shown in zip(fleet.modes, leases, strict=True):
         update = each.meeting.lease.show
@@ -496,7 +494,6 @@ def test_deadlines_and_void_rounds_are_shared_and_each_step_names_its_leader():
     for shown in leases:
         assert [line["step"] for line in shown if line.get("phase") == "training" and line["step"]] == [1, 2]
         assert {line["term"] for line in shown if "term" in line} == {1} and shown[-1] == {"phase": "leaving"}
-    assert [mode.meeting.pattern.deadline.seconds for mode in fleet.modes] == [12.5] * 3
     assert [stats["void_rounds"] for stats in fleet.stats] == [1] * 3
     assert [stats["leader"] for stats in fleet.stats] == [0] * 3 and [stats["round"] for stats in fleet.stats] == [
         2
@@ -545,5 +542,3 @@ def test_a_run_that_is_resumed_goes_on_as_if_nothing_had_been():
     assert_like(second.pairs[2], hand)
     assert [stats["void_rounds"] for stats in second.stats] == [4] * 3
     assert [mode.state()[1]["version"] for mode in second.modes] == [[2, 3]] * 3
-    kept = first.modes[0].state()[1]["answers_s"]
-    assert kept and second.modes[0].state()[1]["answers_s"][: len(kept)] == kept

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from functools import partial
 
 import numpy as np
@@ -101,6 +102,18 @@ def test_a_mixture_takes_samples_that_are_no_images(tmp_path):
     points = {"data": {"name": "gaussian-ring"}, "model": {"name": "mlp", "latent": 4, "hidden": 8}}
     settings = config.build(config.parse(config.dump(experiment(2, {"name": "mixture"}, "gan"))) | points)
     assert [mode.bundles.workers for mode in live(settings, tmp_path).values()] == [[0, 1]] * 2
+
+
+@pytest.mark.release
+def test_the_default_deadline_waits_for_a_worker_that_still_trains(tmp_path, monkeypatch):
+    monkeypatch.setattr("degan.core.runtime.final_exchange.bundles.DEFAULT_DEADLINE_S", 4.0)
+
+    def slow_down(worker, runner):
+        step = runner.step
+        runner.step = lambda *arguments: time.sleep(worker) or step(*arguments)
+
+    modes = live(experiment(2, {"name": "parallel_sgd", "deadline_s": 4.0}), tmp_path, change=slow_down)
+    assert modes[0].bundles.workers == [0, 1]
 
 
 @pytest.mark.slow

@@ -12,7 +12,6 @@ from degan.assemble import program_of
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.rounds.layout import state_kinds
 from degan.core.runtime.rounds.link import Link, Traffic
-from degan.core.runtime.rounds.runner import deadline_of
 from degan.core.runtime.rounds.swaps import WANT, Swaps
 from peers.options import Options
 from peers.rounds.layout import RoundLayout
@@ -38,7 +37,7 @@ class Receiver:
         kinds, states = program_of(settings).message_kinds(self.pair, found), state_kinds(settings, self.pair, found)
         self.layout = RoundLayout(bytes(8), kinds, frozenset({WANT}), states)
         leadership, log = Leadership([0, 1, 2]), self.lines.append
-        self.rounds = LeaderRounds(memory_buses(3)[1], self.layout, leadership, deadline_of(settings), Options(), log)
+        self.rounds = LeaderRounds(memory_buses(3)[1], self.layout, leadership, Options(), log)
         self.link = Link(
             settings,
             1,

@@ -220,6 +220,8 @@ ELSEWHERE = (
     "mode[gossip].noise",
     "mode[gossip].share",
     "mode[cellular].absent",
+    "mode[federated].deadline",
+    "mode[multi_discriminator].deadline",
     "mode[federated].local_time_s",
     "mode[partial_exchange].local_time_s",
     "mode[gossip].local_time_s",
@@ -320,8 +322,6 @@ def leader_rows(mode: str) -> tuple[Row, ...]:
             lambda w: {all(answer.incarnation for answer in w.calls.all("PlainAggregator.add", "answer"))},
             {True},
         ),
-        Row(f"mode[{mode}].deadline.floor_s", sees("AdaptiveDeadline.floor_s")),
-        Row(f"mode[{mode}].deadline.ceiling_s", sees("AdaptiveDeadline.ceiling_s")),
     )
 
 

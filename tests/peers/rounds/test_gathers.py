@@ -11,7 +11,6 @@ from peers.codecs.registry import CODECS
 from peers.errors import PeersError
 from peers.membership.rendezvous import Start
 from peers.options import Options
-from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership
 from peers.rounds.pace import ENDED, ENDED_SLOWLY, READING, ReadPace
@@ -50,7 +49,7 @@ def make(buses):
         for bus in buses:
             log = (lambda line: None) if lines is None else lines.append
             options = Options(lease_s=5.0, stall_timeout_s=LONG_S, finish_timeout_s=LONG_S, **limits)
-            rounds = LeaderRounds(bus, LAYOUT, Leadership([0, 1]), AdaptiveDeadline(0.1, 60.0), options, log)
+            rounds = LeaderRounds(bus, LAYOUT, Leadership([0, 1]), options, log)
             opened.append(rounds)
             kind = "join" if bus.worker in joining else "together"
             rounds.start(

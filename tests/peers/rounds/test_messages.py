@@ -10,9 +10,8 @@ import pytest
 from peers.codecs.exact import Raw
 from peers.membership.roster import Roster
 from peers.options import Options
-from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
-from peers.rounds.messages import MAX_TIMED_ROUNDS, RoundMailbox
+from peers.rounds.messages import RoundMailbox
 from peers.types import Slice, StreamEntry
 from peers.wire.encode import encode_fields, encode_vector
 from tests.support.feeds import Feed
@@ -30,10 +29,10 @@ LAYOUT = RoundLayout(b"testtest", {"result": (6, Small()), "feedback": (6, Small
 class Post:
     """The messages of a worker with three peers, and entries for it as a reader would read them."""
 
-    def __init__(self, deadline=None, now=time.monotonic):
+    def __init__(self, now=time.monotonic):
         self.lines, self.offenders, self.sequences = [], [], {}
         self.roster = Roster((1, 2, 3), Options(), self.lines.append)
-        self.box = RoundMailbox(self.roster, deadline or AdaptiveDeadline(0.1, 60.0), self.refuse, now)
+        self.box = RoundMailbox(self.roster, self.refuse, now)
         self.feed_entry = Feed(LAYOUT, self.box)
 
     def refuse(self, sender, incarnation):
@@ -156,32 +155,6 @@ def test_closing_a_round_closes_those_before_it_and_no_other_kind():
     for round in (2, 3, 5):
         post.feed(*post.vector(round))
     assert post.box.counts() == {"late": 2} and post.values(2) is None and post.values(5) is not None
-
-
-def test_answers_in_time_and_late_ones_are_measured_from_when_their_round_was_opened():
-    clock = [10.0]
-    deadline = AdaptiveDeadline(0.1, 100.0)
-    post = Post(deadline, lambda: clock[0])
-    post.box.open_round("result", 1)
-    clock[0] = 13.0
-    post.feed(*post.vector(1))
-    assert post.box.get("result", 1).at_s == 13.0
-    clock[0] = 17.0
-    post.box.note_answer("result", 1, post.box.get("result", 1).at_s)
-    post.box.close_round("result", 1)
-    clock[0] = 30.0
-    post.feed(*post.vector(1, sender=2))
-    # The store knows no time for an answer to a round that was not opened.
-    post.box.note_answer("result", 2, 31.0)
-    post.box.note_answer("feedback", 1, 31.0)
-    assert deadline.to_plain() == [3.0, 20.0]
-    # The newest of many rounds are remembered.
-    for round in range(2, 2 + MAX_TIMED_ROUNDS):
-        clock[0] += 1.0
-        post.box.open_round("result", round)
-    for round in (1, 2):
-        post.box.note_answer("result", round, clock[0] + 1.0)
-    assert deadline.to_plain() == [3.0, 20.0, float(MAX_TIMED_ROUNDS)]
 
 
 def test_a_restarted_peer_neither_leads_nor_can_be_asked_until_its_hello():

@@ -16,7 +16,6 @@ from peers.errors import BusError, MessageError, StalledError
 from peers.membership.rendezvous import Start
 from peers.membership.roster import Roster
 from peers.options import Options
-from peers.rounds.deadline import MIN_SAMPLES, AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership
 from peers.rounds.messages import MAX_KEPT_MESSAGES, RoundMailbox
@@ -29,70 +28,6 @@ from tests.support.gathers import gather
 
 RUNS = itertools.count()
 SIZE = RAW_CHUNK_BYTES // 4 + 1000  # A vector of this size has more than one entry.
-
-
-# --- the deadline ---------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("times", "seconds"),
-    [
-        # The median is 2.5; the distances from it are 1.5, 0.5, 0.5 and 7.5, and their median is 1.
-        ([1.0, 2.0, 3.0, 10.0], 5.5),
-        # The median of five is 3; the distances from it are 2, 1, 0, 1 and 5, and their median is 1.
-        ([8.0, 4.0, 3.0, 2.0, 1.0], 6.0),
-        # These answers are too few for a median.
-        ([1.0, 2.0, 3.0], 30.0),
-        ([], 30.0),
-        # These deadlines are under the floor, and above the ceiling.
-        ([0.5] * 4, 2.0),
-        ([0.5, 0.6, 0.7, 0.8, 90.0], 2.0),
-        ([29.0] * 4, 29.0),
-        ([50.0] * 4, 30.0),
-        ([1.0, 2.0, 28.0, 29.0], 30.0),
-    ],
-)
-def test_a_deadline_is_the_median_and_three_deviations_between_floor_and_ceiling(times, seconds):
-    deadline = AdaptiveDeadline(2.0, 30.0)
-    for took_s in times:
-        deadline.note(took_s)
-    assert deadline.seconds == pytest.approx(seconds, rel=1e-12)
-    for other in (AdaptiveDeadline(2.0, 30.0, times), AdaptiveDeadline(2.0, 30.0)):
-        other.load_plain(deadline.to_plain())
-        assert other.seconds == deadline.seconds and other.to_plain() == times
-
-
-def test_a_deadline_goes_by_the_newest_answers():
-    """The newest sixty-four answers count, and a negative duration counts as zero."""
-    deadline = AdaptiveDeadline(0.1, 100.0, [9.0] * 500)
-    assert len(deadline.to_plain()) == 64
-    for noted in range(64):
-        assert deadline.seconds == pytest.approx(9.0 if noted < 32 else (5.0 + 3 * 4.0 if noted == 32 else 1.0))
-        deadline.note(1.0)
-    assert deadline.to_plain() == [1.0] * 64
-    deadline.load_plain([9.0] * 500)
-    deadline.note(-3.0)
-    assert len(deadline.to_plain()) == 64 and deadline.to_plain()[-2:] == [9.0, 0.0]
-
-
-def test_a_deadline_that_was_too_short_grows_with_what_came_late():
-    deadline = AdaptiveDeadline(0.1, 100, [1.0] * 10)
-    before = deadline.seconds
-    for _ in range(10):
-        deadline.note(4.0)
-    assert deadline.seconds > before
-
-
-def test_a_new_leader_begins_with_the_deadline_that_the_old_one_had():
-    deadline = AdaptiveDeadline(1, 100)
-    deadline.set_fallback(7.0)
-    assert deadline.seconds == 7
-    for wild, kept in ((0.001, 1), (1e9, 100)):
-        deadline.set_fallback(wild)
-        assert deadline.seconds == kept
-    for _ in range(MIN_SAMPLES):
-        deadline.note(2.0)
-    assert deadline.seconds == 2
 
 
 # --- the leader -----------------------------------------------------------------------------------
@@ -161,7 +96,7 @@ class Sender:
 def message_box():
     """The messages of a worker with two peers, their offences, and where entries go in."""
     offenders = []
-    box = RoundMailbox(Roster((1, 2), Options()), AdaptiveDeadline(0.1, 60.0), lambda *sender: offenders.append(sender))
+    box = RoundMailbox(Roster((1, 2), Options()), lambda *sender: offenders.append(sender))
     box.feed_entry, box.offenders = Feed(layout(), box), offenders
     return box
 
@@ -270,8 +205,8 @@ def make_rounds(request, buses):
             bus.acquire_lease(Lease(bus.worker, bus.incarnation, "host", 1, ""), 60.0, lambda old: True)
         for bus in buses:
             limits = Options(stall_timeout_s=stall_timeout_s, finish_timeout_s=20.0)
-            leadership, deadline = Leadership([0, 1]), AdaptiveDeadline(0.1, 60.0)
-            rounds = LeaderRounds(bus, layout(states=states), leadership, deadline, limits, lambda line: None)
+            leadership = Leadership([0, 1])
+            rounds = LeaderRounds(bus, layout(states=states), leadership, limits, lambda line: None)
             opened.append(rounds)
             rounds.start(
                 Start("together", 0, {p: incarnation for p, incarnation in incarnations.items() if p != bus.worker}), 0
@@ -323,7 +258,6 @@ def test_answers_are_gathered_by_sender(make_rounds):
     for worker, message in gathered.items():
         np.testing.assert_array_equal(message.values, values[worker])
         assert message.extras == {"d_loss": 0.25 * worker}
-    assert len(first.deadline.to_plain()) == 3
 
 
 def test_a_gather_ends_when_the_missing_are_gone_or_at_its_deadline(make_rounds):
@@ -335,17 +269,15 @@ def test_a_gather_ends_when_the_missing_are_gone_or_at_its_deadline(make_rounds)
     back = drop(first.roster, 2)
     gathered = gather(first, 1, [1, 2], 20.0)
     assert list(gathered) == [1]
-    # The deadline ends the gather as well; a later answer is late, and the deadline learns from it.
+    # The deadline ends the gather as well; a later answer is late.
     back(2)
     first.messages.open_round("result", 2)
     second.session.send(0, "result", 2, np.ones(SIZE, np.float32))
     first.roster.until(lambda: first.messages.get("result", 1, 2), lambda: "the answer")
     gathered = gather(first, 2, [1, 2], 0.05)
     assert list(gathered) == [1]
-    known = len(first.deadline.to_plain())
     third.session.send(0, "result", 2, np.ones(SIZE, np.float32))
     first.roster.until(lambda: first.messages.counts().get("late"), lambda: "the late answer")
-    assert len(first.deadline.to_plain()) == known + 1
 
 
 def test_a_worker_that_repeats_its_answer_keeps_no_gather_from_its_end(make_rounds):

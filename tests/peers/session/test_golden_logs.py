@@ -290,7 +290,7 @@ def test_the_next_entries_are_asked_for_in_one_command(monkeypatch):
 # --- the modes with a leader -----------------------------------------------------------------------
 
 
-ANNOUNCED = ("cohort", "model", "steps", "digest", "deadline_s", "sampled")
+ANNOUNCED = ("cohort", "model", "steps", "digest", "sampled")
 
 
 def two_buses(hub):

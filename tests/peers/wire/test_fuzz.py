@@ -19,7 +19,6 @@ from peers.codecs.registry import CODECS
 from peers.exchange.inbox import Inbox
 from peers.membership.roster import Roster
 from peers.options import Options
-from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
 from peers.rounds.messages import RoundMailbox
 from peers.types import Slice, StreamEntry
@@ -68,7 +67,7 @@ class LeaderBased:
     def __init__(self, codec):
         self.layout = RoundLayout(b"testtest", {"result": (PART.size, CODECS[codec])})
         self.roster = Roster((1, 2), Options())
-        self.messages = RoundMailbox(self.roster, AdaptiveDeadline(0.1, 60.0), lambda sender, incarnation: None)
+        self.messages = RoundMailbox(self.roster, lambda sender, incarnation: None)
         self.feed, self.counts = Feed(self.layout, self.messages), self.messages.counts
 
     def check(self, rounds):

@@ -55,6 +55,8 @@ from peers.wording import names
 
 BOARD = "bundle"
 RECORD_FILE = "exchange.json"
+# At this value, the deadline counts from the latest step of a missing worker.
+DEFAULT_DEADLINE_S = AtTheEnd().deadline_s
 POLL_S = 0.5
 # The number of samples from which the mean and standard deviation of the images are estimated.
 STATISTICS_SAMPLES = 1000
@@ -212,7 +214,8 @@ class Bundles:
             UsageError: too few have arrived in time.
             StopRequestedError: as in `BundleDelivery.gives_up`.
         """
-        started_s = time.monotonic()
+        started_s = trained_s = time.monotonic()
+        steps = dict[int, int]()
         me = self._context.worker
         workers = self._context.settings.workers
         missing = set(range(workers)) - {me}
@@ -246,7 +249,11 @@ class Bundles:
             now = time.monotonic()
             activity.current().note_waiting(now - started_s)
             arrived = workers - len(missing)
-            is_overdue = now - started_s >= self._mode.deadline_s
+            latest = {peer: lease.step for peer, lease in leases.items()}
+            if self._mode.deadline_s == DEFAULT_DEADLINE_S and not latest.items() <= steps.items():
+                trained_s = now
+            steps |= latest
+            is_overdue = now - trained_s >= self._mode.deadline_s
             are_gone = all(now - gone_since.get(peer, now) > lease_s for peer in missing)
             if (is_overdue or are_gone) and arrived >= quorum:
                 break

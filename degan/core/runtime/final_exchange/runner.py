@@ -11,7 +11,7 @@ the bundles in its folder. Then it needs no peer, and publishes its bundle again
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import numpy as np
@@ -26,6 +26,7 @@ from degan.core.runtime.peer_runner import connect
 from degan.core.runtime.program import Program
 from degan.core.runtime.rehearsal import Rehearsal, returned_sizes
 from degan.core.runtime.requirements import Requirements, check_board, float_bytes
+from degan.data.base import Batch
 from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import AtTheEnd
@@ -120,6 +121,13 @@ class EndRunner(AloneRunner):
         """Start the algorithm with the result of `state` at a step; returns the step after which training continues."""
         self.driver.start(arrays)
         return step
+
+    def step(self, step: int, next_batch: Callable[[], Batch], is_sync_point: bool) -> dict[str, float]:
+        losses = super().step(step, next_batch, is_sync_point)
+        if self._meeting is not None:
+            # The others wait for this worker's bundle while it advances.
+            self._meeting.lease.show(is_urgent=False, step=step)
+        return losses
 
     # --- the end ------------------------------------------------------------------------------
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Callable, Collection
 from typing import Any
 
@@ -109,9 +110,15 @@ class Announcements:
             min_peers = self._link.settings.bus.min_peers
             return f"a leader: none of {leaders} is alive" + (f", or has {min_peers} peers" if min_peers else "")
 
+        def progress() -> object:
+            # A worker that follows only the leaders cannot see a slow member work. The leader limits that wait.
+            if not self._link.may_lead and self._is_round_open():
+                return time.monotonic()
+            return self._rounds.roster.any_progress()
+
         def wait() -> None:
             with activity.doing(timesheet.LEADER):
-                self._rounds.roster.until(poll, describe)
+                self._rounds.roster.until(poll, describe, progress=progress)
 
         wait()
         while self._shared.give() or unanswered:
@@ -120,10 +127,18 @@ class Announcements:
             wait()
         return matches[0] if matches else None
 
+    def _is_round_open(self) -> bool:
+        """Whether a live leader may still be gathering the answers of a round without a deadline."""
+        with self._rounds.roster.lock:
+            newest = self._rounds.newest()
+            if newest is None or self._link.has_deadline:
+                return False
+            return newest[1].kind == "round_start" and not self._rounds.is_superseded(newest[1])
+
     def _check_not_ahead(self, newest: Announced | None) -> None:
         """Raises LeaseExpiredError if this worker has led alone while isolated, and is now far ahead of the leader."""
         if newest and newest[0] != self._me and newest[1].round + MAX_ROUNDS_AHEAD < self._state.step:
-            # Until the others caught up, the leader would ask this worker in every round, and wait until each deadline.
+            # Until the others caught up, the leader would ask this worker in every round, and wait for it.
             raise LeaseExpiredError(
                 f"worker {newest[0]} leads at round {newest[1].round}, and this one has advanced to round "
                 f"{self._state.step} by itself"
@@ -163,7 +178,7 @@ class Announcements:
             if newest is not None and recorded < newest.round <= step:
                 # Its leader has not lived to record it.
                 self.note_attendance(newest.round, {newest.sender, *newest.fields["cohort"]})
-            lost = self._shared.take_over(state.newest, state.step, term, self._rounds.deadline.seconds)
+            lost = self._shared.take_over(state.newest, state.step, term, self._link.patience_s)
             suffix = f"; nobody has the newest model, and {lost} rounds of training are lost" if lost else ""
             self._log(f"this worker leads from round {step} on (term {term}){suffix}")
         fields = state.announce(step, term, is_asked_to_stop=bool(self._rounds.messages.messages_by_sender("stop")))

@@ -1,4 +1,4 @@
-"""A round as its leader: choose a cohort, announce, `ask`, gather the answers until the deadline, `merge`."""
+"""A round as its leader: choose a cohort, announce, `ask`, gather the answers, `merge`."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from degan.algorithms import Vectors
 from degan.core.runtime.mode import DesertedError
 from degan.core.runtime.peer_runner import weight_magnitude
 from degan.core.runtime.rounds.aggregator import Aggregation, Aggregator
+from degan.core.runtime.rounds.link import deadline_of
 from degan.core.runtime.rounds.member import UNREAD, Member, RoundParts
 from degan.core.runtime.rounds.peer_fields import mean_losses, untrained_of
 from degan.core.runtime.rounds.reminders import DECLINE
@@ -31,7 +32,7 @@ class Round(NamedTuple):
 
     Attributes:
         began_s: the time of the announcement (monotonic).
-        deadline_s: how long the leader waits for answers.
+        deadline_s: how long the leader waits for answers; infinite to wait for every live member.
         is_swap: whether the members swap a network afterwards.
     """
 
@@ -132,7 +133,7 @@ class Leader:
             self._withdraw(step)
         cohort = self._choose(live)
         self._joiners.give(cohort, self._incarnations)
-        deadline_s = self._rounds.deadline.seconds
+        deadline_s = deadline_of(self._link.settings)
         began_s = time.monotonic()
         common_fields |= self._open_round(step)
         fields = common_fields | {
@@ -140,7 +141,6 @@ class Leader:
             **self._shared.location(),
             "steps": self._shared.steps,
             "digest": self._shared.digest() if self._may_recall else None,
-            "deadline_s": deadline_s,
             "sampled": self._cohort.to_plain(),
         }
         if self._shared.is_large:
@@ -162,11 +162,11 @@ class Leader:
     def _warn_of_late_answers(self, step: int) -> None:
         """Only an answer that arrives after all shows that its worker was slow, and not dead."""
         slow = self._rounds.messages.late_senders.get("result")
-        if slow is not None and not self._has_warned_of_late:
+        if slow is not None and self._link.has_deadline and not self._has_warned_of_late:
             self._has_warned_of_late = True
             activity.current().warn_too_slow(
                 f"warning: before round {step}, worker {slow} has answered too late, "
-                "and was left out; to wait longer, raise mode.deadline.floor_s",
+                "and was left out; to wait longer, raise mode.deadline.ceiling_s, or remove it",
                 self._log,
             )
 
@@ -182,7 +182,7 @@ class Leader:
         """Do this worker's own part of a round, and wait for the others' answers."""
         own_answer, losses = self._member.answer(asked) if self._me in round.cohort else (None, {})
         if own_answer is not None and round.is_swap:
-            self._swaps.begin(round.step, round.cohort, round.deadline_s, self._incarnations)
+            self._swaps.begin(round.step, round.cohort, self._link.patience_s, self._incarnations)
 
         if self._aggregation.growths:
             self._baseline.end_round(self._shared.magnitude(), is_accepted=True)
@@ -204,7 +204,7 @@ class Leader:
             answered |= self._rounds.gather(returned, add)
         for worker in self._declined(awaited, answered):
             self._log(f"warning: round {round.step}: worker {worker} has moved on, and no answer of it has arrived")
-        self._rounds.close_round(awaited.kind, awaited.round, answered.values())
+        self._rounds.messages.close_round(awaited.kind, awaited.round)
         self._link.predicted.add(received_bytes=len(answered) * self._link.layout.payload_bytes("result"))
         return Gathered(aggregator, dict(sorted(answered.items())), losses, bool(awaited.senders) and not answered)
 

@@ -1,6 +1,6 @@
 """The leader's state and its transitions. No I/O.
 
-Each announcement has the state of the whole run: term, cohort, deadline, void rounds, attendance, the round after which
+Each announcement has the state of the whole run: term, cohort, void rounds, attendance, the round after which
 all stop. Every worker keeps it, so any worker that may lead can continue in the leader's place.
 
     a follower   `follow`, `adopt` -> `note_start`
@@ -21,7 +21,6 @@ from degan.core.runtime.rounds.recovery import version_of
 from degan.core.runtime.rounds.selection import CohortPolicy
 from degan.storage.runs import leader_record
 from peers.errors import MessageError
-from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.leadership import Leadership
 from peers.rounds.rounds import term_of
 from peers.types import PeerMessage
@@ -32,7 +31,6 @@ class LeaderState:
 
     Args:
         leadership: holds the election term (as in Raft).
-        deadline: holds the response times.
         choices: holds the state of balanced sampling.
 
     Attributes:
@@ -48,8 +46,8 @@ class LeaderState:
         paused_at_s: the `time.monotonic()` at which the latest evaluation and checkpoint began.
     """
 
-    def __init__(self, me: int, leadership: Leadership, deadline: AdaptiveDeadline, choices: CohortPolicy):
-        self._me, self._leadership, self._deadline, self._cohort_policy = me, leadership, deadline, choices
+    def __init__(self, me: int, leadership: Leadership, choices: CohortPolicy):
+        self._me, self._leadership, self._cohort_policy = me, leadership, choices
         self.step = self.asked = self.void_rounds = 0
         self.attendance = ""
         self.leader: int | None = None
@@ -103,9 +101,6 @@ class LeaderState:
         if isinstance(fields.get("void"), int):
             self.void_rounds = max(self.void_rounds, fields["void"])
         self.adopt_attendance(fields)
-        deadline_s = fields.get("deadline_s")
-        if isinstance(deadline_s, int | float) and math.isfinite(deadline_s):
-            self._deadline.set_fallback(deadline_s)
 
     def adopt_attendance(self, fields: Mapping[str, Any]) -> None:
         """Adopt the record in an announcement or a checkpoint, if it has one."""
@@ -202,7 +197,6 @@ class LeaderState:
         """The values for a checkpoint."""
         return {
             "void_rounds": self.void_rounds,
-            "answers_s": self._deadline.to_plain(),
             "sampled": self._cohort_policy.to_plain(),
         } | self._attendance_field()
 
@@ -210,7 +204,6 @@ class LeaderState:
         """The inverse of `to_plain`; `term` is the term of the checkpoint's shared vectors."""
         self.void_rounds = int(values.get("void_rounds", 0))
         self.adopt_attendance(values)
-        self._deadline.load_plain(values.get("answers_s", []))
         if sampled := values.get("sampled"):
             self._cohort_policy.load_plain(sampled)
         # Older MD-GAN checkpoints stored the term separately from the vectors' version.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -9,7 +10,7 @@ from degan.core.runtime.rehearsal import Rehearsal
 from degan.outgoing.policy import Outgoing
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import RoundSettings, as_round_settings
-from degan.settings.schema.modes.leader import MAX_PASS_S
+from degan.settings.schema.modes.optional import optional_settings
 from peers.errors import LeaseExpiredError
 from peers.membership.rendezvous import Rendezvous
 from peers.rounds.layout import RoundLayout
@@ -57,7 +58,12 @@ class Link:
 
     @property
     def has_deadline(self) -> bool:
-        return self.mode.deadline.floor_s < MAX_PASS_S
+        return self.mode.deadline.is_set
+
+    @property
+    def patience_s(self) -> float:
+        """How long to wait for a network that a peer sends only after its training in a round."""
+        return deadline_of(self.settings) if self.has_deadline else self.settings.bus.stall_timeout_s
 
     @property
     def has_reminders(self) -> bool:
@@ -73,3 +79,10 @@ class Link:
     def may_lead(self) -> bool:
         """Whether this worker is in the list of leaders."""
         return self.rounds.leadership.may_lead(self.me)
+
+
+def deadline_of(settings: Experiment) -> float:
+    """The seconds from the start of a round to its deadline; infinite if rounds wait for every live worker."""
+    deadline = as_round_settings(settings.mode).deadline
+    training_s = optional_settings(settings.mode).local_time_s or 0.0
+    return deadline.ceiling_s + training_s if deadline.is_set else math.inf

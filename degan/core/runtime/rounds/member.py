@@ -21,6 +21,7 @@ from degan.core.runtime.rounds.swaps import Swaps
 from degan.core.runtime.trained_averages import uses_trained_averages
 from degan.data.base import Batch
 from degan.outgoing.fields import UNTRAINED, WORK
+from degan.settings.schema.modes.leader import MAX_PASS_S
 from peers.chaos.attacks import Attack
 from peers.errors import LeaseExpiredError, StalledError
 from peers.membership.roster import no_progress
@@ -103,7 +104,8 @@ class Member:
         A read also fails if the leader's host has died, and then there may be nobody to rejoin. That death shows only
         when the leader's lease expires, so this waits for it.
         """
-        if self._link.has_deadline:
+        # Only a script's rounds have no limit at all. Other members skip the round, and take part in the next.
+        if self._link.mode.deadline.floor_s < MAX_PASS_S:
             return False
         try:
             self._rounds.roster.until(
@@ -117,7 +119,7 @@ class Member:
         return False
 
     def _skip_round(self, sender: int, received: PeerMessage) -> None:
-        """Skip a round. Nothing is sent: a leader that still waits notices at the deadline."""
+        """Skip a round. Nothing is sent: a leader that still waits notices at the deadline, or by a reminder."""
 
     def _take_part(self, sender: int, received: PeerMessage, cohort: list[int], asked: Vectors) -> dict[str, float]:
         """Answer a leader, and then swap a network if the leader requests it; returns the losses."""
@@ -133,7 +135,7 @@ class Member:
         self._rounds.session.send(sender, "result", step, sent, extras)
         self._rounds.recycle([answer])
         if self._swaps.network and received.fields.get("is_swap") is True and len(cohort) > 1:
-            self._swaps.begin(step, cohort, self._rounds.deadline.seconds, incarnations)
+            self._swaps.begin(step, cohort, self._link.patience_s, incarnations)
         return losses
 
     def work(self) -> dict[str, float]:

@@ -2,7 +2,7 @@
 
     leader: choose a cohort, `round_start`, post the shared vectors, or what `ask` makes of them
     member: read them -> `answer` -> `result` to the leader
-    leader: `merge` the answers before the deadline -> the next shared vectors; without a quorum the round is void
+    leader: `merge` the answers of all live members -> the next shared vectors; without a quorum the round is void
 
 This module assembles `degan.core.runtime.rounds`: `leader` and `member` implement the two sides of a round,
 `aggregator` prepares the answers for `merge`, and `leader_state` holds what a leader knows and hands over.
@@ -22,7 +22,7 @@ are counted with the next round that it reads.
 
 With `carry` a joiner takes the leader's optimiser state; see `joiners`.
 A restarted worker takes part in the next round, or in its interrupted round if rounds are held open
-(`RoundProtocol.awaits_restarts`). A worker that was too slow for a round continues with the newest round.
+(`RoundProtocol.awaits_restarts`). A worker that has missed a deadline continues with the newest round.
 A worker that has led alone while it was isolated, and then finds the others behind, begins a new incarnation with their
 state.
 
@@ -76,7 +76,6 @@ from peers.bus.interface import Bus
 from peers.codecs.base import AGREED
 from peers.membership.rendezvous import Start
 from peers.options import Options
-from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership
 from peers.rounds.rounds import LeaderRounds, term_of
@@ -114,7 +113,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         self._cohort = Cohort(link, peer_info)
         self._shared = side.vectors(protocol, link, self._training)
         self._swaps = swaps.Swaps(link, learner, protocol.swapped_network(learner))
-        state = self._state = LeaderState(self._me, link.rounds.leadership, link.rounds.deadline, self._cohort)
+        state = self._state = LeaderState(self._me, link.rounds.leadership, self._cohort)
         self._announcements = Announcements(link, state, self._shared)
         self._holds_rounds_open = protocol.awaits_restarts and bool(settings.bus.min_peers) and not link.has_deadline
         components = link, state, self.driver, self._shared, self._swaps, self._announcements, self._cohort
@@ -152,7 +151,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         states = state_kinds(settings, learner, rehearsal)
         maps = frozenset({"stop", WANT, swaps.WANT, DECLINE, *self._protocol.control_kinds})
         layout = RoundLayout(fingerprint(agreed), kinds, maps, states)
-        rounds = LeaderRounds(bus, layout, Leadership(leaders), deadline_of(settings), options, self._log)
+        rounds = LeaderRounds(bus, layout, Leadership(leaders), options, self._log)
 
         # A worker that may lead follows all others.
         follows_all = len(leaders) == settings.workers
@@ -261,7 +260,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         if self._swaps.network:
             # A leader that does not train has an untrained network.
             excluded = () if self._link.mode.leader_trains else (sender,)
-            self._swaps.ask(received.round, self._rounds.deadline.seconds, excluded)
+            self._swaps.ask(received.round, self._link.patience_s, excluded)
 
     # --- a round ------------------------------------------------------------------------------
 
@@ -432,14 +431,6 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         self._shared.load_plain(values)
         self._state.load_plain(values, term=self._shared.version[0])
         self._swaps.load_plain(values)
-
-
-def deadline_of(settings: Experiment) -> AdaptiveDeadline:
-    """The deadline of a run's rounds, before the first answer."""
-    deadline = as_round_settings(settings.mode).deadline
-    training_s = optional_settings(settings.mode).local_time_s or 0.0
-    # Most answers come right after the training time; a slow site's last step and its upload take longer.
-    return AdaptiveDeadline(deadline.floor_s + 1.25 * training_s, deadline.ceiling_s + training_s)
 
 
 def stragglers(settings: Experiment) -> dict[int, int]:

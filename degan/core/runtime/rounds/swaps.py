@@ -95,6 +95,7 @@ class Swaps:
         self._seed, self._learner, self.network = link.settings.seed, learner, network
         self._rounds, self._messages, self._roster = link.rounds, link.rounds.messages, link.rounds.roster
         self._me, self._predicted, self._log = link.me, link.predicted, link.log
+        self._lease_s = link.settings.bus.lease_s
         self._names = vector_names(learner, link.settings, network)
         self._bytes = 4 * size(learner, link.settings, network)
         self._incoming: IncomingSwap | None = None
@@ -116,7 +117,8 @@ class Swaps:
         (sender,) = (giver for giver, receiver in receivers.items() if receiver == self._me)
         self._send(receivers[self._me], round, {})
         until_s = time.monotonic() + deadline_s
-        self._incoming = IncomingSwap(sender, incarnations.get(sender), round, until_s, deadline_s / 2)
+        grace_s = min(deadline_s / 2, self._lease_s)
+        self._incoming = IncomingSwap(sender, incarnations.get(sender), round, until_s, grace_s)
 
     def wait(self, step: int, may_wait: Callable[[int], bool] = lambda sender: True) -> None:
         """Wait for the incoming network, but not so long that this worker misses the round after `step`.

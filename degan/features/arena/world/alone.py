@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 from collections import Counter
 
 import numpy as np
@@ -86,10 +87,11 @@ class BundleWorker(LeaderlessWorker):
         bundles.add(worker.number, vectors)
         world.clock.wake(worker.listeners)
 
-        until_s = world.clock.now_s + world.settings.mode_as(AtTheEnd).deadline_s
+        deadline_s = world.settings.mode_as(AtTheEnd).deadline_s
+        until_s = math.inf if deadline_s == AtTheEnd().deadline_s else world.clock.now_s + deadline_s
         senders = []
         for peer in world.workers:
-            if peer.number not in bundles.vectors:
+            if peer.number not in bundles.vectors and until_s < math.inf:
                 world.clock.at(until_s, functools.partial(world.clock.wake, peer.listeners))
             while peer.number not in bundles.vectors and world.clock.now_s < until_s and world.await_peer(peer):
                 pass

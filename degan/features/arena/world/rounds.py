@@ -19,8 +19,9 @@ from degan.core.runtime.rounds.layout import (
     moment_names,
     state_kinds,
 )
+from degan.core.runtime.rounds.link import deadline_of
 from degan.core.runtime.rounds.protocol import RoundProtocol
-from degan.core.runtime.rounds.runner import deadline_of, stragglers
+from degan.core.runtime.rounds.runner import stragglers
 from degan.core.runtime.rounds.selection import CohortPolicy
 from degan.core.runtime.rounds.shared_vectors import HeldVectors
 from degan.core.runtime.rounds.swaps import derangement
@@ -99,7 +100,7 @@ class SimulatedRounds:
 
         peer_infos = [{"samples": sum(row), "histogram": row} for row in world.counts.tolist()]
         self._cohort_policy = CohortPolicy(settings, dict(enumerate(peer_infos)))
-        self._deadline = deadline_of(settings)
+        self._deadline_s = deadline_of(settings)
         update_filter = UpdateFilter(
             0, protocol.norm_gate(), settings.bus.offences, gates_early=begin_with(settings) is not None
         )
@@ -217,7 +218,7 @@ class SimulatedRounds:
         world, leader = self._world, self._leader.worker
         began_s = leader.time_s
         own_answer = {leader.number: self._leader.answer(question, self._steps)} if leader.number in cohort else {}
-        deadline_s = max(began_s + self._deadline.seconds, leader.time_s + self._mode.deadline.floor_s)
+        deadline_s = max(began_s + self._deadline_s, leader.time_s + self._mode.deadline.floor_s)
 
         decoded = self._leader.shared.encoding.as_read(question)
         answers = {}
@@ -234,7 +235,6 @@ class SimulatedRounds:
         for number in sorted(answers, key=lambda number: world.workers[number].time_s):
             worker = world.workers[number]
             ends_s.append(world.send(worker, leader, self._answer_bytes, worker.time_s))
-            self._deadline.note(ends_s[-1] - began_s)
             if ends_s[-1] > deadline_s:
                 del answers[number]
                 self._unmerged["late"] += 1

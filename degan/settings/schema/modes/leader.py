@@ -16,13 +16,18 @@ Quorum = Share
 
 
 class Deadline(Settings, frozen=True):
-    """How long the leader waits for the answers of a round: from the times of recent rounds, within these bounds."""
+    """Leaves slow workers out of a round, so the model learns less from their data. By default there is no deadline."""
 
     floor_s: Seconds = 10.0
-    """The deadline is never shorter."""
+    """With a deadline, the shortest wait after the leader's own training."""
     ceiling_s: Seconds = 300.0
-    """The longest deadline. The training time is added to it, and it is extended while most workers are still
-    transferring."""
+    """At its default, a round waits for every live worker. Any other value is the deadline, from the start of a round.
+    The training time is added to it, and it is extended while most workers are still transferring."""
+
+    @property
+    def is_set(self) -> bool:
+        # The default is a number because it is in the digests of stored runs.
+        return self.ceiling_s != Deadline().ceiling_s and self.ceiling_s < MAX_PASS_S
 
 
 def check_leaders(leaders: Leaders, leader_trains: bool, deadline: Deadline, workers: int) -> None:

@@ -137,7 +137,8 @@ class AtTheEnd(ModeSettings, frozen=True, tag="at_the_end"):
     quorum: Share = 0.5
     """At the deadline, a student begins with the bundles of this share of the workers."""
     deadline_s: Seconds = 3600.0
-    """How long a student waits for the bundles of all."""
+    """How long a student waits for the bundles of all. At its default, the time counts from the latest step of a
+    worker that is still training."""
 
     @property
     def has_generators(self) -> bool:

@@ -10,7 +10,6 @@ from degan import HOME
 from degan.core.runtime.rounds.leader_state import LeaderState
 from degan.core.runtime.rounds.selection import CohortPolicy
 from peers.errors import MessageError
-from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.leadership import Leadership
 from peers.types import PeerMessage
 from tests.support.federations import experiment
@@ -19,7 +18,7 @@ START = {"cohort": [0, 1], "model": [1, 2], "steps": 4}
 
 
 def state_of(worker):
-    return LeaderState(worker, Leadership([0, 1]), AdaptiveDeadline(1.0, 9.0), CohortPolicy(experiment(2), {}))
+    return LeaderState(worker, Leadership([0, 1]), CohortPolicy(experiment(2), {}))
 
 
 def test_a_successor_announces_the_void_rounds_and_the_stop_of_its_predecessor():

@@ -183,7 +183,7 @@ def test_messages_that_the_update_filter_left_out_are_reported(folder, capsys):
 @pytest.mark.slow
 def test_late_answers_are_reported(folder, capsys):
     (folder / "trace.csv").write_text("worker,delay\n3,1000000\n")
-    arena("fedavg --trace trace.csv")
+    arena("fedavg --trace trace.csv --set mode.deadline.ceiling_s=200")
     assert "fedavg had 2 messages left out because they missed the deadline" in capsys.readouterr().out
 
 
