@@ -21,14 +21,17 @@ from numpy.linalg import norm
 from peers.errors import SetupError
 
 SAMPLE_VALUES = 2**16
-# Optimisers are inspected in rounds 1, 2, 4 and so on. A Lookahead makes its copy only after several steps.
+# Optimisers are inspected in rounds 1, 2, 4 and so on; a copy shows twice in a row. A Lookahead makes its copy late.
 LAST_CHECKED_ROUND = 16
 # A copy is at most this far from the weights, relative to their norm. A smaller tensor may be that near by chance.
 MAX_COPY_DISTANCE, MIN_COPY_SIZE = 0.5, 8
-# Equal updates differ by less than this share of their norm, in so many rounds in a row.
-MAX_UPDATE_DIFFERENCE, EQUAL_ROUNDS = 1e-4, 2
-# The average of `torch.optim.ASGD`, which the training never reads.
-UNREAD_STATE = "ax"
+# Equal updates differ by less than this share of their norm, in so many rounds from the start.
+MAX_UPDATE_DIFFERENCE, EQUAL_ROUNDS = 1e-4, 8
+# The state of torch's optimisers, which other optimisers share. It may resemble the weights, but never overwrites them.
+HARMLESS_STATE = frozenset(
+    {"momentum_buffer", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "exp_inf", "square_avg", "grad_avg", "acc_delta"}
+    | {"sum", "prev", "step_size", "ax"}
+)
 
 
 class _Thread(threading.local):
@@ -70,6 +73,7 @@ class LoopCheck:
         self._watchers = _thread.watchers
         _register_hook(torch)
         self._rounds = self._equal_rounds = 0
+        self._suspect = ""
         self._before = self._own = _sample(values)
         weight = self._largest_weight()
         self._initial = None if weight is None else _sample(weight)
@@ -85,7 +89,11 @@ class LoopCheck:
             self.close()
             return
         self._own = _sample(values)
-        if self._rounds.bit_count() == 1 and (copy := self._find_copy()):
+        if self._rounds.bit_count() > 1:
+            return
+        earlier, copy = self._suspect, self._find_copy()
+        self._suspect = copy
+        if copy and copy == earlier:
             raise SetupError(
                 f"{copy} is a copy of the weights that is not averaged, so it would undo each mean; take one step "
                 "first, then add the optimiser's tensors to `module`: module=[*net.state_dict().values(), *copies]"
@@ -131,7 +139,7 @@ class LoopCheck:
             tensors = [(f"a parameter of {kind}", one) for group in optimiser.param_groups for one in group["params"]]
             for state in optimiser.state.values():
                 items = state.items() if isinstance(state, dict) else ()
-                tensors += [(f"the state {key!r} of {kind}", one) for key, one in items if key != UNREAD_STATE]
+                tensors += [(f"the state {key!r} of {kind}", one) for key, one in items if key not in HARMLESS_STATE]
             yield from ((name, one) for name, one in tensors if self._is_plain(one))
 
     def _is_plain(self, value: Any) -> bool:

@@ -112,7 +112,7 @@ def train(worker, connect, make, is_seeded_alike=False, declares=False):
     step()
     state = [one for values in optimiser.state.values() for one in values.values()]
     with connect(module=[*net.parameters(), *state] if declares else net) as mean:
-        for _ in range(3):
+        for _ in range(8):
             step()
             mean.average()
 

@@ -256,7 +256,7 @@ def test_a_joiner_with_a_quick_download_voids_no_round(open_worker, monkeypatch,
 def test_workers_that_begin_apart_come_to_share_their_weights(open_worker, route, slack, codec):
     def work(worker):
         arguments = {"route": route, "parts": 2, "slack": slack, "codec": codec, "outer_momentum": 0.5}
-        with open_worker(worker, 3, INITIAL + worker, **arguments) as mean:
+        with open_worker(worker, 3, INITIAL + worker, init_sync=False, **arguments) as mean:
             while mean.round < 8 + 4 * slack:
                 mean.average()
             return mean.values.copy(), mean.state()["shared"]["reference"]
