@@ -33,8 +33,9 @@ from degan.errors import RunError, UsageError
 from degan.parsing.helper_names import GAN_LOSSES, TASK
 from degan.parsing.unused_names import GAN_HINT
 from degan.settings.algorithms import CustomSettings, class_settings, overridden_defaults, plain
+from degan.settings.classifier_defaults import without_gan_betas
 from degan.settings.code_option import gan_losses_problem, is_paired, is_task
-from degan.settings.loading import FILE, resuming, unfitted
+from degan.settings.loading import FILE, read_blocks, resuming, unfitted
 from degan.settings.schema.data import FILE_SETTINGS
 from degan.settings.schema.models import AnyOwn
 from degan.storage.runs import events, model_names
@@ -477,7 +478,11 @@ def _build_networks(networks: Mapping[str, Any], seed: int) -> dict[str, Any]:
 def _settings_dict(experiment: str | Path | Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(experiment, Mapping):
         return {"name": "own", **experiment}
-    return unfitted(degan.settings.parse(degan.settings.dump(degan.settings.load(experiment))))
+    values = unfitted(degan.settings.parse(degan.settings.dump(degan.settings.load(experiment))))
+    if "betas" not in read_blocks(degan.settings.find_experiment(experiment), is_start=False).get("optimiser", {}):
+        # The default depends on the networks, and on the run that is resumed.
+        values.get("optimiser", {}).pop("betas", None)
+    return values
 
 
 def _with_parts(values: dict[str, Any], parts: Mapping[str, Any]) -> dict[str, Any]:
@@ -488,6 +493,8 @@ def _with_parts(values: dict[str, Any], parts: Mapping[str, Any]) -> dict[str, A
         raise UsageError(problem)
     if GAN_LOSSES[0] in parts:
         values = {**values, "loss": "own"}
+    if "classifier" in parts or ("model" in parts and not is_paired(parts)):
+        values = without_gan_betas(values)
     if "generator" in parts:
         if "classifier" in parts:
             raise UsageError("a run trains a GAN or a classifier; leave one of them out")

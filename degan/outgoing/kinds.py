@@ -283,8 +283,8 @@ KINDS = (
     MessageKind(
         ("decline",),
         "that it sends no further answer in a round",
-        "a secure sum; a script in rounds",
-        never,
+        "rounds with a leader",
+        _has_leader,
         WithNoise.PUBLIC,
     ),
     MessageKind(

@@ -19,6 +19,7 @@ from degan.settings import (
     across_sites,
     algorithms,
     budget,
+    classifier_defaults,
     code_option,
     extending,
     newcomers,
@@ -191,6 +192,8 @@ def _load_file(
             key: value for key, value in block.items() if key != "root" or block.get("name", "own") in SITE_DATASETS
         }
     replaces_gan = not data.get("classifier") and {*code_option.RESET_GAN_OVERRIDES} <= {*code_option.overrides(code)}
+    if replaces_gan and not code_option.is_script(code):
+        data = classifier_defaults.without_gan_betas(data)
     if replaces_gan and isinstance(block := data.get("mode"), dict) and block.get("updates") == "alternating":
         # One network cannot alternate.
         data["mode"] = block | {"updates": "simultaneous"}
@@ -260,9 +263,10 @@ def unfitted(data: dict[str, Any]) -> dict[str, Any]:
 def resuming(
     data: dict[str, Any], resumed: Callable[[str], Path] | None, own: algorithms.CustomSettings
 ) -> dict[str, Any]:
-    """An experiment file's blocks, with the resumed run's fitted values, length, stream's lease, name and ancestor."""
+    """An experiment file's blocks, with the resumed run's fitted values, length, lease, betas, name and ancestor."""
     data = _with_canonical_mode(data, own)
     is_extended = False
+    stored_blocks: dict[str, Any] = {}
     if resumed and isinstance(name := data.get("name"), str):
         with contextlib.suppress(UsageError):
             stored_blocks = read_blocks(resumed(name) / FILE, is_start=False)
@@ -273,6 +277,7 @@ def resuming(
             stored_name = str(stored_blocks.get("name"))
             if stored_name == fork_name(name, stored_name) and resumed(stored_name) == resumed(name):
                 data = data | {"name": stored_name}
+    data = classifier_defaults.with_betas(data, stored_blocks)
     needs_fit = data.get("recipe") and data.get("fitted") is None
     is_stream = _mode_name(data) == StreamingDiLoCo.__struct_config__.tag
     needs_stored = data.get("recipe") or is_stream or is_extended

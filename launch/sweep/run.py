@@ -31,9 +31,12 @@ from degan.errors import UsageError, os_errors
 from degan.reports.pages import compare_data, cross_validation
 from degan.reports.text import byte_size, or_dash, word
 from degan.settings import code_option, yaml_text
+from degan.settings.classifier_defaults import ADAM_BETAS
+from degan.settings.classifier_defaults import KEY as BETAS
 from degan.settings.loading import FILE as SETTINGS
 from degan.settings.loading import read_blocks
 from degan.settings.schema.data import SITE_DATASETS
+from degan.settings.schema.models import Optimiser
 from degan.storage.runs import facts, lock, next_command
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.lines import read_lines
@@ -291,6 +294,9 @@ def _outdated_settings(sweep: Sweep, point: GridPoint) -> list[str]:
             new = degan.settings.load(sweep.out / SOURCE, [*sweep.overrides, *point.settings], code=sweep.code)
             # A launcher may set the number of workers.
             values = degan.settings.agreed(new) | {WORKERS: stored[WORKERS]}
+            if values[BETAS] == list(ADAM_BETAS) and stored[BETAS] == list(Optimiser().betas):
+                # A resumed classifier keeps the betas that were the default when it began.
+                values[BETAS] = stored[BETAS]
             return [key for key in stored | values if stored.get(key) != values.get(key)]
     return []
 

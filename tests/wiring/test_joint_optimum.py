@@ -16,7 +16,6 @@ from safetensors.torch import load_file
 
 from degan.storage.runs import events
 from peers.averaging import Averaging
-from peers.vectors.discards import WARNING
 from tests.degan.features.script.scripts import Sites
 from tests.support import copying_optimisers
 from tests.support.fleets import in_threads
@@ -194,7 +193,6 @@ def optimiser(parameters):
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("state", ["keep", "average"])
-def test_a_custom_optimisers_copy_is_warned_of_unless_it_is_averaged(tmp_path, redis_url, state):
-    workers(tmp_path, redis_url, TASK + OPTIMISER, **FEDERATED, optimiser_state=state, local_steps=2)
-    assert any(WARNING in (tmp_path / f"log{site}").read_text() for site in (0, 1)) == (state == "keep")
+def test_a_custom_optimisers_copy_can_be_averaged(tmp_path, redis_url):
+    results = workers(tmp_path, redis_url, TASK + OPTIMISER, **FEDERATED, optimiser_state="average", local_steps=2)
+    assert results[0][0] == pytest.approx(OPTIMUM, abs=0.1)

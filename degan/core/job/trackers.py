@@ -111,7 +111,7 @@ def _tag(name: str) -> str:
 
 
 def _description(kind: metrics.MetricKind) -> str:
-    return f"{kind.word}: {kind.better} is better"
+    return f"{kind.word}: {kind.better} is better" if kind.has_direction else kind.word
 
 
 class _TensorBoard:

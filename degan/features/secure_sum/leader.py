@@ -2,8 +2,8 @@
 
 | event | result |
 | --- | --- |
-| a vector is missing at the deadline | a new attempt among the sites that have answered |
-| too few sites would remain | the missing sites get `deadline.ceiling_s` more; then the round is void |
+| a site dies, declines or misses a deadline | a new attempt among the sites that have answered |
+| too few sites meet a deadline | the missing sites get `deadline.ceiling_s` more; then the round is void |
 | a seed is missing | void, once that site's lease has expired, after which it sends none |
 | the check word is wrong | void |
 | too few sites are live | no round begins; the workers save and wait |
@@ -73,7 +73,6 @@ class SecureLeader(Leader):
         return len(live) < self._min_sites or super()._are_too_few(live)
 
     def _open_round(self, step: int) -> dict[str, Any]:
-        # A late site declines, which tells the adaptive deadline how long it has taken.
         for kind in (MASKED, DECLINE):
             self._rounds.messages.open_round(kind, step)
         identities = self._member.share_noise([self._sites.noise.get(worker) for worker in sorted(self._cards)])
@@ -96,8 +95,8 @@ class SecureLeader(Leader):
 
         if len(aggregator.summed) == len(cohort) and not self._is_deposed():
             self._open(step, attempt, cohort, aggregator)
-        self._rounds.close_round(MASKED, step, first_answers.values())
-        self._rounds.close_round(DECLINE, step, ())
+        self._rounds.messages.close_round(MASKED, step)
+        self._rounds.messages.close_round(DECLINE, step)
         return Gathered(aggregator, {}, losses, is_unheard=not first_answers)
 
     def _call(self, step: int, cohort: list[int]) -> Attempt:

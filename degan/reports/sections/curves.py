@@ -58,8 +58,11 @@ def quality(run: Run) -> list[Block]:
     if len(run.measures[name]) > 1:
         values = {steps.get(last.step) for steps in run.measures[name].values()}
         subject = f"Each {labels.worker} has" if len(values) == 1 else f"The worst {labels.worker} has"
-    caption = f"{metrics.kind_of(name).better.capitalize()} is better. {subject} {finite(last.value)}"
-    if best is not None and finite(best.value) != finite(last.value):
+    has_direction = metrics.kind_of(name).has_direction
+    caption = f"{subject} {finite(last.value)}"
+    if has_direction:
+        caption = f"{metrics.kind_of(name).better.capitalize()} is better. {caption}"
+    if has_direction and best is not None and finite(best.value) != finite(last.value):
         chosen = "chosen on validation data" if run.best_steps else "optimistic: chosen by these values"
         caption += f"; the best was {short(best.value)} at {labels.step} {count(best.step)} ({chosen})"
     caption += f"{_baseline_clause(run, name)}."

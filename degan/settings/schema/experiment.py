@@ -317,7 +317,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
     def of_run(self, folder: Path) -> Experiment:
         """Return a copy whose data settings refer to the history in this run folder or worker folder."""
         has_history = self.data.name in SITE_DATASETS
-        if not (has_history or self.init_from):
+        if not (has_history or self.init_from or self.classifier or isinstance(self.model, AnyOwn)):
             return self
         values = msgspec.structs.asdict(self.data)
         values["history"] = str(folder)

@@ -41,8 +41,8 @@ VALIDATION = "validation "
 POOLED_CASES_KEY = "of_all_folds"
 
 Better = Literal["lower", "higher"]
-_CUSTOM = re.compile(r"(.+)([↓↑])(\*?)(~?)")
-_ARROWS: dict[Better, str] = {"lower": "↓", "higher": "↑"}
+_CUSTOM = re.compile(r"(.+)([↓↑↕])(\*?)(~?)")
+_ARROWS: dict[Better | None, str] = {"lower": "↓", "higher": "↑", None: "↕"}
 
 Network = Literal["classifier", "inception"]
 NETWORKS: tuple[Network, ...] = ("classifier", "inception")
@@ -56,6 +56,7 @@ class MetricKind:
         key: the name on disk without the number; only the family if the row applies to every source.
         word: its display name within a sentence.
         is_principal: whether a better value means a better model.
+        has_direction: False for a custom metric whose `better` nobody has stated; it ranks nothing.
         reads: the inputs of its function: the features of each of these networks, or a classifier's outputs.
             Empty for a metric that is computed together with others.
         source: the suffix of the name on disk, if that is not the network's name.
@@ -73,6 +74,7 @@ class MetricKind:
     better: Better = "lower"
     unit: Literal["distance", "share", "classes", "stars", ""] = ""
     is_principal: bool = False
+    has_direction: bool = True
     reads: tuple[Network | Literal["answers"], ...] = ()
     source: str = ""
     setting: str = ""
@@ -268,7 +270,7 @@ def is_validation(name: str) -> bool:
     return (custom := _CUSTOM.fullmatch(name)) is not None and bool(custom[4])
 
 
-def custom_name(display_name: str, better: Better, ranks: bool, is_validation: bool = False) -> str:
+def custom_name(display_name: str, better: Better | None, ranks: bool, is_validation: bool = False) -> str:
     """Build the in-memory name of a custom metric; `ranks` says whether it ranks models."""
     return f"{display_name}{_ARROWS[better]}{'*' if ranks else ''}{'~' if is_validation else ''}"
 
@@ -288,14 +290,15 @@ def as_fields(name: str) -> dict[str, Any]:
     if not is_custom(name):
         return {}
     part = {"is_validation": is_validation(name)} if kind.word.startswith(VALIDATION) else {}
-    return {"better": kind.better, "ranks": kind.is_principal, **part}
+    direction = {"better": kind.better} if kind.has_direction else {}
+    return {**direction, "ranks": kind.is_principal, **part}
 
 
 def name_from_record(line: Mapping[str, Any]) -> str:
     """The in-memory name of a record's metric; the inverse of `plain` and `as_fields`."""
     name = str(line.get("metric"))
     better = line.get("better")
-    if better not in ("lower", "higher"):
+    if better not in ("lower", "higher") and (better is not None or line.get("ranks") is not False):
         return name
     # The record may come from another site.
     display_name = "".join(char if char.isprintable() else "?" for char in name)
@@ -324,7 +327,7 @@ def kind_of(name: str) -> MetricKind:
     """The row of a metric or of its floor; a default row for a metric that is not in the table."""
     if custom := _CUSTOM.fullmatch(name):
         better: Better = "lower" if custom[2] == _ARROWS["lower"] else "higher"
-        return MetricKind(name, custom[1], better, is_principal=bool(custom[3]))
+        return MetricKind(name, custom[1], better, is_principal=bool(custom[3]), has_direction=custom[2] != "↕")
     family, _, source, _ = parse(name)
     return _BY_KEY.get(f"{family}_{source}") or _BY_KEY.get(family) or MetricKind(family, family)
 

@@ -96,7 +96,6 @@ def experiment(roots=("a", "b"), network=CLASSIFIER, **privacy):
         ({"mode": {"name": "gossip"}}, "mode.name: gossip"),
         ({"mode": {"name": "fedavg"}}, "mode.name: fedavg"),
         ({"mode": {"weighting": "size"}}, "mode.weighting"),
-        ({"mode": {"deadline": {"floor_s": 1}}}, "mode.deadline"),
         ({"optimiser": {"lr": 0.1}}, "optimiser.lr"),
         ({"init_from": "runs/other"}, "init_from"),
         ({"run": {"keep_best": True}}, "run.keep_best"),
