@@ -32,6 +32,7 @@ __all__ = [
     "read_table",
     "rounds",
     "save_joint",
+    "save_own",
     "score",
     "train",
 ]
@@ -45,6 +46,7 @@ _MODULE_OF_NAME = {
     "data_root": "degan.features.script.environment",
     "out": "degan.features.script.environment",
     "save_joint": "degan.features.script.files.joint",
+    "save_own": "degan.features.script.files.model_saves",
     "score": "degan.features.script.score",
     "lightning_callback": "degan.features.script.callbacks",
     "huggingface_callback": "degan.features.script.callbacks",

@@ -432,9 +432,8 @@ def load(
     if parts:
         _NETWORKS_BY_RUN[folder.resolve()] = parts
     elif not networks and not user_code.code_metadata() and folder.is_dir() and _has_custom_networks(folder):
-        log.warning(
-            "%s is loaded into the networks of another run of this process; if it has others, give them to degan.load",
-            folder,
+        raise UsageError(
+            f"{folder} has custom networks, and this process has only those of another run; give them to degan.load"
         )
     return network
 

@@ -27,7 +27,7 @@ loader = DataLoader(data, batch_size=16, shuffle=True)
 model = nn.Sequential(nn.Flatten(), nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))
 optimiser = torch.optim.Adam(model.parameters(), lr=3e-3)
 
-for _ in degan.rounds(model, samples=len(data), rounds=20, keep=[optimiser]):
+for _ in degan.rounds(model, samples=len(data), rounds=20, keep=[optimiser], labels=range(10)):
     model.train()
     for images, labels in loader:
         loss = nn.functional.cross_entropy(model(images), labels)

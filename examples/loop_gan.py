@@ -18,7 +18,7 @@ of_generator = torch.optim.Adam(generator.parameters(), lr=2e-3, betas=(0.5, 0.9
 of_discriminator = torch.optim.Adam(discriminator.parameters(), lr=2e-3, betas=(0.5, 0.999))
 
 networks = {"generator": generator, "discriminator": discriminator}
-for _ in degan.rounds(networks, samples=len(reals), rounds=100, keep=[of_generator, of_discriminator]):
+for _ in degan.rounds(networks, samples=len(reals), rounds=100, keep=[of_generator, of_discriminator], labels=False):
     for batch in reals[torch.randperm(len(reals))].split(16):
         fakes = generator(torch.randn(len(batch), 16))
         of_discriminator.zero_grad()

@@ -26,7 +26,7 @@ model = ViTForImageClassification(ViTConfig(image_size=8, patch_size=4, num_chan
 quiet = {"report_to": "none", "save_strategy": "no", "disable_tqdm": True, "dataloader_pin_memory": False}
 arguments = TrainingArguments("vit", num_train_epochs=10, learning_rate=3e-3, eval_strategy="epoch", **quiet)
 trainer = Trainer(model, arguments, train_dataset=read("train"), eval_dataset=read("valid"), compute_metrics=accuracy)
-trainer.add_callback(degan.huggingface_callback())
+trainer.add_callback(degan.huggingface_callback(labels=range(10)))
 trainer.train()
 
 print(f"test accuracy {trainer.predict(read('test')).metrics['test_accuracy']:.3f}")

@@ -32,7 +32,7 @@ class Classifier(lightning.LightningModule):
 torch.manual_seed(0)
 model = Classifier()
 trainer = lightning.Trainer(max_epochs=20, logger=False, enable_checkpointing=False, enable_progress_bar=False)
-trainer.callbacks.append(degan.lightning_callback())
+trainer.callbacks.append(degan.lightning_callback(labels=range(10)))
 trainer.fit(model, DataLoader(TensorDataset(*read("train")), batch_size=16, shuffle=True))
 
 images, labels = read("test")

@@ -46,7 +46,7 @@ sampler = torch.utils.data.DistributedSampler(data, ranks, rank)
 loader = DataLoader(data, batch_size=1, sampler=sampler)
 optimiser, criterion = torch.optim.Adam(model.parameters(), lr=1e-2), DiceCELoss(sigmoid=True)
 
-for epoch in degan.rounds(model, samples=len(data), rounds=10, keep=[optimiser]):
+for epoch in degan.rounds(model, samples=len(data), rounds=10, keep=[optimiser], labels=False):
     sampler.set_epoch(epoch)
     data.transform.set_random_state(epoch * ranks + rank)
     model.train()

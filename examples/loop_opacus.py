@@ -29,7 +29,7 @@ model, optimiser, loader = engine.make_private(
     noise_generator=noise,
 )
 
-for _ in degan.rounds(net, samples=len(data), rounds=20, keep=[optimiser, engine.accountant]):
+for _ in degan.rounds(net, samples=len(data), rounds=20, keep=[optimiser, engine.accountant], labels=range(10)):
     for images, labels in loader:
         optimiser.zero_grad()
         nn.functional.cross_entropy(model(images), labels).backward()

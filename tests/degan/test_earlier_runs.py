@@ -47,14 +47,14 @@ def test_each_run_keeps_its_layers_although_one_function_has_built_all(tmp_path)
 
 
 @pytest.mark.slow
-def test_a_folder_is_loaded_into_its_own_layers_or_with_a_warning(tmp_path, caplog):
+def test_a_folder_is_loaded_into_its_own_layers_or_refused(tmp_path, caplog):
     train(lambda: mlp(nn.ReLU()), tmp_path / "first")
     train(lambda: mlp(nn.Tanh()), tmp_path / "second")
     caplog.clear()
     assert isinstance(degan.load(tmp_path / "first")[1], nn.ReLU) and not caplog.messages
     copied = shutil.copytree(tmp_path / "first", tmp_path / "copied")
-    degan.load(copied)
-    assert "networks of another run" in caplog.text
+    with pytest.raises(degan.UsageError, match="degan.load"):
+        degan.load(copied)
     assert isinstance(degan.load(copied, classifier=lambda: mlp(nn.ReLU()))[1], nn.ReLU)
     assert isinstance(degan.load(tmp_path / "second")[1], nn.Tanh)
 

@@ -51,8 +51,12 @@ def released(tmp_path_factory) -> Path:
 
 
 def code_of(file: Path) -> str:
-    """The code after the docstring."""
-    return "\n".join(map(ast.unparse, ast.parse(file.read_text()).body[1:]))
+    """The code after the docstring. It lacks `labels=` of degan's calls, which the upgrade notes tell users to add."""
+    tree = ast.parse(file.read_text())
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Call) and ast.unparse(node.func).startswith("degan."):
+            node.keywords = [one for one in node.keywords if one.arg != "labels"]
+    return "\n".join(map(ast.unparse, tree.body[1:]))
 
 
 @pytest.mark.slow

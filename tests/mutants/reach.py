@@ -118,9 +118,9 @@ MUTANTS = (
     Mutant(
         "a script sends checksums of its updates in a study",
         "degan/features/script/outgoing.py",
-        "has_peers(settings) and not is_site and",
-        "has_peers(settings) and",
-        f"{PROTECTIONS}::test_any_options_are_refused_or_let_exactly_the_documented_kinds_out",
+        "_sends_updates(settings) and not is_site",
+        "_sends_updates(settings)",
+        "tests/degan/features/script/test_declarations.py::test_a_site_of_a_study_sends_no_checksums",
     ),
     # --- the chosen worker is not the first ---
     Mutant("the final replica is the first", REPLICAS, "most_central(sketches)", "min(sketches)", OUTLIER),

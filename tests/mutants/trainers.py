@@ -46,7 +46,7 @@ MUTANTS = (
     Mutant(
         "Lightning prefetches its first epoch in a public order",
         FOLDER + "lightning_hooks.py",
-        "iter(loader)",
+        "progress.iterate_again()",
         "pass",
         TRAINERS + "test_under_a_secure_sum_the_first_epoch_has_a_secret_order_also_with_prefetching",
     ),

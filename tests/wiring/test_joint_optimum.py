@@ -140,7 +140,7 @@ WAYS = [
     *(
         (script, mode | {"optimiser": optimiser, "arguments": COPIES})
         for optimiser in ("Masters", "Lookahead", "ScheduleFree")
-        for mode in (FEDERATED, STREAM)
+        for mode in (FEDERATED, STREAM | {"parts": 1})
     ),
 ]
 
@@ -172,14 +172,7 @@ def test_each_way_reaches_the_joint_optimum_with_all_steps(tmp_path, redis_url, 
     for result in way(tmp_path, redis_url, **options):
         assert result[0] == pytest.approx(pooled.evaluated()[0].item(), abs=TOLERANCE)
         assert result[1] == pytest.approx(pooled.evaluated()[1].item(), abs=0.5 / ROUNDS)
-    warnings = ["mode.parts=1" in one for one in events.run_warnings(tmp_path / "run", (0, 1))]
-    assert warnings == ([True] if options.get("arguments") == COPIES and "parts" in options else [])
-
-
-def test_undeclared_master_weights_miss_the_optimum_with_a_warning(tmp_path, redis_url):
-    assert script(tmp_path, redis_url, "Masters", **FEDERATED)[0][0] > 0.3
-    (warning,) = events.run_warnings(tmp_path / "run", (0, 1))
-    assert "weight_copies" in warning
+    assert not events.run_warnings(tmp_path / "run", (0, 1))
 
 
 OPTIMISER = f"""

@@ -157,7 +157,7 @@ def may_send(case: Case, site: int) -> set[str]:
         "final": averages or case.study,
         "validation best": averages,
         "initial": case.model == "script",
-        "updates": case.model == "script" and not case.study,
+        "updates": case.model == "script",
         "sums": case.model == "own" and averages,
         "masked card": case.secure_sum,
         "masked_sums": case.secure_sum and case.model == "own",

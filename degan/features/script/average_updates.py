@@ -78,6 +78,10 @@ class AverageUpdates:
             if group in changed or group.network in trained:
                 self.untrained &= ~(1 << bit)
 
+    def names_of(self, mask: int) -> set[str]:
+        """The tensors of the EMAs with these bits."""
+        return {name for bit, group in enumerate(self._groups) if mask >> bit & 1 for name in group.names}
+
     def trained_elsewhere(self, statistics: np.ndarray) -> list[str]:
         """The networks with an EMA that only the means have changed."""
         found = []

@@ -1,6 +1,6 @@
 """Notices constant buffers that are never sent, such as a random permutation, and differ between workers.
 
-A site may have its own on purpose, such as its class counts, so degan neither shares nor refuses them.
+A site may have its own on purpose, such as its class counts. So degan does not share them, but asks for `keep_local`.
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ class ConstantBuffers:
         pairs = zip(self.digests, self._compute_digests(), strict=True)
         self.digests = [before if before == after else "" for before, after in pairs]
 
-    def warning(self, peers: Mapping[int, Any]) -> str | None:
+    def difference(self, peers: Mapping[int, Any]) -> str | None:
         """Compare the `digests` that the peers have sent."""
         valid = {peer: one for peer, one in peers.items() if isinstance(one, list) and len(one) == len(self.digests)}
         for index, own in enumerate(self.digests):
             different = sorted(peer for peer, one in valid.items() if own and one[index] not in ("", own))
             if different:
                 return (
-                    f"warning: the buffer {' or '.join(self._groups[index])} is not shared, and differs from that of "
+                    f"the buffer {' or '.join(self._groups[index])} is not shared, and differs from that of "
                     f"worker {names(different)}, so the workers have different models; build it from the same seed "
                     "at all workers, or name it in keep_local if each site needs its own"
                 )

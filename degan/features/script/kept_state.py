@@ -17,6 +17,8 @@ from degan.training.random_generators import Generator, generators_of, swap_stat
 
 # The tensors of each object, by its index in `keep`; the global random generators' tensors come last.
 Kept = list[dict[str, torch.Tensor]]
+# The state of torch's CPU generator, and where it has the words of its Mersenne Twister, in 8 bytes each.
+CPU_STATE_BYTES, MT_OFFSET_BYTES, MT_WORDS = 5056, 24, 624
 
 
 class Variables:
@@ -137,18 +139,28 @@ class KeptState:
     def reseed(self, secret: int) -> None:
         """Reseed the global generators and any in `keep`, so that only the secret's holder can predict them."""
         random.seed(_derive_seed(secret, random.getstate()))
-        np.random.seed(divmod(_derive_seed(secret, np.random.bytes(16)), 2**32))
+        np.random.seed(np.random.SeedSequence(_derive_seed(secret, np.random.bytes(16))).generate_state(8))
         for obj in (*generators_of(self._device), *self.objects):
             if isinstance(obj, Generator):
-                obj.manual_seed(_derive_seed(secret, obj.get_state().tolist()))
+                seed_fully(obj, _derive_seed(secret, obj.get_state().tolist()))
             elif isinstance(obj, np.random.Generator):
                 obj.bit_generator.state = type(obj.bit_generator)(_derive_seed(secret, obj.bytes(16))).state
 
 
+def seed_fully(generator: Generator, seed: int) -> None:
+    """Seed a generator of torch. `manual_seed` uses only 32 bits on the CPU, so that others could try all seeds."""
+    generator.manual_seed(seed % 2**64)
+    state = generator.get_state()
+    if len(state) == CPU_STATE_BYTES:
+        words = state.numpy()[MT_OFFSET_BYTES:].view(np.uint64)
+        words[:MT_WORDS] = np.random.SeedSequence(seed, pool_size=8).generate_state(MT_WORDS)
+        generator.set_state(state)
+
+
 def _derive_seed(secret: int, state: Any) -> int:
-    """A seed of 64 bits; processes with equal generator states get equal seeds."""
+    """A seed of 256 bits; processes with equal generator states get equal seeds."""
     digest = hashlib.sha256(repr((secret, state)).encode()).digest()
-    return int.from_bytes(digest[:8], "big")
+    return int.from_bytes(digest, "big")
 
 
 def _state_of(obj: Any) -> Any:

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from degan.errors import UsageError
+from degan.features.script.live_objects import instances, loaded_class
 
 # All sets are named in one message.
 MAX_SETS = 64
@@ -39,9 +40,21 @@ class LabelDigest(NamedTuple):
         return None
 
 
+def undeclared_label_facts(has_own_data: bool) -> dict[str, str]:
+    """Those of the script's largest `ImageFolder`, if any. Raises UsageError: the script must declare its labels."""
+    if has_own_data:
+        raise UsageError(
+            "labels: each site has its own data, and may number its classes differently; declare the names in the "
+            "order of their indices, as labels=dataset.classes, or labels=False if the data has no classes or words"
+        )
+    folders = instances(loaded_class("torchvision.datasets.folder", "DatasetFolder"))
+    largest = max(folders, key=lambda one: len(getattr(one, "samples", ())), default=None)
+    return label_facts(getattr(largest, "class_to_idx", None) or None)
+
+
 def label_facts(labels: Any) -> dict[str, str]:
     """The values on which the sites must agree. Raises UsageError: `labels` cannot be used."""
-    if labels is None:
+    if labels is None or labels is False:
         return {}
     if not isinstance(labels, Mapping) or not labels or not all(map(_is_collection, labels.values())):
         return {SINGLE_KEY: str(_digest_of("labels", labels))}

@@ -236,6 +236,17 @@ class ScriptLearner(SharedWeights):
             self.fetch()
         return self.average_updates.untrained
 
+    @torch.no_grad()
+    def keep_own_averages(self, mask: int) -> None:
+        """Between `pull` and `push`: undo the exchange for the EMAs with these bits."""
+        if not mask:
+            return
+        self.fetch(will_change=True)
+        names, tensors = self.average_updates.names_of(mask), self.tensors.now()
+        for entry, part in self._parts():
+            if entry.names[0] in names:
+                assign(part, _as_real(tensors[entry.names[0]]))
+
     def note_diverged(self) -> None:
         self.has_diverged = True
 

@@ -11,7 +11,6 @@ from degan.features.script.lightning_callbacks import EMA, FINETUNING, MONITORS,
 from degan.features.script.lightning_progress import Progress
 from degan.features.script.passes import Passes
 from degan.features.script.tensors import SHARDED_ADVICE
-from degan.utils.heap import tracked_objects
 
 # The modes whose final model is the mean of what the sites send. An outer optimiser would overshoot the averages.
 MEAN_MODES = ("federated", "gossip", "partial_exchange")
@@ -89,10 +88,7 @@ class LightningHooks:
         if not is_placed and not passes.is_over:
             self._resume(trainer)
         if passes.is_order_secret:
-            # Lightning has begun to iterate before there was a secret.
-            for loader in [one for one in tracked_objects() if type(one).__name__ == "CombinedLoader"]:
-                if loader.iterables is trainer.train_dataloader:
-                    iter(loader)
+            progress.iterate_again()
         passes.resume_at(progress.step)
         self._stop_if_over(trainer)
 
@@ -111,13 +107,19 @@ class LightningHooks:
         site = self._passes.loop.site
         mode = None if site is None else type(site.settings.mode).__struct_config__.tag
         self._sends_average = trainer.strategy.broadcast(mode is None or mode in MEAN_MODES)
-        if not self._sends_average:
-            user_code.warn(
+        if not self._sends_average and site is not None:
+            site.reject(
                 f"the final model of {mode} is not the average of {type(average).__name__}; for that, set mode.name to "
                 f"one of {', '.join(MEAN_MODES)}"
             )
+            if site.rejection is not None:
+                site.fail(site.rejection)
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
+        self._begin_pass(trainer)
+        self._progress.begin_epoch(self._passes.is_order_secret)
+
+    def _begin_pass(self, trainer: Any) -> None:
         if self._all_callbacks:
             trainer.callbacks, self._all_callbacks = self._all_callbacks, []
         passes, progress = self._passes, self._progress
@@ -130,7 +132,7 @@ class LightningHooks:
             passes.resume_at(progress.step)
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
-        self.on_train_epoch_start(trainer, pl_module)
+        self._begin_pass(trainer)
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
         if self._passes.count(self._progress.step, self._progress.steps_per_epoch):

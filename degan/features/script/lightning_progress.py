@@ -1,6 +1,6 @@
 """Where a Lightning Trainer is in its epochs and its schedule: saved with each round, and set after a resume or a gap.
 
-Within an epoch Lightning resumes as from its own checkpoints: the counters continue, and the data begins again.
+Within an epoch the data is shuffled as it was, and the batches that are done are skipped.
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ class Progress:
         self._order = BatchOrder(loaders if isinstance(loaders, list | tuple) else [loaders])
         self._metrics: dict[str, float] = {}
         self._is_known = True
+        self._skipped = 0
 
         self.callbacks = Callbacks(trainer)
         self.epoch, self.batches = trainer.current_epoch, 0
@@ -138,10 +139,32 @@ class Progress:
         if self.batches:
             shift(self._loop.batch_progress.current, self.batches)
             self._loop.restarting = True
+            self._skipped = self.batches
         for config in self._trainer.lr_scheduler_configs if self.has_epoch_hook else ():
             # The module's own hook follows the callbacks'. A scheduler that it steps is one epoch behind.
             if not config.reduce_on_plateau and getattr(config.scheduler, "last_epoch", None) == self.epoch - 1:
                 step_quietly(config.scheduler, 1)
+
+    def iterate_again(self) -> None:
+        """Lightning has begun to iterate before the training's first hook."""
+        iter(self._trainer.fit_loop._data_fetcher)
+
+    def begin_epoch(self, is_secret: bool) -> None:
+        """Record the order of the data. In a resumed epoch, restore it instead, and skip the batches that are done."""
+        if not self._skipped:
+            self._order.begin_epoch()
+            return
+
+        self._order.rewind(is_secret)
+        if self._trainer.current_epoch:
+            self.iterate_again()
+        fetcher = self._trainer.fit_loop._data_fetcher
+        # Lightning adds the batches that are done to this count.
+        fetched = fetcher.fetched
+        for _ in range(self._skipped):
+            next(fetcher, None)
+        fetcher.fetched, self._skipped = fetched, 0
+        self._order.restore()
 
     def catch_up(self, index: int, is_start: bool = False) -> bool:
         """Advance the counters over missed passes, up to pass `index`; returns whether there are any."""

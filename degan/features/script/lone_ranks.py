@@ -1,4 +1,4 @@
-"""Warns if a launcher runs a script several times without degan's workers, so that each process trains alone."""
+"""Refuses a script that a launcher runs several times without degan's workers, so that each process trains alone."""
 
 from __future__ import annotations
 
@@ -8,13 +8,15 @@ import itertools
 import os
 import shlex
 import sys
+from typing import NoReturn
 
 import torch
 import torch.distributed as dist
 
-from degan.features.script.loop import Rounds
+from degan.errors import UsageError
+from degan.features.script.loop import Rounds, exit_with_error
 from degan.features.script.tensors import bit_checksum, is_sharded
-from degan.utils.rank import Rank, launched_as
+from degan.utils.rank import LAUNCHERS, Rank, launched_as
 
 # A script may have several loops.
 _COMPARISONS = itertools.count()
@@ -27,9 +29,9 @@ class LoneRounds(Rounds):
         if not self.index and (rank := launched_as(os.environ)) is not None and rank.size > 1:
             has_group = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
             if not has_group and not has_trained:
-                _warn(rank, "each of them trains alone")
+                _refuse(rank, "each of them trains alone")
             elif has_group and has_trained and self._differs():
-                _warn(rank, "after the first pass they have different weights, so each may train alone")
+                _refuse(rank, "after the first pass they have different weights")
         super()._advance(has_trained)
 
     def _differs(self) -> bool:
@@ -55,7 +57,7 @@ def _digest(values: object) -> str:
     return hashlib.sha256(repr(values).encode()).hexdigest()[:16]
 
 
-def _warn(rank: Rank, finding: str) -> None:
+def _refuse(rank: Rank, finding: str) -> NoReturn:
     script, *arguments = sys.argv
     words = shlex.join(["-m", "degan.worker", "--script", script, *(["--", *arguments] if arguments else [])])
     if rank.launcher != "torchrun":
@@ -65,7 +67,10 @@ def _warn(rank: Rank, finding: str) -> None:
         start = f"torchrun --standalone --nproc-per-node {rank.size}"
     else:
         start = "torchrun YOUR_OPTIONS"
-    sys.stderr.write(
-        f"warning: this script runs as {rank.size} processes without degan's workers, and {finding}; "
-        f"to average them: {start} {words}\n"
+    sizes = " and ".join(name for _, _, name in LAUNCHERS if name in os.environ)
+    exit_with_error(
+        UsageError(
+            f"this script runs as {rank.size} processes without degan's workers, and {finding}; to train them apart, "
+            f"remove {sizes} from os.environ before the loop; to average them: {start} {words}"
+        )
     )

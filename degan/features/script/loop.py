@@ -19,6 +19,7 @@ from degan.features.script.schedules import Schedules
 from degan.features.script.score_statistics import Scores
 from degan.features.script.site import ScriptSite, StopScript
 from degan.features.script.tensors import Networks
+from degan.features.script.weight_sample import OwnWeights
 
 
 class Rounds:
@@ -38,6 +39,8 @@ class Rounds:
         is_finished: whether the model has the final weights.
         rank: this process's rank.
         site: the worker of this process; None for a script that trains alone, and on ranks other than 0.
+        shared: the names of the tensors that a round replaces.
+        own_weights: what this site had before each round.
         evidence: the results of `degan.score`.
         after_round: functions to call once, when the open round ends. The argument says whether the model then has
             the shared weights; it has not if the script leaves first.
@@ -58,6 +61,8 @@ class Rounds:
         self.is_open = self.is_finished = self._has_left = self._is_ready = self._is_iterated = False
         self._metrics: dict[str, float] = {}
         self.evidence = ScoreTracker(networks)
+        self.shared: set[str] = set()
+        self.own_weights = OwnWeights()
         self.after_round: list[Callable[[bool], None]] = []
 
     @property

@@ -17,7 +17,7 @@ from pathlib import Path
 from degan.errors import UsageError
 from degan.features.script import early_failure, environment, rounds
 from degan.features.script.execute import error_of, execute
-from degan.features.script.files import guard
+from degan.features.script.files import guard, model_saves
 from degan.features.script.site import ScriptSite, StopScript
 from degan.utils.atomic import write_atomically
 from degan.utils.console import USAGE_ERROR
@@ -32,6 +32,7 @@ def run_rank(home: Path, command: Sequence[str]) -> int:
     """Run the script as a rank other than 0; returns the exit code. Raises UsageError: the script's error."""
     rank = os.environ["RANK"]
     path = home.absolute() / ERRORS.replace("*", rank)
+    model_saves.install()
     guard.install(home)
     ending = execute(command)
     if (error := error_of(ending, command[0])) is None:

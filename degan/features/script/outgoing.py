@@ -15,10 +15,14 @@ def _describe_final(settings: Experiment, terms: Terms) -> list[str]:
     return [f"the final model ({terms.networks}) with the names and shapes of its tensors, for the organiser"]
 
 
-def _compares_updates(settings: Experiment) -> bool:
+def _sends_updates(settings: Experiment) -> bool:
+    return has_peers(settings) and not settings.has_noise and not settings.privacy.has_secure_sum
+
+
+def compares_checksums(settings: Experiment) -> bool:
+    """The digest of a small buffer, such as a site's class counts, would reveal it."""
     is_site = settings.security.study is not None or bool(settings.seats)
-    is_private = settings.has_noise or settings.privacy.has_secure_sum
-    return has_peers(settings) and not is_site and not is_private
+    return _sends_updates(settings) and not is_site
 
 
 class ScriptPolicy(OutgoingPolicy):
@@ -33,10 +37,11 @@ class ScriptPolicy(OutgoingPolicy):
         ),
         MessageKind(
             (UPDATES,),
-            "checksums of its weights after its first passes, to notice equal seeds, and of its constant buffers "
-            "outside `keep_local`; which EMAs it never updates, and an EMA that only some workers update",
-            "a script; not in a study, or with noise or a secure sum",
-            _compares_updates,
+            "which EMAs it never updates, and an EMA that only some workers update; outside a study also checksums of "
+            "its weights after its first passes, to notice equal seeds, and of its constant buffers outside "
+            "`keep_local`",
+            "a script; not with noise or a secure sum",
+            _sends_updates,
             WithNoise.WITHHELD,
         ),
     )

@@ -12,6 +12,7 @@ import torch
 from degan import user_code
 from degan.errors import UsageError
 from degan.features.script import rounds
+from degan.features.script.lone_ranks import LoneRounds
 from degan.features.script.loop import Rounds
 from degan.features.script.tensors import Tensors
 from degan.training.transfers import assign
@@ -104,7 +105,7 @@ class Passes:
     @property
     def is_plain(self) -> bool:
         """Whether the script was started by plain `python`."""
-        return type(self.loop) is Rounds
+        return isinstance(self.loop, LoneRounds)
 
     @property
     def has_peers(self) -> bool:
@@ -118,8 +119,8 @@ class Passes:
 
     @property
     def is_order_secret(self) -> bool:
-        """Whether a resume must not reproduce the batch order, as with a secure sum."""
-        return isinstance(self.loop, rounds.WorkerRounds) and self.loop._is_secure
+        """Whether a resume must not reproduce the batch order, as with a secure sum or an accountant."""
+        return isinstance(self.loop, rounds.WorkerRounds) and self.loop.has_secret_seed
 
     def begin(self) -> None:
         """Before the Trainer trains: open a pass, unless one is open."""

@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import secrets
 import time
@@ -20,40 +21,42 @@ from torch import nn
 
 from degan.core.runtime.trained_averages import uses_trained_averages
 from degan.errors import UsageError
-from degan.features.script import environment, ranks, site, start_method
+from degan.features.script import environment, private_noise, ranks, site, start_method
 from degan.features.script.accountants import Accountants, is_accountant
 from degan.features.script.averages import by_name, declare
 from degan.features.script.carried_state import CarriedState, carried_objects
 from degan.features.script.clock import Clock
 from degan.features.script.declared_rates import DeclaredRates
 from degan.features.script.files import guard
+from degan.features.script.files.writers import RESULT
 from degan.features.script.idle import PASSES_PER_CHECK, IdleWatch
 from degan.features.script.iterations import Iterations, check_count
 from degan.features.script.kept_state import Kept, KeptState, as_list, with_variables
-from degan.features.script.labels import describe_difference, label_facts
+from degan.features.script.labels import describe_difference, label_facts, undeclared_label_facts
 from degan.features.script.learner import STATISTICS
 from degan.features.script.lone_ranks import LoneRounds
 from degan.features.script.loop import Rounds, exit_with_error
+from degan.features.script.optimisers import check_no_copies, optimisers_of
 from degan.features.script.place import RoundsCall
-from degan.features.script.samplers import reseed_samplers
+from degan.features.script.samplers import advance_loaders, reseed_samplers
 from degan.features.script.schedules import Schedules
 from degan.features.script.site import LoopState, ScriptSite, StopScript
 from degan.features.script.tensors import WEIGHT_COPIES, Networks, ScriptTensors, Tensors
 from degan.features.script.turns import Finished, ToScript, Train, Trained
+from degan.features.script.weight_sample import OwnWeights
+from degan.outgoing.fields import UPDATES
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.training.transfers import assign
-from peers.vectors.discards import DiscardWatch, TorchTypes
 
 TRAIN, FINISH, STOP, GATHER = "train", "finish", "stop", "gather"
 # After a longer pass, an interim checkpoint may need the buffers and EMAs while the script trains.
 LONG_PASS_S = 1.0
 # Any EMA is updated within so many passes.
 ENOUGH_PASSES = 1000
-REMEDY = "give degan.rounds weight_copies=masters, or weight_copies=lambda p: optimiser.state[p][KEY] (an EMA: ema=)"
 
 
 class Arguments(NamedTuple):
-    """The arguments of `degan.rounds`; `labels` are their metadata."""
+    """The arguments of `degan.rounds`; `labels` are their metadata. None stands for no declaration."""
 
     model: object
     samples: int
@@ -61,19 +64,22 @@ class Arguments(NamedTuple):
     keep: Any
     ema: Any
     trained: Any
-    labels: dict[str, str]
+    labels: dict[str, str] | None
     carry: list[Any]
-    weight_copies: list[Any]
+    weight_copies: list[Any] | None
 
     def networks(self, copies: Sequence[str] | None = None) -> Networks:
         """See `declare`."""
         networks = declare(self.model, self.ema, self.trained, copies)
-        networks.add_weight_copies(self.weight_copies)
+        networks.add_weight_copies(self.weight_copies or ())
         return networks
 
 
 class WorkerRounds(Rounds):
     """The loop of a script that runs in a worker, on any rank.
+
+    Attributes:
+        has_secret_seed: whether each start reseeds the random generators and the loaders with a secret.
 
     Raises:
         UsageError: the networks or `keep` cannot be used.
@@ -96,7 +102,7 @@ class WorkerRounds(Rounds):
         total, keep_local = self._ranks.tell(agreed)
         seconds = self._ranks.tell(self.site.agree_on_seconds(iterations.seconds) if self.site else None)
         self.clock = None if seconds is None else Clock(seconds, self._ranks)
-        self._is_secure = self._ranks.tell(self.site is not None and self.site.settings.privacy.has_secure_sum)
+        is_secure = self._ranks.tell(self.site is not None and self.site.settings.privacy.has_secure_sum)
         super().__init__(networks, total)
         self.iterations = iterations
         self._tensors = ScriptTensors(networks, keep_local)
@@ -108,6 +114,8 @@ class WorkerRounds(Rounds):
         self._passes = 0
         tensors = self._tensors.now()
         self._mutable_names = sorted(tensors.keys() - set(self._tensors.frozen))
+        layout = self._tensors.layout
+        self.shared = {*layout.counters, *(name for one in (*layout.trained, *layout.statistics) for name in one.names)}
         device = next(one.device for name, one in tensors.items() if name in networks.trained)
         # An EMA is saved with the model. In `keep` it would bring back old weights, of its online model too.
         averages = {id(one) for one in by_name(arguments.ema).values()}
@@ -119,10 +127,13 @@ class WorkerRounds(Rounds):
         self._rewound = KeptState([one for one in self._kept.objects if not is_accountant(one)], device)
         # The state before a pass that may have to run again.
         self._before_pass: tuple[Tensors, Kept] | None = None
-        self._accountants = Accountants(self._kept.objects, self.site.home if self.site else None)
+        self._private_optimisers = private_noise.private_optimisers(networks)
+        unlisted = private_noise.unlisted_accountants(kept) if self._private_optimisers else []
+        self._accountants = Accountants([*kept, *unlisted], self.site.home if self.site else None)
+        self.has_secret_seed = is_secure or bool(self._private_optimisers or self._accountants.objects)
+        if arguments.carry and self._private_optimisers:
+            raise UsageError("carry: the privacy accountant does not cover that state; leave carry out")
         self._carried = self._carried_state(arguments.carry)
-        has_peers = self.site is not None and self.site.settings.max_workers > 1
-        self._watches = [self._watch(name) for name in networks if has_peers and name != WEIGHT_COPIES]
         if (files := guard.current()) is not None:
             pid = os.getpid()
             # A forked data loader must not touch a GPU.
@@ -134,10 +145,12 @@ class WorkerRounds(Rounds):
         self._waiting_state: Kept | None = self._kept.saved()
         if self.site is not None:
             self.site.gather_kept = self._gather_kept
-            self.site.labels = arguments.labels
+            if self.site.is_strict and self.site.settings.max_workers > 1 and arguments.weight_copies is None:
+                check_no_copies(networks, networks.trained - self._tensors.local)
             self.site.first_updates = self._idle.first_updates
             self.site.loop_state = self._loop_state()
             self.site.prepare(self._tensors, arguments.samples, call.refusal)
+            self._raise_rejection(self.site)
             self.site.learner.carried = self._carried
             for name in networks.copies:
                 self.site.console.log(
@@ -150,22 +163,34 @@ class WorkerRounds(Rounds):
         if self.site is not None:
             self.site.use_single_steps()
 
-    def _watch(self, network: str) -> DiscardWatch:
-        tensors, names = self._tensors.now(), (one.names[0] for one in self._tensors.layout.trained)
-        weights = [tensors[name] for name in names if name.startswith(f"{network}.")]
-        types = TorchTypes(torch.Tensor, torch.nn.Parameter, torch.optim.Optimizer)
-        return DiscardWatch(weights, lambda: self._tensors.now().values(), types, REMEDY, self._warn)
-
     def _as_resumed(self, arguments: Arguments) -> tuple[Networks, Iterations]:
         """The networks and iterations, as they were at the run's start. Raises UsageError: they cannot be."""
         saved = self._ranks.tell(self.site.resumed_loop() if self.site else None)
+        state = LoopState(is_strict=True) if saved is None else LoopState(*saved)
+        if self.site is not None:
+            self.site.is_strict = state.is_strict
+            self.site.labels = self._checked_labels(self.site, arguments.labels, state.labels)
         if saved is None:
             return arguments.networks(), arguments.iterations
-
-        state = LoopState(*saved)
-        if state.labels and (difference := describe_difference(arguments.labels, state.labels, "in the checkpoint")):
-            raise UsageError(difference)
         return arguments.networks(state.copies), arguments.iterations.resumed(state.first, state.steps)
+
+    @staticmethod
+    def _checked_labels(
+        site: ScriptSite, declared: dict[str, str] | None, saved: dict[str, str] | None
+    ) -> dict[str, str]:
+        """Raises UsageError: a declaration is missing, or the labels are not those of the checkpoint."""
+        if declared == {}:
+            return {}
+        if declared is None and site.is_strict:
+            declared = undeclared_label_facts(site.has_own_data and site.settings.max_workers > 1)
+        if saved and (difference := describe_difference(declared or {}, saved, "in the checkpoint")):
+            raise UsageError(difference)
+        return declared or {}
+
+    @staticmethod
+    def _raise_rejection(site: ScriptSite) -> None:
+        if site.rejection is not None:
+            raise site.rejection
 
     def _carried_state(self, carry: list[Any]) -> CarriedState | None:
         """Raises UsageError: this run must not carry state, or not this one."""
@@ -185,9 +210,10 @@ class WorkerRounds(Rounds):
         )
 
     def _loop_state(self) -> LoopState:
-        labels = self.site.labels if self.site else None
-        first, steps = self.iterations.first, self.iterations.steps
-        return LoopState(first, steps, self.networks.copies, labels, self.schedules.done, self.schedules.counts())
+        assert self.site is not None, "only rank 0 saves it"
+        first, steps, schedules = self.iterations.first, self.iterations.steps, self.schedules
+        copies, labels = self.networks.copies, self.site.labels
+        return LoopState(first, steps, copies, labels, schedules.done, schedules.counts(), self.site.is_strict)
 
     def _warn(self, line: str) -> None:
         if self.site is not None:
@@ -201,12 +227,14 @@ class WorkerRounds(Rounds):
         if self.site is not None:
             self.site.set_training(False)
         try:
-            if has_trained:
+            if not has_trained:
+                self._begin_loop()
+            else:
+                self.own_weights.end_pass(self.index + 1)
                 self._before_pass = None
                 self.schedules.end()
                 self._check_schedules()
-            for watch in self._watches:
-                watch.end_pass()
+                self._count_unknown_passes()
             self.networks.weight_copies.forget_stand_ins()
             is_on_demand = self._idle.are_short and self._ranks.count == 1 and self._idle.has_ever_changed
             self._waiting_state = None if is_on_demand else self._kept.saved()
@@ -243,20 +271,16 @@ class WorkerRounds(Rounds):
                 self.site.learner.push()
             if self._ranks.count > 1:
                 self._ranks.share(self._tensors.now(), self._mutable_names)
+            self.own_weights.end_round()
             if restored or not has_trained:
-                self._accountants.load(self._ranks.tell(self._accountants.read()))
-                if self._is_secure:
-                    # With a reproducible batch order, a resume would repeat an update in a sum with different sites.
-                    secret = self._ranks.tell(secrets.randbits(63))
-                    self._kept.reseed(secret)
-                    reseed_samplers(secret)
+                self._restart()
         except UsageError as error:
             self._has_left = True
             exit_with_error(self._call.refusal(error))
-        for watch in self._watches:
-            watch.begin_pass()
         self._is_ready = kind == TRAIN
         self.is_finished = kind == FINISH
+        if self.is_finished and (unknown := self._accountants.unknown_passes(self.index)):
+            self._warn_of_uncounted(unknown)
         self._pass_began_s = time.monotonic()
         if self.site is not None:
             self._idle.begin_pass(self.site.step)
@@ -267,6 +291,44 @@ class WorkerRounds(Rounds):
             self._begin_schedules()
             if self.site is not None:
                 self.site.set_training(True)
+
+    def _begin_loop(self) -> None:
+        if (files := guard.current()) is not None:
+            files.view.writers.stage = RESULT
+        weights = [one for one in self._tensors.layout.trained if one.names[0] in self.networks.trained]
+        # A short pass must not wait for the device.
+        if weights and not self._idle.are_short:
+            name = max(weights, key=lambda one: one.size).names[0]
+            self.own_weights = OwnWeights(lambda: self._tensors.now()[name])
+
+    def _restart(self) -> None:
+        """Before the first pass, and after a checkpoint was loaded: do not repeat what was drawn or spent before."""
+        self._accountants.load(*self._ranks.tell(self._accountants.read()))
+        if self.index:
+            advance_loaders(self.index)
+        if self.has_secret_seed:
+            # With reproducible batches and noise, a resume would repeat an update in a sum with different sites.
+            secret = int(self._ranks.tell(secrets.token_hex(32)), 16)
+            self._kept.reseed(secret)
+            reseed_samplers(secret)
+            private_noise.give_secret_generators(self._private_optimisers)
+
+    def _count_unknown_passes(self) -> None:
+        unknown = self._accountants.end_pass(self.index + 1)
+        if unknown and not self._accountants.are_of_opacus:
+            self._warn_of_uncounted(unknown)
+        elif unknown:
+            self._log(f"the privacy accountant has no record of {unknown} earlier passes, and counts them as spent")
+
+    def _warn_of_uncounted(self, passes: int) -> None:
+        self._announce(
+            f"warning: the privacy accountant has no record of {passes} earlier passes; if this site took part in "
+            "them, add them to its epsilon"
+        )
+
+    def _log(self, line: str) -> None:
+        if self.site is not None:
+            self.site.console.log(line)
 
     def _restore(self, restored: list[Kept]) -> None:
         if self.site is not None:
@@ -343,8 +405,8 @@ class WorkerRounds(Rounds):
             if site.learner.failure is not None:
                 raise site.learner.failure
             return STOP, 0, None
-        if isinstance(message, Finished):
-            self._report_untrained_averages(site)
+        self._check_untrained_averages(site, isinstance(message, Finished))
+        self._raise_rejection(site)
         if self.clock is not None and isinstance(message, Train):
             self.clock.start(self.clock.seconds if message.seconds is None else message.seconds, message.overtime)
 
@@ -365,8 +427,6 @@ class WorkerRounds(Rounds):
         is_in_parts = isinstance(site.settings.mode, PartialExchange)
         if self._idle.are_single_steps and is_in_parts and site.learner.is_costly_to_read:
             site.learner.has_quick_passes = True
-            for watch in self._watches:
-                watch.pause = PASSES_PER_CHECK - 1
         return site.start()
 
     def _check_pass(self, site: ScriptSite) -> None:
@@ -380,19 +440,36 @@ class WorkerRounds(Rounds):
         self._idle.end_pass(site.step)
         if not self._passes:
             site.constants.end_first_pass()
+            self._check_first_pass(site)
         self._passes += 1
 
-    def _report_untrained_averages(self, site: ScriptSite) -> None:
-        """After the last round. A worker that has come late may just have missed the updates."""
-        learner = site.learner
-        if not learner.untrained_averages() or self._passes < min(self._total / 2, ENOUGH_PASSES):
+    def _check_first_pass(self, site: ScriptSite) -> None:
+        """Raises UsageError: the pass has drawn privacy noise that a restart could repeat."""
+        if site.settings.max_workers == 1:
             return
-        if uses_trained_averages(site.settings, site.outgoing):
-            result = "the joint model has the EMA of the workers that do"
-        else:
-            result = "this run averages it with these untrained copies; update it at every worker"
+        has_gradient = any(one.grad is not None for one in self._tensors.now().values() if one.is_leaf)
+        site.has_gradients = has_gradient or bool(optimisers_of(self.networks, torch.optim.Optimizer))
+        if not set(private_noise.private_optimisers(self.networks)) <= set(self._private_optimisers):
+            site.reject(
+                "a restart could repeat the noise of Opacus, and reset its accountant; call make_private before "
+                "degan.rounds"
+            )
+            self._raise_rejection(site)
+
+    def _check_untrained_averages(self, site: ScriptSite, is_finished: bool) -> None:
+        """Once in the middle of the run, and after it. A worker that has come late may just have missed the updates."""
+        learner, enough = site.learner, math.ceil(min(self._total / 2, ENOUGH_PASSES))
+        is_due = self._passes == enough or (is_finished and self._passes > enough)
+        if not is_due or not learner.untrained_averages():
+            return
+        is_gossip = site.settings.mode.traits.gossips and site.outgoing.sends(UPDATES)
+        if is_gossip or uses_trained_averages(site.settings, site.outgoing):
+            return
         for name in learner.average_updates.trained_elsewhere(learner.view(STATISTICS)):
-            self._warn(f"warning: this worker never updates the EMA in {name!r}, so {result}")
+            site.reject(
+                f"ema: this worker never updates the EMA in {name!r}, and this run cannot leave such a copy out of the "
+                "mean; update it at every worker"
+            )
 
 
 class _Process:
@@ -456,11 +533,13 @@ def rounds(
         ema: an EMA of a network, or several by name: a copy, an object that holds one, or a list of tensors.
         trained: the networks, parameters or optimisers that are trained although `requires_grad` is off now.
         labels: what the indices in the data mean, which must be the same at all sites: a list of class names or
-            tokens, a dict of name to index, or a dict of several such.
+            tokens, a dict of name to index, or a dict of several such. False declares that there are none. Sites with
+            their own data must give it.
         carry: what a worker that joins takes from a peer, named as in `keep`, and kept too. True stands for the
             optimisers in `keep`.
         weight_copies: tensors from which the optimiser writes the weights, such as master weights, or functions from a
             parameter to such a tensor, as `lambda p: optimiser.state[p]["z"]`. They are averaged with the weights.
+            False declares that there are none. An optimiser from outside `torch.optim` needs it.
 
     Returns:
         An iterable for one `for` loop. A pass is the training between two exchanges, by default one iteration.
@@ -479,8 +558,9 @@ def rounds(
         iterations = Iterations.of(rounds, over, steps, seconds)
         if check_count("work", work, least=1) > 1 and seconds is None:
             raise UsageError("work: only passes by the clock count it; add seconds=, or leave it out")
-        copies = as_list(weight_copies)
-        arguments = Arguments(model, samples, iterations, keep, ema, trained, label_facts(labels), carry, copies)
+        facts = None if labels is None else label_facts(labels)
+        copies = None if weight_copies is None else [one for one in as_list(weight_copies) if one is not False]
+        arguments = Arguments(model, samples, iterations, keep, ema, trained, facts, carry, copies)
         if not is_in_worker:
             _Process.loop = _standalone_loop(arguments)
         elif _Process.loop is not None:

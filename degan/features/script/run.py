@@ -15,7 +15,7 @@ from degan.core.job.incarnation import Incarnation
 from degan.errors import UsageError
 from degan.features.script import early_failure, environment, rounds, site
 from degan.features.script.execute import error_of, execute
-from degan.features.script.files import guard, rerun, summary
+from degan.features.script.files import guard, model_saves, rerun, summary
 from degan.features.script.other_ranks import OtherRanks, run_rank
 from degan.features.script.site import ScriptSite
 from degan.features.script.starting import StartupLock
@@ -61,8 +61,6 @@ def _conclude(script_site: ScriptSite) -> None:
     writers.end()
     rerun.remove_folders(home, writers)
     script_site.warn_of_reads()
-    if pruned := summary.of_pruning(home):
-        script_site.console.warn(pruned)
     # A launcher on this machine says this itself, but `degan hosts` cannot see the files.
     if script_site.has_started and (not script_site.console.is_launched or environment.LAUNCHED in os.environ):
         run, settings, worker = home.parent, script_site.settings, script_site.worker
@@ -87,6 +85,7 @@ def _run(script_site: ScriptSite, first: Incarnation, command: Sequence[str], st
     first.console.write("stage", f"starting: running {Path(script).name}")
     other_ranks = OtherRanks(script_site)
     with other_ranks.running():
+        model_saves.install()
         guard.install(script_site.home)
         exception = execute(command)
         cause = other_ranks.first_error()

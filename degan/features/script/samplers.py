@@ -1,4 +1,4 @@
-"""The batch order of a script's data loaders: continued after a resume, or secret as `privacy.secure_sum` requires.
+"""The batch order of a script's data loaders: continued after a resume, or secret for a secure sum or an accountant.
 
 For a secret order degan is not given the loaders, so it finds the live ones through the garbage collector. A loader or
 sampler that the script builds inside its loop, with its own seed, is not reseeded.
@@ -13,8 +13,8 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, Sampler
 
-from degan.features.script.kept_state import Kept, KeptState
-from degan.utils.heap import tracked_objects
+from degan.features.script.kept_state import Kept, KeptState, seed_fully
+from degan.features.script.live_objects import instances, loaded_class
 
 # The seed attributes of DistributedSampler (and subclasses) and of Hugging Face's sampler. Both add the epoch.
 SEED_ATTRIBUTES = ("seed", "initial_seed")
@@ -62,15 +62,17 @@ class BatchOrder:
         self._at_epoch_start = saved["at_epoch_start"]
 
 
+def advance_loaders(epoch: int) -> None:
+    """Move the unused loaders of accelerate to an epoch. They count their own epochs from 0, and shuffle by that."""
+    for loader in instances(loaded_class("accelerate.data_loader", "DataLoaderAdapter")):
+        if getattr(loader, "iteration", None) == 0:
+            loader.set_epoch(epoch)
+
+
 def reseed_samplers(secret: int) -> None:
     """Mix a secret into the seeds and generators of all loaders and samplers. Ranks that agreed before still do."""
     generators: dict[int, torch.Generator] = {}
-    # Not `isinstance`, which asks a lazy proxy for its class.
-    for loader_or_sampler in [
-        loader_or_sampler
-        for loader_or_sampler in tracked_objects()
-        if issubclass(type(loader_or_sampler), DataLoader | Sampler)
-    ]:
+    for loader_or_sampler in instances(DataLoader | Sampler):
         attributes = vars(loader_or_sampler)
         for name in SEED_ATTRIBUTES:
             if type(attributes.get(name)) is int:
@@ -79,8 +81,8 @@ def reseed_samplers(secret: int) -> None:
             generators[id(generator)] = generator
 
     for generator in generators.values():
-        generator.manual_seed(_mix_seed(secret, generator.get_state().numpy().tobytes()))
+        seed_fully(generator, _mix_seed(secret, generator.get_state().numpy().tobytes()))
 
 
 def _mix_seed(secret: int, state: bytes) -> int:
-    return int.from_bytes(hashlib.sha256(secret.to_bytes(8, "big") + state).digest()[:8], "big")
+    return int.from_bytes(hashlib.sha256(secret.to_bytes(32, "big") + state).digest(), "big")

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import os
 import sys
 import threading
 import time
@@ -20,7 +21,7 @@ from typing import Any, NamedTuple, NoReturn
 from degan import user_code
 from degan.core.job.incarnation import Incarnation
 from degan.errors import DamagedError, UsageError
-from degan.features.script import refusals
+from degan.features.script import environment, refusals
 from degan.features.script.constants import ConstantBuffers
 from degan.features.script.files import summary
 from degan.features.script.files.layout import Note, add_note
@@ -48,6 +49,7 @@ from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.artifacts.tensor_file import write_tensors
 from degan.training.protocol import LeftError
 from degan.utils.atomic import write_atomically
+from degan.utils.rank import IN_TASK
 from peers import activity
 
 # In a worker's folder: the shared weights with which the run has begun. The lone model begins with them too.
@@ -66,6 +68,7 @@ class LoopState(NamedTuple):
         copies: as in `Networks`.
         labels: the metadata of the declared labels.
         done, counts: as in `Schedules`.
+        is_strict: whether the run has begun under the rules of `ScriptSite.reject`.
     """
 
     first: int = 0
@@ -74,6 +77,7 @@ class LoopState(NamedTuple):
     labels: dict[str, str] | None = None
     done: int = 0
     counts: Sequence[Sequence[int]] = ()
+    is_strict: bool = False
 
     @classmethod
     def of_checkpoint(cls, values: dict[str, Any]) -> LoopState:
@@ -103,6 +107,9 @@ class ScriptSite:
         is_in_pass: whether the script has got that turn, and has not finished the pass.
         labels: the metadata of the script's labels; set before the worker starts.
         first_updates: as in `IdleWatch`.
+        has_gradients: whether the script is known to train by gradients, instead of setting its weights by a rule.
+        is_strict: as in `LoopState`.
+        rejection: why the script must stop before its next pass.
         work: that of all passes of the script, including any before a resume; without a clock, their number.
         note_progress: tells the watch for hangs that the script advances.
         next_step: the step that the worker has begun.
@@ -131,6 +138,9 @@ class ScriptSite:
         self._learner_lock = threading.Lock()
         self.labels: dict[str, str] = {}
         self.first_updates: Sequence[int] = ()
+        self.has_gradients = False
+        self.is_strict = True
+        self.rejection: UsageError | None = None
         self.test: list[Metric] = []
         self.foreign_files: list[str] = []
         self.failure: UsageError | None = None
@@ -181,6 +191,22 @@ class ScriptSite:
             self.console.warn(f"the script has passes of {seconds:g} s, but mode.local_time_s decides: {setting:g} s")
         return setting or seconds
 
+    @property
+    def has_own_data(self) -> bool:
+        """Whether the sites have their own data. The workers of a local launcher share a single folder."""
+        settings = self.settings
+        if settings.security.study is not None or settings.data.site_roots:
+            return True
+        is_local = self.console.is_launched and not {environment.LAUNCHED, IN_TASK} & os.environ.keys()
+        return settings.data.folder is not None and not is_local
+
+    def reject(self, why: str, is_certain: bool = True) -> None:
+        """Stop the script before its next pass, from either thread. A stored run that began without this resumes."""
+        if self.is_strict and is_certain:
+            self.rejection = self.rejection or UsageError(why)
+        else:
+            self.console.announce(f"warning: {why}")
+
     def use_single_steps(self) -> None:
         self.settings = with_single_steps(self.settings)
 
@@ -193,10 +219,7 @@ class ScriptSite:
         user_code.register_classes(vars(sys.modules["__main__"]))
         mode = self.settings.mode
         if isinstance(mode, PartialExchange) and mode.parts != 1 and any(map(is_copy, tensors.now())):
-            self.console.warn(
-                "warning: weight_copies are averaged in other rounds than their weights, which can cost accuracy; set "
-                "mode.parts=1"
-            )
+            self.reject("weight_copies would be averaged in other rounds than their weights; set mode.parts=1")
         shared = (*tensors.layout.trained, *tensors.layout.statistics)
         wide = [one for one in shared if one.dtype in ("float64", "complex128")]
         if wide and self.settings.max_workers > 1:

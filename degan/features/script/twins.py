@@ -20,9 +20,9 @@ from peers.membership.lease import live_leases
 from peers.wording import names
 
 
-def exchange_checksums(bus: Bus, fields: dict[str, Any]) -> dict[int, dict[str, Any]]:
-    """Post this worker's checksums; returns those that the peers have posted so far, unvalidated."""
-    board = Board(bus, f"{UPDATES}.first", state_layout(bytes(8), {}))
+def exchange_posts(bus: Bus, name: str, fields: dict[str, Any]) -> dict[int, dict[str, Any]]:
+    """Post this worker's fields on a board; returns those that the peers have posted so far, unvalidated."""
+    board = Board(bus, f"{UPDATES}.{name}", state_layout(bytes(8), {}))
     with contextlib.suppress(BusError):
         board.post(fields)
         peers = {peer: lease.incarnation for peer, lease in live_leases(bus).items() if peer != bus.worker}
@@ -31,8 +31,8 @@ def exchange_checksums(bus: Bus, fields: dict[str, Any]) -> dict[int, dict[str, 
     return {}
 
 
-def twin_warning(workers: Sequence[int]) -> str:
+def describe_twins(workers: Sequence[int]) -> str:
     return (
-        f"warning: workers {names(workers)} compute identical updates, so they train no better than one; give "
-        "each its own data or seed, as by torch.manual_seed(seed + int(os.environ.get('DEGAN_WORKER', 0)))"
+        f"workers {names(workers)} compute identical updates, so they train no better than one; give each its own "
+        "data.root, or its own seed, as by torch.manual_seed(seed + int(os.environ.get('DEGAN_WORKER', 0)))"
     )

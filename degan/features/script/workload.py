@@ -18,8 +18,10 @@ from degan.data import contents
 from degan.data.dataset_summary import UNLABELLED, DatasetSummary
 from degan.errors import UsageError
 from degan.features.script import gpus, site, twins
+from degan.features.script.gossip_averages import GossipAverages
 from degan.features.script.idle import FIRST_UPDATES
 from degan.features.script.learner import ScriptLearner
+from degan.features.script.outgoing import compares_checksums
 from degan.features.script.tensors import is_copy
 from degan.metrics.metric import Metric
 from degan.outgoing.fields import UPDATES
@@ -82,6 +84,9 @@ class ScriptWorkload(Workload):
             contents=contents.of_folder(Path(root).expanduser()) if root else None,
         )
         self._has_begun = self._has_compared = False
+        self._gossip_averages = None
+        if settings.mode.traits.gossips and self.learner.averages and outgoing.sends(UPDATES):
+            self._gossip_averages = GossipAverages(self.learner)
 
     @property
     def samples(self) -> int:
@@ -212,19 +217,26 @@ class ScriptWorkload(Workload):
         self.script.next_step = step
 
     def end_step(self, step: int, bus: Bus) -> None:
+        if self._gossip_averages is not None:
+            self._gossip_averages.end_step(step, bus)
         checksums = self.script.first_updates
         is_complete = len(checksums) == FIRST_UPDATES or (bool(checksums) and step == self.settings.run.steps)
-        if is_complete and not self._has_compared and self.outgoing.sends(UPDATES):
+        if (
+            is_complete
+            and not self._has_compared
+            and self.outgoing.sends(UPDATES)
+            and compares_checksums(self.settings)
+        ):
             self._has_compared = True
             self._compare_with_peers(bus, list(checksums))
 
     def _compare_with_peers(self, bus: Bus, checksums: list[int]) -> None:
         constants = self.script.constants
-        posts = twins.exchange_checksums(bus, {"checksums": checksums, "constants": constants.digests})
+        posts = twins.exchange_posts(bus, "first", {"checksums": checksums, "constants": constants.digests})
         if workers := sorted(peer for peer, post in posts.items() if post.get("checksums") == checksums):
-            self.script.console.announce(twins.twin_warning([self.worker, *workers]))
-        if warning := constants.warning({peer: post.get("constants") for peer, post in posts.items()}):
-            self.script.console.announce(warning)
+            self.script.reject(twins.describe_twins([self.worker, *workers]), is_certain=self.script.has_gradients)
+        if difference := constants.difference({peer: post.get("constants") for peer, post in posts.items()}):
+            self.script.reject(difference)
 
     def watch(self, record: Callable[[int, list[Metric]], None]) -> None:
         self.script.write_metrics = record

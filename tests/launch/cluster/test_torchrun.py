@@ -97,11 +97,15 @@ def test_torchrun_restarts_a_gan_whose_worker_was_killed(agents, tmp_path):
     assert (tmp_path / "a/w1/log.txt").read_text().count("begins at step 0") == 1
 
 
-def warning_of(capsys, step=1.0):
+def refusal_of(capsys, step=1.0):
     model = torch.nn.Linear(1, 1, bias=False)
-    for _ in degan.rounds(model, samples=1, rounds=3):
-        model.weight.data.fill_(step)
-    return capsys.readouterr().err
+    try:
+        for _ in degan.rounds(model, samples=1, rounds=3):
+            model.weight.data.fill_(step)
+    except SystemExit as stop:
+        assert stop.code == 2
+        return capsys.readouterr().err
+    return ""
 
 
 @pytest.mark.parametrize("names", [("RANK", "WORLD_SIZE"), ("SLURM_PROCID", "SLURM_NTASKS")])
@@ -110,17 +114,17 @@ def test_ranks_that_train_alone_get_the_right_command(monkeypatch, capsys, names
     monkeypatch.setenv(names[0], "0")
     monkeypatch.setenv(names[1], str(size))
     monkeypatch.setattr(sys, "argv", ["a b.py", "--lr", "1"])
-    assert warning_of(capsys).count("-m degan.worker --script 'a b.py' -- --lr 1\n") == size - 1
+    assert refusal_of(capsys).count("-m degan.worker --script 'a b.py' -- --lr 1\n") == size - 1
 
 
 @pytest.mark.skipif(not hasattr(dist.ProcessGroup, "get_group_store"), reason="this PyTorch hides its store")
-def test_ranks_with_a_process_group_are_warned_only_of_different_weights(monkeypatch, capsys):
+def test_ranks_with_a_process_group_are_refused_only_for_different_weights(monkeypatch, capsys):
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "3")
     monkeypatch.setattr(lone_ranks, "_COMPARISONS", iter([0, 0, 0]))
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:
         monkeypatch.setattr(dist, "get_world_size", lambda: 3)
-        assert ["degan.worker" in warning_of(capsys, step) for step in (1, 1, 2)] == [False, False, True]
+        assert ["degan.worker" in refusal_of(capsys, step) for step in (1, 1, 2)] == [False, False, True]
     finally:
         dist.destroy_process_group()

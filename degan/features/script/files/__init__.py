@@ -2,5 +2,6 @@
 
 `guard` wraps the script's file functions with `patches`, and asks `view` which path a call uses; `rerun` has the view
 of a run without peers. `writers` records who has written a file, `layout` says where a worker keeps its own versions,
-and `summary` makes the last lines of a run. `joint` is `degan.save_joint`. `pruning` notices a lost checkpoint.
+and `summary` makes the last lines of a run. `joint` is `degan.save_joint`, and `model_saves` does the same for plain
+saves.
 """

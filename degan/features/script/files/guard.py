@@ -23,9 +23,8 @@ from degan.compat import working_folders
 from degan.features.script import environment
 from degan.features.script.files import patches, programs
 from degan.features.script.files.patches import Access
-from degan.features.script.files.pruning import Pruning
 from degan.features.script.files.view import Entry, FileView, is_file
-from degan.features.script.files.writers import Writers
+from degan.features.script.files.writers import PREPARATION, Writers
 
 Function = Callable[..., Any]
 FOLDER_ATTEMPTS = 3
@@ -56,7 +55,6 @@ class Guard:
 
     def __init__(self, view: FileView):
         self.view = view
-        self._pruning = Pruning(view)
         self._thread = _Thread()
 
     def install(self) -> None:
@@ -112,8 +110,6 @@ class Guard:
             if access in (Access.READ, Access.LOOK) and self.view.is_input(os.fspath(file)):
                 return file
             place = self.view.locate(file, follows_link=options.get("follow_symlinks", True))
-            if access not in (Access.READ, Access.LOOK):
-                self._pruning.on_write(place)
             return self.view.as_named(file, place, self.view.resolve(place, access))
         finally:
             self._thread.is_ours = False
@@ -135,21 +131,18 @@ class Guard:
     # --- folders ------------------------------------------------------------------------------
 
     def _list(self, call: Function, place: str) -> Any:
-        self._pruning.on_list(place)
-        return call(place) if self.view.is_plain(place) else self.view.entries(place)
+        return call(place) if self.view.lists_plainly(place) else self.view.listing(place)
 
     def _scan(self, call: Function, place: str) -> Any:
-        self._pruning.on_list(place)
-        if self.view.is_plain(place):
+        if self.view.lists_plainly(place):
             return call(place)
-        names, entries = set(self.view.entries(place)), {}
+        names, entries = set(self.view.listing(place)), {}
         for path in (self.view.own.path(place), place):
             with contextlib.suppress(OSError), call(path) as found:
                 entries.update({entry.name: entry for entry in found if entry.name in names})
         return _Entries(entries.values())
 
     def _mkdir(self, call: Function, place: str) -> None:
-        self._pruning.on_write(place)
         self.view.make_folder(place, call)
 
     def _make_with_parents(self, original: Function, /, *args: Any, **kwargs: Any) -> None:
@@ -175,14 +168,12 @@ class Guard:
     # --- removing, renaming, linking and locking ----------------------------------------------
 
     def _remove(self, call: Function, place: str) -> None:
-        self._pruning.before_removal(place)
         if is_file(path := self.view.path(place)):
             self.view.remove(place, takes_signal=True)
         else:
             call(path)
 
     def _remove_folder(self, call: Function, place: str, is_tree: bool = False) -> None:
-        self._pruning.before_removal(place)
         view, entries = self.view, list(self.view.walk(place))
         # Any worker may release a lock that is an empty folder.
         is_lock = not is_tree and len(entries) == 1 and view.is_plain(place)
@@ -199,7 +190,6 @@ class Guard:
                     view.remove(entry.place)
 
     def _rename(self, call: Function, old: str, new: str) -> None:
-        self._pruning.on_write(new)
         view, entries = self.view, list(self.view.walk(old))
         if not os.path.exists(parent := os.path.dirname(new)) and not os.path.exists(view.own.path(parent)):
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), old, None, new)
@@ -278,5 +268,6 @@ def install(home: Path) -> None:
     if os.environ.get(environment.OWN_FILES) and current() is None:
         view = FileView(home.parent.resolve() / home.name, Path.cwd(), writers_of(home))
         working_folders.adopt(view.home, view.own.path, view.writers.claim)
+        view.writers.stage = PREPARATION
         Guard(view).install()
         os.environ[environment.GUARD] = json.dumps([str(view.home), os.getcwd()])

@@ -14,7 +14,7 @@ import functools
 import io
 import os
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from typing import Any, ClassVar
 
 import torch
@@ -31,6 +31,7 @@ from degan.features.script.tensors import Shadow, tensors_of
 from degan.training.transfers import assign
 
 EXAMPLE = "degan.save_joint(torch.save, model.state_dict(), path)"
+ROUND_NOT_ENDED = "the script has saved this site's own weights, because their round has not ended"
 # The closed files to which a call has written.
 _WRITTEN: weakref.WeakSet[io.IOBase] = weakref.WeakSet()
 
@@ -38,16 +39,17 @@ _WRITTEN: weakref.WeakSet[io.IOBase] = weakref.WeakSet()
 def save_joint(save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
     """Call `save(*args, **kwargs)` when the model has the joint weights: at the end of the current round.
 
-    `torch.save(state, path)` becomes `degan.save_joint(torch.save, state, path)`. Outside of a pass, and in a script
-    without peers, the call is made at once. If the script leaves its loop first, it saves the site's own weights, with
-    a warning.
+    Use it for what degan does not follow by itself, such as an ONNX export, or a copy of the best model. Outside of a
+    pass, and in a script without peers, the call is made at once. If the script leaves its loop first, it saves the
+    site's own weights, with a warning.
 
     Args:
-        save: any function, such as `torch.save`, `pickle.dump`, `model.save_pretrained` or a lambda.
+        save: any function, such as `torch.onnx.export` or a lambda.
         args, kwargs: its arguments. An open file among them is opened again.
 
     Raises:
-        UsageError: `save` is not a function, or the arguments hold only a copy of the model.
+        UsageError: `save` is not a function, the arguments hold only a copy of the model, or the script reads
+            the file before it is written.
     """
     if not callable(save) or isinstance(save, nn.Module):
         raise UsageError(f"degan.save_joint: expected the function that saves, found {type(save).__name__}; {EXAMPLE}")
@@ -58,8 +60,7 @@ def save_joint(save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
         save(*args, **kwargs)
     elif loop.is_open:
         _check_arguments(loop, [*args, *kwargs.values()])
-        swapped = [one for one in loop.networks.values() if isinstance(one, Shadow) and _is_swapped_in(one)]
-        save = functools.partial(_with_averages, swapped, save) if swapped and loop.has_changed() else save
+        save = keeping_averages(loop, save)
         loop.after_round.append(functools.partial(_save, loop, save, args, kwargs))
         _Pending.watch(_named(args, kwargs))
     else:
@@ -67,21 +68,38 @@ def save_joint(save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
         _save(loop, save, args, kwargs, is_shared=loop.is_finished or (loop.index > 0 and not loop.evidence.is_closed))
 
 
+def keeping_averages(loop: Rounds, save: Callable[..., Any]) -> Callable[..., Any]:
+    """The function for a later call, in which the networks have the weights of the EMAs that they have now."""
+    swapped = [one for one in loop.networks.values() if isinstance(one, Shadow) and _is_swapped_in(one)]
+    if not swapped or not loop.has_changed():
+        return save
+
+    def with_averages(*args: Any, **kwargs: Any) -> None:
+        with holding([pair for average in swapped for pair in average.pairs()]):
+            save(*args, **kwargs)
+
+    return with_averages
+
+
 def _is_swapped_in(average: Shadow) -> bool:
     return all(torch.equal(tensor, shadow.to(tensor.device).to(tensor.dtype)) for tensor, shadow in average.pairs())
 
 
-def _with_averages(averages: list[Shadow], save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
-    """Call `save` while the networks have the weights of these EMAs."""
-    pairs = [pair for average in averages for pair in average.pairs()]
+@contextlib.contextmanager
+def holding(pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> Iterator[None]:
+    """A context in which the first tensor of each pair has the values of the second."""
+    pairs = [(tensor, source) for tensor, source in pairs if memory_of(tensor) != memory_of(source)]
     own = [tensor.detach().to("cpu", copy=True) for tensor, _ in pairs]
     try:
-        for tensor, shadow in pairs:
-            assign(tensor.detach(), shadow.detach())
-        save(*args, **kwargs)
+        # A copy may have been made in inference mode.
+        with torch.inference_mode():
+            for tensor, source in pairs:
+                assign(tensor.detach(), source.detach())
+        yield
     finally:
-        for (tensor, _), values in zip(pairs, own, strict=True):
-            assign(tensor.detach(), values)
+        with torch.inference_mode():
+            for (tensor, _), values in zip(pairs, own, strict=True):
+                assign(tensor.detach(), values)
 
 
 def _check_arguments(loop: Rounds, arguments: list[Any]) -> None:
@@ -91,27 +109,32 @@ def _check_arguments(loop: Rounds, arguments: list[Any]) -> None:
                 "degan.save_joint: this kind of file cannot be opened again; give a function that opens it"
             )
 
-    given = {_memory_of(one) for one in _tensors_in(arguments)}
-    if given and given.isdisjoint(map(_memory_of, tensors_of(loop.networks).values())):
+    given = {memory_of(one) for _, one in tensors_in(arguments)}
+    if given and given.isdisjoint(map(memory_of, tensors_of(loop.networks).values())):
         raise UsageError(
             "degan.save_joint: no tensor of the arguments belongs to the model, and a copy keeps this site's weights; "
             "give the model or its state_dict, or make the copy later: degan.save_joint(lambda: ...)"
         )
 
 
-def _memory_of(tensor: torch.Tensor) -> int:
+def memory_of(tensor: torch.Tensor) -> int:
     is_plain = type(tensor) in (torch.Tensor, nn.Parameter) and tensor.layout == torch.strided
-    return tensor.untyped_storage().data_ptr() if is_plain else id(tensor)
+    return tensor.data_ptr() if is_plain else id(tensor)
 
 
-def _tensors_in(value: Any) -> Iterator[torch.Tensor]:
+def tensors_in(value: Any, key: str = "", seen: set[int] | None = None) -> Iterator[tuple[str, torch.Tensor]]:
+    """The tensors in nested containers and networks, each with its innermost key."""
     if isinstance(value, torch.Tensor):
-        yield value
+        yield key, value
     elif isinstance(value, nn.Module):
-        yield from (*value.parameters(), *value.buffers())
-    elif isinstance(value, Mapping | list | tuple):
-        for one in value.values() if isinstance(value, Mapping) else value:
-            yield from _tensors_in(one)
+        yield from (*value.named_parameters(), *value.named_buffers())
+    elif isinstance(value, dict | list | tuple):
+        seen = set() if seen is None else seen
+        if id(value) in seen:
+            return
+        seen.add(id(value))
+        for name, one in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from tensors_in(one, str(name), seen)
 
 
 def _named(args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[str]:
@@ -142,9 +165,8 @@ class _Pending:
     def _note(cls, place: str, path: str, access: Access) -> None:
         if access is Access.READ:
             cls.read.add(place)
-            # The read may fail and end the script.
             if place in cls.named:
-                _warn_of_early_read(place)
+                raise _early_read(place)
 
     @classmethod
     @contextlib.contextmanager
@@ -160,15 +182,15 @@ class _Pending:
         finally:
             current.view.on_use = None
         for place in cls.read.intersection(written):
-            _warn_of_early_read(place)
+            raise _early_read(place)
         if is_last:
             cls.named.clear()
             cls.read.clear()
 
 
-def _warn_of_early_read(place: str) -> None:
-    user_code.warn(
-        f"warning: the script has used {os.path.relpath(place)} before degan.save_joint wrote it at the end of the "
+def _early_read(place: str) -> UsageError:
+    return UsageError(
+        f"the script has used {os.path.relpath(place)} before degan.save_joint wrote it at the end of the "
         "round; put that code into the function too: degan.save_joint(lambda: ...)"
     )
 
@@ -183,7 +205,7 @@ def _save(
     if loop.site is None:
         return
     if not is_shared:
-        user_code.warn("degan.save_joint has saved this site's own weights, because their round has not ended")
+        user_code.warn(ROUND_NOT_ENDED)
         return
     with guard.paused():
         for place, path in written.items():

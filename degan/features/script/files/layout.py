@@ -27,7 +27,7 @@ ADVICE = "write a worker's own files to {out} or degan.out()"
 exists = functools.partial(os.access, mode=os.F_OK, follow_symlinks=False)
 lstat = os.lstat
 
-Kind = Literal["began", "trained", "read", "foreign", "mixed", "updated", "made", "left", "pruned", "handed", "joint"]
+Kind = Literal["began", "trained", "read", "foreign", "mixed", "updated", "made", "left", "handed", "joint"]
 
 
 class OwnVersions:
@@ -54,7 +54,6 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     | `updated` | read the file only to write it again |
     | `made` | made the folder in a run without peers |
     | `left` | removed or renamed the folder, which another worker was using |
-    | `pruned` | removed its newest file or folder of a series, after a listing with other workers' ones |
     | `handed` | given the path to another program, although it has its own version |
     | `joint` | saved the joint model of `round` to `path`, which then had this `stamp` |
 

@@ -37,7 +37,8 @@ class RerunView(FileView):
         self._folder, self.results_since_s = folder, since_s
 
     def _shared(self, place: str) -> str:
-        path = version if exists(version := self._joint.path(place)) and is_file(version) else place
+        version = self._joint.path(place)
+        path = version if exists(version) and is_file(version) else super()._shared(place)
         with contextlib.suppress(OSError):
             if (
                 lstat(path).st_mtime >= self.results_since_s
@@ -54,6 +55,9 @@ class RerunView(FileView):
 
     def is_plain(self, place: str) -> bool:
         return False
+
+    def listing(self, place: str) -> list[str]:
+        return self.entries(place)
 
     def _take(self, place: str, access: Access) -> bool:
         return False

@@ -21,7 +21,6 @@ from degan.storage.runs.folder import ELSEWHERE, FILES, RUINED_KEY, SETTINGS, SH
 from degan.storage.runs.lines import read_object
 
 MAX_NAMES = 4
-OWN_MODEL = "a model that the script saves inside its loop is that site's own, unless degan.save_joint saves it"
 # The search for changed files reads this many entries of one folder, and of all.
 MAX_ENTRIES, MAX_SEARCHED = 1000, 20_000
 # In a worker's folder: the changed files that no guard has seen, as they were before its runs without peers.
@@ -63,9 +62,7 @@ def of_models(run: Path, settings: Experiment, worker: int | None = None) -> lis
     if saved:
         number, home, _ = max(saved, key=lambda one: one[0])
         paths = dict.fromkeys(path for *which, path in saved if which == [number, home])
-        lines.append(f"degan.save_joint has written {name_of(number, home.name)} to {_listed(paths)}")
-    elif settings.max_workers > 1 and not settings.mode.traits.trains_alone:
-        lines.append(OWN_MODEL)
+        lines.append(f"the script has saved {name_of(number, home.name)} to {_listed(paths)}")
     if versions := [home / name for home in homes for name in (FILES, ELSEWHERE) if any((home / name).glob("*"))]:
         lines.append(f"where workers wrote the same file, the later ones' versions are in {_listed(versions)}")
     return lines
@@ -140,16 +137,6 @@ def of_programs(home: Path) -> str:
     return (
         f"warning: {home.name} has handed {_listed(note.place for note in found)} to another program, which finds "
         f"another worker's version there; {ADVICE}"
-    )
-
-
-def of_pruning(home: Path) -> str:
-    """The warning that a worker has deleted its newest checkpoint; else ""."""
-    if not (found := notes(home, "pruned")):
-        return ""
-    return (
-        f"warning: {home.name} may have lost its last checkpoint: it has deleted {_shown(found[-1].place)}, its newest "
-        f"such file, after listing a folder that also has those of other workers; {ADVICE}"
     )
 
 

@@ -2,6 +2,14 @@
 
 A file is written at its place, unless that would destroy another worker's file that this process has not read. The
 worker then gets its own version, and uses that from then on. Appending to a file, or updating it, destroys nothing.
+
+| what another worker has written | this worker finds it |
+| --- | --- |
+| with another `data.root`, in this run or before the loop of an earlier one | never, as on another host |
+| in this run, since its loop began | by its name, but in no listing |
+| anything else, and an empty file, which is a lock or a signal | as it is |
+
+It also finds any folder that it has made or written in.
 """
 
 from __future__ import annotations
@@ -21,7 +29,7 @@ from typing import Any, NamedTuple
 
 from degan.features.script.files.layout import Kind, Note, OwnVersions, add_note, exists, lstat, stamp_of
 from degan.features.script.files.patches import Access, shared_prefixes
-from degan.features.script.files.writers import Writers
+from degan.features.script.files.writers import PREPARATION, RESULT, Claim, Writers
 from degan.storage.runs.folder import METRICS
 
 # A process notes this many files of each kind.
@@ -132,24 +140,60 @@ class FileView:
         return self._shared(place)
 
     def _shared(self, place: str) -> str:
-        return place
+        return self.own.path(place) if self._is_of_another_site(place) else place
+
+    def _others_claim(self, place: str) -> Claim | None:
+        """The claim on a file or folder in which this worker has no part."""
+        claim = self.writers.of(place)
+        if claim is None or (claim.writer == self.writers.own and not claim.is_mixed):
+            return None
+        try:
+            status = lstat(place)
+        except OSError:
+            return None
+        if stat.S_ISDIR(status.st_mode):
+            return None if self.writers.is_used(place) else claim
+        return claim if status.st_size and not claim.is_mixed else None
+
+    def _is_of_another_site(self, place: str) -> bool:
+        root = self.writers.root
+        if not root or place.startswith(f"{root}/") or f"{root}/".startswith(f"{place}/"):
+            return False
+        claim = self._others_claim(place)
+        if claim is None or claim.writer.root in ("", root):
+            return False
+        return claim.stage == PREPARATION or (claim.stage == RESULT and claim.writer.run == self.writers.own.run)
+
+    def _is_others_result(self, place: str) -> bool:
+        claim = None if exists(self.own.path(place)) else self._others_claim(place)
+        return claim is not None and claim.stage == RESULT and claim.writer.run == self.writers.own.run
+
+    def lists_plainly(self, place: str) -> bool:
+        return self.is_plain(place) and not self.writers.has_claims(place) and self.path(place) == place
+
+    def listing(self, place: str) -> list[str]:
+        """The names in a folder that the script is shown. Raises OSError, as `os.listdir`."""
+        return [name for name in self.entries(place) if not self._is_others_result(os.path.join(place, name))]
 
     def is_plain(self, place: str) -> bool:
         """Whether the script sees a folder as it is."""
         return not exists(self.own.path(place))
 
     def entries(self, place: str) -> list[str]:
-        """The names in a folder. Raises OSError, as `os.listdir`."""
+        """The names in a folder that the script can find. Raises OSError, as `os.listdir`."""
         names = dict.fromkeys(os.listdir(self.path(place)))
         with contextlib.suppress(OSError):
             names |= dict.fromkeys(os.listdir(self.own.path(place)))
         return [name for name in names if os.path.lexists(self.path(os.path.join(place, name)))]
 
     def walk(self, place: str) -> Iterator[Entry]:
-        """What a folder contains, and last the folder itself; or only a file."""
+        """What a folder contains, and last the folder itself; or only a file. What is hidden counts as a file."""
         is_folder = os.path.isdir(path := self.path(place)) and not os.path.islink(path)
         with contextlib.suppress(OSError):
-            for name in self.entries(place) if is_folder else ():
+            names = self.entries(place) if is_folder else []
+            if is_folder and self.writers.root and os.path.isdir(place):
+                names += [name for name in os.listdir(place) if self._is_of_another_site(os.path.join(place, name))]
+            for name in dict.fromkeys(names):
                 yield from self.walk(os.path.join(place, name))
         yield Entry(place, is_folder)
 
@@ -196,7 +240,8 @@ class FileView:
             return path
         if not os.path.isdir(self.own.path(parent)) and not os.path.isdir(parent):
             return place
-        if self._take(place, access):
+        is_hidden = path == own and os.path.lexists(place)
+        if (access is Access.REPLACE or not is_hidden) and self._take(place, access):
             return place
         os.makedirs(os.path.dirname(own), exist_ok=True)
         self._inputs_before_s.clear()
@@ -281,8 +326,9 @@ class FileView:
 
     def make_folder(self, place: str, make: Callable[[str], None]) -> None:
         with self.writers.locked():
-            if place in self._left and os.path.isdir(place):
-                self._left.remove(place)
+            if os.path.isdir(place) and (place in self._left or self._is_of_another_site(place)):
+                self._left.discard(place)
+                self._use_folder(place)
             else:
                 self._use_folder(os.path.dirname(place))
                 make(place)
@@ -296,7 +342,9 @@ class FileView:
     def _use_folder(self, place: str) -> bool:
         claim = self.writers.holder(place) if os.path.isdir(place) else None
         if claim is not None and not claim.is_mixed:
-            self.writers.claim(place, is_mixed=True)
+            self.writers.claim(place, is_mixed=True, stage=claim.stage)
+        elif self.writers.of(place) is not None and os.path.isdir(place):
+            self.writers.mark_used(place, True)
         return claim is not None
 
     def remove_folder(self, place: str) -> None:
@@ -309,6 +357,7 @@ class FileView:
                 self.writers.release(place)
         if os.path.isdir(place):
             self._left.add(place)
+            self.writers.mark_used(place, False)
             self.note("left", place)
 
     def note(self, kind: Kind, place: str, writer: str = "") -> None:

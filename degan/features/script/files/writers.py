@@ -1,6 +1,7 @@
 """Who has written a file. The record is in the cache folder, so that it also serves later and parallel runs. No torch.
 
-    writers/HASH         a link to the writer of the place with this hash; with `+` if others have added to it
+    writers/HASH         a link to the writer of the place with this hash; then its stage, and `+` if others have added
+    writers/HASH.NAME    made while a writer uses the folder with this hash
     writers/HASH.used    made when a place in the folder with this hash first gets a writer
     writers/NAME         a writer; its processes hold a shared lock on this file
     writers/NAME.ended   made when its script ends
@@ -28,6 +29,8 @@ from degan.utils.paths import cache_folder
 # In the run folder: the run's random name, and the record itself if there is no cache folder.
 FOLDER = "claims"
 LOCK_TIMEOUT_S = 10.0
+# The stages of a script: before its loop it prepares, as by a download or a cache; from then on it writes results.
+PREPARATION, RESULT = "<", ">"
 
 
 class Writer(NamedTuple):
@@ -44,11 +47,14 @@ class Writer(NamedTuple):
 
 
 class Claim(NamedTuple):
-    """The latest writer of a place, since when it is that (seconds since 1970), and whether others have added."""
+    """The latest writer of a place, since when it is that (seconds since 1970), whether others have added, and
+    its stage; "" if that is unknown.
+    """
 
     writer: Writer
     since_s: float
     is_mixed: bool
+    stage: str
 
 
 def _digest(text: str) -> str:
@@ -61,7 +67,11 @@ def _read_writer(file: str) -> Writer:
 
 
 class Writers:
-    """The record, as a worker of the run in the folder `run` uses it. A launcher needs only `run`."""
+    """The record, as a worker of the run in the folder `run` uses it. A launcher needs only `run`.
+
+    Attributes:
+        stage: that of this process's claims.
+    """
 
     def __init__(self, run: Path, worker: int = -1, root: str = ""):
         self._run_folder, self.worker, self.root = run, worker, root
@@ -71,6 +81,7 @@ class Writers:
             self.folder = run / FOLDER
         if not os.access(self.folder, os.W_OK):
             self.folder = run / FOLDER
+        self.stage = ""
         self._prefix = f"{self.folder}/"
         self._sign_of_life: IO[bytes] | None = None
 
@@ -102,7 +113,9 @@ class Writers:
         record = self._prefix + _digest(place)
         try:
             target = os.readlink(record)
-            return Claim(_read_writer(self._prefix + target.rstrip("+")), os.lstat(record).st_mtime, target[-1] == "+")
+            name = target.rstrip(f"+{PREPARATION}{RESULT}")
+            stage = target.removeprefix(name).rstrip("+")
+            return Claim(_read_writer(self._prefix + name), os.lstat(record).st_mtime, target[-1] == "+", stage)
         except OSError, ValueError, TypeError:
             return None
 
@@ -134,7 +147,7 @@ class Writers:
                 stack.enter_context(acquire(self.folder / "lock", LOCK_TIMEOUT_S) or contextlib.nullcontext())
             yield
 
-    def claim(self, place: str, is_mixed: bool = False) -> None:
+    def claim(self, place: str, is_mixed: bool = False, stage: str | None = None) -> None:
         """Record this worker as the writer. A record that cannot be written must not fail the script."""
         with contextlib.suppress(OSError):
             file = self._file_of(self.own)
@@ -147,13 +160,31 @@ class Writers:
             if not self.has_claims(folder := os.path.dirname(place)):
                 Path(f"{self._prefix}{_digest(folder)}.used").touch()
             temporary = self.folder / os.urandom(8).hex()
-            temporary.symlink_to(f"{file.name}+" if is_mixed else file.name)
+            target = file.name + (self.stage if stage is None else stage)
+            temporary.symlink_to(f"{target}+" if is_mixed else target)
             temporary.replace(self._prefix + _digest(place))
+        if os.path.isdir(place):
+            self.mark_used(place, True)
+
+    def _use_record(self, folder: str) -> Path:
+        return Path(f"{self._prefix}{_digest(folder)}.{self._file_of(self.own).name}")
+
+    def mark_used(self, folder: str, is_used: bool) -> None:
+        with contextlib.suppress(OSError):
+            if is_used:
+                self._use_record(folder).touch()
+            else:
+                self._use_record(folder).unlink()
+
+    def is_used(self, folder: str) -> bool:
+        """Whether this worker has made the folder or written in it, and has not removed it since."""
+        return self._use_record(folder).exists()
 
     def has_claims(self, folder: str) -> bool:
         return os.path.exists(f"{self._prefix}{_digest(folder)}.used")
 
     def release(self, place: str) -> None:
+        self.mark_used(place, False)
         with contextlib.suppress(OSError):
             os.unlink(self._prefix + _digest(place))
 

@@ -45,8 +45,8 @@ class Momentum:
                 one.grad = None
 
 def save(name):
-    tensors = model.state_dict()
-    save_file(dict((key, one.clone()) for key, one in tensors.items()), f"{{HERE}}/{{name}}-{{W}}-{{RANK}}")
+    tensors = dict((key, one.clone()) for key, one in model.state_dict().items())
+    degan.save_own(save_file, tensors, f"{{HERE}}/{{name}}-{{W}}-{{RANK}}")
 
 HERE, optimiser = os.environ["HERE"], Momentum()
 {before}

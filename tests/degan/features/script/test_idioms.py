@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 # Frozen between its updates, with an EMA, over 7 steps that it ends by itself.
 GAN_STYLE = {
     "before": "import copy; ema = copy.deepcopy(model.requires_grad_(False)).eval()\n"
-    "def save_ema(name): save_file(ema.state_dict(), f'{HERE}/ema-{name}-{W}-0')\n"
+    "def save_ema(name): degan.save_own(save_file, ema.state_dict(), f'{HERE}/ema-{name}-{W}-0')\n"
     "model.register_forward_pre_hook(lambda *_: model.requires_grad_(True) and None)",
     "arguments": "over=range(1, 8), steps=3, keep=[optimiser], trained=model, ema=ema",
     "inside": """\

@@ -20,7 +20,7 @@ def score(cases):
     degan.score({"loss": (model(x[cases]) - y[cases]).detach().square().flatten()}, better={"loss": "lower"})
     model.train()
 """,
-    "arguments": f"rounds={ROUNDS}, keep=[optimiser]",
+    "arguments": f"rounds={ROUNDS}, keep=[optimiser], labels=False",
     "after": "score(slice(50, 100))",
     # A join needs a run that advances, but has not ended.
     "inside": """\

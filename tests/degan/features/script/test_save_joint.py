@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import io
+import itertools
 import pickle
 from pathlib import Path
 
@@ -20,6 +22,7 @@ from degan.features.script.files.layout import Note, add_note, stamp_of
 from degan.settings import code_option
 from launch.commands import main
 from tests.degan.features.script.scripts import Sites, assert_equal
+from tests.support.tiers import release_except
 
 SAVES = """\
 import pickle
@@ -36,8 +39,6 @@ for epoch in degan.rounds(model, samples=1, rounds=2):
     torch.save(model.state_dict(), "net.pth")
     degan.save_joint(torch.save, model.state_dict(), "joint.pth")
     degan.save_joint(lambda: torch.save(model.state_dict(), f"last{worker}.pth"))
-    if epoch:
-        open(f"last{worker}.pth").close()
     print(worker, file=open("log.txt", "a"), flush=True)
 torch.save(torch.load("net.pth")["bias"], f"result{worker}.pt")
 assert sys.argv[1:] == [str(degan.out() / "name"), "${out}"]
@@ -68,7 +69,7 @@ def test_each_round_is_saved_and_the_training_is_unchanged(tmp_path, redis_url):
             assert saved["epoch"] == epoch
             assert_equal(saved["model"], run.saved(name))
         assert_equal(pickle.loads((run.folder / f"whole-{worker}.pkl").read_bytes()).state_dict(), run.saved("final"))
-        (line,) = (line for line in run.started[worker].text.splitlines() if "save_joint has written" in line)
+        (line,) = (line for line in run.started[worker].text.splitlines() if "the script has saved" in line)
         assert "round 4" in line and f"joint3-{worker}.pt" in line and "joint2" not in line
 
 
@@ -78,9 +79,9 @@ def test_a_local_run_that_fails_leaves_the_files_in_place_and_names_the_joint_mo
     Path("train.py").write_text(SCRIPT)
     assert main(["local", "--script", "train.py", "--out", "run", "--", "{out}/name", "${out}"]) == 2
 
-    assert [torch.load(f"result{worker}.pt").item() for worker in (0, 1)] == [3, 5]
+    assert [torch.load(f"result{worker}.pt").item() for worker in (0, 1)] == [4, 4]
     (own,) = Path("run").glob("w*/files/net.pth")
-    assert sorted(torch.load(name)["bias"].item() for name in ("net.pth", own)) == [3, 5]
+    assert sorted(torch.load(name)["bias"].item() for name in ("net.pth", own)) == [4, 4]
     assert torch.load("joint.pth")["bias"].item() == 4
     assert [Path(f"run/w{worker}/out/name").read_text() for worker in (0, 1)] == ["0", "1"]
     assert sorted(Path("log.txt").read_text().split()) == ["0", "0", "1", "1"]
@@ -88,11 +89,72 @@ def test_a_local_run_that_fails_leaves_the_files_in_place_and_names_the_joint_mo
 
     log, final = Path("run/log.txt").read_text(), "run/w0/checkpoints/000002/model.safetensors"
     assert load_file(final)["classifier.bias"].item() == 4
-    assert f"the joint model after round 2 is in {final}" in log and "save_joint has written" in log
-    assert "warning of w0: the script has used last0.pth before degan.save_joint" in log
+    assert f"the joint model after round 2 is in {final}" in log and "the script has saved" in log
     assert f"the later ones' versions are in {own.parent}" in log
     assert not [line for line in log.splitlines() if "warning" in line and "joint.pth" in line]
     assert [torch.load(copy)["bias"].item() for copy in Path("run").glob("w*/files/joint.pth")] == [4]
+
+
+PLAIN_SAVES = """\
+import copy, io, pickle, shutil
+folder = f"{HERE}/{epoch}-{W}"
+os.mkdir(f"{folder}.tmp")
+os.chdir(f"{folder}.tmp")
+torch.save({"model": model.state_dict(), "zeros": torch.zeros(6)}, "temporary")
+os.replace("temporary", "renamed")
+shutil.copyfile("renamed", "copied")
+assert torch.equal(torch.load("copied")["model"]["0.weight"], model[0].weight)
+save_file({key: one.clone() for key, one in model.state_dict().items()}, "cloned")
+torch.save({"model": copy.deepcopy(model).half().state_dict()}, "half")
+torch.save({"model": model.state_dict()}, buffer := io.BytesIO())
+with open("buffered", "wb") as file:
+    file.write(buffer.getvalue())
+with open("pickled", "wb") as file:
+    pickle.dump(copy.deepcopy(model), file)
+os.chdir(HERE)
+os.rename(f"{folder}.tmp", folder)
+"""
+
+
+@pytest.mark.slow
+def test_a_plain_save_in_a_pass_ends_as_the_joint_model(tmp_path, redis_url):
+    lines = {"inside": PLAIN_SAVES, "arguments": "rounds=2, keep=[optimiser]"}
+    with contextlib.closing(Sites(tmp_path, redis_url, 2, **lines)) as run:
+        assert run.train() == [0, 0], run.started[0].text
+
+    for (epoch, name), worker in itertools.product(enumerate(("top1", "final")), (0, 1)):
+        folder, joint = tmp_path / f"{epoch}-{worker}", run.saved(name)
+        assert not torch.equal(run.saved(f"end{epoch}", worker)["0.weight"], joint["0.weight"])
+        for file in ("renamed", "copied", "buffered"):
+            assert_equal(dict(torch.load(folder / file)["model"]), joint)
+        assert not torch.load(folder / "renamed")["zeros"].any()
+        assert_equal(load_file(folder / "cloned"), joint)
+        assert_equal(dict(pickle.loads((folder / "pickled").read_bytes()).state_dict()), joint)
+        assert torch.equal(torch.load(folder / "half")["model"]["0.weight"], joint["0.weight"].half())
+
+
+BEST = "import copy; best = copy.deepcopy(model.state_dict())"
+TWICE = "with open(HERE + f'/two{W}', 'wb') as file: torch.save(model, file); torch.save(epoch, file)"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "lines",
+    release_except(
+        [
+            BEST,
+            TWICE,
+            "import gzip; torch.save(model, gzip.open(HERE + f'/packed{W}', 'wb'))",
+            "degan.save_joint(torch.save, model, HERE + f'/early{W}'); open(HERE + f'/early{W}')",
+        ],
+        BEST,
+    ),
+)
+def test_a_save_that_cannot_become_the_joint_model_is_refused(tmp_path, redis_url, lines):
+    after = "torch.save(best, f'{HERE}/best{W}')"
+    with contextlib.closing(Sites(tmp_path, redis_url, 2, inside=lines, after=after)) as run:
+        assert run.train() == [2, 2]
+    assert all("save_joint" in one.text.splitlines()[-1] for one in run.started) and not list(tmp_path.glob("best*"))
 
 
 @pytest.fixture
@@ -168,7 +230,7 @@ def test_the_last_lines_say_what_the_newest_model_is(tmp_path, mode, step, name)
     assert ("not the result" in first) == (step < 3)
 
     saved.write_text("the site's own")
-    assert summary.of_models(tmp_path, settings) == [first, summary.OWN_MODEL]
+    assert summary.of_models(tmp_path, settings) == [first]
 
     (tmp_path / "w1/files/out").mkdir(parents=True)
     assert summary.of_models(tmp_path, settings)[-1].endswith("w1/files")

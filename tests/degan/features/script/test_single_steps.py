@@ -26,7 +26,7 @@ ema = copy.deepcopy(model).requires_grad_(False)
 
 def save(name):
     tensors = nn.ModuleDict(dict(model=model, ema=ema)).state_dict()
-    save_file({{key: one.cpu().clone() for key, one in tensors.items()}}, f"{{HERE}}/{{name}}-{{W}}-0")
+    degan.save_own(save_file, {{key: one.cpu().clone() for key, one in tensors.items()}}, f"{{HERE}}/{{name}}-{{W}}-0")
 
 for step in degan.rounds(model, samples=10 + 20 * W, over=range({steps}), steps=1, ema=ema):
 {top}
@@ -77,7 +77,7 @@ def test_a_step_on_a_device_moves_only_its_part_and_ends_with_the_weights_of_the
     # Each worker has drawn its own constant buffer.
     assert warnings_of(on_cpu) == warnings_of(on_device) == []
 
-    # Steps 32 and 64 are checked, the last ones too, and the watch for copies of the weights takes two samples.
+    # Steps 32 and 64 are checked, and the last ones too.
     counts = json.loads((on_device.folder / "counts1").read_text())[37:53]
     moved = [(one["bytes_to_host"], one["bytes_to_device"], one["wait"]) for one in counts]
     assert moved == [(PART_BYTES, PART_BYTES, 1)] * 16
@@ -106,18 +106,40 @@ def test_an_ema_that_only_one_worker_updates_is_that_workers(sites, mode, update
     updated = run.saved("end11", updater)["ema.0.weight"]
     for worker in (0, 1):
         torch.testing.assert_close(run.saved("final", worker)["ema.0.weight"], updated)
-    (warning,) = warnings_of(run)
-    assert "never updates the EMA" in warning and warning in run.started[1 - updater].text
+    assert not warnings_of(run)
+
+
+def test_in_gossip_a_trained_ema_is_not_mixed_with_an_untrained_one(sites):  # noqa: F811
+    run = stepping(sites, "mode.name=gossip", before="updates_ema = W == 1", inside="save(f'end{step}')")
+    assert run.train() == [0, 0]
+    updated, first = (run.saved(name, 1)["ema.0.weight"] for name in ("end11", "end0"))
+    torch.testing.assert_close(run.saved("final", 1)["ema.0.weight"], updated)
+    assert (run.saved("final", 0)["ema.0.weight"] - updated).norm() < (first - updated).norm() / 3
+
+
+def test_a_worker_stops_if_its_untrained_ema_would_enter_the_mean(sites):  # noqa: F811
+    run = stepping(
+        sites,
+        "mode.name=partial_exchange",
+        "mode.slack=0",
+        "mode.reduce=median",
+        "run.checkpoint_every=2",
+        workers=3,
+        before="updates_ema = W < 2",
+    )
+    assert run.train() == [0, 0, 2] and "ema: " in run.started[2].text
 
 
 @pytest.mark.parametrize("mode", [IN_PARTS, ["mode.name=gossip"]], ids=["parts", "gossip"])
-def test_workers_with_identical_updates_are_named(sites, mode):  # noqa: F811
-    run = stepping(sites, *mode, workers=3, before="seed = W % 2")
-    assert run.train() == [0, 0, 0]
-    assert warnings_of(run) and all("workers 0, 2 compute identical updates" in one for one in warnings_of(run))
+def test_workers_with_identical_updates_stop(sites, mode):  # noqa: F811
+    gradient = "model(torch.ones(2, 20)).sum().backward()"
+    run = stepping(sites, *mode, workers=3, before="seed = W % 2", inside=gradient)
+    codes = run.train()
+    assert 2 in codes and codes[1] != 2
+    assert "workers 0, 2 compute identical updates" in run.started[codes.index(2)].text.splitlines()[-1]
 
 
-def test_a_constant_buffer_that_is_not_shared_is_named_if_it_differs(sites):  # noqa: F811
+def test_a_constant_buffer_that_is_not_shared_stops_a_worker_if_it_differs(sites):  # noqa: F811
     run = stepping(sites, *IN_PARTS, inside="model.position.add_(1)")
     buffers = """\
 model.register_buffer("position", torch.tensor(W))
@@ -126,8 +148,7 @@ model.register_buffer("order", torch.randperm(8))
 model.to(device)
 """
     run.script.write_text(run.script.read_text().replace("model.to(device)\n", buffers))
-    assert run.train() == [0, 0]
-    assert warnings_of(run) and all("classifier.order is not shared, and differs" in one for one in warnings_of(run))
+    assert "classifier.order is not shared" in run.started[run.train().index(2)].text.splitlines()[-1]
 
 
 def test_a_joiner_without_a_checkpoint_takes_its_helpers_epoch(sites):  # noqa: F811

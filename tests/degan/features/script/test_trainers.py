@@ -40,7 +40,7 @@ y = x.sum(1, keepdim=True)
 torch.manual_seed(5)
 
 def save(name, model):
-    save_file({key: one.clone() for key, one in model.state_dict().items()}, f"{HERE}/{name}-{W}-0")
+    degan.save_own(save_file, {key: one.clone() for key, one in model.state_dict().items()}, f"{HERE}/{name}-{W}-0")
 
 def step(optimiser, cases):
     index = None if IS_PLAIN else rounds.current().index
@@ -199,6 +199,8 @@ CASES = {
     ),
     "lora-accumulating": (HUGGINGFACE, f"{LORA}; options['gradient_accumulation_steps'] = 2; ours = dict(steps=2)", 6),
     "accelerate": (ACCELERATE, "", 4),
+    "accelerate-seedable": (ACCELERATE, "accelerator.dataloader_config.use_seedable_sampler = True", 4),
+    "within-epochs": (LIGHTNING, "ours = dict(steps=3)", 7),
 }
 
 
@@ -306,7 +308,7 @@ def test_lightning_resumes_within_an_epoch_with_its_steps_and_rates(sites, lines
     plain.train_plainly()
     train_with_a_kill(run, 2)
 
-    assert [one[1] for one in steps_of(run)] == [one[1] for one in steps_of(plain)]
+    assert [one[1:] for one in steps_of(run)] == [one[1:] for one in steps_of(plain)]
     assert [one[0] for one in steps_of(run)] == [index for index, count in enumerate(passes) for _ in range(count)]
 
 
@@ -377,7 +379,7 @@ def test_a_lightning_run_of_0_3_0_resumes_with_its_ema(sites):
 
 
 def test_under_a_secure_sum_the_first_epoch_has_a_secret_order_also_with_prefetching(sites):
-    lines = "rounds.WorkerRounds._is_secure = property(lambda self: True, lambda self, value: None)\n"
+    lines = "rounds.WorkerRounds.has_secret_seed = property(lambda self: True, lambda self, value: None)\n"
     lines += "loading, options = dict(num_workers=1, multiprocessing_context='fork'), dict(max_epochs=1)"
     runs = [sites(1, LIGHTNING, lines) for _ in range(2)]
     for run in runs:
@@ -413,11 +415,10 @@ def test_two_sites_end_with_the_weighted_mean_of_their_emas_and_their_tests_coun
     [
         (f"{SWA}; model = Regression(nn.BatchNorm1d)", "federated", ""),
         at_release(f"{EMA}; first = True", "partial_exchange", ""),
-        at_release(EMA, "diloco", "EMAWeightAveraging"),
         ("callbacks = [OwnAverage()]", "federated", "on_train_end"),
         at_release("callbacks = [OwnAverage()]; first = True", "federated", "on_train_end"),
     ],
-    ids=["swa", "partial-exchange", "diloco", "own", "own-after-degan"],
+    ids=["swa", "partial-exchange", "own", "own-after-degan"],
 )
 def test_all_sites_end_with_the_stored_model_whatever_a_callback_averages(sites, lines, mode, warning):
     run = sites(2, LIGHTNING, lines, f"mode.name={mode}")
@@ -426,6 +427,12 @@ def test_all_sites_end_with_the_stored_model_whatever_a_callback_averages(sites,
     assert warning in text and "not recorded" not in text
     assert_equal(run.saved("final", 0), run.saved("final", 1))
     assert_stored(run, 1)
+
+
+@pytest.mark.release
+def test_an_average_that_the_mode_would_overshoot_is_refused(sites):
+    run = sites(2, LIGHTNING, EMA, "mode.name=diloco")
+    assert "mode.name" in train(run, code=2) and not steps_of(run)
 
 
 def test_a_finished_run_with_an_ema_keeps_its_model_and_continues_from_the_trained_weights(sites):
@@ -462,6 +469,17 @@ def test_a_late_site_trains_at_the_rates_that_it_would_have_had_from_the_start(s
     assert rates[0][0] >= 3 and [index for index, _ in rates] == [index for index, _ in expected]
     assert [rate for _, rate in rates] == pytest.approx([rate for _, rate in expected])
     assert_equal(run.saved("final", 0), run.saved("final", 1))
+
+
+@pytest.mark.release
+def test_a_checkpoint_that_lightning_saves_after_its_validation_has_the_joint_model(sites):
+    lines = "model, options['enable_checkpointing'] = Plateau(), True\n"
+    lines += "callbacks = [ModelCheckpoint(f'{HERE}/saved{W}', 'last', save_on_train_epoch_end=False)]"
+    run = sites(2, LIGHTNING, lines)
+    train(run)
+    for worker in (0, 1):
+        saved = torch.load(run.folder / f"saved{worker}/last.ckpt", weights_only=False)
+        assert_equal(dict(saved["state_dict"]), run.saved("final"))
 
 
 def test_two_sites_share_the_adapters_of_a_peft_model(sites):
@@ -639,7 +657,7 @@ def test_a_trainer_by_the_clock_follows_the_progress_through_a_kill(sites, case)
     assert list(passes) == [done // 4 for done in range(24)]
     # A Trainer steps its scheduler before the callback counts the step.
     assert rates == pytest.approx([0.05 * (1 - max(0, done - 1) / 24) for done in range(24)])
-    assert len({str(one) for one in cases[10:15]}) == 5 or case == "lightning"
+    assert len({str(one) for one in cases[10:15]}) == 5
     assert_stored(run)
 
 

@@ -10,7 +10,6 @@ import contextlib
 import fcntl
 import json
 import os
-import shutil
 import textwrap
 import time
 from pathlib import Path
@@ -34,6 +33,7 @@ IMPORTS = (
     "import fcntl, glob, os, shutil, subprocess, tarfile, tempfile, time, numpy, safetensors.torch, torch, degan\n"
 )
 LONG_S = 90
+IN_LOOP = "from degan.features.script.files import guard, writers; guard.current().view.writers.stage = writers.RESULT"
 
 
 def _run_worker(folder: Path, home: Path, variables: dict[str, str], source: str, out: str, since_s: float) -> None:
@@ -75,7 +75,6 @@ class Project:
 
     def warnings(self) -> list[str]:
         reads = [summary.of_reads(self.run / f"w{worker}", is_late) for is_late in (False, True) for worker in (0, 1)]
-        reads += [summary.of_pruning(self.run / f"w{worker}") for worker in (0, 1)]
         return [*filter(None, reads), *summary.of_files(self.run, self.settings, self.folder, self.began_s)]
 
     def end_first_pass(self, *workers: int) -> None:
@@ -270,20 +269,20 @@ def test_a_site_that_has_trained_on_anothers_file_is_named_first(tmp_path, redis
     before = """
 os.chdir(HERE)
 from pathlib import Path
-for name in ("cache", "card", "best", "step8") if W == 0 else ("step4",):
+for name in ("cache", "card", "best") if W == 0 else ():
     Path(name).write_text("0")
 def update(name):
     Path(name).write_text(Path(name).read_text())
 model.register_forward_pre_hook(lambda *_: update("cache") if W else None)
 """
-    after = "Path('best').read_text(); W and min(Path().glob('step*')).unlink()"
+    after = "Path('best').read_text()"
     lines = {"before": before, "inside": "if W: update('card')", "after": after}
     # Both workers warn of run.steps at their start.
     with contextlib.closing(Sites(tmp_path, redis_url, 2, "run.steps=2", **lines)) as sites:
         assert sites.train() == [0, 0]
-    (trained, site), (other, _), (tested, _), (pruned, _) = events.run_warnings(sites.run, (0, 1)).items()
+    (trained, site), (other, _), (tested, _) = events.run_warnings(sites.run, (0, 1)).items()
     assert site == [1] and "read cache, written by w0" in trained and "run.steps" in other and "read best" in tested
-    assert "card" not in trained + tested and "step4" in pruned
+    assert "card" not in trained + tested
 
 
 @pytest.mark.slow
@@ -381,21 +380,23 @@ def test_a_worker_that_clears_old_checkpoints_spares_those_of_another(project):
     ("save", "remove"),
     [("torch.save(W, name)", "os.remove"), ("os.makedirs(name); torch.save(W, f'{name}/w')", "shutil.rmtree")],
 )
-@pytest.mark.parametrize(("steps", "is_lost"), [((2, 4), True), ((8,), False), ((8, 9), False)])
-def test_a_worker_that_deletes_its_newest_checkpoint_is_warned(project, save, remove, steps, is_lost):
+@pytest.mark.parametrize("steps", [(2, 4), (8,), (8, 9)])
+def test_a_worker_lists_only_its_own_checkpoints_and_keeps_its_newest(project, save, remove, steps):
+    project.work(0, "os.mkdir('download'); Path('download/data').write_text('0')")
     project.train(f"""
+        {IN_LOOP}
         for step in {steps} if W else (4, 8):
             name = f"step{{step}}"
             {save}
-            Path("log").write_text(name)
             for old in sorted(glob.glob("step*"))[:-1]:
                 {remove}(old)
-        Path(f"tmp{{W}}").write_text("scratch")
-        if W:
-            os.remove("tmp1")
     """)
-    named = [all(word in line for word in ("w1", "step4", "degan.out()")) for line in project.warnings()]
-    assert named == ([True] if is_lost else [])
+    project.train(f"""
+        (newest,) = Path().glob("step*")
+        assert newest.name == f"step{{(8, {steps[-1]})[W]}}" and glob.glob("download/*") == ["download/data"]
+        assert torch.load(newest / "w" if newest.is_dir() else newest) == W
+    """)
+    assert project.warnings() == []
 
 
 @pytest.mark.slow
@@ -438,26 +439,37 @@ def test_a_file_with_the_lines_of_several_workers_is_named_and_is_nobodys_to_rem
 
 
 @pytest.mark.slow
-def test_a_site_is_told_that_it_reads_another_sites_file(project):
-    source = """
-        if not os.path.exists("cache.pt"):
-            torch.save(W, "cache.pt")
-        torch.load("cache.pt")
-    """
+@pytest.mark.parametrize("stage", ["", IN_LOOP], ids=["before", "inside"])
+def test_a_site_builds_its_own_cache(project, stage):
+    project.roots = ["/a", "/b"]
+    project.train(f"""
+        {stage}
+        if not os.path.exists("cache"):
+            os.mkdir("cache")
+            Path(f"cache/case{{W}}").write_text(str(W))
+            torch.save(W, "cache/all.pt")
+        assert sorted(os.listdir("cache")) == ["all.pt", f"case{{W}}"] and torch.load("cache/all.pt") == W
+        if W:
+            shutil.rmtree("cache")
+    """)
+    assert sorted(os.listdir(project.folder / "cache")) == ["all.pt", "case0"] and project.warnings() == []
 
-    def told(name: str, *roots: str) -> list[list[str]]:
+
+@pytest.mark.slow
+def test_a_site_is_told_that_it_reads_another_sites_file(project):
+    def told(name: str, stage: str, *roots: str) -> list[list[str]]:
         project.run, project.roots = project.run.with_name(name), list(roots)
-        project.train(source)
+        project.train(f"{stage}\nif not os.path.exists('cache.pt'): torch.save(W, 'cache.pt')\ntorch.load('cache.pt')")
         return [summary.foreign_files(project.run / f"w{worker}") for worker in (0, 1)]
 
-    assert told("first", "/a", "/b") == [[], ["cache.pt"]]
-    shutil.rmtree(project.run)
-    assert told("second", "/b", "/a") == [["cache.pt"], []]
+    # What an earlier run has prepared is built again, but its results may be this run's inputs.
+    assert told("first", "", "/b", "/a") == told("second", IN_LOOP, "/a", "/b") == [[], []]
+    assert told("third", "", "/b", "/a") == [["cache.pt"], []]
     assert "has read cache.pt, written by w0 of another run with the data in /a" in project.warnings()[0]
 
     # The user has made it again.
     os.utime(project.folder / "cache.pt", (time.time() + 9,) * 2)
-    assert told("third", "/a", "/b") == [[], []]
+    assert told("fourth", "", "/a", "/b") == [[], []]
 
     verdict = Verdict(step=1, why_not="none", foreign_files=["cache.pt"])
     assert "cache.pt" in verdict_text.cautions({"w0": verdict})[0] and not verdict.as_shared().foreign_files

@@ -42,7 +42,7 @@ level, samples = map(int, (degan.data_root() / "level").read_text().split())
 model = torch.nn.Linear(1, 1, bias=False)
 # Only the first site's initial weight counts, also for the lone model.
 torch.nn.init.constant_(model.weight, level - 2)
-for epoch in degan.rounds(model, samples=samples):
+for epoch in degan.rounds(model, samples=samples, labels=False):
     model.weight.data += float(sys.argv[1]) * (level - model.weight.data)
     open(f"weight-{level}", "w").write(str(model.weight.item()))
 errors = (model.weight.detach()[0] - 3 + torch.linspace(-0.25, 0.25, 12)).abs()
