@@ -116,7 +116,7 @@ def test_one_worker_that_resumes_ends_as_the_plain_script(tmp_path, monkeypatch,
         jobs += [(name, worker(name, 3))]
     for name, changes in BY_STEPS.items():
         edit(f"plain/loop_{name}.py", f"plain/steps_{name}.py", changes)
-        edit(f"loop_{name}.py", f"steps_{name}.py", changes | {"_callback(": "_callback(steps=5, "})
+        edit(f"loop_{name}.py", f"steps_{name}.py", changes | {"_callback(labels": "_callback(steps=5, labels"})
         jobs += [(f"steps-{name}-plain", [f"plain/steps_{name}.py", "model"])]
         jobs += [(f"steps-{name}", worker(f"steps-{name}", 3, f"steps_{name}.py"))]
         jobs += [

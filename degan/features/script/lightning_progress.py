@@ -15,9 +15,12 @@ import torch
 from degan import user_code
 from degan.compat import lightning_state
 from degan.features.script.lightning_callbacks import MONITORS, SWA, Callbacks, is_a, is_overridden, shift
+from degan.features.script.live_objects import instances, loaded_class
 from degan.features.script.samplers import BatchOrder
 from degan.features.script.schedules import step_quietly
 from degan.features.script.tensors import Tensors
+
+PACKAGES = "lightning.pytorch", "pytorch_lightning"
 
 
 class Progress:
@@ -145,9 +148,15 @@ class Progress:
             if not config.reduce_on_plateau and getattr(config.scheduler, "last_epoch", None) == self.epoch - 1:
                 step_quietly(config.scheduler, 1)
 
+    def _combined_loaders(self) -> list[Any]:
+        """Lightning's iterator over the training data, to which it has no public reference."""
+        kinds = (loaded_class(f"{package}.utilities.combined_loader", "CombinedLoader") for package in PACKAGES)
+        return [one for kind in kinds for one in instances(kind) if one.iterables is self._trainer.train_dataloader]
+
     def iterate_again(self) -> None:
         """Lightning has begun to iterate before the training's first hook."""
-        iter(self._trainer.fit_loop._data_fetcher)
+        for loader in self._combined_loaders():
+            iter(loader)
 
     def begin_epoch(self, is_secret: bool) -> None:
         """Record the order of the data. In a resumed epoch, restore it instead, and skip the batches that are done."""
@@ -158,12 +167,12 @@ class Progress:
         self._order.rewind(is_secret)
         if self._trainer.current_epoch:
             self.iterate_again()
-        fetcher = self._trainer.fit_loop._data_fetcher
-        # Lightning adds the batches that are done to this count.
-        fetched = fetcher.fetched
-        for _ in range(self._skipped):
-            next(fetcher, None)
-        fetcher.fetched, self._skipped = fetched, 0
+            # Lightning has fetched one batch ahead if the data has no length.
+            self._skipped += self.steps_per_epoch is None
+        for loader in self._combined_loaders():
+            for _ in range(self._skipped):
+                next(loader, None)
+        self._skipped = 0
         self._order.restore()
 
     def catch_up(self, index: int, is_start: bool = False) -> bool:

@@ -44,7 +44,7 @@ def save_joint(save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
     site's own weights, with a warning.
 
     Args:
-        save: any function, such as `torch.onnx.export` or a lambda.
+        save: any function, such as `pickle.dump`, `torch.onnx.export` or a lambda.
         args, kwargs: its arguments. An open file among them is opened again.
 
     Raises:

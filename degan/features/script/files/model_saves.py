@@ -11,7 +11,6 @@ import contextlib
 import functools
 import io
 import os
-import pickle
 import shutil
 import sys
 import threading
@@ -38,7 +37,6 @@ BLOCK_BYTES = 2**20
 SAVERS = (
     (torch, "save", ("obj", "f")),
     (safetensors.torch, "save_file", ("tensors", "filename")),
-    (pickle, "dump", ("obj", "file")),
 )
 
 
@@ -178,7 +176,7 @@ def _pair(saved: list[tuple[str, torch.Tensor]], tensors: Tensors, shared: set[s
         sample = sample_of(one)
         names = [name for name in sorted(shared) if tensors[name].shape == one.shape]
         names = [name for name in names if torch.equal(sample_by_name(name).to(one.dtype), sample)]
-        names = [name for name in names if torch.equal(tensors[name].detach().to(one), one)]
+        names = [name for name in names if torch.equal(tensors[name].detach().to(one.device).to(one.dtype), one)]
         named = [name for name in names if name.endswith(f".{key}") or key.endswith(name.partition(".")[2])]
         # A constant, such as an optimiser's zeros, may equal a weight by chance.
         if named or (names and one.is_floating_point() and len(sample.unique()) > 1):
