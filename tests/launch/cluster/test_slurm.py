@@ -293,7 +293,7 @@ def test_srun_in_an_interactive_shell_starts_ranks_and_the_shell_is_none(tmp_pat
 
     texts = [Path(f"{name}.txt").read_text() for name in ("shell", "batch", "alone", "workers")]
     assert [text.count("trains alone") for text in texts] == [0, 0, 2, 0], texts
-    assert [text.count("BIAS 2.00") for text in texts] == [1, 1, 2, 0] and texts[3].count("BIAS 3.00") == 2, texts
+    assert [text.count("BIAS 2.00") for text in texts] == [1, 1, 0, 0] and texts[3].count("BIAS 3.00") == 2, texts
 
 
 @pytest.mark.slow

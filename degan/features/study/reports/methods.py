@@ -250,6 +250,11 @@ def _disclosure(results: Results) -> Iterator[str]:
         yield f"Updates were masked by a secure sum. {protection.NOT_REVIEWED}"
     elif settings.has_noise and not settings.has_epsilon:
         yield "Noise was added to the exchanged vectors (mode.noise)."
+    elif settings.is_script:
+        yield (
+            "degan applied neither differential privacy nor secure aggregation. It does not report what the training "
+            "script applied, such as DP-SGD with Opacus."
+        )
     elif not settings.has_epsilon:
         yield "Neither differential privacy nor secure aggregation was used."
 
