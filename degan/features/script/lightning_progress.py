@@ -1,6 +1,6 @@
 """Where a Lightning Trainer is in its epochs and its schedule: saved with each round, and set after a resume or a gap.
 
-Within an epoch Lightning resumes as from its own checkpoints: the counters continue, and the data begins again.
+Within an epoch the data is shuffled as it was, and the batches that are done are skipped.
 """
 
 from __future__ import annotations
@@ -15,9 +15,12 @@ import torch
 from degan import user_code
 from degan.compat import lightning_state
 from degan.features.script.lightning_callbacks import MONITORS, SWA, Callbacks, is_a, is_overridden, shift
+from degan.features.script.live_objects import instances, loaded_class
 from degan.features.script.samplers import BatchOrder
 from degan.features.script.schedules import step_quietly
 from degan.features.script.tensors import Tensors
+
+PACKAGES = "lightning.pytorch", "pytorch_lightning"
 
 
 class Progress:
@@ -44,6 +47,7 @@ class Progress:
         self._order = BatchOrder(loaders if isinstance(loaders, list | tuple) else [loaders])
         self._metrics: dict[str, float] = {}
         self._is_known = True
+        self._skipped = 0
 
         self.callbacks = Callbacks(trainer)
         self.epoch, self.batches = trainer.current_epoch, 0
@@ -138,10 +142,38 @@ class Progress:
         if self.batches:
             shift(self._loop.batch_progress.current, self.batches)
             self._loop.restarting = True
+            self._skipped = self.batches
         for config in self._trainer.lr_scheduler_configs if self.has_epoch_hook else ():
             # The module's own hook follows the callbacks'. A scheduler that it steps is one epoch behind.
             if not config.reduce_on_plateau and getattr(config.scheduler, "last_epoch", None) == self.epoch - 1:
                 step_quietly(config.scheduler, 1)
+
+    def _combined_loaders(self) -> list[Any]:
+        """Lightning's iterator over the training data, to which it has no public reference."""
+        kinds = (loaded_class(f"{package}.utilities.combined_loader", "CombinedLoader") for package in PACKAGES)
+        return [one for kind in kinds for one in instances(kind) if one.iterables is self._trainer.train_dataloader]
+
+    def iterate_again(self) -> None:
+        """Lightning has begun to iterate before the training's first hook."""
+        for loader in self._combined_loaders():
+            iter(loader)
+
+    def begin_epoch(self, is_secret: bool) -> None:
+        """Record the order of the data. In a resumed epoch, restore it instead, and skip the batches that are done."""
+        if not self._skipped:
+            self._order.begin_epoch()
+            return
+
+        self._order.rewind(is_secret)
+        if self._trainer.current_epoch:
+            self.iterate_again()
+            # Lightning has fetched one batch ahead if the data has no length.
+            self._skipped += self.steps_per_epoch is None
+        for loader in self._combined_loaders():
+            for _ in range(self._skipped):
+                next(loader, None)
+        self._skipped = 0
+        self._order.restore()
 
     def catch_up(self, index: int, is_start: bool = False) -> bool:
         """Advance the counters over missed passes, up to pass `index`; returns whether there are any."""
