@@ -6,14 +6,17 @@ extension, so that the unchanged file resumes the extended run instead of loweri
 
 from __future__ import annotations
 
+import contextlib
+import json
 import logging
 import math
+from pathlib import Path
 
 from msgspec.structs import replace
 
 from degan.errors import UsageError
-from degan.settings import budget
-from degan.settings.dotted import MISSING, Blocks, Build, Values, value_of, with_values
+from degan.settings import budget, recipes
+from degan.settings.dotted import MISSING, Blocks, Build, Values, blocks_of, value_of, with_values
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.run import UNLIMITED_STEPS
 
@@ -22,6 +25,8 @@ log = logging.getLogger(__name__)
 # In the order of `Run.limits`.
 LIMITS = "run.steps", "run.minutes", "run.epochs"
 EXTENDED_FROM = "run.extended_from"
+# The planned lengths. A checkpoint's values have them too, which shows an edit of the stored settings.
+PLAN_KEYS = "recipe_minutes", "recipe_steps"
 NO_EFFECT = "%s: has no effect, because %s ends this run; raise that, or resume with --minutes N"
 TOO_SHORT = "%s: %s has no effect, because %s; to extend the run, raise it above %s, or resume with --minutes N"
 # Factors that differ by less than this count as equal, because the user rounds the lengths.
@@ -87,6 +92,12 @@ def _with_stored_limits(data: Blocks, stored: Experiment) -> Blocks:
     return with_values(data, limits | {EXTENDED_FROM: stored.run.extended_from})
 
 
+def plan_of(settings: Experiment) -> Values:
+    """The planned lengths that are set."""
+    lengths = zip(PLAN_KEYS, (settings.recipe_minutes, settings.recipe_steps), strict=True)
+    return {key: value for key, value in lengths if value}
+
+
 def follow_plan(data: Blocks, stored: Experiment, build: Build) -> tuple[Blocks, Values]:
     """Let a raised `recipe_minutes` or `recipe_steps` raise the limit by its factor, or the larger of both factors.
 
@@ -94,8 +105,7 @@ def follow_plan(data: Blocks, stored: Experiment, build: Build) -> tuple[Blocks,
         The blocks from which the recipe takes the limit, and the values to restore afterwards: those of the stored
         plan, which describes the run's speed and its fitted values.
     """
-    plan = {"recipe_minutes": stored.recipe_minutes, "recipe_steps": stored.recipe_steps}
-    planned = {key: value for key, value in plan.items() if value and isinstance(data.get(key), int | float)}
+    planned = {key: value for key, value in plan_of(stored).items() if isinstance(data.get(key), int | float)}
     factors = {key: data[key] / value for key, value in planned.items()}
     raised = {key: factor for key, factor in factors.items() if 1 < factor < math.inf}
     if not raised:
@@ -166,23 +176,67 @@ def _with_value(key: str, stored: Experiment) -> str:
     return key if value in (None, UNLIMITED_STEPS) else f"{key} ({value:.10g})"
 
 
-def check_plan(data: Blocks) -> None:
-    """Warn if `recipe_minutes` was raised in a run's stored settings, in which it has become `run.minutes`."""
-    planned, minutes = data.get("recipe_minutes"), value_of(data, "run.minutes", None)
-    fitted = data.get("fitted")
-    if not isinstance(fitted, list) or "run.minutes" not in fitted:
-        return
-    if not isinstance(planned, int | float) or not isinstance(minutes, int | float):
-        return
+def follow_edit(data: Blocks, stored: Experiment, file: Path, build: Build) -> tuple[Blocks, Experiment]:
+    """Turn a planned length that the user has raised in the run's stored settings into an extension by its factor.
 
-    from_plan = minutes
-    if extended_from := value_of(data, EXTENDED_FROM, None):
-        try:
-            from_plan = float(str(extended_from).removeprefix("run.minutes="))
-        except ValueError:
-            return  # The plan gave steps.
-    if planned > from_plan:
-        log.warning(NO_EFFECT, "recipe_minutes", f"run.minutes ({minutes:.10g})")
+    Returns:
+        The blocks that resume the run, which may be the stored ones, and the stored settings with that extension.
+
+    Raises:
+        UsageError: the raised length cannot extend the run.
+    """
+    edited = plan_of(stored)
+    plan = edited | _trained_plan(stored, file.parent) if edited else {}
+    factors = {key: edited[key] / plan[key] for key in edited if edited[key] > plan[key]}
+    if not factors:
+        return data, stored
+
+    key = max(factors, key=factors.__getitem__)
+    fitted = [limit for limit in LIMITS if limit in (stored.fitted or ())]
+    scaled = {name: _scaled(name, value, factors[key]) for name, value in plan.items()}
+    bare = with_values(blocks_of(stored), dict.fromkeys(fitted, MISSING) | scaled)
+    longer = build(recipes.with_length(bare, build), False)
+    has_own_limit = any(value_of(bare, limit, None) not in (None, UNLIMITED_STEPS) for limit in LIMITS)
+    if has_own_limit or not 0 < _length_ratio(stored, longer) <= 1:
+        raise UsageError(
+            f"{key}: {edited[key]:.10g} in {file} cannot extend the run, which has {_format_limits(stored)}; restore "
+            f"{plan[key]:.10g}, and raise that limit or resume with --minutes N"
+        )
+
+    run = replace(longer.run, extended_from=file_limits(stored))
+    extension = replace(stored, run=run, **plan)
+    if any(data.get(name) != value for name, value in edited.items()):
+        return data, extension
+
+    # These are the stored blocks themselves. With `--set`, they have lost the list of their fitted values.
+    data = data | plan
+    if build(data, False).run.limits != stored.run.limits:
+        return data, extension
+    if data.get("fitted") is None:
+        return with_values(data, dict.fromkeys([*fitted, EXTENDED_FROM], MISSING)), extension
+    return _with_stored_limits(data, extension), extension
+
+
+def _trained_plan(stored: Experiment, run: Path) -> Values:
+    """The planned lengths with which the run has last trained, as far as they are known."""
+    plan: Values = {}
+    # A checkpoint of an earlier release has no minutes, but the limit that they gave is at least as long.
+    with contextlib.suppress(ValueError):
+        limit = float(file_limits(stored).removeprefix("run.minutes="))
+        if stored.recipe_minutes and "run.minutes" in (stored.fitted or ()):
+            plan["recipe_minutes"] = min(limit, stored.recipe_minutes)
+
+    manifests = [one for one in run.glob("w[0-9]*/checkpoints/*/manifest.json") if one.parent.name.isdecimal()]
+    newest = max((int(one.parent.name) for one in manifests), default=0)
+    saved: list[Values] = []
+    for manifest in manifests:
+        with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+            if int(manifest.parent.name) == newest:
+                saved.append(dict(json.loads(manifest.read_bytes())["values"]))
+    for key in plan_of(stored):
+        if lengths := [one[key] for one in saved if isinstance(one.get(key), int | float) and one[key] > 0]:
+            plan[key] = max(lengths)
+    return plan
 
 
 def _own_limits(data: Blocks, stored: Experiment) -> list[str]:

@@ -119,11 +119,10 @@ class Saved:
             check_no_model_options(run, worker, model, step)
             return cls._from_export(run)
         settings = load_settings(run)
-        ignored = strays.stray_workers(run) if worker is None else []
-        for number in ignored:
-            warn(f"{run / f'w{number}'} holds another run of this name, and is left out; --worker {number} selects it")
+        if worker is None:
+            strays.check_one_run(run)
         if step is not None:
-            number, checkpoint = read_step(run, worker, step, ignored)
+            number, checkpoint = read_step(run, worker, step)
             return replace(cls._build(settings.at_site(number), number, checkpoint), origin=run)
 
         stored = cls.stored_name(run, model)
@@ -131,7 +130,7 @@ class Saved:
             return replace(cls._from_mixture(run, Mixture.load(run, worker)), name=model, origin=run)
 
         workers = range(settings.max_places) if worker is None else (worker,)
-        worker_dirs = {number: run / f"w{number}" for number in workers if number not in ignored}
+        worker_dirs = {number: run / f"w{number}" for number in workers}
         if stored in model_names.PER_WORKER and worker is None:
             _check_one_owner(
                 run, stored, [number for number, worker_dir in worker_dirs.items() if (worker_dir / stored).is_dir()]
@@ -142,6 +141,12 @@ class Saved:
             in_order.sort(key=lambda one: Checkpoints(one[1] / "checkpoints", keep=1).best_loss())
         for number, worker_dir in in_order:
             if (saved := cls._load_stored(settings.at_site(number), number, worker_dir, stored)) is not None:
+                return replace(saved, name=model, origin=run)
+        for number, worker_dir in in_order if stored == "best" and settings.run.keep_best else ():
+            checkpoints = Checkpoints(worker_dir / "checkpoints", keep=1)
+            if (stand_in := checkpoints.stand_in_step()) is not None:
+                warn(f"the best {settings.unit} could not be saved; {settings.unit} {stand_in} is the best that was")
+                saved = cls._build(settings.at_site(number), number, checkpoints.load(stand_in))
                 return replace(saved, name=model, origin=run)
         raise _missing_model_error(run, settings, worker, stored)
 

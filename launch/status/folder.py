@@ -107,6 +107,7 @@ def _run_snapshot(
             run,
             states.get(number) or state.worker_state(run, number),
             settings=run.experiment,
+            saved=state.stopped_at(run, number),
         )
         for number, worker in run.workers.items()
     ]
@@ -125,6 +126,9 @@ def _run_snapshot(
     if run_state.why:
         text += f"\n{run_state.why}"
     workers = [{"worker": row.worker, "state": row.state, **row.record.line} for row in rows]
+    for row, worker in zip(rows, workers, strict=True):
+        if row.state == "stopped" and row.saved:
+            worker["step"] = row.saved
     data = {"run": run.name, "steps": run.planned_steps, "workers": workers}
     summary = Summary.of(run_state.why, *notes).join(table.summary(rows))
     return Snapshot(

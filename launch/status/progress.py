@@ -42,7 +42,7 @@ class WorkerRow:
     """One worker's row in a table: its own records, and all workers' records for run-level values.
 
     `stage` is what a worker does instead of training steps. `settings` are the run's, if known. `ended` is
-    the step at which early stopping has ended it.
+    the step at which early stopping has ended it, and `saved` that of the checkpoint with which it has stopped.
     """
 
     record: WorkerRecord
@@ -52,6 +52,7 @@ class WorkerRow:
     stage: str = ""
     settings: Experiment | None = None
     ended: int | None = None
+    saved: int | None = None
     labels: Labels = field(init=False)
 
     def __post_init__(self) -> None:
@@ -60,6 +61,15 @@ class WorkerRow:
     @property
     def worker(self) -> int:
         return self.record.number
+
+    @property
+    def step(self) -> int:
+        """The step that the worker has reached. Its newest record may be of an earlier one."""
+        if self.state == "finished":
+            return self.ended or self.total
+        if self.state == "stopped" and self.saved:
+            return self.saved
+        return self.record.step or 0
 
 
 class RunProgress(NamedTuple):
@@ -116,7 +126,7 @@ class ProgressBoard:
             # A worker that has stopped early ends without an error too.
             end = events.worker_end_event(worker.stats.path.parent) if row.state == "finished" else None
             if end is not None and end.name == "stopped":
-                row.state = "stopped"
+                row.state, row.saved = "stopped", end.step
             if row.state == "finished" and row.settings is not None and row.settings.run.early_stopping:
                 record = choice.read(worker.stats.path.parent)
                 row.ended = record.choice.ended if record else None

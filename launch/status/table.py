@@ -62,9 +62,7 @@ def format_or_dash(value: float | None, text: Callable[[float], str]) -> str:
 
 
 def _step(row: WorkerRow) -> str:
-    # A worker that fetched the final model after an absence has no record of the last step.
-    step = row.ended or row.total if row.state == "finished" else row.record.step or 0
-    return str(step) if row.total == UNLIMITED_STEPS else f"{step}/{row.total}"
+    return str(row.step) if row.total == UNLIMITED_STEPS else f"{row.step}/{row.total}"
 
 
 def _staleness(row: WorkerRow) -> str:

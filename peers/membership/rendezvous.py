@@ -17,7 +17,8 @@ cases:
 Membership spreads from lease to lease. Each worker acknowledges in its lease the incarnations that it has seen. From a
 peer that has acknowledged it, a worker merges the set of known workers, and their checkpoints. It starts once
 its peers have acknowledged it and it knows of all workers. A start therefore takes as many polls as the graph's
-diameter, and needs no connections beyond the followed peers.
+diameter, and needs no connections beyond the followed peers. Step 0 spreads like a checkpoint: a worker with
+`History.not_new` does not offer it, so that nobody trains.
 
 With `begin_with`, some workers may be absent. The lowest-numbered worker with the latest checkpoint then decides who
 starts, and at which step. The others start with it, or join if they lack a checkpoint of that step, as do workers that
@@ -229,12 +230,16 @@ class Rendezvous:
         if self._policy.precedence:
             hello["precedence"] = self._policy.precedence
         self._comparison.hello = hello
-        self.lease.claim(msgpack.packb(hello), checkpoints or [0])
+        self.lease.claim(msgpack.packb(hello), self._offered(checkpoints))
         self._arrival.replays_until = time.monotonic() + (
             self._lease_s if self._policy.may_replay and self.lease.replaced else 0.0
         )
         if self._policy.newcomers is not None:
             self._policy.newcomers.start()
+
+    def _offered(self, checkpoints: list[int]) -> list[int]:
+        """The steps from which this worker could start."""
+        return checkpoints if checkpoints or self._policy.history.not_new else [0]
 
     def attach(self, roster: Roster) -> None:
         """After `meet`: let work decide who yields, if this worker and its peers keep a history."""
@@ -482,7 +487,7 @@ class Rendezvous:
         present = {peer: lease for peer, lease in leases.items() if lease is not None and peer in agreeing}
         aware = {peer: lease for peer, lease in present.items() if lease.seen.get(me) == own_incarnation}
         seen = {peer: lease.incarnation for peer, lease in present.items()}
-        common = set(checkpoints or [0]).intersection(*(lease.common for lease in aware.values()))
+        common = set(self._offered(checkpoints)).intersection(*(lease.common for lease in aware.values()))
         event = OwnEvent.SEES_ALL if len(present) == len(self._peers) else OwnEvent.MISSES_PEERS
         held = {peer: agreeing[peer][1] for peer in present} | {me: checkpoints}
         newest = self._newest_step(held, aware)
@@ -495,6 +500,12 @@ class Rendezvous:
         if self._begin_with is not None:
             is_enough = is_timed_out and len(aware) == len(present) and len(self.heard) >= self._begin_with
             is_complete = is_complete or (is_enough and self.heard.issuperset(self._finished))
+        if is_complete and self._policy.history.takes_newest and not (newest or common or any(held.values())):
+            raise DisagreementError(
+                self._policy.history.not_new
+                or f"worker {me} would begin the run again, but another host has its checkpoints; give each host the "
+                "worker number that it had, and start them again"
+            )
         if is_complete and newest and newest not in common and self._policy.history.has_result:
             raise ResultWantedError("a worker lacks the final model")
         has_interim = any(self._is_interim.values())

@@ -62,6 +62,8 @@ class History:
         takes_newest: whether the run resumes from its newest checkpoint, instead of from one that all workers have.
         has_result: whether its checkpoint is the run's final model, which peers fetch instead of joining.
         is_branch: whether its checkpoint begins a new history, which gets its identity at the start.
+        not_new: if not empty, the worker has no checkpoint but knows that the run has begun, so nobody may start it
+            again; the text says why.
         incarnations: those of this history that the worker has been or met, oldest first. They identify a history
             also where workers agree on no identity, as on a graph.
     """
@@ -78,6 +80,7 @@ class History:
     takes_newest: bool = False
     has_result: bool = False
     is_branch: bool = False
+    not_new: str = ""
     incarnations: tuple[str, ...] = ()
 
     @property

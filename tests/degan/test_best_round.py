@@ -255,21 +255,22 @@ def test_the_best_of_evaluators_that_choose_apart_is_found(has_validation, tmp_p
     assert Saved.load(tmp_path, None, "best").step == 20 == choice.best_of_evaluators(tmp_path)
 
 
-def test_the_folder_of_a_stray_start_gives_no_model_unless_it_is_named(tmp_path, monkeypatch):
+def test_a_folder_with_two_runs_gives_no_model_unless_a_worker_is_named(tmp_path, monkeypatch):
     blocks = {"name": "e", "peers": 3, "data": {"name": "digits"}, "model": {"name": "mlp"}, "run": {"steps": 40}}
     (tmp_path / "experiment.yaml").write_text(degan.settings.dump(degan.settings.build(blocks)))
-    for worker, identity, work in [(0, "stray", 40), (1, "run", 100), (2, "run", 110)]:
+    for worker, identity, work in [(0, "stray", 400), (1, "run", 100), (2, "run", 110)]:
         values = {"score": 1.0, "history": {"identity": identity, "work": work}}
         Checkpoints(tmp_path / f"w{worker}" / "checkpoints", 1).save(Checkpoint(40, {}, {}, values, {}))
 
-    warnings = []
-    monkeypatch.setattr("degan.trained.saved.warn", warnings.append)
     monkeypatch.setattr(
         Saved, "_build", lambda settings, worker, saved: Saved(settings, worker, saved.step, None, (), 1)
     )
-    assert Saved.load(tmp_path, 0).worker == 0 and not warnings
-    assert [Saved.load(tmp_path, None, *how).worker for how in [(), ("best",), (None, 40)]] == [1, 1, 1]
-    assert "--worker 0" in warnings[0]
+    assert [Saved.load(tmp_path, worker).worker for worker in (0, 1)] == [0, 1]
+    for how in [(), ("best",), (None, 40)]:
+        with pytest.raises(UsageError, match="--worker"):
+            Saved.load(tmp_path, None, *how)
+    (tmp_path / "w0").rename(tmp_path / "stray")
+    assert Saved.load(tmp_path, None).worker == 1
 
 
 def test_figures_of_other_validation_cases_are_not_compared():

@@ -30,9 +30,9 @@ MUTANTS = (
     Mutant(
         "a resume begins again beside checkpoints",
         "degan/core/job/loop.py",
-        "        self._check_new_start(step)\n",
-        "",
-        LISTS + "test_a_new_host_needs_no_initial_weights_and_nobody_begins_again_beside_checkpoints",
+        "home.why_not_new(idle, self._workload.worker)",
+        '""',
+        LISTS + "test_nobody_trains_if_a_host_with_checkpoints_has_the_number_of_an_empty_one",
     ),
     Mutant(
         "a newcomer only claims to draw the missing shard",

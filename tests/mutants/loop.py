@@ -66,7 +66,7 @@ MUTANTS = (
     Mutant(
         "later checkpoints stay when an older one is gone on from",
         "degan/core/job/loop.py",
-        "        self._checkpoints.set_aside_after(step)\n",
+        "        self._set_aside_after(step)\n",
         "",
         INCARNATIONS + "test_lines_after_the_step_of_an_older_checkpoint_are_forgotten",
     ),

@@ -1,4 +1,4 @@
-"""Drawn lives of a run that is started by hand: hosts die, the user edits `peers`, and resumes with a later end.
+"""Drawn lives of a run that is started by hand: hosts die, disks fill up, the user edits `peers`, and goes back.
 
 Each host has its own folder and its own copy of the file, which has a recipe, and runs `degan worker` itself. One
 worker evaluates for all, and the validation distance is a known function of the step.
@@ -8,12 +8,12 @@ import io
 import os
 import random
 
+import numpy as np
 import pytest
 import yaml
 
 import degan.settings
 import degan.worker.__main__ as worker_command
-from degan.core.job.monitor import Monitor
 from degan.core.job.process.origin import ProcessContext
 from degan.core.job.process.signals import Signals, ThreadSignals
 from degan.core.job.setup import Setup
@@ -21,15 +21,21 @@ from degan.core.job.workload import Evaluation
 from degan.metrics.metric import Metric
 from degan.reports.sections.faults import fault_sentences
 from degan.storage.artifacts.checkpoints import read
-from degan.storage.runs import choice, events
+from degan.storage.runs import choice, events, set_aside
+from degan.storage.runs.disk import bytes_of
 from degan.storage.runs.folder import read_run
+from degan.storage.runs.images import grids_in
+from degan.storage.runs.model_steps import steps_in
+from degan.storage.runs.snapshots import snapshots_of
 from launch.placement import checkpoints_of
+from launch.status import folder as status
 from tests.simulator.host import Host
 from tests.simulator.network import SimulatedBus, url_of
 from tests.simulator.scenario import LEASE_S, Scenario
 from tests.simulator.scheduler import current, sleep
 from tests.simulator.simulation import END_S, Simulation
 from tests.simulator.worker_host import WorkerHost
+from tests.support.disks import SmallDisks
 
 pytestmark = pytest.mark.slow
 FIRST_SEED = int(os.environ.get("DEGAN_FIRST_SEED", 0))
@@ -47,7 +53,13 @@ FILE = {
     "mode": {"name": "partial_exchange"},
     "bus": {"lease_s": LEASE_S},
 }
-RUN = {"log_every": 2, "evaluate_every": EVERY, "checkpoint_every": EVERY, "snapshot_every": 0, "keep_checkpoints": 2}
+RUN = {
+    "log_every": 2,
+    "evaluate_every": EVERY,
+    "checkpoint_every": EVERY,
+    "snapshot_every": EVERY,
+    "keep_checkpoints": 2,
+}
 
 
 class Screen(io.StringIO):
@@ -94,7 +106,8 @@ class Machine(Host):
         patch.setattr("degan.core.job.process.cores.Cores.share", lambda *_: None)
         patch.setattr("os.fsync", lambda file: None)
         patch.setattr(degan.settings.Experiment, "evaluates_once", True)
-        patch.setattr(Monitor, "draw", lambda *_, **__: None)
+        patch.setattr(Setup, "fakes", lambda _: np.zeros((8, 8), np.uint8))
+        simulation.disks = SmallDisks(patch)
         patch.setattr(Setup, "begin_step", begin_step)
         patch.setattr(Setup, "next_batch", next_batch)
         patch.setattr(Setup, "measure", measure)
@@ -163,12 +176,40 @@ def edited(draw, run, hosts, dead):
     return kept
 
 
+def go_back(run, hosts, step, last):
+    """Stop, and resume from an earlier checkpoint after `step`, if the disks have left one that all hosts have."""
+    run.reach(hosts, step + 2 * EVERY + 1)
+    run.stop(hosts)
+    newest = hosts[0].newest.step
+    run.check(all(shown_step(host) == newest for host in hosts), "the status names another step")
+    common = set.intersection(*(set(checkpoints_of(host.home)) for host in hosts))
+    back = min(one for one in common if one > step)
+    before = {host: (run.disks.used(host.run), set(checkpoints_of(host.home))) for host in hosts}
+    for host in hosts:
+        host.start(hosts, last, "--resume", str(checkpoints_of(host.home)[back]))
+    run.reach(hosts, back + 1)
+
+    for host, (used_bytes, saved) in before.items():
+        run.check(host.steps[0] == back + 1, "the run has not gone back")
+        if all(one % EVERY for one in host.steps):
+            shown = [*steps_in(host.run), *grids_in(host.run), *grids_in(host.home)]
+            run.check(max(shown) == back, "an abandoned step is offered")
+            run.check(run.disks.used(host.run) == used_bytes, "going back has deleted something")
+            run.check(saved <= {*checkpoints_of(host.home), *set_aside.steps_of(host.home)}, "a checkpoint is lost")
+    return back
+
+
+def shown_step(host):
+    workers = next(status.snapshots(host.run, is_watched=False)).plain["workers"]
+    return next(one["step"] for one in workers if f"w{one['worker']}" == host.home.name)
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_run_outlives_any_change_of_its_hosts(tmp_path, seed):
     def story(run):
         draw, hosts = random.Random(seed), run.machines(3)
         run.start(hosts, 100)
-        step = BEST + 1
+        step, first_hosts, troubles = BEST + 1, hosts, random.Random(f"troubles {seed}")
         for _ in range(draw.randint(1, 2)):
             run.reach(hosts, step)
             if dead := draw.choice([hosts[0], hosts[0], hosts[-1], None]):
@@ -184,11 +225,19 @@ def test_a_run_outlives_any_change_of_its_hosts(tmp_path, seed):
                 run.check(said in "".join(fault_sentences(read_run(living[0].run))), "the report omits lost data")
 
             hosts, step = edited(draw, run, hosts, dead), saved.step + EVERY
+            one_bytes = bytes_of(max(checkpoints_of(living[0].home).values()))
+            for host in troubles.sample(hosts, troubles.randint(1, 2)):
+                run.disks.sizes.setdefault(host.run, int(troubles.uniform(2.8, 5) * one_bytes))
             run.start(hosts, saved.step + 8 * EVERY, "--resume", "latest")
             run.reach(hosts, saved.step + 1)
             run.check(all(host.steps[0] == saved.step + 1 for host in living), "a step is lost")
+            if troubles.random() < 0.7:
+                step = go_back(run, hosts, saved.step, saved.step + 8 * EVERY) + EVERY
 
         run.end(hosts)
+        for host in set(hosts).intersection(first_hosts):
+            is_small = host.run in run.disks.sizes
+            run.check(is_small or EVERY in snapshots_of(host.home), "the snapshots are lost with a host")
         for host in hosts:
             final = host.newest
             rates = [one.agreed["optimiser.generator_lr"] for one in (final, saved)]
@@ -204,6 +253,88 @@ def test_a_run_outlives_any_change_of_its_hosts(tmp_path, seed):
         run.check(not any(one.equal(final.model[shared[0]]) for one in best), "the final model as the best")
 
     ByHand(story, seed).run(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("dies_at", "extension", "options"),
+    [
+        (6, ("--minutes", "0.2"), ("--minutes", "0.2", "--set", "bus.begin_with=2")),
+        (6, ("--minutes", "0.2"), ()),
+        (None, ("--minutes", "0.2"), ()),
+        (None, ("--set", "run.steps=20"), ("--minutes", "5")),
+        (2, ("--minutes", "0.2"), ("--set", "bus.begin_with=2")),
+    ],
+    ids=str,
+)
+def test_a_host_that_has_missed_an_extension_takes_the_final_model(tmp_path, dies_at, extension, options):
+    def story(run):
+        hosts = (late, *others) = run.machines(3)
+        run.start(hosts, 10)
+        if dies_at:
+            run.reach(hosts, dies_at)
+            late.process.is_dead = True
+        run.end(others if dies_at else hosts)
+        for host in others:
+            host.start(hosts, 10, "--resume", "latest", "--set", "bus.begin_with=2", *extension)
+        run.end(others)
+
+        late.start(hosts, 10, "--resume", "latest", *options)
+        run.end([late])
+        taken, final = late.newest, others[0].newest
+        shared = [name for name in final.model if name.startswith("generator.")]
+        assert not late.steps and taken.step == final.step > 10
+        assert all(taken.model[name].equal(final.model[name]) for name in shared)
+
+    ByHand(story).run(tmp_path)
+
+
+def test_a_host_that_has_missed_the_end_joins_an_extension_although_it_starts_first(tmp_path):
+    def story(run):
+        hosts = (late, *others) = run.machines(3)
+        run.start(hosts, 10)
+        run.reach(hosts, 6)
+        late.process.is_dead = True
+        run.end(others)
+        for host in hosts:
+            host.start(hosts, 10, "--resume", "latest", "--minutes", "0.2")
+            sleep(20)
+        run.end(hosts)
+        assert late.steps[-1] == others[0].newest.step > 10
+
+    ByHand(story).run(tmp_path)
+
+
+def test_a_named_checkpoint_goes_back_although_redis_has_the_final_model(tmp_path):
+    def story(run):
+        hosts = run.machines(2)
+        run.start(hosts, 12)
+        run.end(hosts)
+        for host in hosts:
+            host.start(hosts, 12, "--resume", str(host.home / "checkpoints/000008"))
+        run.end(hosts)
+        assert all(host.steps == [9, 10, 11, 12] for host in hosts)
+
+    ByHand(story).run(tmp_path)
+
+
+@pytest.mark.parametrize(
+    "options", [(), ("--set", "bus.begin_with=2"), ("--set", "mode={name: gossip, graph: {kind: ring}}")], ids=str
+)
+def test_nobody_trains_if_a_host_with_checkpoints_has_the_number_of_an_empty_one(tmp_path, options):
+    def story(run):
+        hosts = run.machines(4)
+        run.start(hosts, 2, *options)
+        run.end(hosts)
+        for host in hosts[1:]:
+            host.run = host.run.with_name("empty")
+        # The hosts 0 and 1 swap their numbers.
+        hosts[0].run, hosts[1].run = hosts[1].run, hosts[0].run
+        run.start(hosts, 8, "--resume", "latest", *options)
+        run._await(lambda: not any(host.is_running for host in hosts), END_S, "no end")
+        run.check(all(host.outcome == 2 and not host.steps for host in hosts), "a rival run")
+        run.check(all(host.has_said("would begin the run again") for host in hosts), "no cause")
+
+    ByHand(story).run(tmp_path)
 
 
 def test_a_newcomer_takes_the_runs_rates_and_the_shard_of_a_lost_host(tmp_path):

@@ -111,7 +111,7 @@ def test_a_joiner_takes_the_bases_of_soap():
 def test_a_private_run_returns_to_a_common_step_and_says_so(tmp_path):
     run = OneByOne(GOSSIP | {"noise": {"kind": "gaussian", "std": 0.001}}, (11, 13, 16)).run(tmp_path)
     run.check_resumed_at(10)
-    assert sorted(int(one.name) for one in tmp_path.glob("w*/yielded/*/*")) == [11, 13, 16]
+    assert sorted(int(one.name) for one in tmp_path.glob("w*/yielded/*/[0-9]*")) == [11, 13, 16]
     assert any("repeats steps 11 to 16" in line for line in run.hosts[2].lines)
 
 

@@ -15,7 +15,7 @@ from degan.training.run_length import RunLength, Spent
 def test_the_last_step_is_saved_only_after_the_final_exchange(limit, step, is_final, is_saved):
     """A checkpoint of the last step marks the run as finished."""
     settings = degan.settings.load("smoke", [limit])
-    site, mode, checkpoints = mock.Mock(), mock.Mock(), mock.Mock(steps=list)
+    site, mode, checkpoints = mock.Mock(), mock.Mock(), mock.Mock(steps=list, reporting=contextlib.nullcontext)
     site.workload = mock.Mock(["checkpoint"], settings=settings, learner=mock.Mock(is_midway=False))
     site.workload.checkpoint.return_value.step = step
     site.history.health.is_ruined = False

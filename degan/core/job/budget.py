@@ -27,7 +27,6 @@ from degan.training.run_length import RunLength, Segment, Spent
 from degan.utils.structs import convert_or_none
 
 CHECKPOINT_KEY = "budget"
-PLAN_KEY = "recipe_steps"
 
 
 class BudgetPoll(Poll[RunLength, Spent]):
@@ -76,7 +75,6 @@ class Budget:
         bus = mode.bus if self._is_needed else None
         self._poll = None if bus is None else BudgetPoll(bus, mode.company, self._settings, log, is_stopped)
         self._saved: SavedBudget | None = None
-        self._saved_recipe_steps: int | None = None
         # When the run would have begun without any pause, and `Workload.drawn` at the newest estimate.
         self._began_s = now()
         self._counted = 0
@@ -93,7 +91,6 @@ class Budget:
         return self._settings.run.steps if saved is None else saved.length.resumed(self._settings, saved.step).last
 
     def load(self, checkpoint: Checkpoint, trained_s: float) -> None:
-        self._saved_recipe_steps = checkpoint.values.get(PLAN_KEY)
         self._saved = convert_or_none(checkpoint.values.get(CHECKPOINT_KEY), SavedBudget)
         if self._saved is None:
             # The run has had no budget so far. Its steps count, or the schedule would begin again.
@@ -109,7 +106,7 @@ class Budget:
     def values(self, step: int) -> dict[str, Any]:
         """The entries for `Checkpoint.values`."""
         length = self._mode.length
-        values: dict[str, Any] = {PLAN_KEY: self._settings.recipe_steps} if self._settings.recipe_steps else {}
+        values = extending.plan_of(self._settings)
         if not self._settings.run.budget and not length.restarted_at:
             return values
         saved = SavedBudget(step, length, self._spent(), self._report)
@@ -216,10 +213,6 @@ class Budget:
 
     def check_extended(self, step: int, warn: Callable[[str], None]) -> None:
         """At the end, warn of a length that has changed since the loaded checkpoint, but has had no effect."""
-        # A resume from the user's file keeps the first plan, so this is an edit of the run's stored settings.
-        if self._saved_recipe_steps and (self._settings.recipe_steps or 0) > self._saved_recipe_steps:
-            warn("warning: " + extending.NO_EFFECT % (PLAN_KEY, self._settings.run.budget or "run.steps"))
-
         saved = self._saved
         if saved is None or saved.step != step or saved.length.limits == self._settings.run.limits:
             return

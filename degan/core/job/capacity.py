@@ -6,9 +6,7 @@ A worker's memory is counted in vectors: float32 copies of all its trained param
 
 from __future__ import annotations
 
-import contextlib
 import logging
-import shutil
 from pathlib import Path
 
 from degan.core.job.footprint import footprint_of
@@ -16,12 +14,13 @@ from degan.core.runtime.checkpoint_lag import kept_checkpoints, least_kept_behin
 from degan.errors import UsageError
 from degan.settings import Experiment
 from degan.storage.artifacts.checkpoints import BACKGROUND_BYTES
+from degan.storage.runs.disk import Disk, bytes_of
 from degan.storage.runs.folder import worker_folders
-from degan.storage.runs.snapshots import snapshots_of
+from degan.storage.runs.ranking import CHECKPOINTS, checkpoints_in
 from degan.training.device import is_cpu
-from degan.training.names import AVERAGE, network_of
 from degan.training.protocol import Learner
 from degan.utils import memory
+from degan.utils.locks import is_locked
 from peers.doctor.findings import FAIL, OK, WARN, Finding, format_bytes
 
 log = logging.getLogger(__name__)
@@ -99,34 +98,26 @@ def checkpoints_on_disk(settings: Experiment, size_bytes: int) -> int:
     return newest + bool(settings.run.keep_best and settings.run.evaluate_every) + 1
 
 
-def _snapshot_bytes(settings: Experiment, learner: Learner) -> int:
-    """The most that a worker's snapshots take."""
-    run = settings.run
-    if not run.snapshot_every:
-        return 0
-    one_bytes = 4 * sum(size for name, size in learner.sizes.items() if network_of(name) == AVERAGE)
-    return min(run.keep_snapshots_mb * 10**6, (2 + run.steps // run.snapshot_every) * one_bytes)
+def least_checkpoint_bytes(settings: Experiment, learner: Learner) -> int:
+    """A lower bound. A script's weights may have half precision, and its optimiser has no state yet."""
+    return 2 * learner.size if settings.is_script else 4 * sum(learner.sizes.values())
 
 
-def disk_warning(settings: Experiment, run: Path, learner: Learner) -> str:
-    """A warning if the disk cannot hold the checkpoints and snapshots of the workers in a run folder; else ""."""
-    # A script's optimiser has no state yet, so Adam's is assumed. A stream adds shared weights, velocity and parts.
-    vectors = (2 if settings.is_script else 0) + (3 if settings.mode.traits.streams else 0)
-    one_bytes = 4 * (sum(learner.sizes.values()) + vectors * learner.size)
-    count = min(checkpoints_on_disk(settings, one_bytes), 1 + settings.run.steps // max(1, settings.checkpoint_every))
-    snapshot_bytes = _snapshot_bytes(settings, learner)
-    with contextlib.suppress(OSError):
-        homes = worker_folders(run).values() if run.is_dir() else ()
-        needed_bytes = max(1, len(homes)) * (count * one_bytes + snapshot_bytes)
-        free_bytes = shutil.disk_usage(next(filter(Path.exists, (run, *run.absolute().parents)))).free
-        if needed_bytes > free_bytes:
-            for home in homes:
-                files = [*home.glob("checkpoints/*/*"), *snapshots_of(home).values()]
-                needed_bytes -= sum(file.stat().st_size for file in files)
-        if needed_bytes > free_bytes:
-            limits = "run.keep_checkpoints or run.keep_snapshots_mb" if snapshot_bytes else "run.keep_checkpoints"
-            return (
-                f"warning: the disk of {run} has {format_bytes(free_bytes)} free, but the checkpoints need about "
-                f"{format_bytes(needed_bytes)} more; free some space, or lower {limits}"
-            )
-    return ""
+def check_disk(settings: Experiment, home: Path, disk: Disk) -> None:
+    """Raise UsageError if the disk certainly cannot hold the final and the best checkpoints of a run folder."""
+    others = [one for one in worker_folders(home.parent).values() if one != home and is_locked(one / "pid")]
+    has_best = settings.run.keep_best and 0 < settings.run.evaluate_every < settings.run.steps
+    if settings.is_script or (settings.model is None and not settings.may_validate):
+        has_best = False
+    each_bytes = (2 if has_best else 1) * disk.checkpoint_bytes
+
+    needed_bytes = each_bytes
+    for other in others:
+        needed_bytes += max(0, each_bytes - sum(map(bytes_of, checkpoints_in(other / CHECKPOINTS).values())))
+    if needed_bytes > (usable_bytes := disk.usable_bytes()):
+        what = "the final and the best checkpoint" if has_best else "the final checkpoint"
+        whose = f" of {1 + len(others)} workers" if others else ""
+        raise UsageError(
+            f"the disk of {home.parent} has room for {format_bytes(int(usable_bytes))}, but needs at least "
+            f"{format_bytes(needed_bytes)} for {what}{whose}; free some space, or choose another --out"
+        )

@@ -193,6 +193,10 @@ class Console(Log):
         self._notices.append(with_seat_names(text, self._seats))
         self._append_event("activity", {"notice": self._notices[-1]})
 
+    def record_stop(self, step: int) -> None:
+        """Record a clean end before the last step, with the step of the checkpoint."""
+        self._append_event("stopped", {"step": step})
+
     def record_warning(self, text: str, is_urgent: bool = False) -> None:
         """Record a warning for a launcher or a service to show; an urgent one comes first."""
         self._warnings.append((with_seat_names(text, self._seats), is_urgent))

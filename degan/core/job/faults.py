@@ -58,6 +58,8 @@ class FaultInjector:
         self._factor = 1.0
         self._is_poisoned = False
         self._is_torn = False
+        # The disk stays full for the whole step, whatever is removed.
+        self._full_in: int | None = None
         self._computed_s: float | None = None
 
     def begin(self, step: int) -> None:
@@ -84,11 +86,13 @@ class FaultInjector:
         """
         for fault in self._plan.due(self._step, SAVING):
             if fault.action == "disk_full":
-                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(written))
-            if fault.action == "torn":
+                self._full_in = self._step
+            elif fault.action == "torn":
                 self._is_torn = True
             else:
                 self._act(fault)
+        if self._full_in == self._step:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(written))
         # Truncate only after the manifest has recorded the checksum of the complete file.
         if self._is_torn and written.name == MANIFEST:
             model = written.with_name(MODEL)

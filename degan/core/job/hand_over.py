@@ -15,10 +15,11 @@ from collections.abc import Callable, Iterator
 import msgspec
 import torch
 
+from degan.core.job import missed_end
 from degan.core.job.best_round import BestRound
 from degan.core.job.hooks import Site
 from degan.core.job.membership import Membership
-from degan.core.runtime import continuation, final_average, final_model, run_values
+from degan.core.runtime import continuation, final_average, final_model
 from degan.core.runtime.deployment import Deployment
 from degan.core.runtime.mode import Arrays, HasRounds, Mode
 from degan.core.runtime.own_results import OwnResults
@@ -27,13 +28,13 @@ from degan.errors import UsageError
 from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.runs import attendance
-from degan.storage.runs.provenance import BEST, RESULT, STOPPED, Model, read_marks
+from degan.storage.runs.provenance import BEST, RESULT, STOPPED, Model
 from degan.training import build
 from degan.training.protocol import Learner
 from peers import activity
 from peers.board import Wait
 from peers.bus.interface import Bus
-from peers.errors import BusError, OtherValuesError
+from peers.errors import BusError
 from peers.membership.lease import live_leases
 
 # How long a worker that lacks the best round's model waits for a peer to publish it.
@@ -222,7 +223,6 @@ class HandOver:
             return None
         origin, steps = self._take_final(bus, restore)
         if origin is None:
-            self._warn_of_other_settings(bus)
             return None
 
         self._site.history.note_met(final_model.history_of(bus, self._settings, origin.giver))
@@ -241,35 +241,14 @@ class HandOver:
         """As `continuation.evidence`. The sites of a study follow its organiser instead."""
         return continuation.evidence(bus, self._settings) if self._deployment.reuses_names else ""
 
+    def follow_finished(self, bus: Bus, newest: int) -> None:
+        """Raises as `missed_end.follow`. The sites of a study follow its organiser instead."""
+        if self._deployment.reuses_names and self._settings.bus.keep_result_h:
+            missed_end.follow(self._site, bus, newest, lambda: self.continuation(bus))
+
     def _has_current_result(self, bus: Bus) -> bool:
-        """Whether a worker has finished, and nobody continues the run. Raises as `_find_other_quorum`."""
-        marks = bus.get_finish_marks()
-        if not marks or self.continuation(bus):
-            return False
-        self._find_other_quorum(bus, marks)
-        return True
-
-    def _find_other_quorum(self, bus: Bus, marks: dict[int, bytes]) -> None:
-        """Raise OtherValuesError if the others have finished this worker's history with another `bus.begin_with`."""
-        if self._site.has_taken_values or not self._site.history.incarnations:
-            return
-        if any(mark.fits for mark in read_marks(self._settings, marks).values()):
-            return
-        for settings in run_values.with_other_quorums(self._settings):
-            for worker, mark in read_marks(settings, marks).items():
-                if mark.fits and worker != bus.worker:
-                    key = run_values.BEGIN_WITH
-                    raise OtherValuesError(worker, [key], {key: settings.bus.begin_with})
-
-    def _warn_of_other_settings(self, bus: Bus) -> None:
-        """The peers of a host that was away may have resumed with another length, or with other hosts."""
-        if not (self._deployment.reuses_names and self._site.history.incarnations):
-            return
-        if finished := final_model.finished_beyond(bus, self._settings, max(self._checkpoints.steps(), default=0)):
-            self._log(
-                f"warning: worker {finished[0]} has finished this run with other settings; to take its final model, "
-                "resume with its file and its options"
-            )
+        """Whether a worker has finished, and nobody continues the run."""
+        return bool(bus.get_finish_marks()) and not self.continuation(bus)
 
     def _take_final(self, bus: Bus, restore: Callable[[], object] | None) -> tuple[final_model.ModelOrigin | None, int]:
         origin = self._deployment.take(bus, self._workload.learner, self._workload.facts, restore)
@@ -287,7 +266,9 @@ class HandOver:
         # Local tensors stay as this worker has trained them.
         learner = self._learner_at(last_step)
         if learner is not None and self._deployment.take(bus, learner, self._workload.facts, board=BEST):
-            self._checkpoints.save(self._workload.with_learner(learner).checkpoint(best, ({}, {}), is_taken=True))
+            checkpoint = self._workload.with_learner(learner).checkpoint(best, ({}, {}), is_taken=True)
+            with self._checkpoints.reporting():
+                self._checkpoints.save(checkpoint, is_result=True)
 
     def await_best(self, last_step: int) -> None:
         """After the last step, fetch the best round's model if that round was before this host joined."""

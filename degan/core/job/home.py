@@ -7,7 +7,7 @@ import os
 import platform
 import signal
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import IO
 
@@ -79,14 +79,22 @@ def take_over(folder: Path, worker: int, log: Callable[[str], None]) -> None:
         lock(folder, worker).close()
 
 
-def check_no_idle_checkpoints(run: Path, worker: int) -> None:
-    """Raise UsageError if the folder of another worker has checkpoints, and that worker does not run."""
-    for number, folder in worker_folders(run).items():
-        if number != worker and any(folder.glob("checkpoints/[0-9]*")) and not is_locked(folder / "pid"):
-            raise UsageError(
-                f"worker {worker} would begin the run again, but {folder} has checkpoints; start worker {number} too, "
-                f"or if this host has a new number, rename that folder to w{worker}"
-            )
+def idle_folders(run: Path) -> dict[int, Path]:
+    """The workers' folders that have checkpoints, and whose workers do not run."""
+    homes = worker_folders(run).items()
+    return {
+        number: home for number, home in homes if any(home.glob("checkpoints/[0-9]*")) and not is_locked(home / "pid")
+    }
+
+
+def why_not_new(idle: Mapping[int, Path], worker: int) -> str:
+    """The line that forbids a new start beside these `idle_folders`; empty without any."""
+    for number, folder in idle.items():
+        return (
+            f"worker {worker} would begin the run again, but {folder} has checkpoints; resume worker {number} too, "
+            f"or if this host has a new number, rename that folder to w{worker}"
+        )
+    return ""
 
 
 def _is_held(folder: Path, pid: int) -> bool:

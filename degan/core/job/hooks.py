@@ -102,7 +102,10 @@ class EndEvent(WorkerHook):
     """Tells launchers and the user that the training has ended; the hooks after it may take hours."""
 
     def finished(self, site: Site, outcome: Outcome) -> None:
-        site.console.record("stopped" if outcome.has_left else "finished")
+        if outcome.has_left:
+            site.console.record_stop(outcome.step)
+        else:
+            site.console.record("finished")
         if outcome.is_outdated:
             fix = "start a new run" + (", or raise run.steps" if not site.workload.settings.is_discriminant else "")
             site.console.warn(

@@ -13,6 +13,7 @@ import os
 import time
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import degan.settings
@@ -36,14 +37,14 @@ from degan.core.runtime.final_evaluation import FinalEvaluation
 from degan.core.runtime.mode import DesertedError, HasLeader, HasRounds, Mode
 from degan.core.runtime.peer_runner import PeerRunner
 from degan.data.base import Batch
-from degan.errors import DamagedError, UsageError
+from degan.errors import DamagedError, UsageError, os_errors
 from degan.settings.resuming import takes_newest
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.gossip import Gossip
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.storage.artifacts.checkpoints import WORKER_COUNT_KEY, Checkpoints, check_same_experiment
-from degan.storage.runs import attendance, choice, leader_record
+from degan.storage.runs import attendance, choice, leader_record, set_aside, strays
 from degan.storage.runs.folder import FLUSHED_KEY, FORKED_KEY, INCARNATIONS_KEY, INTERIM_KEY, YIELDED
 from degan.training.protocol import LeftError
 from degan.utils import service_terms
@@ -92,7 +93,7 @@ class Loop:
         self._best = BestRound(workload, mode, site.home, log, lambda: signals.is_leaving)
         self._budget = Budget(workload, mode, log, lambda: signals.is_leaving)
         status = plan.status(workload.outgoing, workload.worker, site.run)
-        self._monitor = Monitor(site, mode, self._best, status, report, evaluating)
+        self._monitor = Monitor(site, mode, self._best, checkpoints.disk, status, report, evaluating)
         workload.watch(self._monitor.record)
         self._membership = Membership(workload.settings, mode, plan.deployment, plan.quorum, site.home, log)
         self._coverage = Coverage(workload, mode, site.home, site.console)
@@ -129,11 +130,15 @@ class Loop:
         self.is_outdated = has_finished and trained_on not in (None, self._workload.found.digest)
         if self._mode.bus is not None and self._mode.ends_alike:
             results = self._hand_over.own_results(self._mode.bus)
+            # A user who names a checkpoint asks to go back.
+            is_going_back = self._site.resume not in (None, "latest")
+            if not is_going_back:
+                self._hand_over.follow_finished(results, newest)
             if has_finished:
                 self._check_not_continued(results, newest)
                 if self._skips_rendezvous(results):
                     return self._offer_result(results, newest)
-            elif self._may_have_missed_end():
+            elif not is_going_back and self._may_have_missed_end():
                 last = self._fetch_result(results)
                 if last:
                     return last
@@ -272,16 +277,19 @@ class Loop:
             if has_model and is_periodic:
                 monitor.show(step)
                 if self._is_checkpoint_due(step):
-                    self.saver.try_to_save(step)
+                    self.saver.try_to_save(step, self._is_best(step))
             elif is_periodic:
                 monitor.skip(step)
             if self._best.has_ended(step) and step % settings.run.log_every:
                 monitor.write_stats(step, self._trained_s, stop.isolation.alone_steps)
         return self._finish(step)
 
+    def _is_best(self, step: int) -> bool:
+        return self._settings.run.keep_best and self._best.choice.best == step
+
     def _is_checkpoint_due(self, step: int) -> bool:
         settings = self._settings
-        if settings.run.keep_best and self._best.choice.best == step:
+        if self._is_best(step):
             return True
         if saves_each_evaluation(settings) and step % settings.run.evaluate_every == 0:
             return True
@@ -313,7 +321,7 @@ class Loop:
         else:
             monitor.show(step, is_chosen)
         if not self.is_outdated:
-            self.saver.save(step)
+            self.saver.save(step, is_result=True)
         self._best.end(step, self._site.console.warn_launcher)
         self._budget.end(step, self._site.console.warn_launcher)
         self._warn_if_never_asked()
@@ -398,14 +406,16 @@ class Loop:
             # Otherwise the workers would go back to an older checkpoint that all have.
             self._resume_from = self._resume_from[-1:]
         self._site.history.load_state(self._newest_values().get("history"))
+        idle = self._unclaimed_folders()
+        self._site.history.not_new = home.why_not_new(idle, self._workload.worker)
         step = self._mode.begin(self._resume_from, self._newest_values().get("mode", {}), self._load)
         if step and isinstance(self._mode, PeerRunner):
             self._mode.note_adopted()
-        self._check_new_start(step)
+        self._check_same_run(step, idle)
         self._membership.begin(step)
         self._coverage.begin(step)
+        self._set_aside_after(step)
         self._monitor.forget_after(step)
-        self._checkpoints.set_aside_after(step)
         self._stop.begin(step)
         self._best.begin(step)
 
@@ -416,15 +426,38 @@ class Loop:
         describe.write_files(self._workload, self._run_folder, self._mode.is_first(), is_start=step == 0)
         return step
 
-    def _check_new_start(self, step: int) -> None:
-        """Raise UsageError if a resume would begin the run again, beside the checkpoints of another number."""
+    def _set_aside_after(self, step: int) -> None:
+        """Move the later checkpoints, snapshots and grids to where no resume finds them. Raises UsageError."""
+        run, home = self._run_folder, self._site.home
+        later = set_aside.later_checkpoints(home, step)
+        acts_for_run = bool(later) or self._mode.is_first()
+        with os_errors(f"cannot move the files after {self._settings.unit} {step} to {home / YIELDED}"):
+            aside = set_aside.move_after(home, step, run if acts_for_run else None)
+            for former in strays.former_homes(run) if acts_for_run and step else ():
+                with contextlib.suppress(FileNotFoundError):
+                    set_aside.move_after(former, step)
+        if later:
+            unit = self._settings.unit
+            self._log(f"the run repeats {unit}s {step + 1} to {later[-1]}; their checkpoints are now in {aside}")
+
+    def _unclaimed_folders(self) -> dict[int, Path]:
+        """For a worker without checkpoints, the folders beside its own that show that the run has begun."""
         site = self._site
-        if step > 0 or self._resume_from:
-            return
-        if site.resume is None or not site.is_first:
-            return
-        if self._mode.ends_alike and takes_newest(self._settings):
-            home.check_no_idle_checkpoints(site.run, self._workload.worker)
+        if (
+            self._checkpoints.steps()
+            or not site.is_first
+            or not (self._mode.ends_alike and takes_newest(self._settings))
+        ):
+            return {}
+        return home.idle_folders(site.run)
+
+    def _check_same_run(self, step: int, idle: dict[int, Path]) -> None:
+        """Raise UsageError if the others had begun another run than that of these folders, before this worker came."""
+        history = self._site.history
+        known = [names for names in map(strays.names_of, idle.values()) if names]
+        is_other = bool(known and history.identity) and all(names.isdisjoint(history.names) for names in known)
+        if idle and (step == 0 or is_other):
+            raise UsageError(history.not_new)
 
     def _begin_budget(self, step: int) -> None:
         mode = self._mode
@@ -453,7 +486,7 @@ class Loop:
         has_outage = lease is not None and lease.has_outage
         keeps_interim = has_outage and self._checkpoints.is_interim(self._checkpoints.committed)
         if not keeps_interim:
-            self.saver.save(step)
+            self.saver.save(step, is_result=decision is not StopDecision.GIVE_UP)
         self.has_left = True
         self._coverage.end()
         self._log(f"stopped after {self._settings.unit} {step}, {decision.value}; continue with {resume_option()}")
@@ -470,11 +503,11 @@ class Loop:
         return step
 
     def _share_cores(self) -> None:
-        """Divide the cores again, because more workers may have started on this host."""
+        """Divide the cores and the disk again, because more workers may have started on this host."""
+        bus = self._mode.bus
+        workers = self._checkpoints.disk.local_workers = 1 + (0 if bus is None else len(bus.local_peers))
         if self._workload.shares_cores:
-            bus = self._mode.bus
-            local_peers = () if bus is None else bus.local_peers
-            self._cores.share(1 + len(local_peers))
+            self._cores.share(workers)
 
     # --- checkpoints --------------------------------------------------------------------------
 
@@ -491,13 +524,12 @@ class Loop:
 
     def _save_yielded(self, step: int) -> None:
         """Keep the model that this worker gives up, where no resume finds it."""
-        checkpoints = Checkpoints(self._site.home / YIELDED, keep=1, log=self._log, unit=self._settings.unit)
-        try:
+        folder = self._site.home / YIELDED
+        checkpoints = Checkpoints(folder, keep=1, unit=self._settings.unit, disk=self._checkpoints.disk)
+        with checkpoints.reporting():
             checkpoints.forget_after(step)
             checkpoints.save(self._workload.checkpoint(step, ({}, {}), trained_s=self._trained_s))
-            self._log(f"the model that this worker gives up is in {checkpoints.folder}")
-        except UsageError as error:
-            self._log(f"{error}; continuing without it")
+            self._log(f"the model that this worker gives up is in {folder}")
 
     def _save_last_round(self) -> None:
         """Before waiting for Redis, save the newest shared model, which is consistent even during a step."""
@@ -556,7 +588,7 @@ class Loop:
         """Whether the others may have finished the run while this worker was absent."""
         if self._resume_from or not self._site.is_first:
             return True
-        if self._settings.run.extended_from:
+        if self._settings.run.extended_from and not self._site.has_taken_values:
             # It does not know the extension's total yet, and its own may be that of the result which is extended.
             return False
         # The others may have finished the run before this worker's first checkpoint.
@@ -601,9 +633,8 @@ class Loop:
                 self._monitor.draw(steps, is_for_run=False)
 
         values = self._best.values(steps) | self._budget.values(steps) | self._history_values()
-        self._checkpoints.save(
-            self._workload.checkpoint(steps, ({}, {}), trained_s=self._trained_s, is_taken=True, **values)
-        )
+        final = self._workload.checkpoint(steps, ({}, {}), trained_s=self._trained_s, is_taken=True, **values)
+        self._checkpoints.save(final, is_result=True)
         self._hand_over.fetch_best(bus, steps)
         self._membership.note_fetched(bus, origin, steps)
         self._hand_over.mark_fetched(bus, steps)

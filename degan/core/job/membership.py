@@ -96,7 +96,10 @@ class Membership:
         bus = self._mode.bus
         if bus is None:
             return
-        if bus.worker in final_model.marks(bus, self._settings) if self._is_tracked else self._mode.ends_alike:
+        is_outdated = self._mode.ends_alike
+        if self._is_tracked and not (is_outdated and self._deployment.reuses_names):
+            is_outdated = bus.worker in final_model.marks(bus, self._settings)
+        if is_outdated:
             # The run starts again, or another one of its name, so a finish mark is outdated.
             with contextlib.suppress(BusError):
                 bus.put_finish_mark(b"", 0)

@@ -11,6 +11,7 @@ import json
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -30,13 +31,16 @@ from degan.settings.schema.models import OwnTask
 from degan.storage.artifacts import snapshot_file
 from degan.storage.artifacts.image_grids import save_png
 from degan.storage.runs import likeness
-from degan.storage.runs.folder import CONFUSION, NEAREST
+from degan.storage.runs.disk import Disk
+from degan.storage.runs.folder import CONFUSION, NEAREST, worker_folders
 from degan.storage.runs.journal import Journal
 from degan.storage.runs.metrics import POOLED_CASES_KEY, as_fields, is_custom, kind_of, plain
+from degan.storage.runs.ranking import Rank
 from degan.storage.runs.records import PLANNED_STEPS, TRAFFIC_COUNTERS
 from degan.storage.runs.snapshots import Snapshots
 from degan.training.names import CLASSIFIER, MODEL
 from degan.utils.atomic import write_atomically
+from degan.utils.locks import is_locked
 from degan.utils.seeds import spawn_seed
 from peers import activity, timesheet
 from peers.types import MembershipView
@@ -73,6 +77,7 @@ class Monitor:
         site: Site,
         mode: Mode,
         best: BestRound,
+        disk: Disk,
         status: Status,
         report: Callable[[StepReport], None],
         evaluating: Callable[[], contextlib.AbstractContextManager[None]],
@@ -86,7 +91,8 @@ class Monitor:
         self._report = report
         self._evaluating = evaluating
         self._best = best
-        self._journal = Journal(site.run, site.workload.worker, self._log)
+        self._disk = disk
+        self._journal = Journal(site.run, site.workload.worker, partial(disk.report, "records"))
         self._snapshots = Snapshots(site.home, self._settings.run.keep_snapshots_mb * 10**6)
         self._keeps_snapshots = self._snapshots.limit_bytes > 0
         self._status = status
@@ -111,8 +117,7 @@ class Monitor:
         self._waits = WaitWatch(self._settings)
 
     def forget_after(self, step: int) -> None:
-        """Drop the statistics and snapshots after `step`, because the worker trains these steps again."""
-        self._snapshots.forget_after(step)
+        """Drop the statistics after `step`, because the worker trains these steps again."""
         self._journal.forget_after(step)
 
     @contextlib.contextmanager
@@ -233,6 +238,9 @@ class Monitor:
         if self._is_due(step, run.evaluate_every):
             self._waits.restart()
         if not self._evaluates(is_chosen):
+            if self._is_due(step, run.snapshot_every) and self._is_first_in_folder():
+                # The evaluating worker's host may be lost, and its snapshots with it.
+                self._save_snapshot(step)
             self.skip(step)
         else:
             # A custom network or dataset may draw random numbers in evaluation mode too.
@@ -270,6 +278,11 @@ class Monitor:
             return self._mode.is_first() if is_chosen is None else is_chosen
         is_replica = self._mode.is_shared and self._settings.splits_one_dataset and not self._mode.is_first()
         return not is_replica or self._workload.worker < MAX_REPLICAS
+
+    def _is_first_in_folder(self) -> bool:
+        """Whether no running worker with a lower number shares this run folder."""
+        homes = worker_folders(self._run_folder).items()
+        return not any(is_locked(home / "pid") for number, home in homes if number < self._workload.worker)
 
     def _is_due(self, step: int, every: int) -> bool:
         return every > 0 and (step % every == 0 or step == self._mode.length.last)
@@ -368,18 +381,20 @@ class Monitor:
                 f"the generator has {size_bytes / 10**6:,.1f} MB, so no snapshot keeps it; raise run.keep_snapshots_mb"
             )
             return
+        add = partial(self._snapshots.add, step, size_bytes, partial(snapshot_file.write, snapshot))
         try:
-            self._snapshots.add(step, size_bytes, lambda path: snapshot_file.write(snapshot, path))
+            self._disk.write(Rank.SNAPSHOT, size_bytes, add)
         except OSError as error:
-            self._log(
-                f"cannot save a snapshot in {self._snapshots.folder}: {error.strerror or error}; continuing without it"
-            )
+            self._report_failure("a snapshot", self._snapshots.folder, error)
 
     def _save_image(self, path: Path, image: np.ndarray) -> bool:
         """Returns whether the image was saved."""
         try:
-            save_png(path, image)
+            self._disk.write(Rank.GRID, image.nbytes, partial(save_png, path, image))
         except OSError as error:
-            self._log(f"cannot save an image in {path.parent}: {error.strerror or error}; continuing without it")
+            self._report_failure("an image", path.parent, error)
             return False
         return True
+
+    def _report_failure(self, what: str, folder: Path, error: OSError) -> None:
+        self._disk.report(what, f"cannot save {what} in {folder}: {error.strerror or error}; continuing without it")

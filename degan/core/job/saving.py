@@ -31,7 +31,6 @@ from degan.core.job.hooks import Site
 from degan.core.job.stop import Stop
 from degan.core.job.workload import ModeState
 from degan.core.runtime.mode import HasSharedModel, Mode
-from degan.errors import UsageError
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
 from degan.storage.runs.folder import INTERIM_KEY, RUINED_KEY
 from degan.utils.logs import Activity
@@ -90,7 +89,7 @@ class Saver:
         self._copy: Checkpoint | None = None
         self._copy_due_s = -math.inf
 
-    def save(self, step: int, waits: bool = True) -> None:
+    def save(self, step: int, waits: bool = True, is_result: bool = False) -> None:
         """Save an ordinary checkpoint; see `Checkpoints.save`. Also raises as `Mode.state`."""
         is_ruined = self._health.is_ruined
         values = self._values(step) | ({RUINED_KEY: True} if is_ruined else {})
@@ -98,17 +97,16 @@ class Saver:
             state = self._mode.state()
         with self._saving():
             checkpoint = self._workload.checkpoint(step, state, **values)
-            self._checkpoints.save(checkpoint, self._stop.isolation.may_prune and not is_ruined, waits)
+            may_prune = self._stop.isolation.may_prune and not is_ruined
+            self._checkpoints.save(checkpoint, may_prune, waits, is_result and not is_ruined)
         self._saved_step, self._copy = step, None
 
-    def try_to_save(self, step: int) -> None:
+    def try_to_save(self, step: int, is_best: bool = False) -> None:
         """Save while the run continues."""
         if self._health.needs_reset:
             return
-        try:
-            self.save(step, waits=False)
-        except UsageError as error:
-            self._log(f"{error}; continuing without it")
+        with self._checkpoints.reporting():
+            self.save(step, waits=False, is_result=is_best)
 
     @contextlib.contextmanager
     def _saving(self) -> Iterator[None]:
@@ -188,16 +186,13 @@ class Saver:
         return self._values(step) | {INTERIM_KEY: True}
 
     def save_interim(self) -> None:
-        """Save alone, unless the last finished step is saved. A failure is only logged."""
+        """Save alone, unless the last finished step is saved. A failure is only reported."""
         if not self._may_save_interim():
             return
-        try:
-            with self._saving():
-                newest = max(self._checkpoints.steps(), default=0)
-                if self.step > newest:
-                    self._write_interim(newest)
-        except UsageError as error:
-            self._log(f"{error}; continuing without it")
+        with self._checkpoints.reporting(), self._saving():
+            newest = max(self._checkpoints.steps(), default=0)
+            if self.step > newest:
+                self._write_interim(newest)
 
     def _write_interim(self, newest: int) -> None:
         unit = self._workload.settings.unit

@@ -29,6 +29,7 @@ from degan.storage.artifacts.checkpoints import (
     read,
 )
 from degan.storage.runs.attendance import has_dynamic_membership
+from degan.storage.runs.disk import Disk
 from degan.storage.runs.folder import MOVED, RUINED_KEY
 from degan.utils import advancing
 from peers import activity
@@ -58,6 +59,10 @@ class TrainingJob:
             log("this worker injects faults into itself, as DEGAN_FAULTS says: " + ", ".join(map(str, faults.faults)))
             site.workload.learner.wrap(lambda part: self._injector.hold(part, settings))
 
+        self._disk = Disk(
+            site.home, log, lambda text: site.console.announce(f"warning: {text}"), settings.run.keep_best
+        )
+        self._disk.checkpoint_bytes = capacity.least_checkpoint_bytes(settings, site.workload.learner)
         self._checkpoints = Checkpoints(
             site.home / "checkpoints",
             keep=kept_checkpoints(settings),
@@ -67,6 +72,7 @@ class TrainingJob:
             hides_best=plan.hides_best,
             unit=settings.unit,
             least_kept_behind=least_kept_behind(settings),
+            disk=self._disk,
         )
         self._steps = resumable_steps(site, self._checkpoints)
         self.is_resumed = any(self._steps)
@@ -87,8 +93,9 @@ class TrainingJob:
         site = self._site
         progress = self._progress
         settings = site.workload.settings
-        if site.is_first and (warning := capacity.disk_warning(settings, site.run, site.workload.learner)):
-            site.console.announce(warning)
+        if site.is_first:
+            capacity.check_disk(settings, site.home, self._disk)
+        self._disk.hold_reserve()
         site.workload.keep_initial_weights(site.home)
         context = site.workload.context(site.console.log)._replace(
             may_take_over=site.may_take_over,
@@ -129,6 +136,7 @@ class TrainingJob:
 
     def close(self) -> None:
         self._checkpoints.wait()
+        self._disk.release_reserve()
         self._progress.close()
         try:
             if self._mode is not None:

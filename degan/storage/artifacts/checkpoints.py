@@ -15,8 +15,8 @@ skipped and logged.
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
-import itertools
 import json
 import math
 import os
@@ -36,16 +36,18 @@ from safetensors.torch import load_file
 from degan.compat.checkpoint_format_1 import OUTDATED, upgrade
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.history import History
-from degan.errors import DamagedError, UsageError, os_errors
+from degan.errors import DamagedError, UsageError
 from degan.settings.forks import may_fork_change
 from degan.settings.loading import ONLY_WHEN_SET
 from degan.settings.security import LEGACY_STUDY_PREFIX
-from degan.storage.artifacts.tensor_file import write_tensors
-from degan.storage.runs import choice, class_gain
-from degan.storage.runs.folder import INTERIM_KEY, REGROUPED, YIELDED
+from degan.storage.artifacts.tensor_file import file_size, write_tensors
+from degan.storage.runs import choice, class_gain, ranking
+from degan.storage.runs.disk import Disk, in_blocks
+from degan.storage.runs.folder import INTERIM_KEY, REGROUPED
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.named_classes import CLASS_NAMES, as_metadata
 from degan.storage.runs.provenance import stored_in, undigested
+from degan.storage.runs.ranking import Rank
 from degan.training.frozen import digest_of, frozen_parameters
 from degan.training.names import CLASSIFIER
 from degan.utils.advancing import advance, reported_to
@@ -65,6 +67,10 @@ STUDY = "security.study"
 BACKGROUND_BYTES = 2**23
 # A sync shows no progress, so it counts as advancing for as long as it would take at this speed.
 SLOWEST_SYNC_BYTES_PER_S = 2**20
+# What the checksums and the other fields add to a manifest.
+CHECKSUM_BYTES = 400
+# The topic of `Disk.report`.
+TOPIC = "checkpoint"
 
 
 @dataclass
@@ -133,6 +139,7 @@ class Checkpoints:
             workers see these steps, and which one is the best depends on this worker's data.
         unit: `Experiment.unit`, for messages.
         least_kept_behind: how many a commit behind the training keeps, because a peer's may not be done yet.
+        disk: makes room for a checkpoint; by default one for the parent of `folder`.
     """
 
     def __init__(
@@ -145,8 +152,10 @@ class Checkpoints:
         hides_best: bool = False,
         unit: str = "step",
         least_kept_behind: int = 0,
+        disk: Disk | None = None,
     ):
         self.folder = folder
+        self.disk = disk or Disk(folder.parent, log)
         self._keep = keep
         self._log = log
         self._keeps_best = keeps_best
@@ -162,24 +171,41 @@ class Checkpoints:
     def path(self, step: int) -> Path:
         return self.folder / f"{step:06d}"
 
-    def save(self, checkpoint: Checkpoint, may_prune: bool = True, waits: bool = True) -> Path:
+    def save(self, checkpoint: Checkpoint, may_prune: bool = True, waits: bool = True, is_result: bool = False) -> Path:
         """Write a checkpoint; returns its folder. An old checkpoint of the same step is replaced.
 
         Args:
-            may_prune: whether to delete checkpoints beyond the newest `keep`.
-            waits: whether it must be on disk at the return. If not, a commit that fails is only logged.
+            may_prune: whether to delete checkpoints beyond the newest `keep`, and older ones on a full disk.
+            waits: whether it must be on disk at the return. If not, a commit that fails is only reported.
+            is_result: whether it is the best one, or ends the training. It then displaces any other on a full disk.
 
         Raises:
-            UsageError: the checkpoint cannot be written (a full disk); the earlier checkpoints stay as they were.
+            UsageError: the checkpoint cannot be written (a full disk).
         """
         self.wait()
+        # A process that was killed during a save leaves a temporary folder behind.
+        for leftover in self.folder.glob(".[0-9]*.[0-9]*"):
+            shutil.rmtree(leftover, ignore_errors=True)
+
+        displaces = Rank.OLDER if may_prune else Rank.GRID
+        if is_result:
+            displaces = Rank.KEPT
+        size_bytes = self.disk.checkpoint_bytes = _bytes_on_disk(checkpoint)
+        if checkpoint.frozen and not self._frozen_path(checkpoint).exists():
+            size_bytes += file_size(checkpoint.frozen)
+        is_newest = self.folder.name == ranking.CHECKPOINTS and checkpoint.step >= max(
+            ranking.checkpoints_in(self.folder), default=0
+        )
+        write = functools.partial(self._save, checkpoint, may_prune, waits)
+        with self._explaining(checkpoint.step):
+            self.disk.write(displaces, size_bytes, write, True, checkpoint.values if is_newest else None)
+        return self.path(checkpoint.step)
+
+    def _save(self, checkpoint: Checkpoint, may_prune: bool, waits: bool) -> None:
         step, size_bytes = checkpoint.step, checkpoint.size_bytes
         is_large = size_bytes >= BACKGROUND_BYTES
         keep = max(self._keep, self._least_kept_behind) if is_large and not waits else self._keep
-        with self._explaining(step), contextlib.ExitStack() as stack:
-            # A process that was killed during a save leaves a temporary folder behind.
-            for leftover in self.folder.glob(".[0-9]*.[0-9]*"):
-                shutil.rmtree(leftover, ignore_errors=True)
+        with contextlib.ExitStack() as stack:
             self._save_frozen(checkpoint)
             folder = stack.enter_context(atomic_folder(self.path(step), may_replace=True, is_durable=True))
             manifest = self._write(checkpoint, folder)
@@ -189,34 +215,37 @@ class Checkpoints:
             self._advances_until_s = time.monotonic() + size_bytes / SLOWEST_SYNC_BYTES_PER_S
 
         def commit() -> None:
-            with self._explaining(step), renaming, reported_to(note_progress):
+            with renaming, reported_to(note_progress):
                 digests = {name: sha256_of_file(folder / name) for name in (MODEL, OPTIMISER)}
                 write_manifest(folder, manifest | {"files": digests})
                 self._on_written(folder / MANIFEST)
             self.committed = step
+            self.disk.note_success(TOPIC)
             if may_prune:
                 self._prune(keep)
 
-        if is_large:
-            self._commit_behind(commit, waits)
-        else:
+        def commit_or_report() -> None:
+            with self.reporting(), self._explaining(step):
+                commit()
+
+        if not is_large:
             commit()
-        return self.path(step)
-
-    def _commit_behind(self, commit: Callable[[], None], waits: bool) -> None:
-        def log_failure(done: futures.Future[None]) -> None:
-            if (error := done.exception()) is not None:
-                self._log(f"{error}; continuing without it")
-
+            return
         # The interpreter waits for this thread before it exits.
         pool = futures.ThreadPoolExecutor(1, "degan-checkpoint")
-        future = self._commit = pool.submit(commit)
+        self._commit = pool.submit(commit if waits else commit_or_report)
         pool.shutdown(wait=False)
         if waits:
             self.wait()
-            future.result()
-        else:
-            future.add_done_callback(log_failure)
+            self._commit.result()
+
+    @contextlib.contextmanager
+    def reporting(self) -> Iterator[None]:
+        """A context for a save that the training can do without: a failure shows in the launcher."""
+        try:
+            yield
+        except UsageError as error:
+            self.disk.report(TOPIC, f"{error}; continuing without it")
 
     @property
     def is_committing(self) -> bool:
@@ -241,18 +270,19 @@ class Checkpoints:
                 f"cannot save the checkpoint {where}: {reason}; free space or repair the folder, and resume"
             ) from None
 
+    def _frozen_path(self, checkpoint: Checkpoint) -> Path:
+        return self.folder.parent / FROZEN_FILE.format(checkpoint.values.get(FROZEN_DIGEST_KEY))
+
     def _save_frozen(self, checkpoint: Checkpoint) -> None:
-        path = self.folder.parent / FROZEN_FILE.format(checkpoint.values.get(FROZEN_DIGEST_KEY))
+        path = self._frozen_path(checkpoint)
         if checkpoint.frozen and not path.exists():
             path.parent.mkdir(parents=True, exist_ok=True)
             write_atomically(path, lambda file: write_tensors(file, checkpoint.frozen))
 
     def _write(self, checkpoint: Checkpoint, folder: Path) -> dict[str, Any]:
         """Write the tensors; returns the manifest without its digests, as a copy that the training cannot change."""
-        # The weights file may be shared without the manifest, so it has what a warm start needs.
-        class_metadata = as_metadata(checkpoint.values.get(CLASS_NAMES, ())) | class_gain.as_metadata(checkpoint.agreed)
         for name, tensors, metadata in (
-            (MODEL, checkpoint.model, class_metadata),
+            (MODEL, checkpoint.model, _metadata(checkpoint)),
             (OPTIMISER, checkpoint.optimiser, None),
         ):
             write_tensors(folder / name, tensors, metadata)
@@ -269,7 +299,7 @@ class Checkpoints:
     def _prune(self, keep: int) -> None:
         """An interim checkpoint displaces no other, and goes with the next one."""
         steps = self._listed()
-        best = self._best_of(steps) if self._keeps_best else None
+        best = ranking.best_saved(self.folder.parent, self._all_values()) if self._keeps_best else None
         interim = [step for step in steps if self.is_interim(step)]
         older = [step for step in steps if step not in interim][:-keep]
         kept = [best, steps[-1], *(choice.candidates(self._unverified_values(steps[-1])) if self._keeps_best else ())]
@@ -293,18 +323,6 @@ class Checkpoints:
     def forget_after(self, step: int) -> None:
         """Remove the checkpoints after `step`: the worker trains these steps again, perhaps with another result."""
         self._remove([later for later in self.steps() if later > step])
-
-    def set_aside_after(self, step: int) -> None:
-        """Move the checkpoints after `step` to where no resume finds them, and log that. Raises UsageError."""
-        if not (later := [one for one in self.steps() if one > step]):
-            return
-        folders = (self.folder.parent / YIELDED / f"resume-{count}" for count in itertools.count(1))
-        aside = next(one for one in folders if not one.exists())
-        with os_errors(f"cannot move checkpoints to {aside}"):
-            aside.mkdir(parents=True)
-            for one in later:
-                self.path(one).rename(aside / self.path(one).name)
-        self._log(f"the run repeats {self._unit}s {step + 1} to {later[-1]}; their checkpoints are now in {aside}")
 
     def steps(self) -> list[int]:
         """Steps of all checkpoints, damaged ones included; oldest first.
@@ -353,7 +371,16 @@ class Checkpoints:
         Raises:
             UsageError: a file may not be read.
         """
-        return self._best_of(self.steps())
+        steps = self.steps()
+        best = ranking.best_round(self._all_values())
+        return best if best in steps else None
+
+    def stand_in_step(self) -> int | None:
+        """The best checkpoint of a worker that has evaluated the best round, but could not save it; else None."""
+        saved, record = self._all_values(), choice.read(self.folder.parent)
+        if record is None or record.choice.best in saved or record.choice.best not in record.curve:
+            return None
+        return ranking.best_saved(self.folder.parent, saved)
 
     def best_loss(self) -> float:
         """The result by which `best_step` was chosen; lower is better, and infinite without one. Raises as it does."""
@@ -363,19 +390,11 @@ class Checkpoints:
         chosen = choice.from_checkpoint(values)
         return float(values.get("score", math.inf)) if chosen.best is None else chosen.loss
 
-    def _best_of(self, steps: list[int]) -> int | None:
-        scores = {}
-        for step in reversed(steps):
-            try:
-                values = json.loads((self.path(step) / MANIFEST).read_text(encoding="utf-8"))["values"]
-                if (chosen := choice.from_checkpoint(values).best) is not None:
-                    return chosen if chosen in steps else None
-                scores[step] = float(values["score"])
-            except PermissionError as error:
-                raise _unreadable_error(error) from None
-            except OSError, ValueError, KeyError, TypeError, AttributeError:
-                continue
-        return min(scores, key=lambda step: (scores[step], -step), default=None)
+    def _all_values(self) -> ranking.Values:
+        try:
+            return ranking.values_in(self.folder)
+        except PermissionError as error:
+            raise _unreadable_error(error) from None
 
     def values(self, step: int) -> dict[str, Any]:
         """The values of the checkpoint of a step, without its tensors. Raises as `read_manifest`."""
@@ -386,6 +405,17 @@ class Checkpoints:
         """Read the checkpoint of a step. Raises as `read`."""
         self.wait()
         return read(self.path(step))
+
+
+def _metadata(checkpoint: Checkpoint) -> dict[str, str]:
+    """The weights file may be shared without the manifest, so it has what a warm start needs."""
+    return as_metadata(checkpoint.values.get(CLASS_NAMES, ())) | class_gain.as_metadata(checkpoint.agreed)
+
+
+def _bytes_on_disk(checkpoint: Checkpoint) -> int:
+    manifest = json.dumps({"agreed": checkpoint.agreed, "values": checkpoint.values}, indent=1)
+    tensors = file_size(checkpoint.model, _metadata(checkpoint)), file_size(checkpoint.optimiser)
+    return sum(map(in_blocks, (*tensors, len(manifest) + CHECKSUM_BYTES)))
 
 
 def write_manifest(folder: Path, manifest: dict[str, Any]) -> None:

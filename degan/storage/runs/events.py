@@ -3,7 +3,8 @@
 | file | event | fields | meaning |
 | --- | --- | --- | --- |
 | both | started | | earlier events belong to an earlier start |
-| a worker's | finished, stopped | | it exited cleanly: at the last step, or earlier |
+| a worker's | finished | | it exited cleanly at the last step |
+| a worker's | stopped | step | it exited cleanly earlier; `step` is that of its checkpoint, if it has trained |
 | a worker's | failed | why | it has ended with an error |
 | a worker's | activity | activity, done, part | an `evaluation`, its `baseline` or a `hang`, until the next event |
 | a worker's | activity | activity, part | `saving` or `stopping`, every few seconds of a stop that makes progress |
@@ -37,6 +38,7 @@ class LifecycleEvent(NamedTuple):
     worker: int | None = None
     why: str = ""
     is_urgent: bool = False
+    step: int | None = None
 
 
 def launcher_events(run: Path) -> list[LifecycleEvent]:
@@ -120,7 +122,13 @@ def _read(folder: Path, ignored: tuple[str, ...] = ("activity", "warning", "weig
         return None
     lines = [line for line in lines if line.get("event") not in ignored]
     return [
-        LifecycleEvent(str(line.get("event")), as_count(line.get("worker")), str(line.get("why", "")), "urgent" in line)
+        LifecycleEvent(
+            str(line.get("event")),
+            as_count(line.get("worker")),
+            str(line.get("why", "")),
+            "urgent" in line,
+            as_count(line.get("step")),
+        )
         for line in lines
     ]
 

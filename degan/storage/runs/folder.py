@@ -51,6 +51,8 @@ CODE = "code"
 NEAREST = "nearest.png"
 # The model that a worker has given up after a partition. It may have trained on that worker's data alone.
 YIELDED = "yielded"
+# In a run folder: the workers that take no part any more, as `1/w2`, `2/w0` and so on.
+FORMER = "former"
 # In a checkpoint's values: its weights were ruined, so no run resumes from it.
 RUINED_KEY = "is_ruined"
 # In a checkpoint's values: it was saved during a step, and lacks what was in flight. See `degan.core.job.saving`.
@@ -336,6 +338,11 @@ def worker_folders(folder: Path) -> dict[int, Path]:
     except OSError:
         return {}
     return dict(sorted((int(name[1:]), folder / name) for name in names if (folder / name).is_dir()))
+
+
+def former_folders(folder: Path) -> list[Path]:
+    """The folders of the workers that were removed from a run."""
+    return [home for aside in sorted(folder.glob(f"{FORMER}/*")) for home in worker_folders(aside).values()]
 
 
 def log_tail(folder: Path, lines: int = MAX_LOG_LINES) -> list[str]:

@@ -67,6 +67,12 @@ def read_sample_grids(reals: Path, worker_dirs: Mapping[int, Path], most: int) -
     return [image for image in images if image.data], len(names) - keep
 
 
+def grids_in(folder: Path) -> dict[int, Path]:
+    """The sample grids that a training has saved in a folder, by step."""
+    steps = {name: name.removeprefix("fakes-").removesuffix(".png") for name in _list_names(folder, FAKES_GLOB)}
+    return dict(sorted((int(step), folder / name) for name, step in steps.items() if step.isdecimal()))
+
+
 def newest_by_worker(worker_dirs: Mapping[int, Path], pattern: str, most: int) -> dict[int, RunImage]:
     """Each worker's newest image that matches the pattern, for as many workers as fit."""
     images = {}

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from degan.storage.runs.folder import METRICS, STATS
-from degan.storage.runs.lines import read_lines
+from degan.storage.runs.lines import last_bytes, read_lines
 from degan.utils.atomic import write_atomically
 from degan.utils.logs import append_json, for_json
 
@@ -28,10 +28,12 @@ class Journal:
     def forget_after(self, step: int) -> None:
         """Drop this worker's statistics after `step`, because the worker trains these steps again.
 
-        All workers write metrics.jsonl, so nothing is removed from that file; readers use a step's last record.
+        All workers write metrics.jsonl, so nothing is removed there; for readers, a record ends those of later steps.
         """
-        if self._stats.exists():
-            kept = [line for line in read_lines(self._stats) if line.get("step", 0) <= step]
+        lines = read_lines(self._stats) if self._stats.exists() else []
+        kept = [line for line in lines if line.get("step", 0) <= step]
+        # A kill leaves half a line, to which the next record would be appended.
+        if len(kept) < len(lines) or last_bytes(self._stats, 1)[1][-1:] not in (b"", b"\n"):
             write_atomically(self._stats, "".join(json.dumps(line) + "\n" for line in kept))
 
     @property

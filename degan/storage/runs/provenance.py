@@ -26,6 +26,7 @@ import msgspec
 
 import degan.settings
 from degan.errors import UsageError
+from degan.settings.extending import LIMITS
 from degan.settings.loading import FILE
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.values import Count
@@ -45,6 +46,8 @@ FREE = (
     *("peers (how many)", "bus.max_workers", "bus.lease_s", "bus.finish_timeout_s", "bus.stall_timeout_s"),
     *("run.checkpoint_every", "run.keep_checkpoints", "run.snapshot_every"),
 )
+# The settings that a worker takes from a run that has finished without it.
+RESUMED = (*LIMITS, "bus.begin_with", *FREE[1:])
 CLASSES_PREFIX = "data (classes"
 FINGERPRINT_BYTES = 8
 # The time to live of a site's marks and of its report.
@@ -79,6 +82,8 @@ class Provenance(msgspec.Struct, frozen=True, omit_defaults=True):
         rates: the digest of the settings that the other digests omit; "" in a record of degan 0.4.0 or earlier.
         final: the packed `peers.membership.digests.Mark`; empty in a run without a history, such as a study.
         history: `peers.membership.sides.History.names`; empty in a study, and in a mark of degan 0.6.0 or earlier.
+        resumed: the values of `RESUMED` that are set; empty in a study, and in a mark of an earlier release.
+        extended_from: `run.extended_from`; as empty.
     """
 
     experiment: str
@@ -93,6 +98,8 @@ class Provenance(msgspec.Struct, frozen=True, omit_defaults=True):
     rates: str = ""
     final: bytes = b""
     history: tuple[str, ...] = ()
+    resumed: dict[str, int | float] = {}
+    extended_from: str = ""
 
     def is_of(self, current: Provenance) -> bool:
         """Whether this result belongs to the experiment of `current`."""
@@ -193,9 +200,13 @@ def of(
     classes_digest = digest_of(classes) if classes else ""
     seat = seat_of(settings, worker)
     rates = digest_of(undigested(agreed))
-    return Provenance(
+    record = Provenance(
         experiment_digest(settings), terms, seat, classes_digest, dict(models), is_taken, unit, rates=rates
     )
+    if settings.seats or settings.security.study is not None:
+        return record
+    resumed = {key: agreed[key] for key in RESUMED if agreed.get(key) is not None}
+    return msgspec.structs.replace(record, resumed=resumed, extended_from=settings.run.extended_from or "")
 
 
 # --- at the relay ---------------------------------------------------------------------------------------

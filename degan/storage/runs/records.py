@@ -289,9 +289,9 @@ class Records:
             if (best := as_count(line.get("best_step"))) is not None:
                 self.best_steps[worker] = best
             if isinstance(value, list):
-                self.lists.setdefault(name, {}).setdefault(worker, {})[step] = [as_finite(each) for each in value]
+                _put(self.lists.setdefault(name, {}).setdefault(worker, {}), step, [as_finite(each) for each in value])
             else:
-                self.measures.setdefault(name, {}).setdefault(worker, {})[step] = as_finite(value)
+                _put(self.measures.setdefault(name, {}).setdefault(worker, {}), step, as_finite(value))
         return True
 
     def measured(self, name: str) -> dict[int, list[SeriesPoint]]:
@@ -303,6 +303,13 @@ class Records:
             ]
             for worker, by_step in sorted(self.measures.get(name, {}).items())
         }
+
+
+def _put[Value](series: dict[int, Value], step: int, value: Value) -> None:
+    """A worker that measures an earlier step has gone back, and has given up the later ones."""
+    while series and next(reversed(series)) > step:
+        series.popitem()
+    series[step] = value
 
 
 def as_finite(value: object) -> float | None:

@@ -7,6 +7,7 @@ run about evenly. `degan.storage.artifacts.snapshot_file` has the format.
 from __future__ import annotations
 
 import contextlib
+import heapq
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -21,45 +22,50 @@ def snapshots_of(home: Path) -> dict[int, Path]:
     return dict(sorted((int(one.stem), one) for one in files))
 
 
-def most_redundant(steps: Iterable[int], newest: int) -> int:
-    """The step whose removal leaves the shortest gap between step 0 and `newest`; of equal ones the earliest."""
-    bounds = [0, *sorted(steps), newest]
-    gaps = ((after - before, step) for before, step, after in zip(bounds, bounds[1:], bounds[2:], strict=False))
-    return min(gaps)[1]
+def by_redundancy(steps: Iterable[int]) -> list[int]:
+    """The steps in the order of their removal, the newest last. Each leaves the shortest gap, and is the earliest."""
+    bounds = [0, *sorted(steps)]
+    # A linked list of indices; a run may have thousands of grids.
+    before, after = list(range(-1, len(bounds) - 1)), list(range(1, len(bounds) + 1))
+    gaps = {index: bounds[index + 1] - bounds[index - 1] for index in range(1, len(bounds) - 1)}
+    heap = sorted((gap, index) for index, gap in gaps.items())
+    order = []
+    while heap:
+        gap, index = heapq.heappop(heap)
+        if gaps.get(index) != gap:
+            continue
+        del gaps[index]
+        order.append(bounds[index])
+        after[before[index]], before[after[index]] = after[index], before[index]
+        for neighbour in gaps.keys() & {before[index], after[index]}:
+            gaps[neighbour] = bounds[after[neighbour]] - bounds[before[neighbour]]
+            heapq.heappush(heap, (gaps[neighbour], neighbour))
+    return order + bounds[1:][-1:]
 
 
 class Snapshots:
-    """Writes and removes one worker's snapshots. Not thread-safe."""
+    """Writes one worker's snapshots under `run.keep_snapshots_mb`. Not thread-safe."""
 
     def __init__(self, home: Path, limit_bytes: int):
         self.folder = home / FOLDER
         self.limit_bytes = limit_bytes
-        self._sizes: dict[int, int] = {}
-        for step, path in snapshots_of(home).items():
-            with contextlib.suppress(OSError):
-                self._sizes[step] = path.stat().st_size
 
     def add(self, step: int, size_bytes: int, write: Callable[[Path], object]) -> None:
         """Make room, and write the newest snapshot, which must itself be within the limit. Raises OSError."""
-        self._sizes.pop(step, None)
-        while self._sizes and sum(self._sizes.values()) + size_bytes > self.limit_bytes:
-            self._remove(most_redundant(self._sizes, step))
-        self.folder.mkdir(exist_ok=True)
-        write_atomically(self._path(step), write)
-        self._sizes[step] = size_bytes
-
-    def forget_after(self, step: int) -> None:
-        """Remove the later snapshots, whose steps the worker trains again, and what a killed process has left."""
-        for later in [one for one in self._sizes if one > step]:
-            self._remove(later)
+        # A killed process leaves its temporary file behind.
         for leftover in self.folder.glob(".[0-9]*"):
+            leftover.unlink(missing_ok=True)
+
+        sizes: dict[int, int] = {}
+        paths = snapshots_of(self.folder.parent)
+        for earlier in paths.keys() - {step}:
             with contextlib.suppress(OSError):
-                leftover.unlink()
+                sizes[earlier] = paths[earlier].stat().st_size
+        excess_bytes = sum(sizes.values()) + size_bytes - self.limit_bytes
+        for earlier in by_redundancy([*sizes, step]) if excess_bytes > 0 else ():
+            if excess_bytes > 0 and earlier != step:
+                paths[earlier].unlink(missing_ok=True)
+                excess_bytes -= sizes[earlier]
 
-    def _remove(self, step: int) -> None:
-        del self._sizes[step]
-        with contextlib.suppress(OSError):
-            self._path(step).unlink()
-
-    def _path(self, step: int) -> Path:
-        return self.folder / f"{step:06d}{SUFFIX}"
+        self.folder.mkdir(exist_ok=True)
+        write_atomically(self.folder / f"{step:06d}{SUFFIX}", write)

@@ -7,6 +7,7 @@ from typing import Literal, NamedTuple
 
 from degan.storage.runs import events, facts, lock
 from degan.storage.runs.folder import Run, last_write_s
+from degan.storage.runs.ranking import CHECKPOINTS, checkpoints_in
 from degan.utils.locks import is_locked
 from degan.utils.pid_files import holder
 
@@ -41,6 +42,7 @@ def run_state(run: Run, live: Collection[int] = ()) -> RunState:
         if any(_has_final_model(run, number) for number in states):
             state = state._replace(step=max(state.step, run.planned_steps or 0))
         return state._replace(name="finished", why=why)
+    state = state._replace(step=max([state.step, *(stopped_at(run, number) or 0 for number in states)]))
     return state._replace(name="failed", why=why) if why else state
 
 
@@ -62,6 +64,16 @@ def worker_state(run: Run, number: int) -> Literal["training", "finished", "stop
     if end or pid.exists() or not lock.is_held(run.folder):
         return "stopped"
     return "stopped" if number in _launcher_ends(run) else "training"
+
+
+def stopped_at(run: Run, number: int) -> int | None:
+    """The step of the checkpoint with which a worker has stopped; its last record may be of an earlier one."""
+    home = run.folder / f"w{number}"
+    if (end := events.worker_end_event(home)) is not None and end.step:
+        return end.step
+    # A worker that was killed during its stop may have saved an interim checkpoint.
+    newest = max(checkpoints_in(home / CHECKPOINTS), default=0)
+    return newest if newest > (run.workers[number].step or 0) else None
 
 
 def _has_final_model(run: Run, number: int) -> bool:

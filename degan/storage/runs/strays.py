@@ -1,41 +1,40 @@
-"""Finds the workers' folders that hold another run of the same name, such as that of a start with a wrong number."""
+"""Tells a run's folders from those of another run of the same name, such as that of a start with a wrong number."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any, NamedTuple
 
-from degan.storage.runs.folder import FORKED_KEY, INCARNATIONS_KEY, worker_folders
-from degan.storage.runs.lines import read_object
-
-
-class _Trace(NamedTuple):
-    """As `work` and `names` of `peers.membership.sides.History`."""
-
-    work: float
-    names: frozenset[str]
+from degan.errors import UsageError
+from degan.storage.runs.folder import FORKED_KEY, INCARNATIONS_KEY, former_folders, worker_folders
+from degan.storage.runs.ranking import newest_values
 
 
-def stray_workers(run: Path) -> list[int]:
-    """The workers whose newest checkpoint is of another history than the one with the most work."""
-    found = {number: _trace(_newest_values(home)) for number, home in worker_folders(run).items()}
-    traces = {number: trace for number, trace in found.items() if trace is not None}
-    if not traces:
-        return []
-    main = max(traces.values(), key=lambda trace: trace.work)
-    return [number for number, trace in traces.items() if trace.names.isdisjoint(main.names)]
+def names_of(home: Path) -> frozenset[str]:
+    """As `peers.membership.sides.History.names`, by the newest checkpoint; empty without an identity."""
+    match values := newest_values(home):
+        # The first checkpoint of a fork still has the identity of its origin.
+        case {"history": {"identity": str(identity)}} if identity and FORKED_KEY not in values:
+            return frozenset([identity, *values.get(INCARNATIONS_KEY, ())])
+    return frozenset()
 
 
-def _newest_values(home: Path) -> Any:
-    manifests = home.glob("checkpoints/[0-9]*/manifest.json")
-    steps = {int(path.parent.name): path for path in manifests if path.parent.name.isdecimal()}
-    return read_object(steps[max(steps)]).get("values") if steps else None
+def check_one_run(run: Path) -> None:
+    """Raise UsageError if the workers' folders hold two runs, so that the user must name a worker."""
+    known = {number: names for number, home in worker_folders(run).items() if (names := names_of(home))}
+    if not known:
+        return
+    first = min(known)
+    related = frozenset().union(*(names for names in known.values() if not names.isdisjoint(known[first])))
+    for number, names in known.items():
+        if names.isdisjoint(related):
+            raise UsageError(
+                f"{run} holds two runs of one name, in w{first} and in w{number}; choose one by --worker, or move the "
+                "other's folder away"
+            )
 
 
-def _trace(values: Any) -> _Trace | None:
-    """None without an identity. The first checkpoint of a fork still has that of its origin."""
-    match values:
-        case {"history": {"identity": str(identity), "work": float(work) | int(work)}}:
-            if identity and FORKED_KEY not in values:
-                return _Trace(work, frozenset([identity, *values.get(INCARNATIONS_KEY, ())]))
-    return None
+def former_homes(run: Path) -> list[Path]:
+    """The folders of the removed workers of this run."""
+    ours = frozenset().union(*map(names_of, worker_folders(run).values()))
+    known = {home: names_of(home) for home in former_folders(run)}
+    return [home for home, names in known.items() if not (names and ours) or not names.isdisjoint(ours)]

@@ -141,17 +141,46 @@ def test_steps_that_do_not_outlast_an_extension_are_named_with_those_that_do(fir
     assert run.resume().run.minutes == 51 and "has no effect" not in caplog.text
 
 
-@pytest.mark.parametrize("minutes", [None, 50])
-def test_recipe_minutes_in_the_stored_settings_is_named(minutes, tmp_path, caplog):
-    run = Run(tmp_path, RECIPE)
-    run.save(2000, 10)
-    run.resume(minutes)
-    run.resume(file=run.folder)
-    assert "has no effect" not in caplog.text
+def edit_stored(run, values):
     file = run.folder / "experiment.yaml"
-    file.write_text(yaml_text.dump(yaml_text.parse(file.read_text()) | {"recipe_minutes": 30}))
-    run.resume(file=run.folder)
-    assert "recipe_minutes: has no effect" in caplog.text
+    file.write_text(yaml_text.dump(yaml_text.parse(file.read_text()) | values))
+
+
+@pytest.mark.parametrize("overrides", [(), ("run.log_every=7",)])
+@pytest.mark.parametrize("is_by_folder", [True, False])
+@pytest.mark.parametrize(
+    ("given", "saved", "raised", "limits"),
+    [
+        ({}, {}, {"recipe_minutes": 30}, (UNLIMITED_STEPS, 30, None)),
+        ({}, {"recipe_steps": 2000}, {"recipe_steps": 6000}, (UNLIMITED_STEPS, 30, None)),
+        (
+            {"run": {"minutes": None}},
+            {"recipe_minutes": 10, "recipe_steps": 2000},
+            {"recipe_minutes": 30},
+            (6000, None, None),
+        ),
+    ],
+)
+def test_a_length_that_is_raised_in_the_stored_settings_extends_the_run(
+    given, saved, raised, limits, is_by_folder, overrides, tmp_path, caplog
+):
+    run = Run(tmp_path, RECIPE | given)
+    run.save(2000, 10, **saved)
+    edit_stored(run, raised)
+    assert run.resume(None, *overrides, file=run.folder if is_by_folder else None).run.limits == limits
+    assert run.resume().run.limits == run.resume(file=run.folder).run.limits == limits
+    assert "has no effect" not in caplog.text
+
+
+@pytest.mark.parametrize(("given", "minutes"), [({}, 50), ({"run": {"steps": 50}}, None)])
+def test_a_raised_length_in_the_stored_settings_that_cannot_extend_the_run_is_refused(given, minutes, tmp_path):
+    run = Run(tmp_path, RECIPE | given)
+    run.save(2000, 10, recipe_minutes=10)
+    run.resume(minutes)
+    edit_stored(run, {"recipe_minutes": 30})
+    for file in (run.folder, None):
+        with pytest.raises(UsageError, match="^recipe_minutes: 30 .*restore 10"):
+            run.resume(file=file)
 
 
 @pytest.mark.parametrize(

@@ -92,7 +92,7 @@ def test_a_host_that_missed_the_end_gets_the_model_without_the_others_begin_with
     assert [one.end() for one in [start(n, f"first{n}", script={5: "term"}) for n in (0, 1)]] == [0, 0]
     alone = "bus.begin_with=1", "connect_timeout_s=1", "bus.on_isolation=go_on"
     start(0, "alone", *alone).end()
-    late = start(1, "late", "connect_timeout_s=1", "run.steps=10")
-    assert late.end() != 0 and "worker 0 has finished this run with other settings" in late.text
+    late = start(1, "late", "connect_timeout_s=1", "run.steps=10", "run.evaluate_every=7")
+    assert late.end() == 2 and "worker 0 has finished this run after step 20, with other settings" in late.text
     advised = start(1, "advised")
     assert advised.end() == 0 and "final model from worker 0" in advised.text and "warning" not in advised.text

@@ -84,6 +84,5 @@ def test_the_folder_of_a_running_worker_stays_and_an_idle_one_forbids_a_new_star
     save(tmp_path, "abc", [1])
     with locks.acquire(tmp_path / "w1/pid"):
         assert resume(tmp_path, "bc", [0]) == {1: 1}
-        home.check_no_idle_checkpoints(tmp_path, 0)
-    with pytest.raises(UsageError, match="rename that folder to w0"):
-        home.check_no_idle_checkpoints(tmp_path, 0)
+        assert not home.idle_folders(tmp_path)
+    assert "rename that folder to w0" in home.why_not_new(home.idle_folders(tmp_path), 0)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from types import SimpleNamespace
 
 import pytest
 
@@ -95,14 +94,3 @@ def test_a_worker_that_is_started_by_hand_looks_at_the_memory_itself(free, capsy
     free(MIB)
     assert worker.main(["0", "--config", "smoke", "--dry-run", "--quiet"]) == 0
     assert "the vectors of 1 worker and its Redis take up to" in capsys.readouterr().err
-
-
-@pytest.mark.parametrize(("free_mib", "is_warned"), [(9, True), (11, False)])
-def test_the_start_warns_if_the_disk_cannot_hold_all_workers_checkpoints(tmp_path, monkeypatch, free_mib, is_warned):
-    """Each of two workers keeps four of one MiB, and writes a fifth."""
-    settings = config.load("smoke", ["run.keep_checkpoints=4", "run.keep_best=false", "run.checkpoint_every=10"])
-    for name in ("w0", "w1"):
-        (tmp_path / name).mkdir()
-    monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=free_mib * MIB))
-    learner = SimpleNamespace(sizes={"all": VALUES}, size=VALUES)
-    assert ("free some space" in capacity.disk_warning(settings, tmp_path, learner)) == is_warned

@@ -390,7 +390,7 @@ def test_a_named_checkpoint_takes_all_back_and_deletes_nothing(make, undisturbed
     ends([run.start(0, script={5: "usr2"}), run.start(1)])
     stopped = run.step(1)
     ends([run.start(0, "--resume", run.out / "w0/checkpoints/000004"), run.start(1, "--resume", "latest")])
-    assert [int(one.name) for one in run.out.glob("w*/yielded/resume-1/*")] == [stopped] * 2
+    assert [int(one.name) for one in run.out.glob("w*/yielded/resume-1/[0-9]*")] == [stopped] * 2
     check(run, undisturbed(SIMULTANEOUS))
 
 

@@ -19,7 +19,7 @@ def stopping(monkeypatch):
     monkeypatch.setattr(saving, "QUICK_STOP_S", -1.0)
     settings = degan.settings.load("smoke")
     learner = build.build(settings, (1, 8, 8), 1, 0, torch.device("cpu"))
-    site, mode, checkpoints = mock.Mock(), mock.Mock(), mock.Mock(steps=list)
+    site, mode, checkpoints = mock.Mock(), mock.Mock(), mock.Mock(steps=list, reporting=contextlib.nullcontext)
     site.workload = mock.Mock(["checkpoint"], settings=settings, learner=learner)
     site.workload.checkpoint.return_value.step = 1
     site.history.health.is_ruined = False

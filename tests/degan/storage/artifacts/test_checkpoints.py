@@ -152,7 +152,7 @@ def test_each_file_is_reported_while_it_counts_for_nothing_and_a_full_disk_is_on
     def note(path):
         written.append(path.name)
         assert path.is_file() and not (tmp_path / "000005").exists()
-        if len(written) == 6:
+        if len(written) >= 6:
             raise OSError(28, "No space left on device")
 
     checkpoints = Checkpoints(tmp_path, 3, written=note)

@@ -89,13 +89,15 @@ def test_a_wrong_step_lists_the_steps(run, tmp_path, capsys, command, out):
 
 
 @pytest.mark.slow
-def test_going_back_forgets_later_snapshots_and_a_resume_keeps_its_limit(whole, tmp_path):
+def test_going_back_sets_aside_later_snapshots_and_a_resume_keeps_its_limit(whole, tmp_path):
     fork(str(whole), str(tmp_path / "fork"), 4, [], Output())
     assert list(snapshots_of(tmp_path / "fork/w0")) == [0, 2, 4]
 
     home = shutil.copytree(whole, tmp_path / "run") / "w0"
     train(tmp_path, "--resume", home / "checkpoints/000002", steps=8, snapshot_every=4, keep_snapshots_mb=1)
     assert 3 * snapshots_of(home)[8].stat().st_size < 10**6 and list(snapshots_of(home)) == [2, 4, 8]
+    assert list(snapshots_of(home / "yielded/resume-1")) == [4, 6, 7]
+    assert sorted(one.name[6:12] for one in home.parent.glob("fakes*")) == ["000000", "000002", "000004", "000008"]
 
 
 @pytest.mark.slow
