@@ -178,8 +178,9 @@ def test_a_report_has_only_listed_fields():
 def test_every_field_of_the_structs_that_leave_is_listed():
     assert set(Lease.__struct_fields__) == set(outgoing_fields.LEASE_FIELDS)
     assert set(SiteReport.__struct_fields__) == set(study_outgoing.REPORT_KINDS)
-    # A study keeps no history, so these two are empty there, and a report with one is refused.
-    assert set(Provenance.__struct_fields__) - {"final", "history"} == set(study_outgoing.PROVENANCE_FIELDS)
+    # A study keeps no history, so these are empty there, and a report with one is refused.
+    outside_studies = {"final", "history", "resumed", "extended_from"}
+    assert set(Provenance.__struct_fields__) - outside_studies == set(study_outgoing.PROVENANCE_FIELDS)
     kept = {"classes", "sites", "elsewhere", "foreign_files"}
     assert set(Verdict.__struct_fields__) == {*study_outgoing.VERDICT_FIELDS, *kept}
     assert set(Comparison.__struct_fields__) == set(study_outgoing.COMPARISON_FIELDS)
