@@ -123,6 +123,8 @@ class Saved:
             strays.check_one_run(run)
         if step is not None:
             number, checkpoint = read_step(run, worker, step)
+            if RUINED_KEY in checkpoint.values:
+                warn(f"the training of worker {number} had diverged by step {step}")
             return replace(cls._build(settings.at_site(number), number, checkpoint), origin=run)
 
         stored = cls.stored_name(run, model)
@@ -218,14 +220,22 @@ class Saved:
 
         Raises:
             DamagedError: all are damaged.
+            UsageError: it has the weights of a training that diverged.
         """
         steps = checkpoints.steps()
         last_error = None
         for step in filter(None, [checkpoints.best_step()]) if best else reversed(steps):
             try:
-                return cls._build(settings, worker, read(checkpoints.path(step)))
+                checkpoint = read(checkpoints.path(step))
             except DamagedError as error:
                 last_error = error
+                continue
+            if RUINED_KEY in checkpoint.values:
+                raise UsageError(
+                    f"the training of worker {worker} had diverged by step {step}; choose a model by --step, among "
+                    f"{', '.join(map(str, steps))}"
+                )
+            return cls._build(settings, worker, checkpoint)
         if last_error is None:
             return None
         if checkpoints.steps() != steps:
@@ -236,8 +246,6 @@ class Saved:
     @classmethod
     def _build(cls, settings: Experiment, worker: int, checkpoint: Checkpoint) -> Saved:
         values = checkpoint.values
-        if RUINED_KEY in values:
-            warn(f"the training of worker {worker} had diverged by step {checkpoint.step}; use an earlier checkpoint")
         try:
             shape = tuple(int(n) for n in values["sample_shape"])
             classes = int(values["classes"]) if settings.classifier or settings.conditional else 1
@@ -389,10 +397,15 @@ class Saved:
 
 
 def _progress(home: Path, settings: Experiment) -> int:
-    """A worker's newest step, if that has the final model or one that all share; a lost worker's is older. Else 0."""
+    """A worker's newest step, if that has the final model or one that all share; a lost worker's is older.
+
+    Otherwise 0, or -1 if its training has diverged.
+    """
     checkpoints = Checkpoints(home / "checkpoints", keep=1)
     step = max(checkpoints.steps(), default=0)
     values = read_object(checkpoints.path(step) / MANIFEST).get("values", {})
+    if RUINED_KEY in values:
+        return -1
     return step if "history" in values or step >= (planned_steps([values]) or settings.run.steps) else 0
 
 

@@ -117,7 +117,13 @@ MUTANTS = (
         "",
         "tests/degan/data/test_files.py::test_files_are_readable_as_the_umask_has_it",
     ),
-    Mutant("the best checkpoint is the worst", CHECKPOINTS, "return min(scores,", "return max(scores,", GENERATED),
+    Mutant(
+        "the best checkpoint is the worst",
+        "degan/storage/runs/ranking.py",
+        "return min(scores,",
+        "return max(scores,",
+        GENERATED,
+    ),
     Mutant(
         "the best of the steps that are lived again stays",
         CHECKPOINTS,

@@ -299,10 +299,10 @@ class Checkpoints:
     def _prune(self, keep: int) -> None:
         """An interim checkpoint displaces no other, and goes with the next one."""
         steps = self._listed()
-        best = ranking.best_saved(self.folder.parent, self._all_values()) if self._keeps_best else None
+        best = ranking.best_saved(self.folder.parent, self._all_values()) if self._keeps_best else []
         interim = [step for step in steps if self.is_interim(step)]
         older = [step for step in steps if step not in interim][:-keep]
-        kept = [best, steps[-1], *(choice.candidates(self._unverified_values(steps[-1])) if self._keeps_best else ())]
+        kept = [*best, steps[-1], *(choice.candidates(self._unverified_values(steps[-1])) if self._keeps_best else ())]
         self._remove([step for step in (*older, *interim) if step not in kept])
         for step in older:
             if self._hides_best and step in kept:
@@ -380,7 +380,7 @@ class Checkpoints:
         saved, record = self._all_values(), choice.read(self.folder.parent)
         if record is None or record.choice.best in saved or record.choice.best not in record.curve:
             return None
-        return ranking.best_saved(self.folder.parent, saved)
+        return next(iter(ranking.best_saved(self.folder.parent, saved)), None)
 
     def best_loss(self) -> float:
         """The result by which `best_step` was chosen; lower is better, and infinite without one. Raises as it does."""

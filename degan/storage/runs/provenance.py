@@ -47,7 +47,7 @@ FREE = (
     *("run.checkpoint_every", "run.keep_checkpoints", "run.snapshot_every"),
 )
 # The settings that a worker takes from a run that has finished without it.
-RESUMED = (*LIMITS, "bus.begin_with", *FREE[1:])
+RESUMED = (*LIMITS, "bus.begin_with", "bus.min_peers", *FREE[1:])
 CLASSES_PREFIX = "data (classes"
 FINGERPRINT_BYTES = 8
 # The time to live of a site's marks and of its report.

@@ -2,7 +2,6 @@
 
 import enum
 import json
-import math
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -71,21 +70,27 @@ def best_round(saved: Values) -> int | None:
     return min(scores, key=lambda step: (scores[step], -step), default=None)
 
 
-def best_saved(home: Path, saved: Values) -> int | None:
-    """The best round or, if its checkpoint is missing, the best of those that were saved."""
-    best = best_round(saved)
-    if best is None or best in saved:
-        return best
+def best_saved(home: Path, saved: Values) -> list[int]:
+    """The best round or, if its checkpoint is missing, those that stand in for it, the better one first.
 
+    They are the round that was the best before, and any later one that is better on this worker's validation data.
+    """
+    best = best_round(saved)
+    if best is None:
+        return []
+    if best in saved:
+        return [best]
+
+    were_best = {choice.from_checkpoint(values).best for values in saved.values()}
+    earlier = [step for step in saved if step in were_best][-1:]
     chosen, record = _newest_choice(saved), choice.read(home)
-    # A worker knows the other rounds' results only on its own validation data.
-    if record is not None and len(chosen.figures) == 1 and best in record.curve:
-        sign = 1 if chosen.better == "lower" else -1
-        losses = {step: sign * record.curve.get(step, sign * math.inf) for step in saved}
-        if math.isfinite(min(losses.values())):
-            return min(losses, key=losses.__getitem__)
-    earlier = {choice.from_checkpoint(values).best for values in saved.values()}
-    return max((step for step in saved if step in earlier), default=None)
+    # A worker does not know the other rounds' results of its peers.
+    if record is None or len(chosen.figures) != 1 or best not in record.curve:
+        return earlier
+    sign = 1 if chosen.better == "lower" else -1
+    # Rounding alone makes no round better.
+    losses = {step: float(f"{sign * record.curve[step]:.4g}") for step in saved if step in record.curve}
+    return list(dict.fromkeys([*sorted(losses, key=losses.__getitem__)[:1], *earlier]))
 
 
 def removable(home: Path, keeps_best: bool, successor: Mapping[str, Any] | None = None) -> dict[Rank, list[Path]]:
@@ -134,15 +139,13 @@ def _ranks(home: Path, keeps_best: bool, successor: Mapping[str, Any] | None) ->
     newest = max(saved)
     sound = [step for step, values in saved.items() if values and not values.keys() & {RUINED_KEY, INTERIM_KEY}]
 
-    best = best_saved(home, saved) if keeps_best else None
+    best = best_saved(home, saved) if keeps_best else []
     last = {*sound[-1:], newest}
 
     ranks = dict.fromkeys(saved, Rank.OLDER)
     ranks |= dict.fromkeys(choice.candidates(successor or saved[newest]), Rank.KEPT)
     if successor is None:
         ranks |= dict.fromkeys(last, Rank.RESULT)
-    elif best is None:
+    elif not best:
         ranks |= dict.fromkeys(last, Rank.KEPT)
-    if best is not None:
-        ranks[best] = Rank.RESULT
-    return ranks
+    return ranks | dict.fromkeys(best[1:], Rank.KEPT) | dict.fromkeys(best[:1], Rank.RESULT)

@@ -120,12 +120,6 @@ def test_a_raised_limit_that_adds_no_step_is_a_warning():
     assert len(warnings) == 1 and "raise run.steps" in warnings[0]
 
 
-def test_recipe_steps_that_were_raised_in_the_stored_settings_are_a_warning():
-    stored = config.load("smoke", ["peers=2"])
-    before, after = (Side(replace(stored, recipe_steps=steps), still_hub(), 0) for steps in (10, 30))
-    before.train(5)
-    warnings = []
-    for side in (before, after):
-        side.begin(5, before.checkpoint())
-        side.budget.check_extended(5, warnings.append)
-    assert len(warnings) == 1 and "recipe_steps: has no effect" in warnings[0]
+def test_a_checkpoint_has_the_planned_lengths():
+    planned = replace(config.load("smoke", ["peers=2"]), recipe_minutes=2.0, recipe_steps=10)
+    assert Side(planned, still_hub(), 0).budget.values(0) == {"recipe_minutes": 2.0, "recipe_steps": 10}

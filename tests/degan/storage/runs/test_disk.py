@@ -117,7 +117,9 @@ def test_snapshots_leave_room_for_the_workers_of_other_folders_on_the_disk(tmp_p
     assert first.steps() == second.steps() == [20]
 
 
-@pytest.mark.parametrize(("errors", "kept"), [({30: 1, 40: 0, 50: 2}, 30), ({30: 2, 40: 0, 50: 1}, 50), ({}, 30)])
+@pytest.mark.parametrize(
+    ("errors", "kept"), [({30: 1, 40: 0, 50: 0.999999}, 30), ({30: 2, 40: 0, 50: 1}, 50), ({}, 30)]
+)
 def test_the_best_checkpoint_that_was_saved_stays_and_is_exported(tmp_path, monkeypatch, errors, kept):
     blocks = {"name": "e", "data": {"name": "digits"}, "model": {"name": "mlp"}, "run": {"steps": 80}}
     (tmp_path / "experiment.yaml").write_text(degan.settings.dump(degan.settings.build(blocks)))
@@ -126,7 +128,7 @@ def test_the_best_checkpoint_that_was_saved_stays_and_is_exported(tmp_path, monk
     choice.write(tmp_path / "w0", choice.ValidationRecord(choice.BestRoundChoice(best=40), errors))
     for step in (50, 60, 70, 80):
         checkpoints.save(make(step, 40))
-    assert checkpoints.steps() == [kept, 80]
+    assert checkpoints.steps() == sorted({30, kept, 80})
 
     monkeypatch.setattr(Saved, "_build", lambda settings, _, saved: Saved(settings, 0, saved.step, None, (), 1))
     monkeypatch.setattr("degan.trained.saved.warn", (warnings := []).append)
@@ -136,6 +138,18 @@ def test_the_best_checkpoint_that_was_saved_stays_and_is_exported(tmp_path, monk
         # This worker was absent, so the others have the best model.
         with pytest.raises(UsageError, match="absent"):
             Saved.load(tmp_path, None, "best")
+
+
+def test_diverged_weights_load_only_by_their_step(tmp_path, monkeypatch):
+    blocks = {"name": "e", "peers": 2, "data": {"name": "digits"}, "model": {"name": "mlp"}, "run": {"steps": 20}}
+    (tmp_path / "experiment.yaml").write_text(degan.settings.dump(degan.settings.build(blocks)))
+    monkeypatch.setattr(Saved, "_build", lambda settings, at, saved: Saved(settings, at, saved.step, None, (), 1))
+    worker(tmp_path, 0, [10]).save(make(20, is_ruined=True))
+    with pytest.raises(UsageError, match="--step"):
+        Saved.load(tmp_path, None)
+    assert Saved.load(tmp_path, None, step=20).step == 20
+    worker(tmp_path, 1, [20])
+    assert Saved.load(tmp_path, None).worker == 1
 
 
 @pytest.mark.parametrize(

@@ -49,7 +49,8 @@ def test_a_line_without_a_step_is_refused(line):
 
 def test_a_list_is_a_value_too():
     records = Records()
-    for step, values in ((2, [0.5, None, "x"]), (1, [1.0])):
+    for step, values in ((3, [0.0]), (1, [1.0]), (2, [0.5, None, "x"])):
+        # The run has gone back from step 3.
         line = {"step": step, "worker": 3, "metric": "accuracy_by_class", "value": values}
         assert records.add_metric(line)
     assert facts.by_class(records) == {3: (2, [0.5, None, None])} and records.measures == {}

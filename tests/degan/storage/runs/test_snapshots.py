@@ -15,6 +15,8 @@ import degan
 from degan.cli import export, generate
 from degan.cli.forking import fork
 from degan.errors import UsageError
+from degan.reports.sections.samples import sample_slider
+from degan.storage.runs.folder import read_run
 from degan.storage.runs.snapshots import Snapshots, snapshots_of
 from launch.output import Output
 from tests.support.workers import Worker
@@ -86,6 +88,12 @@ def test_a_wrong_step_lists_the_steps(run, tmp_path, capsys, command, out):
     assert "000002.safetensors" in capsys.readouterr().err and not (tmp_path / out).exists()
     with pytest.raises(UsageError, match="two models"):
         degan.load(run, best=True, step=4)
+
+
+@pytest.mark.slow
+def test_the_report_offers_the_steps_that_have_a_model(run):
+    (run / "w0/snapshots/000002.safetensors").unlink()
+    assert "0, 4, 6, 7." in str(sample_slider(read_run(run)))
 
 
 @pytest.mark.slow
