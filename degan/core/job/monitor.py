@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import json
 import math
+import zlib
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -390,7 +391,9 @@ class Monitor:
     def _save_image(self, path: Path, image: np.ndarray) -> bool:
         """Returns whether the image was saved."""
         try:
-            self._disk.write(Rank.GRID, image.nbytes, partial(save_png, path, image))
+            # A PNG has about this size.
+            size_bytes = len(zlib.compress(image.tobytes(), 1))
+            self._disk.write(Rank.GRID, size_bytes, partial(save_png, path, image))
         except OSError as error:
             self._report_failure("an image", path.parent, error)
             return False

@@ -136,7 +136,7 @@ class TrainingJob:
 
     def close(self) -> None:
         self._checkpoints.wait()
-        self._disk.release_reserve()
+        self._disk.close()
         self._progress.close()
         try:
             if self._mode is not None:

@@ -73,17 +73,23 @@ class Disk:
         self._announce = announce or log
         self._announced: set[str] = set()
         self._reserve: IO[bytes] | None = None
+        self._has_reserve = False
         self.local_workers = 1
         self.checkpoint_bytes = 0
 
     def hold_reserve(self) -> None:
-        """Hold some space in a file without a name, until `release_reserve` or the end of the process."""
+        """Hold some space in a file without a name, until a write fails."""
+        self._has_reserve = True
         with contextlib.suppress(OSError):
             if self._reserve is None:
                 self._reserve = tempfile.TemporaryFile(buffering=0, dir=self._home)  # noqa: SIM115
                 self._reserve.write(os.urandom(RESERVE_BYTES))
 
-    def release_reserve(self) -> None:
+    def close(self) -> None:
+        self._has_reserve = False
+        self._release_reserve()
+
+    def _release_reserve(self) -> None:
         reserve, self._reserve = self._reserve, None
         if reserve is not None:
             with contextlib.suppress(OSError):
@@ -91,7 +97,7 @@ class Disk:
 
     def report(self, topic: str, text: str) -> None:
         """Log a failure; the launcher shows the first of its topic, and the first after `note_success`."""
-        self.release_reserve()
+        self._release_reserve()
         if topic in self._announced:
             self._log(text)
         else:
@@ -99,8 +105,8 @@ class Disk:
             self._announce(text)
 
     def note_success(self, topic: str) -> None:
-        if topic in self._announced:
-            self._announced.discard(topic)
+        self._announced.discard(topic)
+        if self._has_reserve:
             self.hold_reserve()
 
     def write(
@@ -138,7 +144,7 @@ class Disk:
                 if not is_out_of_space(error) or attempt == ATTEMPTS - 1:
                     raise
                 is_over_quota = error.errno == errno.EDQUOT
-                self.release_reserve()
+                self._release_reserve()
 
     def usable_bytes(self) -> float:
         """The most that this worker's checkpoints could take: the free space, its own, and what they displace."""
