@@ -169,7 +169,8 @@ class Disk:
     @contextlib.contextmanager
     def _locked(self) -> Iterator[None]:
         """Without locks, or behind a frozen worker, the write takes its chance."""
-        path, lock = self._home.parent / LOCK, None
+        path = self._home.parent / LOCK
+        lock: IO[str] | None = None
         with contextlib.suppress(OSError):
             for _ in range(LOCK_TIMEOUT_S):
                 if lock := locks.acquire(path, 1.0):
