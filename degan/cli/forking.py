@@ -43,6 +43,7 @@ from degan.storage.runs.folder import (
     worker_folders,
 )
 from degan.storage.runs.lines import read_lines, read_object
+from degan.storage.runs.model_steps import homes_of
 from degan.storage.runs.provenance import digest_of
 from degan.storage.runs.snapshots import snapshots_of
 from degan.training import total
@@ -173,11 +174,9 @@ def _copy_files(source: Path, target: Path, step: int) -> None:
     for home in worker_folders(source).values():
         (target / home.name / CHECKPOINTS).mkdir(parents=True)
     grids = [one for one in source.glob("fakes-*.png") if one.stem[6:].isdecimal() and int(one.stem[6:]) <= step]
-    snapshots = [
-        path for home in worker_folders(source).values() for saved, path in snapshots_of(home).items() if saved <= step
-    ]
+    snapshots = [path for _, home in homes_of(source) for saved, path in snapshots_of(home).items() if saved <= step]
     for path in [*grids, *snapshots, *(one for pattern in RUN_FILES for one in source.glob(pattern))]:
-        (target / path.relative_to(source)).parent.mkdir(exist_ok=True)
+        (target / path.relative_to(source)).parent.mkdir(parents=True, exist_ok=True)
         copy = shutil.copytree if path.is_dir() else shutil.copy2
         copy(path, target / path.relative_to(source))
     for path in [*source.glob(METRICS), *source.glob(f"w[0-9]*/{STATS}")]:

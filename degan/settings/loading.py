@@ -284,11 +284,10 @@ def resuming(
     if is_stream and isinstance(bus := data.get("bus", {}), dict):
         data = data | {"bus": {"lease_s": stored.bus.lease_s} | bus}
     build_own = functools.partial(build, own=own)
+    data, stored = extending.follow_edit(data, stored, file, build_own)
     if needs_fit:
         data, plan = extending.follow_plan(data, stored, build_own)
         data = fitting.as_stored(data, stored, build_own) | plan
-    else:
-        extending.check_plan(data)
     return extending.keep_extension(data, stored, build_own)
 
 

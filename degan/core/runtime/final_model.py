@@ -164,13 +164,6 @@ def finished_with_other_settings(bus: Bus, settings: Experiment) -> list[str]:
     return [seat for seat in seats if seat in earlier]
 
 
-def finished_beyond(bus: Bus, settings: Experiment, step: int) -> list[int]:
-    """The workers that have finished after a later step, with other settings than these."""
-    all_marks = provenance.read_marks(settings, bus.get_finish_marks()).items()
-    models = {slot: one.provenance.models.get(BOARD) for slot, one in all_marks if one.provenance and not one.fits}
-    return [slot for slot, model in models.items() if model is not None and model.step > step]
-
-
 def vote(bus: Bus, settings: Experiment, board: str = BOARD) -> Vote:
     """The finished workers' vote on a board's model, which also gives its step."""
     return provenance.agreed_model(

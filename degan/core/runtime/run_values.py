@@ -14,8 +14,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from msgspec.structs import replace
-
 from degan.errors import SettingsError, UsageError
 from degan.settings import extending
 from degan.settings.dotted import MISSING
@@ -79,11 +77,3 @@ def facts_with(facts: Mapping[str, Any], taken: Mapping[str, Any]) -> dict[str, 
         if taken[INITIAL_WEIGHTS] is not None:
             merged[INITIAL_WEIGHTS] = taken[INITIAL_WEIGHTS]
     return merged
-
-
-def with_other_quorums(settings: Experiment) -> list[Experiment]:
-    """The settings with each other value of `bus.begin_with`, if this worker leaves that to the run."""
-    if BEGIN_WITH not in open_keys(settings, is_resumed=True):
-        return []
-    counts = [count for count in (None, *range(1, settings.workers + 1)) if count != settings.bus.begin_with]
-    return [replace(settings, bus=replace(settings.bus, begin_with=count)) for count in counts]

@@ -9,9 +9,9 @@ from degan.reports.labels import Labels
 from degan.reports.text import count, join_dotted, many, short, word
 from degan.settings.schema.data import SITE_DATASETS
 from degan.storage.runs import facts, metrics, symptoms
-from degan.storage.runs.folder import NEAREST, REALS, Run, worker_folders
+from degan.storage.runs.folder import NEAREST, REALS, Run
 from degan.storage.runs.images import RunImage
-from degan.storage.runs.snapshots import snapshots_of
+from degan.storage.runs.model_steps import steps_in
 from degan.utils.grouping import grouped
 
 # The maximum number of class rows in a grid.
@@ -38,8 +38,10 @@ def sample_slider(run: Run) -> list[Block]:
     notes = []
     if run.sample_grids_left_out:
         notes.append(f"{many(run.sample_grids_left_out, 'image')} in between not shown; they are in the run folder.")
-    if any(len(snapshots_of(home)) > 1 for home in worker_folders(run.folder).values()):
-        notes.append("`degan generate RUN --step N` draws from an earlier model.")
+    offered = sorted({image.step for image in run.sample_grids if image.step is not None} & set(steps_in(run.folder)))
+    if len(offered) > 1:
+        steps = ", ".join(map(str, offered))
+        notes.append(f"`degan generate RUN --step N` draws from an earlier model; N is one of {steps}.")
     block = SampleSlider(frames, reals, " ".join([*notes, _row_names(run)]).strip())
     if run.experiment is not None and not run.experiment.run.snapshot_every:
         block = replace(block, empty="No samples were drawn; see run.snapshot_every.")
