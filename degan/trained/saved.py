@@ -119,11 +119,12 @@ class Saved:
             check_no_model_options(run, worker, model, step)
             return cls._from_export(run)
         settings = load_settings(run)
-        ignored = strays.stray_workers(run) if worker is None else []
-        for number in ignored:
-            warn(f"{run / f'w{number}'} holds another run of this name, and is left out; --worker {number} selects it")
+        if worker is None:
+            strays.check_one_run(run)
         if step is not None:
-            number, checkpoint = read_step(run, worker, step, ignored)
+            number, checkpoint = read_step(run, worker, step)
+            if RUINED_KEY in checkpoint.values:
+                warn(f"the training of worker {number} had diverged by step {step}")
             return replace(cls._build(settings.at_site(number), number, checkpoint), origin=run)
 
         stored = cls.stored_name(run, model)
@@ -131,7 +132,7 @@ class Saved:
             return replace(cls._from_mixture(run, Mixture.load(run, worker)), name=model, origin=run)
 
         workers = range(settings.max_places) if worker is None else (worker,)
-        worker_dirs = {number: run / f"w{number}" for number in workers if number not in ignored}
+        worker_dirs = {number: run / f"w{number}" for number in workers}
         if stored in model_names.PER_WORKER and worker is None:
             _check_one_owner(
                 run, stored, [number for number, worker_dir in worker_dirs.items() if (worker_dir / stored).is_dir()]
@@ -142,6 +143,12 @@ class Saved:
             in_order.sort(key=lambda one: Checkpoints(one[1] / "checkpoints", keep=1).best_loss())
         for number, worker_dir in in_order:
             if (saved := cls._load_stored(settings.at_site(number), number, worker_dir, stored)) is not None:
+                return replace(saved, name=model, origin=run)
+        for number, worker_dir in in_order if stored == "best" and settings.run.keep_best else ():
+            checkpoints = Checkpoints(worker_dir / "checkpoints", keep=1)
+            if (stand_in := checkpoints.stand_in_step()) is not None:
+                warn(f"the best {settings.unit} could not be saved; {settings.unit} {stand_in} is the best that was")
+                saved = cls._build(settings.at_site(number), number, checkpoints.load(stand_in))
                 return replace(saved, name=model, origin=run)
         raise _missing_model_error(run, settings, worker, stored)
 
@@ -213,14 +220,22 @@ class Saved:
 
         Raises:
             DamagedError: all are damaged.
+            UsageError: it has the weights of a training that diverged.
         """
         steps = checkpoints.steps()
         last_error = None
         for step in filter(None, [checkpoints.best_step()]) if best else reversed(steps):
             try:
-                return cls._build(settings, worker, read(checkpoints.path(step)))
+                checkpoint = read(checkpoints.path(step))
             except DamagedError as error:
                 last_error = error
+                continue
+            if RUINED_KEY in checkpoint.values:
+                raise UsageError(
+                    f"the training of worker {worker} had diverged by step {step}; choose a model by --step, among "
+                    f"{', '.join(map(str, steps))}"
+                )
+            return cls._build(settings, worker, checkpoint)
         if last_error is None:
             return None
         if checkpoints.steps() != steps:
@@ -231,8 +246,6 @@ class Saved:
     @classmethod
     def _build(cls, settings: Experiment, worker: int, checkpoint: Checkpoint) -> Saved:
         values = checkpoint.values
-        if RUINED_KEY in values:
-            warn(f"the training of worker {worker} had diverged by step {checkpoint.step}; use an earlier checkpoint")
         try:
             shape = tuple(int(n) for n in values["sample_shape"])
             classes = int(values["classes"]) if settings.classifier or settings.conditional else 1
@@ -384,10 +397,15 @@ class Saved:
 
 
 def _progress(home: Path, settings: Experiment) -> int:
-    """A worker's newest step, if that has the final model or one that all share; a lost worker's is older. Else 0."""
+    """A worker's newest step, if that has the final model or one that all share; a lost worker's is older.
+
+    Otherwise 0, or -1 if its training has diverged.
+    """
     checkpoints = Checkpoints(home / "checkpoints", keep=1)
     step = max(checkpoints.steps(), default=0)
     values = read_object(checkpoints.path(step) / MANIFEST).get("values", {})
+    if RUINED_KEY in values:
+        return -1
     return step if "history" in values or step >= (planned_steps([values]) or settings.run.steps) else 0
 
 
