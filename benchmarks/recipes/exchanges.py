@@ -33,7 +33,7 @@ ROWS = {
     **{name: {"recipe_exchange": name} for name in EXCHANGES if name != "none"},
     "late_gradients": {"recipe_exchange": "gradient_parts", "mode.parts": 8, "mode.slack": 4},
 }
-METRICS = "fd_dinov2_fast", "recall_dinov2_fast", "copies_dinov2_fast"
+METRICS = "fd_dinov2_fast", "recall_dinov2_fast", "copies"
 
 
 def judge_of(settings: Experiment, samples: int) -> Callable[[Team], dict[str, float]]:

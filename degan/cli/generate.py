@@ -59,7 +59,7 @@ def _parser() -> console.Parser:
     )
     parser.add_argument("--dataset", action="store_true", help="write one folder per class, and a dataset card")
     parser.add_argument(
-        "--drop-copies", action="store_true", help="replace near-copies of this machine's training images"
+        "--drop-copies", action="store_true", help="replace near-copies of training images, as --dataset does"
     )
     parser.add_argument(
         "--set", action="append", default=[], metavar="data.root=DIR", help="where the training data is, for the checks"

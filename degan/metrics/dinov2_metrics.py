@@ -1,16 +1,9 @@
-"""The similarity of samples to the training images in DINOv2's features: as a set, and one by one.
+"""The similarity of a set of samples to the training images, in DINOv2's features.
 
 `Likeness` measures `run.metrics: [dinov2]`, and `Dinov2Metrics` the older and slower `fd_dinov2`. The names of their
-metrics are in `degan.storage.runs.metrics`. A distance rewards a generator that copies, so both also search for copies:
-
-| metric | what |
-| --- | --- |
-| copies | the fraction of the samples that are far nearer to a training image than held-out images are |
-| its floor | the same fraction for held-out images, since data may have duplicates |
-| held_out | the number of these held-out images |
-| exact | the number of samples that are too near to a training image for a false alarm |
-| variety | the median distance of a sample to its nearest neighbour, relative to that for as many real images |
-| searched | the fraction of the training images that were searched |
+metrics are in `degan.storage.runs.metrics`. Both also measure the variety: the median distance of a sample to its
+nearest neighbour, relative to that for as many real images. A distance rewards a generator that copies, which
+`degan.metrics.copies` shows.
 """
 
 from __future__ import annotations
@@ -45,10 +38,6 @@ MAX_TRAIN_IMAGES, MAX_HELD_OUT_IMAGES = 3000, 300
 # Large images take four times as long, and other workers wait meanwhile.
 MAX_LARGE_TRAIN_IMAGES = 1000
 MAX_REFERENCE_IMAGES = 1024
-# A copy is nearer to a training image than this fraction of the median held-out image's distance.
-COPY_THRESHOLD = 0.6
-EXACT_THRESHOLD = 0.2
-NEAREST_PAIRS = 8
 # A CPU gains nothing from larger batches. Real images are read in batches of this size on any device, because a batch
 # seeds its noise.
 BATCH_SIZE = 16
@@ -70,11 +59,9 @@ class _Comparison:
     """Compares samples with some training images, whose features are computed once and cached on disk.
 
     Args:
-        flips: whether the training mirrors the images, so that a mirrored one is a copy too.
         batch_size: the number of images for one pass of the network.
 
     Attributes:
-        pairs: set by `measure`: the samples nearest to a training image, followed by those training images.
         valid_distance: set by `measure`: the Frechet distance to the validation set, if any.
     """
 
@@ -85,18 +72,12 @@ class _Comparison:
         indices: np.ndarray,
         valid: Source | None,
         max_valid: int = MAX_HELD_OUT_IMAGES,
-        flips: bool = False,
         batch_size: int = BATCH_SIZE,
     ):
-        self._network, self._train, self._train_indices = network, train, indices
+        self._network, self._train = network, train
         self._batch_size = batch_size
         self._training = self._real_features(train, indices)
-        # What is searched for copies: these features, and then those of the mirrored images.
-        self._searched = self._training
-        if flips:
-            self._searched = torch.cat([self._training, self._real_features(train, indices, _mirrored)])
         self._valid = None if valid is None else self._held_out(valid, max_valid)
-        self.pairs: torch.Tensor | None = None
         self.valid_distance: float | None = None
 
     def _held_out(self, source: Source, most: int = MAX_HELD_OUT_IMAGES) -> torch.Tensor:
@@ -128,40 +109,10 @@ class _Comparison:
         return counted((part for batch in batches for part in batch.split(self._batch_size)), what, total, len)
 
     def _sample_features(self, batches: Iterable[torch.Tensor], total: int) -> torch.Tensor:
-        """Return the features of the samples, and set `pairs` and `valid_distance`. `total` is for the progress."""
-        pieces = []
-        # For each of the closest samples: its distance, the index of the training image, and the sample.
-        nearest: list[tuple[float, int, torch.Tensor]] = []
-        for samples in self._passes(batches, "samples", total):
-            pieces.append(self._network.features(samples))
-            distances, train_indices = torch.cdist(pieces[-1], self._searched).min(dim=1)
-            nearest += zip(distances.tolist(), (train_indices % len(self._training)).tolist(), samples, strict=True)
-            nearest = sorted(nearest, key=lambda pair: pair[0])[:NEAREST_PAIRS]
-        originals = self._train.take(self._train_indices[[index for _, index, _ in nearest]])
-        self.pairs = torch.cat([torch.stack([sample for _, _, sample in nearest]).cpu(), originals])
-
-        features = torch.cat(pieces)
+        """Return the features of the samples, and set `valid_distance`. `total` is for the progress."""
+        features = torch.cat([self._network.features(samples) for samples in self._passes(batches, "samples", total)])
         self.valid_distance = None if self._valid is None else _frechet_distance(features, self._valid)
         return features
-
-    def _copies(
-        self, features: torch.Tensor, reals: torch.Tensor, held_out: torch.Tensor, searched: float, source: str
-    ) -> dict[str, float]:
-        """Return the metrics of the module's table. `held_out` has the distances of held-out to training images."""
-        count, typical = len(features), held_out.median()
-        limit = COPY_THRESHOLD * typical
-        distances = torch.cdist(features, self._searched).min(dim=1).values
-        copies = (distances <= limit).double().mean()
-        return {
-            f"copies{count}_{source}": float(copies) if features.isfinite().all() else math.nan,
-            f"copies{count}_{source}_floor": float((held_out <= limit).double().mean()),
-            f"variety{count}_{source}": float(
-                _median_neighbour_distance(features[: len(reals)]) / _median_neighbour_distance(reals[:count])
-            ),
-            table.SEARCHED + source: searched,
-            table.HELD_OUT + source: float(len(held_out)),
-            table.EXACT_COPIES + source: float((distances <= EXACT_THRESHOLD * typical).sum()),
-        }
 
 
 class Dinov2Metrics(_Comparison):
@@ -174,7 +125,6 @@ class Dinov2Metrics(_Comparison):
         indices = np.random.default_rng(SEED).permutation(len(train))[:max_images]
         super().__init__(network, train, indices, valid, batch_size=batch_size)
         self._held_out_features = self._held_out(test)
-        self._held_out_distances = torch.cdist(self._held_out_features, self._training).min(dim=1).values
 
     def measure(self, batches: Iterable[torch.Tensor], total: int = 0) -> dict[str, float]:
         """Return the metrics by name for batches (batch, *sample_shape); NaN if the samples are not finite."""
@@ -185,7 +135,7 @@ class Dinov2Metrics(_Comparison):
         return {
             f"fd{count}_dinov2": _frechet_distance(features, self._training),
             f"fd{count}_dinov2_floor": _frechet_distance(reals[:split_at], reals[split_at:]),
-            **self._copies(features, reals, self._held_out_distances, len(self._training) / len(self._train), "dinov2"),
+            f"variety{count}_dinov2": _variety(features, reals),
         }
 
 
@@ -213,35 +163,18 @@ class Likeness(_Comparison):
         count: int = table.LIKENESS_SAMPLES,
         is_conditional: bool = False,
         max_reference: int = MAX_REFERENCE_IMAGES,
-        flips: bool = False,
         batch_size: int = BATCH_SIZE,
     ):
         self._count = count
         self._split = real_images.split(train, max_reference, count, is_conditional)
         real = self._split.real
-        compared = searched = np.concatenate([real, self._split.reference])
-        self._searched_share = self._split.share
-        if len(train) <= real_images.MAX_FULL_SEARCH:
-            searched = np.concatenate([compared, np.setdiff1d(np.arange(len(train)), compared)])
-            self._searched_share = 1.0
-        super().__init__(network, train, searched, valid, min(max_reference, MAX_HELD_OUT_IMAGES), flips, batch_size)
+        compared = np.concatenate([real, self._split.reference])
+        super().__init__(network, train, compared, valid, min(max_reference, MAX_HELD_OUT_IMAGES), batch_size)
 
-        self._compared = self._training[: len(compared)]
-        self._reference = self._compared[len(real) :].numpy()
+        self._reference = self._training[len(real) :].numpy()
         self._floors = self._figures(self._training[: len(real)])
         self._noisy_floors = self._figures(self._real_features(train, real, _with_noise)) if len(real) else self._floors
         self._leak = {} if test is None else {table.LEAKED: real_images.leaked_share(train, test)}
-        self._held_out_distances = self._distances_of_new_images()
-
-    def _distances_of_new_images(self) -> torch.Tensor:
-        """For the copy check: how near some images are to those of all other patients, without near-duplicates."""
-        indices = np.resize(self._train_indices, len(self._searched))
-        groups = torch.from_numpy(real_images.groups_of(self._train)[indices].astype(np.int64))
-        held_out = self._compared[:MAX_HELD_OUT_IMAGES]
-        distances = torch.cdist(held_out, self._searched)
-        distances[groups[: len(held_out), None] == groups] = math.inf
-        distances[:, torch.from_numpy(np.isin(indices, self._split.duplicates))] = math.inf
-        return distances.min(dim=1).values.nan_to_num(posinf=0.0)
 
     def places(self, drawn: Sequence[int]) -> np.ndarray:
         """Choose samples with the classes of the real images from a generator that draws classes round-robin.
@@ -274,10 +207,8 @@ class Likeness(_Comparison):
         for kind, figure, floor, noisy in zip(table.LIKENESS, figures, self._floors, self._noisy_floors, strict=True):
             name = f"{kind.family}{count}_{table.FAST}"
             values |= {name: float(figure), name + table.FLOOR: floor, name + table.NOISY_FLOOR: noisy}
-        copies = self._copies(features, self._compared, self._held_out_distances, self._searched_share, table.FAST)
-        return (
-            values | copies | {table.COMPARED: float(size), table.REFERENCE: float(len(self._reference))} | self._leak
-        )
+        values[f"variety{count}_{table.FAST}"] = _variety(features, self._training)
+        return values | {table.COMPARED: float(size), table.REFERENCE: float(len(self._reference))} | self._leak
 
     def _figures(self, features: torch.Tensor) -> tuple[float, float, float, float]:
         """Return the values in the order of `table.LIKENESS`."""
@@ -297,10 +228,6 @@ def _with_noise(images: torch.Tensor, indices: np.ndarray) -> torch.Tensor:
     return (images + table.NOISE_LEVELS / 127.5 * torch.from_numpy(noise)).clamp(-1, 1)
 
 
-def _mirrored(images: torch.Tensor, indices: np.ndarray) -> torch.Tensor:
-    return images.flip(-1)
-
-
 def _pick(batches: Iterable[torch.Tensor], places: np.ndarray) -> Iterable[torch.Tensor]:
     start = 0
     for batch in batches:
@@ -308,6 +235,10 @@ def _pick(batches: Iterable[torch.Tensor], places: np.ndarray) -> Iterable[torch
         start += len(batch)
         if is_picked.any():
             yield batch[to_device(torch.from_numpy(np.flatnonzero(is_picked)), batch.device)]
+
+
+def _variety(samples: torch.Tensor, reals: torch.Tensor) -> float:
+    return float(_median_neighbour_distance(samples[: len(reals)]) / _median_neighbour_distance(reals[: len(samples)]))
 
 
 def _median_neighbour_distance(features: torch.Tensor) -> torch.Tensor:

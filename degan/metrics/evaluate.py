@@ -24,12 +24,13 @@ from degan.data.base import Source, batch_size_for
 from degan.data.data_set import Reader, load_part
 from degan.data.shard import Shard
 from degan.errors import DataError, WeightsError
-from degan.metrics import feature_classifier, frechet, measures
+from degan.metrics import copies, feature_classifier, frechet, measures
 from degan.metrics.dinov2 import FAST_INPUT_SIDE, INPUT_SIDE, Dinov2
 from degan.metrics.measures import Features, FeatureSets
 from degan.metrics.metric import Metric
 from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
 from degan.models.conditional import RoundRobin
+from degan.settings.schema.data import SITE_DATASETS
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import metrics as table
 from degan.storage.runs.metrics import MetricKind, Network
@@ -48,7 +49,6 @@ log = logging.getLogger(__name__)
 MIN_SAMPLES_PER_FEATURE = 2
 # The default number of generated samples to evaluate, and with an entry of `run.metrics`; the first entry counts.
 DEFAULT_SAMPLES, SAMPLES_WITH = 5000, {"fd_dinov2": 500, "dinov2": table.LIKENESS_SAMPLES}
-
 _BATCH_SIZE = 250
 _FLOOR_SEED = 1009
 
@@ -79,6 +79,7 @@ class Evaluator:
     Attributes:
         count: the number of generated samples per evaluation.
         utility: the utility evaluator, for conditional generators.
+        nearest: the latest evaluation's samples that are nearest to training images, followed by these images.
 
     Raises:
         WeightsError: the weights file is missing or has a different architecture.
@@ -118,6 +119,7 @@ class Evaluator:
         self._valid = valid if valid is not None and len(valid) > 1 else None
         self.utility = UtilityEvaluator(read, settings, "" if train is None else train.data_digest, valid, self._device)
         self._floors: dict[str, Metric] = {}
+        self.nearest: torch.Tensor | None = None
 
     def _check_images(self, train: Source) -> None:
         if self._dinov2 and (not train.is_image or train.sample_shape[0] not in (1, 3)):
@@ -176,6 +178,7 @@ class Evaluator:
         metrics.append(Metric(table.CLASSES, float(self.classes), 0.0))
         metrics += self._measure_dinov2(sample)
         metrics = [*self._measure_likeness(sample), *metrics]
+        metrics += self._measure_copies(sample, is_finite=bool(generated))
         for network, reals in real_features.items():
             tests, features = reals.reference.values.shape
             if tests < MIN_SAMPLES_PER_FEATURE * features:
@@ -211,11 +214,34 @@ class Evaluator:
             self._floors[name] = self._measure(name, kind, network, self._real_features[network].real, 0.0)
         return self._floors[name]
 
-    @property
-    def nearest(self) -> torch.Tensor | None:
-        """The nearest pairs of samples and training images in the latest evaluation; None without DINOv2."""
-        comparison = self._dinov2_metrics or self._likeness
-        return comparison.pairs if comparison else None
+    @cached_property
+    def copy_check(self) -> copies.SourceCheck | None:
+        """None unless the data are the user's images, or `run.metrics` has a DINOv2 distance, which rewards copies."""
+        data = self._settings.data
+        if data.is_external or not (self._dinov2 or data.name in SITE_DATASETS):
+            return None
+        train = self._training_set()
+        return copies.SourceCheck(train, self._device) if train.is_image else None
+
+    @torch.no_grad()
+    def _measure_copies(self, sample: Sampler, is_finite: bool) -> list[Metric]:
+        check = self.copy_check
+        if check is None:
+            return []
+        started_at = time.perf_counter()
+        total = min(self.count, copies.SAMPLES)
+        count = check.count(sample, total)
+        self.nearest = check.pairs(count)
+
+        name = f"{table.COPIES.family}{total}_{table.COPIES_SOURCE}"
+        values = {
+            name: count.flagged.total() / total if is_finite else math.nan,
+            name + table.FLOOR: check.held_out_flagged / max(1, check.held_out),
+            table.SEARCHED + table.COPIES_SOURCE: check.searched,
+            table.HELD_OUT + table.COPIES_SOURCE: float(check.held_out),
+            table.EXACT_COPIES + table.COPIES_SOURCE: float(count.certain),
+        }
+        return _as_metrics(values, started_at, None)
 
     @torch.no_grad()
     def _measure_dinov2(self, sample: Sampler) -> list[Metric]:
@@ -263,22 +289,23 @@ class Evaluator:
 
     # --- features -------------------------------------------------------------------------------
 
+    def _training_set(self) -> Source:
+        if self._train is None:
+            self._train = load_part(self._reader, self._settings.data, self._settings.image_size, "train")
+        return self._train
+
     @cached_property
     def _real_features(self) -> dict[Network, RealFeatures]:
         """The features of the test set and of the training samples, from each network."""
         data, test = self._settings.data, self._test
         if self._inception is not None and not test.is_image:
             raise WeightsError(f"Inception needs images, data.name={data.name} has points; leave the weights file out")
-        train = (
-            self._train
-            if self._train is not None
-            else load_part(self._reader, data, self._settings.image_size, "train")
-        )
-        self._train = None
+        train = self._training_set()
         self._check_images(train)
         train.check_unchanged(test.data_digest)
-        # Cache both before the test set is released.
-        _ = self.classes, self.sample_shape
+        # Cache these before the data is released.
+        _ = self.classes, self.sample_shape, self.copy_check
+        self._train = None
         del self._test
         self._classifier = feature_classifier.load_or_train(train).to(self._device)
         if self._dinov2:
@@ -311,7 +338,6 @@ class Evaluator:
                 self.count,
                 self._settings.conditional,
                 self._settings.run.evaluate_reals,
-                self._settings.data.flip,
                 batch_size,
             )
 

@@ -20,8 +20,8 @@ from degan.utils.advancing import counted
 THUMBNAIL_SIDE, NEIGHBOUR, DUPLICATE_RATIO = 16, 10, 0.4
 # The search for a leak takes at most this many images of each part.
 MAX_LEAK_TRAIN_IMAGES, MAX_LEAK_TEST_IMAGES = 20_000, 500
-# In a training set up to this size, the search for copies covers every image.
-MAX_FULL_SEARCH = 1024
+# The split chooses among at least this many images.
+MIN_CANDIDATES = 1024
 _BATCH_SIZE, _SEED, _ROUNDING = 250, 1021, 0.003
 
 
@@ -31,14 +31,10 @@ class Split(NamedTuple):
     Attributes:
         reference: what samples are compared with.
         real: what stands in for the samples of a perfect generator; empty if there are too few images.
-        share: the fraction of the training set that the two contain or duplicate.
-        duplicates: the images that were left out because they nearly duplicate another.
     """
 
     reference: np.ndarray
     real: np.ndarray
-    share: float
-    duplicates: np.ndarray
 
 
 def split(train: Source, max_reference: int, max_real: int, is_balanced: bool) -> Split:
@@ -51,7 +47,7 @@ def split(train: Source, max_reference: int, max_real: int, is_balanced: bool) -
     if is_balanced:
         order = order[np.argsort(occurrences(train.labels[order]), kind="stable")]
     # Twice what is needed, since some are duplicates.
-    candidates = order[: max(3 * max_reference, 6 * max_real, MAX_FULL_SEARCH)]
+    candidates = order[: max(3 * max_reference, 6 * max_real, MIN_CANDIDATES)]
     thumbnails = _thumbnails(train, candidates)
     distinct = candidates[~_duplicates(thumbnails, thumbnails).tril(-1).any(dim=1).numpy()]
 
@@ -61,8 +57,7 @@ def split(train: Source, max_reference: int, max_real: int, is_balanced: bool) -
     reference, real = distinct[~is_real][:max_reference], distinct[is_real][:max_real]
     if min(len(reference), len(real)) <= PRECISION_K:
         reference, real = distinct[:max_reference], distinct[:0]
-    share = (len(reference) + len(real)) * len(candidates) / (len(distinct) * len(train))
-    return Split(reference, real, share, np.setdiff1d(candidates, distinct))
+    return Split(reference, real)
 
 
 def groups_of(source: Source) -> np.ndarray:

@@ -17,8 +17,8 @@ import numpy as np
 
 from degan.features.privacy.cards import INHERITED, Guarantee
 from degan.metrics import intervals
+from degan.metrics.copies import CopyCount
 from degan.storage.runs.environment import version_of
-from degan.synthetic.copies import CopyCheck
 from degan.synthetic.drawing import StoredGenerator
 from degan.synthetic.membership import MIN_PAIRS, Membership
 from degan.synthetic.reals import RealImages
@@ -44,7 +44,7 @@ _NO_GUARANTEE = (
     "the images anonymous. Treat the set as derived from the training data."
 )
 _NOT_ON_CARD = "the following checks read the real images, so they have no guarantee and are not on the card:"
-_ORDINALS = "second", "third", "fourth", "fifth", "sixth", "seventh", "eighth"
+_ORDINALS = "second", "third", "fourth"
 _NO_DATA = "The training data was not available when the set was written."
 
 
@@ -55,7 +55,6 @@ class DatasetCard:
     Attributes:
         folders: the name of each class's folder.
         counts: by label, the number of images.
-        is_filtered: whether near-copies were dropped.
         guarantee: the generator's privacy guarantee, possibly inherited from its training data.
     """
 
@@ -65,8 +64,7 @@ class DatasetCard:
     suffix: str = ".png"
     counts: Counter[int] = field(default_factory=Counter)
     reals: RealImages | None = None
-    copies: CopyCheck | None = None
-    is_filtered: bool = False
+    copies: CopyCount | None = None
     membership: Membership | None = None
     utility: Utility | None = None
     guarantee: Guarantee | None = None
@@ -171,30 +169,31 @@ class DatasetCard:
         yield "\n".join(rows)
 
     def _copies(self) -> Iterator[str]:
-        check = self.copies
-        if check is None or self.reals is None:
+        count = self.copies
+        if count is None or self.reals is None:
             yield f"**Not checked.** {_NO_DATA} The set may contain copies of training images."
             return
 
-        yield describe_copies(check, self.is_filtered)
-        if memorised := sorted(check.memorised):
+        check = count.check
+        yield describe_copies(count, is_filtered=not self.sampler.settings.has_epsilon)
+        if memorised := sorted(count.memorised):
             yield (
                 f"**The generator has memorised {', '.join(_code(self.folders[label]) for label in memorised)}.** Most "
                 f"of its samples there are near-copies, so their threshold is {check.strict_threshold:.2f}. Those that "
                 "pass may still be poor copies."
             )
-        calibration = "There were no held-out images to calibrate the threshold."
+        calibration = "There were too few different images to calibrate the threshold."
         if check.held_out:
             calibration = (
-                f"The threshold is calibrated on {check.held_out:,} held-out real images, of which it flags "
+                f"The threshold is calibrated on {check.held_out:,} real images, each held out in turn, and flags "
                 f"{check.held_out_flagged / check.held_out:.1%}. That only estimates the share of false alarms, so the "
                 "two counts are compared by Fisher's exact test."
             )
         yield (
-            f"Each sample was compared with {len(self.reals.training.labels):,} training images, in pixels at a size "
-            "of at most 32 x 32, under flips, quarter turns and shifts of up to an eighth of a side. It is a near-copy "
-            f"if its distance from the nearest one is below {check.threshold:.2f} times that from the "
-            f"{_ORDINALS[check.rank - 2]} nearest. {calibration}"
+            f"Each sample was compared with {len(self.reals.training.labels):,} training images, in pixels and in "
+            "band-pass features, at a size of at most 32 x 32, under flips, quarter turns and shifts of up to an "
+            f"eighth of a side. It is a near-copy if its distance from the nearest one is below {check.threshold:.2f} "
+            f"times that from the {_ORDINALS[check.rank - 2]} nearest. {calibration}"
         )
 
     def _membership(self) -> Iterator[str]:
@@ -233,20 +232,20 @@ class DatasetCard:
         if self.reals is not None and not self.reals.is_verified:
             items.append("That the real images are those of the training: the run records no digest of them.")
         items += [
-            "Copies that are scaled, rotated by other angles, recoloured or partial, such as burnt-in text.",
+            "Copies that are scaled, rotated by other angles or partial, such as burnt-in text.",
             "Stronger attacks, attacks with the generator's weights, and what the set reveals about a population.",
             "Whether the images are correct in their field, or fit for any decision about a person.",
         ]
         yield "\n".join(f"* {item}" for item in items)
 
 
-def describe_copies(check: CopyCheck, is_filtered: bool) -> str:
-    flagged, checked = check.flagged.total(), check.checked.total()
+def describe_copies(count: CopyCount, is_filtered: bool) -> str:
+    flagged, checked = count.flagged.total(), count.checked.total()
     share = f"{flagged:,} of {checked:,} samples ({flagged / checked:.1%})"
     found = f"{share} are near-copies of training images"
     if not flagged:
         return f"{found}."
-    if not check.is_finding:
+    if not count.is_finding:
         dropped = ", and dropped" if is_filtered else ""
         return f"No sign of copying: {share} were flagged{dropped}, no more than the check's false alarms explain."
     return f"{found}, and were dropped." if is_filtered else f"{found}, and **are in this set**."

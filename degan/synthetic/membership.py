@@ -15,8 +15,8 @@ import numpy as np
 import torch
 
 from degan.features.attack.measures import Trial, membership
+from degan.metrics.nearest import NearestIndex, small
 from degan.synthetic.drawing import StoredGenerator
-from degan.synthetic.nearest import NearestIndex, small
 from degan.synthetic.reals import RealImages
 from degan.utils.seeds import spawn_seed
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -14,16 +14,17 @@ from degan.data.data_set import reading_once
 from degan.data.names import few
 from degan.errors import UsageError
 from degan.features.privacy import cards, run_units
+from degan.metrics.copies import CopyCheck, CopyCount
+from degan.metrics.nearest import small
 from degan.settings.schema.data import Data
 from degan.storage.artifacts import samples
 from degan.storage.artifacts.animation import write_animation
 from degan.storage.artifacts.samples import SampleStream
 from degan.synthetic import membership, usefulness
 from degan.synthetic.card import DatasetCard, describe_copies
-from degan.synthetic.copies import CopyCheck, Replacer
 from degan.synthetic.drawing import StoredGenerator
-from degan.synthetic.nearest import small
 from degan.synthetic.reals import RealImages
+from degan.synthetic.replacer import Replacer
 
 _WRITERS = {
     "png": samples.write_grid,
@@ -47,6 +48,7 @@ class SampleRequest:
         run: the run folder or export that has the generator.
         kind: png, npz, animation, folder or dataset.
         labels: the classes to draw, round-robin.
+        drop_copies: whether near-copies must be replaced; a dataset replaces them whenever it can.
         data: where the training data is; None for the run's own location.
         interpolate: as in `draw`.
     """
@@ -95,7 +97,7 @@ def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[
     if request.drop_copies and not stream.are_images:
         raise UsageError("--drop-copies compares images, and the samples are points; leave it out")
 
-    card = DatasetCard(sampler, request.seed, stream.folders, stream.suffix, is_filtered=request.drop_copies)
+    card = DatasetCard(sampler, request.seed, stream.folders, stream.suffix)
     given_up: list[int] = []
     card.guarantee = _guarantee(sampler, request, note) if is_dataset else None
     # Synthetic training data needs no protection, and is no measure of utility.
@@ -103,12 +105,14 @@ def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[
     if ((is_dataset and not is_inherited) or request.drop_copies) and (
         reals := _load_real_images(sampler, request, note)
     ):
-        card.reals, card.copies = reals, CopyCheck(reals, sampler.device)
-        if request.drop_copies:
+        patients = None if reals.patients is None else reals.patients[0]
+        card.reals = reals
+        card.copies = CopyCount(CopyCheck(reals.training, patients, sampler.device))
+        if sampler.settings.has_epsilon:
+            stream = replace(stream, batches=_counting(card.copies, batches))
+        else:
             replacer = Replacer(card.copies, sampler, request.labels, request.seed)
             stream, given_up = replace(stream, batches=replacer.replace_copies(batches)), replacer.given_up
-        else:
-            stream = replace(stream, batches=card.copies.counting(batches))
 
     if is_dataset:
         _write_dataset(request.path, stream, card)
@@ -125,6 +129,12 @@ def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[
     if is_dataset:
         return [*values, *card.summary()]
     return values + ([] if card.copies is None else [f"copy check: {describe_copies(card.copies, is_filtered=True)}"])
+
+
+def _counting(count: CopyCount, batches: Iterable[Batch]) -> Iterator[Batch]:
+    for batch in batches:
+        count.flag(batch)
+        yield batch
 
 
 def _written(request: SampleRequest, stream: SampleStream) -> Iterator[Path]:
@@ -178,8 +188,6 @@ def _notes(request: SampleRequest, stream: SampleStream, card: DatasetCard, give
         card = replace(card, copies=None, reals=None)
     if card.copies is not None and (memorised := [names[label] for label in sorted(card.copies.memorised)]):
         yield f"the generator has memorised {few(memorised)}; samples that pass the check may be poor copies"
-    elif card.copies is not None and card.copies.is_finding and not request.drop_copies:
-        yield "the dataset contains near-copies of training images; --drop-copies replaces them"
     if card.reals is not None and card.reals.other_sites:
         yield "only this site's images were checked; the samples may contain copies of other sites' images"
 

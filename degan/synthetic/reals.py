@@ -6,19 +6,17 @@ from dataclasses import dataclass
 
 import msgspec
 import numpy as np
-import torch
 
-from degan.data.base import Batch, Source, batch_size_for
+from degan.data.base import Batch
 from degan.data.sharding import split
 from degan.datasets import load, prepare
 from degan.errors import UsageError
+from degan.metrics.copies import read_small
 from degan.metrics.rows import Cases
 from degan.settings.schema.data import Data
 from degan.synthetic.drawing import StoredGenerator
-from degan.synthetic.nearest import small
 
 _MAX_HELD_OUT = 5000
-_CHUNK = 256
 
 
 @dataclass(frozen=True)
@@ -70,15 +68,9 @@ class RealImages:
         trained = random.permutation(np.unique(np.concatenate(shards)))
         held_out = random.permutation(len(test))[:_MAX_HELD_OUT]
         return cls(
-            training=_read(train, trained),
-            held_out=_read(test, held_out),
+            training=read_small(train, trained),
+            held_out=read_small(test, held_out),
             other_sites=0 if is_alone or settings.splits_one_dataset else settings.max_workers - 1,
             is_verified=sampler.data_digest is not None,
             patients=(Cases(train, trained).patients, Cases(test, held_out).patients),
         )
-
-
-def _read(source: Source, indices: np.ndarray) -> Batch:
-    step = batch_size_for(_CHUNK, source.sample_shape)
-    chunks = [small(source.take(indices[start : start + step])) for start in range(0, len(indices), step)]
-    return Batch(torch.cat(chunks) if chunks else torch.empty(0), torch.from_numpy(source.labels[indices]))

@@ -12,8 +12,8 @@ from degan.core.runtime.peer_runner import weight_blocks
 from degan.data import contents
 from degan.data.base import PointSource
 from degan.features.study.relay.relay_queue import RelayQueue
-from degan.synthetic import reals
-from degan.synthetic.nearest import CANDIDATES, NearestIndex
+from degan.metrics.copies import read_small
+from degan.metrics.nearest import CANDIDATES, NearestIndex
 from degan.training.transfers import any_nonzero
 from peers.bus.redis.tls import Access
 from tests.support import servers
@@ -62,7 +62,7 @@ def test_each_sample_has_the_digest_that_it_has_alone():
 def test_real_images_keep_their_order_and_their_labels():
     images, indices = torch.rand(SIZE, 1, 4, 4), np.array([9, 0, 4, 10, 2, 7, 5])
     source = SimpleNamespace(sample_shape=(1, 4, 4), take=images.__getitem__, labels=np.arange(SIZE))
-    found = reals._read(source, indices)
+    found = read_small(source, indices)
     assert torch.equal(found.samples, images[indices]) and found.labels.tolist() == indices.tolist()
 
 

@@ -80,9 +80,9 @@ MUTANTS = (
     ),
     Mutant(
         "one exact copy is a false alarm",
-        "degan/synthetic/copies.py",
-        "bool(self.certain or self.memorised)",
-        "bool(self.memorised)",
+        "degan/metrics/copies.py",
+        "self.certain > 0 or ",
+        "",
         COPIES,
     ),
 )

@@ -28,8 +28,8 @@ BLOCKS = (
     "degan.metrics.utility._INFERENCE_BATCH",
     "degan.metrics.utility_evaluator._BATCH_SIZE",
     "degan.prediction.predictor._BATCH_SIZE",
-    "degan.synthetic.nearest._CPU_BLOCK",
-    "degan.synthetic.reals._CHUNK",
+    "degan.metrics.nearest._CPU_BLOCK",
+    "degan.metrics.copies._BATCH_SIZE",
     "degan.training.summed.BATCH_SIZE",
     "degan.training.transfers.BLOCK_VALUES",
 )

@@ -8,9 +8,10 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from degan.data.base import Source
+from degan.data.base import Batch, Source
 from degan.datasets import load
 from degan.metrics import utility
+from degan.metrics.copies import CopyCount, SourceCheck
 from degan.metrics.dinov2 import FAST_INPUT_SIDE, Dinov2
 from degan.metrics.dinov2_metrics import Likeness
 from degan.settings import Experiment
@@ -31,6 +32,7 @@ class Judge:
         self.train, self._test = (load(settings.data, settings.image_size, part) for part in ("train", "test"))
         network = Dinov2(torch.device("cpu"), FAST_INPUT_SIDE)
         self._likeness = Likeness(network, self.train, None, count=samples)
+        self._copy_check = SourceCheck(self.train)
         self._count = samples
         self._labels = torch.as_tensor(np.random.default_rng(0).choice(self.train.labels, UTILITY_SAMPLES))
         self._latents = torch.randn(UTILITY_SAMPLES, settings.gan.latent, generator=torch.Generator().manual_seed(0))
@@ -43,6 +45,8 @@ class Judge:
         samples, labels = sample(self._latents[:count], self._labels[:count]), self._labels[:count]
         values = self._likeness.measure([samples[: self._count]])
         metrics = {name.replace(str(self._count), ""): round(value, 3) for name, value in values.items()}
+        is_copy = CopyCount(self._copy_check).flag(Batch(samples[: self._count], labels[: self._count]))
+        metrics["copies"] = round(float(is_copy.float().mean()), 3)
         if final_image:
             save_png(final_image, grid(torch.cat([samples[labels == label][:8] for label in labels.unique()]), 8))
             metrics["utility"] = utility_of(samples, labels, self._test)

@@ -30,7 +30,7 @@ from degan.training import schedule
 BATCHES_PER_TIMING = 300
 # The choices of the plan, which a row records.
 CHOICES = "model.width", "data.batch_size", "recipe_exchange", "mode.parts", "mode.slack", "mode.local_time_s"
-METRICS = "fd", "recall", "precision", "variety", "copies"
+METRICS = "fd", "recall", "precision", "variety"
 
 
 class Contestant(NamedTuple):
@@ -94,7 +94,7 @@ def choices_of(settings: Experiment) -> Values:
 def metrics_of(measured: dict[str, float]) -> dict[str, float]:
     """The judge's metrics that a row records, with short names."""
     metrics = {name: measured[f"{name}_dinov2_fast"] for name in METRICS}
-    return metrics | {name: value for name, value in measured.items() if name == "utility"}
+    return metrics | {name: value for name, value in measured.items() if name in ("copies", "utility")}
 
 
 def points_of(

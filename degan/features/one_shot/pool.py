@@ -23,6 +23,7 @@ import torch
 from degan.data.base import to_floats
 from degan.errors import UsageError
 from degan.features.one_shot.makers import SyntheticBatch
+from degan.metrics.copies import CopyCheck, crossed_out
 from degan.storage.artifacts.image_grids import grid, to_uint8
 from degan.storage.runs.lines import read_lines
 from degan.utils.atomic import write_atomically
@@ -97,7 +98,7 @@ class ImagePool:
             self._memmap("labels.i2")[chosen].astype(np.int64)
         )
 
-    def overview(self, columns: int) -> np.ndarray:
+    def overview(self, columns: int, check: CopyCheck | None = None) -> np.ndarray:
         """The first images of each class as one image, uint8 (height, width, 3); the pool is not empty.
 
         Each class is a row. If each batch comes from one teacher, the columns are grouped by teacher. A teacher's
@@ -105,6 +106,7 @@ class ImagePool:
 
         Args:
             columns: the maximum number of images per class; each teacher gets at least one column.
+            check: finds the near-copies, which are crossed out.
         """
         makers = np.repeat([int(line.get("teacher") or 0) for line in self.lines], self._size)
         labels = np.array(self._memmap("labels.i2"))
@@ -117,7 +119,7 @@ class ImagePool:
                 slots[: len(matching)] = matching
         images, _ = self.take(indices.clip(min=0).ravel())
         images[torch.from_numpy(indices.ravel() < 0)] = -1
-        return grid(images, len(teachers) * per_teacher)
+        return grid(crossed_out(images, check), len(teachers) * per_teacher)
 
     def answers(self, chosen: np.ndarray) -> torch.Tensor:
         """The teachers' logits for some images, float32 (k, classes)."""

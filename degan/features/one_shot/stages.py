@@ -33,8 +33,10 @@ from degan.features.one_shot.parts import build_gan, bundle_sizes
 from degan.features.one_shot.pool import ImagePool, pixels_of
 from degan.features.one_shot.student import FOLDER, Student
 from degan.features.one_shot.teachers import Teacher, TeacherEnsemble
+from degan.metrics.copies import SourceCheck
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.models.evaluating import evaluating
+from degan.settings.schema.data import SITE_DATASETS
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import Inversion, OneShot
 from degan.storage.artifacts.image_grids import save_png
@@ -102,6 +104,7 @@ class Stages:
         self._teachers = [Teacher(settings, bundle, shape, device) for bundle in bundles]
         self._ensemble = TeacherEnsemble(self._teachers, self._rules.ensemble)
         classes = len(bundles[0].counts)
+        self._user_images = own.source if own is not None and settings.data.name in SITE_DATASETS else None
         own = own if self._rules.own_data else None
         self._check_weights(classes, own)
         self._pool = ImagePool(home, self._rules.batch, shape, classes)
@@ -237,7 +240,8 @@ class Stages:
         results = {"rows": rows, "confusion": confusion, "epochs": self._student.lines, "batches": self._pool.lines}
         write_atomically(self._home / FOLDER / RESULTS, json.dumps(results) + "\n")
         if len(self._pool):
-            save_png(self._home / f"fakes-{self._settings.run.steps:06d}.png", self._pool.overview(COLUMNS))
+            check = None if self._user_images is None else SourceCheck(self._user_images, self._device)
+            save_png(self._home / f"fakes-{self._settings.run.steps:06d}.png", self._pool.overview(COLUMNS, check))
         for row in rows:
             self._log(f"{row['who']}: accuracy {row['accuracy']:.1%}")
 

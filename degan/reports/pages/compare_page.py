@@ -20,7 +20,7 @@ from degan.reports.page import render_page, write_page
 from degan.reports.pages import compare_data, cross_validation
 from degan.reports.pages.compare_data import ComparedRun, Group, by_data
 from degan.reports.pages.compare_tables import groups_table, runs_table, settings_table
-from degan.reports.sections.samples import has_private_reals
+from degan.reports.sections.samples import has_copies, has_private_reals
 from degan.reports.text import byte_size, count, finite, many, metric_label, or_dash, short, word
 from degan.storage.runs import facts, images, metrics
 from degan.storage.runs.facts import EvaluationPoint
@@ -112,7 +112,8 @@ def _styles(groups: Sequence[Group], drawn: Sequence[ComparedRun]) -> dict[str, 
 
 def _samples(best_first: Sequence[ComparedRun], anchor: str, budget_bytes: int) -> Iterator[Block]:
     """Real samples, and the newest samples of as many of the best runs as fit."""
-    paths = [(entry, path) for entry in best_first if (path := images.newest_samples(entry.run.folder))]
+    shown = [entry for entry in best_first if not (has_private_reals(entry.run) and has_copies(entry.run))]
+    paths = [(entry, path) for entry in shown if (path := images.newest_samples(entry.run.folder))]
     fitting: list[CaptionedImage] = []
     for entry, path in paths[:MAX_IMAGES]:
         image = RunImage(path.stem, images.read_png(path))

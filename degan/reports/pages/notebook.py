@@ -5,6 +5,7 @@ from __future__ import annotations
 from degan.reports.assessment import status_of
 from degan.reports.page import render
 from degan.reports.pages.run_page import render_report, render_sections
+from degan.reports.sections import samples
 from degan.reports.text import finite, join_dotted, metric_label
 from degan.storage.runs import facts, state
 from degan.storage.runs.folder import Run
@@ -20,7 +21,9 @@ def cell_output(run: Run) -> str:
         (metric_label(name), finite(curve[0].value), finite(curve[-1].value)) for name, curve in curves.items() if curve
     ]
 
-    parts = {name: html for name, html in render_sections(run, SHOWN_SECTIONS).items() if html}
+    # A notebook is shared with its outputs.
+    shown = samples.without_reals(run) if samples.has_private_reals(run) else run
+    parts = {name: html for name, html in render_sections(shown, SHOWN_SECTIONS).items() if html}
     page = render_report(run, parts)
     return render(
         "notebook.html",

@@ -10,7 +10,7 @@ from degan.reports.text import count, join_dotted, many, short, word
 from degan.settings.schema.data import SITE_DATASETS
 from degan.storage.runs import facts, metrics, symptoms
 from degan.storage.runs.folder import NEAREST, REALS, Run, worker_folders
-from degan.storage.runs.images import RunImage
+from degan.storage.runs.images import FAKES_GLOB, RunImage
 from degan.storage.runs.snapshots import snapshots_of
 from degan.utils.grouping import grouped
 
@@ -38,6 +38,8 @@ def sample_slider(run: Run) -> list[Block]:
     notes = []
     if run.sample_grids_left_out:
         notes.append(f"{many(run.sample_grids_left_out, 'image')} in between not shown; they are in the run folder.")
+    if metrics.HELD_OUT + metrics.COPIES_SOURCE in run.measures:
+        notes.append("A cross replaces a sample that is close to a training image.")
     if any(len(snapshots_of(home)) > 1 for home in worker_folders(run.folder).values()):
         notes.append("`degan generate RUN --step N` draws from an earlier model.")
     block = SampleSlider(frames, reals, " ".join([*notes, _row_names(run)]).strip())
@@ -51,8 +53,19 @@ def has_private_reals(run: Run) -> bool:
     return run.experiment is None or run.experiment.data.name in SITE_DATASETS
 
 
+def has_copies(run: Run) -> bool:
+    """Whether the newest evaluation of any worker shows that its generator copies."""
+    newest = facts.newest_evaluations(run, metrics.COPIES)
+    return any(symptoms.shows_copies(run, name, worker) for worker, (_, name, _) in newest.items())
+
+
 def without_reals(run: Run) -> Run:
-    """Return a copy of the run without any image that shows real samples."""
+    """Return a copy of the run without any image that shows real samples.
+
+    If the generator copies, its other samples may be copies that the check has missed, so they are left out too.
+    """
+    if has_copies(run):
+        return replace(run, sample_grids=[], newest={}, nearest={})
     return replace(run, sample_grids=[image for image in run.sample_grids if not image.is_reals], nearest={})
 
 
@@ -61,10 +74,14 @@ def left_out(run: Run) -> list[Block]:
     files = [REALS] if any(image.is_reals for image in run.sample_grids) else []
     if run.nearest:
         files.append(f"wN/{NEAREST}")
+    what = "the real images"
+    if has_copies(run):
+        files.append(FAKES_GLOB)
+        what += ", and the samples, because the generator copies"
     if not files:
         return []
     where = f"They are in the run folder ({', '.join(files)}); degan report --real-images adds them."
-    return [Heading("Real images"), f"This page has no real images, so that it can be sent on. {where}"]
+    return [Heading("Real images"), f"This page leaves out {what}. {where}"]
 
 
 def _has_only_reals(run: Run) -> bool:
@@ -113,14 +130,14 @@ def nearest(run: Run) -> list[Block]:
     ]
     return [
         Heading("Nearest training images"),
-        "Top row: the samples of the newest evaluation that are nearest to a training image, by DINOv2's features. "
+        "Top row: the samples of the newest evaluation that are nearest to a training image. "
         "Bottom row: those training images. Everyone who gets this page sees them.",
         Grid(shown, "wide"),
     ]
 
 
 def _copies_caption(run: Run, worker: int) -> str:
-    name = next(iter(facts.metric_names(run, metrics.COPIES)), "")
+    _, name, _ = facts.newest_evaluations(run, metrics.COPIES).get(worker, (0, "", None))
     copies = facts.summarise_metric(run, name, worker).last
     floor = facts.summarise_metric(run, name + metrics.FLOOR, worker).last
     is_chance = copies and floor is not None and not symptoms.shows_copies(run, name, worker)

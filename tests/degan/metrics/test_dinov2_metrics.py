@@ -1,4 +1,4 @@
-"""The distance in DINOv2's features, and the search for copies."""
+"""The distance in DINOv2's features."""
 
 import math
 
@@ -42,19 +42,11 @@ def test_new_pictures_are_at_the_floor_and_repeated_ones_far_above(likeness):
     assert new["fd100_dinov2"] == pytest.approx(new["fd100_dinov2_floor"], rel=0.2)
     assert repeated["fd100_dinov2"] > 3 * new["fd100_dinov2"]
     assert (new["variety100_dinov2"], repeated["variety100_dinov2"]) == pytest.approx((1, 0), abs=0.05)
-    assert new["copies100_dinov2"] == new["copies100_dinov2_floor"] == 0
-
-
-def test_a_single_changed_copy_is_counted_and_shown_with_its_original(likeness):
-    samples = NEW.clone()
-    samples[70] = 0.9 * TRAIN.take([123])[0]
-    assert likeness.measure(samples.split(60))["copies100_dinov2"] == 0.01
-    assert torch.equal(likeness.pairs[0], samples[70]) and torch.equal(likeness.pairs[8], TRAIN.take([123])[0])
 
 
 def test_samples_that_are_not_finite_have_no_figures(likeness):
     values = likeness.measure([NEW * math.nan])
-    assert math.isnan(values["fd100_dinov2"]) and math.isnan(values["copies100_dinov2"])
+    assert math.isnan(values["fd100_dinov2"])
 
 
 @pytest.mark.slow

@@ -108,7 +108,7 @@ def test_no_patient_and_no_duplicate_is_on_both_sides():
     # The first image has more copies than the search has neighbours.
     originals = np.concatenate([np.arange(90), np.arange(45), np.zeros(20, int)])
     split = real_images.split(source(one_class(155), 0, pixels_of(one_class(90), 1)[originals]), 1024, 512, False)
-    assert sorted(originals[np.concatenate([split.real, split.reference])]) == list(range(90)) and split.share == 1
+    assert sorted(originals[np.concatenate([split.real, split.reference])]) == list(range(90))
 
 
 @pytest.mark.parametrize("sizes", [(540, 60, 30, 9), (400, 0, 200, 0)], ids=["unbalanced", "some classes"])
@@ -125,34 +125,16 @@ def test_a_perfect_conditional_generator_scores_like_real_images(sizes):
 
 
 @pytest.mark.parametrize("leaked", [0, 29, 70])
-def test_a_leak_is_reported_and_changes_no_figure_and_hides_no_copy(leaked):
+def test_a_leak_is_reported_and_changes_no_figure(leaked):
     train, test = pixels_of(one_class(300), 1), pixels_of(one_class(100), 2)
     test[:leaked] = (train[:leaked] * 0.6 + 30).astype(np.uint8)
     train, test = source(one_class(300), 0, train), source(one_class(100), 0, test)
     made = samples(one_class(100))
-    made[:10] = 0.9 * train.take(np.arange(200, 210))
 
     values = Likeness(Pixels(), train, test, count=100).measure([made])
     assert values == Likeness(Pixels(), train, None, count=100).measure([made]) | {"leaked_test": leaked / 100}
-    assert values["copies100_dinov2_fast"] == 0.1 and values["copies100_dinov2_fast_floor"] < 0.05
     sentences = likeness.summary({"metric": name, "value": value} for name, value in values.items())
     assert (f"leaks ({leaked}% of its images" in sentences[-1]) == bool(leaked)
-
-
-@pytest.mark.parametrize("flips", [False, True])
-def test_in_a_small_set_a_copy_of_any_image_is_found(flips):
-    """Few images are compared, and the last twenty are paler duplicates, which the comparison leaves out."""
-    pixels = pixels_of(one_class(400), 1)
-    pixels[-20:] = pixels[:20] // 4 + 96
-    train = source(one_class(400), 0, pixels)
-    measure = Likeness(Pixels(), train, None, count=64, max_reference=64, flips=flips).measure
-    copies = train.take(np.arange(400))
-
-    values = measure([copies])
-    assert (values["copies400_dinov2_fast"], values["searched_dinov2_fast"]) == (1, 1)
-    assert values["reference_dinov2_fast"] == 64 and values["copies400_dinov2_fast_floor"] < 0.05
-    assert measure([copies[:-20].flip(-1)])["copies380_dinov2_fast"] == float(flips)
-    assert measure([samples(one_class(400))])["copies400_dinov2_fast"] < 0.05
 
 
 @pytest.mark.parametrize("images", [1, 2, 9])
@@ -177,7 +159,7 @@ def test_the_evaluator_matches_the_classes_that_a_generator_draws_and_ranks_by_t
     monkeypatch.setattr(evaluate.feature_classifier, "load_or_train", lambda train: untrained)
     monkeypatch.setattr(evaluate, "load_part", lambda *arguments: test)
     settings = config.load("digits", ["conditional=true", "run.metrics=[dinov2]", "run.evaluate_samples=null"])
-    fewer = config.load("digits", ["run.metrics=[dinov2]", "run.evaluate_reals=70", "data.flip=true"])
+    fewer = config.load("digits", ["run.metrics=[dinov2]", "run.evaluate_reals=70"])
     seeds = itertools.count(10)
 
     def draw(count):
@@ -191,7 +173,7 @@ def test_the_evaluator_matches_the_classes_that_a_generator_draws_and_ranks_by_t
 
     mirrored = evaluate.Evaluator(None, fewer, train=train).evaluate(lambda n: train.take(np.arange(n) % 200).flip(-1))
     values = {one.name: one.value for one in mirrored}
-    assert (values["reference_dinov2_fast"], values[f"copies{fewer.run.evaluate_samples}_dinov2_fast"]) == (70, 1)
+    assert (values["reference_dinov2_fast"], values["copies256_training"]) == (70, 1)
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ import config
 from degan.assemble import build_setup
 from degan.cli import generate
 from degan.metrics import dinov2, evaluate, utility
-from degan.synthetic.nearest import CANDIDATES, NearestIndex
+from degan.metrics.nearest import CANDIDATES, NearestIndex
 from tests.degan.test_on_device import SMALL, output_of, run_of
 from tests.support.devices import REAL, counted, on_device
 from tests.support.pretrained import need
@@ -44,7 +44,9 @@ def setup_on(device, tmp_path, network, *changes):
 
 
 @on_device
-def test_an_evaluation_has_the_metrics_of_the_cpu_and_fetches_no_samples(device, tmp_path):
+def test_an_evaluation_has_the_metrics_of_the_cpu_and_fetches_no_samples(device, tmp_path, monkeypatch):
+    monkeypatch.setattr("degan.metrics.copies.MAX_HELD_OUT", 10)
+    monkeypatch.setattr("degan.metrics.copies.SAMPLES", 64)
     found = []
     for one in ("cpu", device):
         network = Thumbnails()

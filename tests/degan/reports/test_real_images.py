@@ -1,13 +1,16 @@
 """A page that is sent on has none of the user's real images, unless the user asks for them."""
 
 import base64
+import json
 
 import numpy as np
 import pytest
 
 from degan.cli import report
 from degan.reports.pages.compare_page import write_comparison
+from degan.reports.pages.notebook import cell_output
 from degan.storage.artifacts.image_grids import save_png
+from degan.storage.runs.folder import read_run
 from tests.support.run_folders import make_run
 
 pytestmark = pytest.mark.slow
@@ -47,3 +50,20 @@ def test_only_a_public_dataset_is_shown_unasked(tmp_path, data, is_shown):
     write_comparison([one, other], tmp_path / "compare.html")
     for page in (tmp_path / "compare.html", report.write_report(one)):
         assert (reals[0] in page.read_text(encoding="utf-8")) == is_shown
+
+
+@pytest.mark.parametrize(("share", "is_shown"), [(0.01, True), (0.5, False)])
+def test_no_page_shows_the_samples_of_a_generator_that_copies(tmp_path, share, is_shown):
+    run, reals = with_images(tmp_path / "run", *OWN)
+    values = {"copies256_training": share, "copies256_training_floor": 0.01}
+    with (run / "metrics.jsonl").open("a") as file:
+        for name, value in values.items():
+            print(json.dumps({"step": 1000, "worker": 0, "metric": name, "value": value}), file=file)
+
+    other, _ = with_images(tmp_path / "other", *OWN)
+    for path in other.glob("**/fakes*.png"):
+        path.unlink()
+    write_comparison([run, other], tmp_path / "compare.html")
+    pages = [path.read_text(encoding="utf-8") for path in (report.write_report(run), tmp_path / "compare.html")]
+    for page in (*pages, cell_output(read_run(run))):
+        assert ("data:image/png" in page) == is_shown and reals[0] not in page

@@ -23,10 +23,10 @@ from degan.data.sharding import split
 from degan.datasets import load
 from degan.features.cellular.mixture_files import Mixture
 from degan.metrics import utility
+from degan.metrics.copies import CopyCheck
 from degan.settings.schema.data import Data
 from degan.storage.artifacts.image_grids import to_uint8
 from degan.synthetic import membership
-from degan.synthetic.copies import CopyCheck
 from degan.synthetic.drawing import StoredGenerator
 from degan.synthetic.reals import RealImages
 from degan.trained.saved import Saved
@@ -240,12 +240,16 @@ def test_all_readers_agree_on_a_dataset_and_its_card_has_nothing_of_the_machine(
 
 
 @pytest.mark.slow
-def test_both_checks_fire_on_a_generator_that_memorises(run, call, memorise, tmp_path):
-    memorise(1, 1, 1)
+def test_both_checks_fire_on_a_generator_that_memorises_and_its_dataset_has_no_copy(run, call, memorise, tmp_path):
+    memorise(0.8, 0.8, 0.8)
     _, err = call(run, "--dataset", "--count", 30, "--out", tmp_path)
     card = (tmp_path / "README.md").read_text(encoding="utf-8")
-    assert "30 of 30 samples" in card and "memorised" in err
+    assert "and were dropped" in card and "memorised" in err
     assert "AUROC 1.00" in card and "reveal which images" in card
+
+    training = to_uint8(load(Saved.load(run, 0).settings.data, SIDE, "train").take(range(90)).flip(3).roll(1, dims=2))
+    written = np.stack([np.asarray(Image.open(file)) for file in tmp_path.glob("*/*.png")])
+    assert len(written) == 30 and not (written[:, None] == training[..., 0]).all(axis=(2, 3)).any()
 
 
 @pytest.mark.slow
@@ -269,7 +273,7 @@ def test_copies_are_replaced_within_their_class_and_the_rest_stays(run, call, me
 
 @pytest.mark.slow
 def test_a_class_of_copies_gives_way_and_a_generator_of_copies_ends(run, call, memorise, tmp_path, monkeypatch):
-    monkeypatch.setattr("degan.synthetic.copies.MIN_TRIES", 64)
+    monkeypatch.setattr("degan.synthetic.replacer.MIN_TRIES", 64)
     memorise(0, 1, 0)
     _, err = call(run, "--dataset", "--drop-copies", "--count", 12, "--out", tmp_path / "x")
     assert sorted(row["class_index"] for row in rows_of(tmp_path / "x")) == ["0"] * 6 + ["2"] * 6
@@ -277,7 +281,7 @@ def test_a_class_of_copies_gives_way_and_a_generator_of_copies_ends(run, call, m
     assert "memorised `cat`" in (tmp_path / "x" / "README.md").read_text(encoding="utf-8")
 
     memorise(1, 1, 1)
-    assert "--drop-copies" in call(run, "--dataset", "--drop-copies", "--out", tmp_path / "y", code=2)[1]
+    assert "near-copies" in call(run, "--dataset", "--out", tmp_path / "y", code=2)[1]
     assert [path.name for path in tmp_path.iterdir()] == ["x"]
 
 
@@ -341,53 +345,6 @@ def joined(*batches: Batch) -> Batch:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("shape", [(3, 32, 32), (1, 28, 28), (1, 16, 24)])
-@pytest.mark.parametrize("duplicates", [1, 10])
-def test_changed_copies_are_found_and_new_images_are_not(shape, duplicates):
-    originals = noise(20, 0, shape)
-    # With duplicates, most held-out images are training images too.
-    held_out = joined(noise(5, 1, shape), *[originals] * (duplicates > 1))
-    check = CopyCheck(RealImages(joined(*[originals] * duplicates), held_out, 0, True))
-
-    images = originals.samples[:2]
-    changed = [images.flip(2), images.flip(3).roll((2, -1), dims=(2, 3)), 0.9 * images + 0.1]
-    changed += [images + 0.1 * noise(2, 2, shape).samples, *[images.rot90(dims=(2, 3))] * (shape[1] == shape[2])]
-    assert check.flag(Batch(torch.cat(changed), torch.zeros(2 * len(changed)))).all()
-    assert not check.flag(noise(10, 3, shape, label=1)).any()
-    assert not check.flag(Batch(torch.full((1, *shape), torch.nan), torch.ones(1))).any()
-
-
-@pytest.mark.slow
-def test_noisy_copies_are_found_in_classes_of_four_images():
-    def cells(count: int, seed: int) -> Batch:
-        labels = torch.arange(count) % 4
-        return Batch(0.8 * noise(4, 5).samples[labels] + 0.1 * noise(count, seed).samples, labels)
-
-    training = cells(16, 0)
-    check = CopyCheck(RealImages(training, cells(20, 1), 0, True))
-    assert not check.flag(cells(16, 3)).any()
-    assert check.flag(training._replace(samples=training.samples + 0.03 * noise(16, 2).samples)).all()
-
-
-def test_flat_samples_do_not_copy_the_flattest_image():
-    training = noise(20, 0, (1, 16, 16))
-    training.samples[0] *= 0.2
-    check = CopyCheck(RealImages(training, noise(20, 1, (1, 16, 16)), 0, True))
-    assert not check.flag(Batch(0.01 * noise(10, 2, (1, 16, 16)).samples, torch.zeros(10))).any()
-    assert not check.is_finding and check.flag(training).all()
-
-
-def test_poor_copies_are_flagged_in_a_class_that_is_mostly_copied():
-    training = noise(20, 0, (1, 16, 16))
-    check = CopyCheck(RealImages(training, noise(20, 1, (1, 16, 16)), 0, True))
-    poor = (training.samples + 1.1 * noise(20, 2, (1, 16, 16)).samples) / 2
-    poor = poor[~check.flag(Batch(poor, torch.arange(1, 21)))]
-
-    is_copy = check.flag(joined(Batch(poor, torch.zeros(len(poor))), training, training))
-    assert len(poor) > 2 and is_copy[: len(poor)].sum() > len(poor) / 2 and check.memorised == {0}
-
-
-@pytest.mark.slow
 def test_a_class_that_is_drawn_well_does_not_pass_for_membership():
     def images(faint: int, strong: int, seed: int) -> Batch:
         some = noise(faint, seed, (1, 4, 4))
@@ -406,10 +363,13 @@ def test_a_class_that_is_drawn_well_does_not_pass_for_membership():
 @pytest.mark.parametrize(("near", "exact", "is_finding"), [(1, 0, False), (4, 0, False), (60, 0, True), (0, 1, True)])
 def test_near_copies_are_a_finding_beyond_the_false_alarms(near, exact, is_finding, run, call, tmp_path, monkeypatch):
     """The held-out images score from 0.7 to 1, and the samples 0.9 unless they are flagged."""
-    scores = [torch.linspace(0.7, 1, 45), torch.tensor([0.5] * near + [0.0] * exact + [0.9] * (200 - near - exact))]
-    monkeypatch.setattr(CopyCheck, "_scores", lambda self, distances: scores.pop(0))
+    given = [torch.linspace(0.7, 1, 45), torch.tensor([0.5] * near + [0.0] * exact + [0.9] * (200 - near - exact))]
+
+    def scores(self, images, distances):
+        return (given.pop(0) if given else torch.full((len(images),), 0.9))[None]
+
+    monkeypatch.setattr(CopyCheck, "_scores", scores)
     monkeypatch.setattr(membership, "measure", lambda *arguments: None)
-    out, err = call(run, "--dataset", "--count", 200, "--out", tmp_path / "set")
-    assert ("contains near-copies" in err) == is_finding
+    out, _ = call(run, "--dataset", "--count", 200, "--out", tmp_path / "set")
     for text in out, (tmp_path / "set" / "README.md").read_text():
-        assert ("are in this set" in text, "No sign of copying" in text) == (is_finding, not is_finding)
+        assert ("and were dropped" in text, "No sign of copying" in text) == (is_finding, not is_finding)

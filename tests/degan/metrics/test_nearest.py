@@ -5,7 +5,7 @@ import itertools
 import pytest
 import torch
 
-from degan.synthetic import nearest
+from degan.metrics import nearest
 
 
 @pytest.mark.parametrize("side", [8, 16, 28, 32])

@@ -14,6 +14,8 @@ Comparing all windows with all images would take too long. So the search has thr
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import torch
 from torch.nn import functional as F
 
@@ -36,6 +38,13 @@ _DEVICE_QUERIES, _DEVICE_DISTANCES = 64, 2**26
 def small(images: torch.Tensor) -> torch.Tensor:
     """Clip images as they are saved, with NaN as black, and downsample them to at most 32 pixels."""
     return reduce(images.nan_to_num(-1.0).clamp(-1, 1))
+
+
+class Neighbours(NamedTuple):
+    """Each query's nearest images, ascending, on the index's device: both (queries, <= `CANDIDATES`)."""
+
+    distances: torch.Tensor
+    indices: torch.Tensor
 
 
 class NearestIndex:
@@ -64,14 +73,27 @@ class NearestIndex:
         self._coarse = torch.cat([-2 * rows, ones, squares], dim=1)
 
     def distances(self, queries: torch.Tensor) -> torch.Tensor:
-        """Return each query's distances to its nearest images, ascending, on the CPU: (queries, <= `CANDIDATES`)."""
-        images = _smooth(to_device(small(queries), self._centres.device))
-        batches = images.split(1 if images.is_cpu else _DEVICE_QUERIES)
-        return torch.cat([self._batch_distances(_orientations(batch)) for batch in batches]).cpu()
+        """The distances of `search`, on the CPU."""
+        return self.search(queries).distances.cpu()
 
-    def _batch_distances(self, views: torch.Tensor) -> torch.Tensor:
-        """`views` is (orientations, queries, C, H, W)."""
-        centres = self._centres[self._candidates(views)]
+    def search(self, queries: torch.Tensor, excluded: torch.Tensor | None = None) -> Neighbours:
+        """Find each query's nearest images; the pairs in `excluded`, bool (queries, images), are infinitely far."""
+        device = self._centres.device
+        images = _smooth(to_device(small(queries), device))
+        size = 1 if images.is_cpu else _DEVICE_QUERIES
+        found = []
+        for start in range(0, len(images), size):
+            batch = images[start : start + size]
+            penalties = torch.zeros(len(batch), len(self._centres), device=device)
+            if excluded is not None:
+                penalties.masked_fill_(to_device(excluded[start : start + size], device), torch.inf)
+            found.append(self._search_batch(_orientations(batch), penalties))
+        return Neighbours(*(torch.cat(parts) for parts in zip(*found, strict=True)))
+
+    def _search_batch(self, views: torch.Tensor, penalties: torch.Tensor) -> Neighbours:
+        """`views` is (orientations, queries, C, H, W); `penalties`, (queries, images), are added to the distances."""
+        indices = self._candidates(views, penalties)
+        centres = self._centres[indices]
         queries, candidates, values = centres.shape
         # Each is (orientations, queries, candidates or 1, shifts, shifts).
         kernels = centres.view(queries * candidates, -1, *self._size)
@@ -81,9 +103,10 @@ class NearestIndex:
 
         # A centre has mean 0, so a window's mean drops out of the products.
         squares = (variances - 2 * products / values).amin(dim=(0, 3, 4)) + centres.square().mean(dim=2)
-        return torch.sort(squares.clamp(min=0).sqrt()).values
+        distances, order = torch.sort(squares.clamp(min=0).sqrt() + penalties.gather(1, indices))
+        return Neighbours(distances, indices.gather(1, order))
 
-    def _candidates(self, views: torch.Tensor) -> torch.Tensor:
+    def _candidates(self, views: torch.Tensor, penalties: torch.Tensor) -> torch.Tensor:
         """Return the indices of the images that are nearest to a query's coarse windows: (queries, candidates)."""
         windows = self._coarse_windows(views)
         # An error of a pixel must be small beside a cell.
@@ -92,10 +115,10 @@ class NearestIndex:
         sparse = windows[:, :, start::step, start::step].flatten(1, 3)
         block = _CPU_BLOCK if views.is_cpu else _DEVICE_DISTANCES // sparse.shape[:2].numel()
         squares = torch.cat([(sparse @ images.T).amin(dim=1) for images in self._coarse.split(block)], dim=1)
-        shortlist = _lowest(squares, _SHORTLIST)
+        shortlist = _lowest(squares + penalties, _SHORTLIST)
 
         squares = (windows.flatten(1, 3) @ self._coarse[shortlist].mT).amin(dim=1)
-        return shortlist.gather(1, _lowest(squares, CANDIDATES))
+        return shortlist.gather(1, _lowest(squares + penalties.gather(1, shortlist), CANDIDATES))
 
     def _coarse_windows(self, views: torch.Tensor) -> torch.Tensor:
         """Return (queries, orientations, shifts, shifts, components + 2)."""
