@@ -25,13 +25,13 @@ class AuxiliaryGan:
     """Trains the auxiliary GAN."""
 
     def __init__(self, settings: Experiment, pair: GanPair, log: Callable[[str], None]):
-        self._optimiser, self._steps, self._pair = settings.optimiser, settings.run.steps, pair
+        self._optimiser, self._steps, self.pair = settings.optimiser, settings.run.steps, pair
         self._training = Training(settings, pair, log, steps=1)
 
     def train(self, step: int, batches: Sequence[Batch]) -> dict[str, float]:
         """Learn from the batches of a step; returns the losses of the last one."""
         # The worker's loop schedules only the learning rates of the worker's main networks.
-        self._pair.scale_rates(share(self._optimiser, step, self._steps))
+        self.pair.scale_rates(share(self._optimiser, step, self._steps))
         losses: dict[str, float] = {}
         remaining = iter(batches)
         for _ in range(len(batches) // self._optimiser.accumulate):
@@ -47,15 +47,15 @@ class AuxiliaryGan:
 
     def state(self) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
         """Arrays and values for a checkpoint."""
-        vectors, counters = self._pair.state()
-        random = {RANDOM_PREFIX + name: tensor.numpy() for name, tensor in self._pair.random_state().items()}
+        vectors, counters = self.pair.state()
+        random = {RANDOM_PREFIX + name: tensor.numpy() for name, tensor in self.pair.random_state().items()}
         return vectors | random, {"counters": counters}
 
     def load(self, arrays: dict[str, np.ndarray], values: dict[str, Any]) -> None:
         """Restore the result of `state`, ignoring unrelated arrays."""
-        vectors = {name: array for name, array in arrays.items() if name in self._pair.sizes}
-        self._pair.load(vectors, values["counters"])
+        vectors = {name: array for name, array in arrays.items() if name in self.pair.sizes}
+        self.pair.load(vectors, values["counters"])
         random = {
             name.removeprefix(RANDOM_PREFIX): array for name, array in arrays.items() if name.startswith(RANDOM_PREFIX)
         }
-        self._pair.load_random_state({name: torch.from_numpy(array) for name, array in random.items()})
+        self.pair.load_random_state({name: torch.from_numpy(array) for name, array in random.items()})

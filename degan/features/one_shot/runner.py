@@ -28,7 +28,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import OneShot
 from degan.training import names
 from degan.training.names import AVERAGE
-from degan.training.protocol import Learner
+from degan.training.protocol import Learner, SteppedLearner
 from degan.utils.command_names import resume_option
 from peers.bus.interface import Bus
 
@@ -118,7 +118,7 @@ class OneShotRunner(EndRunner):
 
         # The student needs only the bundles. A derived algorithm may need more, and repeats its last steps.
         settings, learner = self.context.settings, self.context.learner
-        if not self.bundles.is_kept or settings.mode.is_own:
+        if not self.bundles.is_kept or self.bundles.is_withheld or settings.mode.is_own:
             return step
         vectors = self.bundles.own().vectors
         learner.load({name: vectors[name] for name in learner.sizes if name in vectors}, {})
@@ -134,6 +134,10 @@ class OneShotRunner(EndRunner):
             return batches[-1]
 
         return super().step(step, draw, is_sync_point) | self._auxiliary_gan.train(step, batches)
+
+    def gan(self) -> SteppedLearner:
+        assert self._auxiliary_gan is not None, "the settings have given each worker a GAN"
+        return self._auxiliary_gan.pair
 
     def give(self) -> dict[str, np.ndarray]:
         vectors = super().give()
