@@ -25,9 +25,10 @@ import torch.nn.functional as F
 from degan.data.base import batch_size_for, sha256_of
 from degan.data.shard import Shard
 
-MIN_PATIENTS = 10
+# A mean of ten shows who took part. A class without a mean is generated without the shift, which costs little.
+MIN_PATIENTS = 100
 # The standard deviation of the noise on the sum over the patients; a pixel is in [-1, 1].
-NOISE_STD = 1.0
+NOISE_STD = 3.0
 # The maximum number of images read per class, and the batch size for reading them.
 MAX_IMAGES_PER_CLASS, READ_BATCH_SIZE = 512, 64
 # Checkpoint keys.

@@ -7,6 +7,7 @@ import torch
 from degan.data.base import ImageSource
 from degan.data.shard import Shard
 from degan.storage.artifacts import learner_state
+from degan.storage.artifacts.rebuilding import rebuild
 from degan.training import class_means
 from degan.training.class_means import ClassMeans
 from degan.training.gan_pair import GanPair
@@ -47,15 +48,15 @@ def rank(vectors):
 @pytest.mark.parametrize(
     ("numbers", "patients", "is_known"),
     [
-        (range(9), None, False),
-        (range(10), None, True),
-        (range(900), np.arange(900) % 9, False),
-        (range(1200), [0] * 1191 + list(range(1, 10)), True),
-        ([*range(9), *[0] * 30], None, False),
+        (range(99), None, False),
+        (range(100), None, True),
+        (range(900), np.arange(900) % 99, False),
+        (range(1200), [0] * 1101 + list(range(1, 100)), True),
+        ([*range(99), *[0] * 30], None, False),
     ],
-    ids=["nine", "ten", "slices of nine", "ten, one with most slices", "copies"],
+    ids=["99", "100", "slices of 99", "100, one with most slices", "copies"],
 )
-def test_a_mean_needs_ten_patients(numbers, patients, is_known):
+def test_a_mean_needs_a_hundred_patients(numbers, patients, is_known):
     means = ClassMeans.of(shard_of(numbers, patients=patients), LIKE)
     assert means.is_known.tolist() == [is_known, False]
     assert means.images.flatten(1).any(dim=1).tolist() == [is_known, False]
@@ -63,45 +64,55 @@ def test_a_mean_needs_ten_patients(numbers, patients, is_known):
 
 def test_every_patient_weighs_the_same(monkeypatch):
     monkeypatch.setattr(class_means, "NOISE_STD", 0.0)
-    means = ClassMeans.of(shard_of(range(39), patients=[0] * 30 + list(range(1, 10))), LIKE)
-    assert torch.allclose(means.images[0], (SMALL[:30].mean(dim=0) + SMALL[30:39].sum(dim=0)) / 10, atol=1e-6)
+    means = ClassMeans.of(shard_of(range(104), patients=[0] * 5 + list(range(1, 100))), LIKE)
+    assert torch.allclose(means.images[0], (SMALL[:5].mean(dim=0) + SMALL[5:104].sum(dim=0)) / 100, atol=1e-6)
 
 
-@pytest.mark.parametrize("count", [10, 300])
+@pytest.mark.parametrize("count", [100, 300])
 def test_two_runs_that_differ_by_an_image_give_more_noise_than_image(count):
     before, after = (ClassMeans.of(shard_of(range(n)), LIKE).images[0] for n in (count, count + 1))
     guess = (count + 1) * after - count * before
-    assert float((guess - SMALL[count]).std()) == pytest.approx(2**0.5, rel=0.15)
-    assert float((before - SMALL[:count].mean(dim=0)).std()) == pytest.approx(1 / count, rel=0.15)
+    assert float((guess - SMALL[count]).std()) == pytest.approx(3 * 2**0.5, rel=0.15)
+    assert float((before - SMALL[:count].mean(dim=0)).std()) == pytest.approx(3 / count, rel=0.15)
 
 
 def test_the_same_images_have_the_same_noise_unless_their_patients_differ():
-    plain = ClassMeans.of(shard_of(range(12)), LIKE).images[0]
-    assert torch.equal(ClassMeans.of(shard_of(range(11, -1, -1)), LIKE).images[0], plain)
-    merged = ClassMeans.of(shard_of(range(12), patients=[0, *range(11)]), LIKE).images[0]
-    assert float((12 * plain - 11 * merged - SMALL[:2].mean(dim=0)).std()) > 1
+    plain = ClassMeans.of(shard_of(range(102)), LIKE).images[0]
+    assert torch.equal(ClassMeans.of(shard_of(range(101, -1, -1)), LIKE).images[0], plain)
+    merged = ClassMeans.of(shard_of(range(102), patients=[0, *range(101)]), LIKE).images[0]
+    assert float((102 * plain - 101 * merged - SMALL[:2].mean(dim=0)).std()) > 1
 
 
 @pytest.mark.slow
 def test_all_messages_of_a_class_are_multiples_of_one_mean_also_after_a_resume_with_more_data():
-    shard = shard_of(range(21), np.repeat([0, 1], [12, 9]))
+    shard = shard_of(range(201), np.repeat([0, 1], [102, 99]))
     pair = pair_on(shard)
     first = sent(pair, shard, 4)
     assert rank(first[:, 0]) == 1 and not first[:, 1].any()
 
-    more = shard_of(range(23), np.repeat([0, 1, 0, 1], [12, 9, 1, 1]))
+    more = shard_of(range(203), np.repeat([0, 1, 0, 1], [102, 99, 1, 1]))
     resumed = pair_on(more)
     saved = learner_state.model_tensors(pair), learner_state.optimiser_tensors(pair), learner_state.counters(pair)
     learner_state.load(resumed, *saved)
     later = sent(resumed, more, 4)
     assert rank(torch.cat([first, later])[:, 0]) == 1
-    assert rank(later[:, 1]) == 1, "the class has ten patients now"
+    assert rank(later[:, 1]) == 1, "the class has a hundred patients now"
 
 
 def test_a_stored_checkpoint_without_the_means_resumes():
-    shard = shard_of(range(12))
+    shard = shard_of(range(102))
     pair, resumed = pair_on(shard), pair_on(shard)
     sent(pair, shard, 1)
     stored = {name: one for name, one in learner_state.optimiser_tensors(pair).items() if "class_means" not in name}
     learner_state.load(resumed, learner_state.model_tensors(pair), stored, learner_state.counters(pair))
     assert torch.equal(sent(resumed, shard.rewound(), 2), sent(pair, shard.rewound(), 2))
+
+
+def test_the_network_of_an_export_has_the_shifts_but_not_the_sums():
+    shard = shard_of(range(102))
+    pair = pair_on(shard)
+    sent(pair, shard, 1)
+    stored = pair.modules["generator"].state_dict()
+    exported = rebuild(pair.settings, (1, 32, 32), 2, stored).state_dict()
+    assert stored["class_image_sums"].any() and exported["class_image_shifts"].any()
+    assert not exported["class_image_sums"].any() and not exported["class_image_counts"].any()
