@@ -20,17 +20,24 @@ import tempfile
 import time
 from pathlib import Path
 
+import msgspec
 import numpy as np
 import torch
 
 import config
-from degan.data.sharding import split
+from degan.core.runtime.site_generator import find_copying, without_small_classes
+from degan.data.base import Source
+from degan.data.sharding import class_counts, split
 from degan.datasets import load
 from degan.features.arena import world
 from degan.features.arena.conditions import Conditions
 from degan.features.arena.world.workers import World
 from degan.metrics import utility
+from degan.metrics.copies import SourceCheck
+from degan.settings.schema.data import Own
 from degan.storage.artifacts.image_grids import grid, save_png
+from degan.training import names
+from degan.training.gan_pair import GanPair
 
 CLASSES, SAMPLES, TEST_IMAGES, GAUSSIAN_DIRECTIONS = 8, 1200, 150, 20
 # Title, training images of a class, and the split.
@@ -38,6 +45,7 @@ SPLITS = {
     "disjoint": ("two classes a site", 450, "{kind: classes, groups: [[0, 1], [2, 3], [4, 5], [6, 7]]}"),
     "dirichlet": ("Dirichlet 0.3", 450, "{kind: dirichlet, alpha: 0.3, min_samples: 32}"),
     "small": ("ten images per class and site", 40, "{kind: classes, groups: [[0, 1, 2, 3, 4, 5, 6, 7]]}"),
+    "sparse": ("Dirichlet 0.3 of 60 images a class", 60, "{kind: dirichlet, alpha: 0.3, min_samples: 32}"),
 }
 # Batches that a worker trains on in a step, and the settings. One pooled worker has the batches of all four.
 GANS = {
@@ -87,6 +95,26 @@ def gaussian(images: torch.Tensor, labels: np.ndarray, wanted: torch.Tensor, ran
     return samples.clamp(-1, 1).view(-1, *images.shape[1:])
 
 
+def play_as_sites(played: World, train: Source) -> dict[str, int]:
+    """Play with the guards of sites that have their own data; returns the images and generators that they hold back."""
+    settings = played.settings
+    at_site = msgspec.structs.replace(settings, data=msgspec.structs.replace(settings.data, split=Own()))
+    kept = [without_small_classes(at_site, number, train, part)[0] for number, part in enumerate(played.parts)]
+    for worker, indices in zip(played.workers, kept, strict=True):
+        worker.shard.replace_samples(indices)
+    played.counts = class_counts(train.labels, kept, CLASSES)
+    world.play(played)
+
+    copying = 0
+    for worker, part in zip(played.workers, played.parts, strict=True):
+        played.enter(worker)
+        # A worker's own EMA, also if it ends with a mixture.
+        pair = GanPair(settings, train.sample_shape, worker.number, torch.device("cpu"), CLASSES)
+        pair.load(played.learner.state(names.ema_vectors(pair.sizes))[0], {})
+        copying += bool(find_copying(settings, pair, SourceCheck(train.subset(part)), is_ema_only=True))
+    return {"left_out": len(train) - sum(map(len, kept)), "copying_sites": copying}
+
+
 def measure(row: str, root: Path, kind: str, seed: int, options: argparse.Namespace) -> dict[str, float]:
     """The accuracy of one row in one setting, and what its training took."""
     batches_a_step, words = GANS.get(row, (1, []))
@@ -105,9 +133,13 @@ def measure(row: str, root: Path, kind: str, seed: int, options: argparse.Namesp
         images, labels = gaussian(images, labels, wanted, random), wanted
     elif row in GANS:
         began_s, played = time.process_time(), World(settings, train, Conditions())
-        world.play(played)
+        guards = {}
+        if options.sites:
+            guards = play_as_sites(played, train)
+        else:
+            world.play(played)
         received = statistics.fmean(worker.received_bytes for worker in played.workers)
-        costs = {"cpu_s": round(time.process_time() - began_s), "received_mb": round(received / 1e6, 1)}
+        costs = {"cpu_s": round(time.process_time() - began_s), "received_mb": round(received / 1e6, 1), **guards}
         played.enter(played.workers[0])
         latents = torch.randn(SAMPLES, settings.gan.latent, generator=random)
         images, labels = played.learner.sample(latents, wanted), wanted
@@ -134,8 +166,9 @@ def table(results: list[dict], data: str) -> str:
         found = [one["received_mb"] for one in results if (one["data"], one["row"]) == (data, row) and row in GANS]
         return f"{statistics.fmean(found):.0f} MB" if any(found) else ""
 
-    lines = [[data, *(title for title, *_ in SPLITS.values()), "received by a site"], ["---"] * (len(SPLITS) + 2)]
-    lines += [[title, *(cell(row, kind) for kind in SPLITS), received(row)] for row, title in ROWS.items()]
+    kinds = [kind for kind in SPLITS if any(one["split"] == kind for one in results)]
+    lines = [[data, *(SPLITS[kind][0] for kind in kinds), "received by a site"], ["---"] * (len(kinds) + 2)]
+    lines += [[title, *(cell(row, kind) for kind in kinds), received(row)] for row, title in ROWS.items()]
     return "".join(f"| {' | '.join(line)} |\n" for line in lines)
 
 
@@ -144,20 +177,22 @@ def main(argv: list[str]) -> int:
     parser.add_argument("data", nargs="+", metavar="NAME=FOLDER")
     parser.add_argument("--batches", type=int, default=300, help="that each site trains on")
     parser.add_argument("--seeds", type=int, nargs="*", default=[1, 2, 3], help="none: only print the table")
-    parser.add_argument("--splits", nargs="+", choices=SPLITS, default=list(SPLITS))
+    parser.add_argument("--splits", nargs="+", choices=SPLITS, default=["disjoint", "dirichlet", "small"])
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=list(ROWS))
+    parser.add_argument("--sites", action="store_true", help="leave out small classes, and count sites that copy")
     parser.add_argument("--set", action="append", default=[], metavar="a.b=c", help="override a setting")
     parser.add_argument("--results", type=Path, default=Path("runs/together.jsonl"))
     parser.add_argument("--images", type=Path, help="a folder for a grid of each generator's samples")
     options = parser.parse_args(argv)
     torch.set_num_threads(1)
     roots, variant = dict(one.split("=", 1) for one in options.data), {"batches": options.batches, "set": options.set}
+    variant |= {"sites": True} if options.sites else {}
     options.results.parent.mkdir(parents=True, exist_ok=True)
     options.results.touch()
 
     def results() -> list[dict]:
         lines = map(json.loads, options.results.read_text(encoding="utf-8").splitlines())
-        return [one for one in lines if variant.items() <= one.items()]
+        return [one for one in lines if variant.items() <= one.items() and one.get("sites", False) == options.sites]
 
     with tempfile.TemporaryDirectory() as scratch:
         for data, seed, kind, row in itertools.product(roots, options.seeds, options.splits, options.rows):

@@ -145,6 +145,7 @@ RUNS = (
         "partial_exchange.thin_wire --model mlp --workers 2 --parts 4 --mbit 100 --seconds 0 --steps 1", needs_root=True
     ),
     Run("privacy.audit --epsilon 1 --trials 10", weights=(RESNET,)),
+    Run("privacy.copies cells={given.two_cells} --images 20 --new 10 --copies 5 --means 5"),
     Run(
         "privacy.gossip_noise --images {given.two_cells} --rows 'zip, std 0.1' --workers 3 --page noise.html "
         "--set mode.graph.degree=2 --set run.steps=2 --set mode.record.every=1"
