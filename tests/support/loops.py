@@ -179,7 +179,7 @@ class StandInMode:
 class StandInSetup(Setup, Evaluator):
     """A setup whose data, networks, evaluator and checkpoints are stand-ins."""
 
-    nearest = None
+    nearest = copy_check = None
 
     def __init__(self, settings: config.Experiment, worker: int, clock: Clock):
         self.settings, self.worker, self._clock = settings, worker, clock
@@ -188,6 +188,9 @@ class StandInSetup(Setup, Evaluator):
         self.classes, self.counts = ("cat", "dog"), [[3, 4], [5, 6]]
         self.found = DatasetSummary(data="digits", classes=self.classes, train=(8, 10), test=(1, 2), digest="0123")
         self.fids: dict[int, float] = {}
+
+    def end_step(self, step: int, bus) -> None:
+        """There are no images to check for copies."""
 
     def sample_reals(self, count: int) -> torch.Tensor:
         return torch.ones(count, 1, 2, 2)

@@ -74,7 +74,7 @@ def test_samples_are_those_of_the_average_in_its_evaluation_mode(model, count):
 class Gauge(Evaluator):
     """A stand-in for the evaluator: keeps the samples, three and then two of them."""
 
-    nearest = None
+    nearest = copy_check = None
 
     def __init__(self):
         self.seen = []
