@@ -142,6 +142,9 @@ def _calibrate_means(network: nn.Module, latent: int) -> None:
         sample_mean = F.adaptive_avg_pool2d(samples.mean(dim=0), (sums.shape[2], sums.shape[3]))
         shifts[label] = sums[label] / counts[label] - sample_mean
     network.register_buffer("class_image_shifts", shifts)
+    # This copy is what an export holds, and it no longer needs the sites' sums.
+    sums.zero_()
+    counts.zero_()
     network.register_forward_hook(_shift, with_kwargs=True)
 
 

@@ -141,7 +141,7 @@ def describe_buffers(settings: Experiment) -> list[str]:
             or getattr(network, "norm", "") == "batch"
         ),
         "the share of each class in its batches": settings.tracks_classes,
-        "one mean image, blurred by noise and at 16 x 16 pixels, of each class of ten patients or more": (
+        "one mean image, blurred by noise and at 16 x 16 pixels, of each class of 100 patients or more": (
             settings.tracks_means
         ),
         "the vectors of the spectral norm": has_spectral_norm and not _is_local(settings, "discriminator"),
@@ -314,7 +314,7 @@ KINDS = (
         ("statistics", "state"),
         "buffers: the running statistics of BatchNorm, the vectors of the spectral norm, and with `class_statistics` "
         "or a conditional mixture the share of each class in its batches; with `reconstruction` too, one mean image of "
-        "each class of ten patients or more; a script's EMA",
+        "each class of 100 patients or more; a script's EMA",
         "networks that have them; in some modes as a part of the weights",
         lambda settings: has_peers(settings) and bool(describe_buffers(settings)),
         WithNoise.EXACT,

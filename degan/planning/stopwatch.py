@@ -17,7 +17,7 @@ from degan.data.base import Batch, Source, batch_size_for
 from degan.data.shard import Shard
 from degan.errors import DeviceMemoryError
 from degan.features.verdict.baseline import NUM_SEEDS
-from degan.metrics import dinov2_metrics, feature_classifier, real_images, utility
+from degan.metrics import dinov2_metrics, feature_classifier, utility
 from degan.metrics.dinov2 import FAST_INPUT_SIDE, Dinov2
 from degan.metrics.utility_evaluator import MAX_SAMPLES, MIN_SAMPLES, SAMPLES_PER_CLASS
 from degan.models.backbone import PretrainedNetwork
@@ -209,12 +209,9 @@ class Stopwatch:
             batch_size = dinov2_metrics.batch_size_on(self._device, source.sample_shape, run.evaluate_batch_size)
             features_s = self._once(self._dinov2_s, source, threads, min(batch_size, samples))
             reals = min(len(source), samples + run.evaluate_reals)
-            if len(source) <= real_images.MAX_FULL_SEARCH:
-                reals = len(source)
-            mirrored = reals if settings.data.flip else 0
             noisy = min(len(source) // 3, samples)
             valid = min(dataset.valid, dinov2_metrics.MAX_HELD_OUT_IMAGES, run.evaluate_reals)
-            first_s += (features_s + step.read_s) * (reals + mirrored + noisy + valid)
+            first_s += (features_s + step.read_s) * (reals + noisy + valid)
             each_s += features_s * samples
         return EvaluationCosts(first_s, each_s, verdict_s)
 

@@ -8,6 +8,7 @@ import numpy as np
 import torch
 
 from degan.data.base import Source
+from degan.metrics.copies import CopyCheck, crossed_out
 from degan.metrics.evaluators import conditional_generator
 from degan.settings.schema.experiment import Experiment
 from degan.storage.artifacts.class_grid import class_grid
@@ -19,8 +20,10 @@ from degan.utils.seeds import spawn_seed
 GRID_COLUMNS = 8
 
 
-def fakes(settings: Experiment, learner: SteppedLearner, classes: Sequence[str]) -> np.ndarray | None:
-    """Generated samples; None if they are neither images nor points."""
+def fakes(
+    settings: Experiment, learner: SteppedLearner, classes: Sequence[str], check: CopyCheck | None = None
+) -> np.ndarray | None:
+    """Generated samples, with the near-copies crossed out; None if they are neither images nor points."""
     if (
         settings.conditional
         and _are_images(learner.sample_shape)
@@ -29,12 +32,14 @@ def fakes(settings: Experiment, learner: SteppedLearner, classes: Sequence[str])
 
         def take(label: int, count: int) -> torch.Tensor | None:
             random = torch.Generator().manual_seed(spawn_seed(settings.seed, "grid", label))
-            return generator.draw(count, random, label) if label in generator.classes else None
+            return crossed_out(generator.draw(count, random, label), check) if label in generator.classes else None
 
         return class_grid(classes, learner.sample_shape, take, "no site holds this class")
 
     samples = learner.show(GRID_COLUMNS**2)
-    return None if samples is None or not is_drawable(samples.shape[1:]) else grid(samples, GRID_COLUMNS)
+    if samples is None or not is_drawable(samples.shape[1:]):
+        return None
+    return grid(crossed_out(samples, check), GRID_COLUMNS)
 
 
 def reals(settings: Experiment, source: Source, sample: Callable[[int], torch.Tensor]) -> np.ndarray:

@@ -6,7 +6,7 @@ import contextlib
 import copy
 import logging
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -21,6 +21,7 @@ from degan.core.job.process.origin import OWN_PROCESS, ProcessContext
 from degan.core.job.workload import Evaluation, ModeState, Workload
 from degan.core.runtime.context import Context
 from degan.core.runtime.run_values import INITIAL_WEIGHTS
+from degan.core.runtime.site_generator import CopyWatch, without_small_classes
 from degan.core.runtime.task_check import check_task
 from degan.data.base import Batch, Source
 from degan.data.contents import comparable
@@ -32,6 +33,7 @@ from degan.data.shard import Shard
 from degan.data.sharding import check_all_held, class_counts, split
 from degan.errors import UsageError, os_errors
 from degan.metrics import held_out
+from degan.metrics.copies import SourceCheck
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.evaluators import create_evaluator, measure_utility
 from degan.metrics.metric import Metric, validation_metric
@@ -57,6 +59,7 @@ from degan.training.random_generators import RNG_LOCK, WorkerRandomState, seeded
 from degan.utils.allocator import reuse_large_blocks
 from degan.utils.atomic import write_atomically
 from degan.utils.seeds import seed_libraries, spawn_seed
+from peers.bus.interface import Bus
 
 if TYPE_CHECKING:
     from degan.metrics.task_evaluator import TaskEvaluator
@@ -108,6 +111,7 @@ class Setup(Workload):
         sample_reals: returns k training samples for reals.png, float32 (k, *sample_shape); the same ones for the same
             data. None for samples that cannot be plotted, such as ratings.
         generators: the random generators of `LoadedData` that this worker seeds; None if it seeds none.
+        left_out: a line that names the classes which are too small for a site to train on.
     """
 
     settings: Experiment
@@ -126,6 +130,8 @@ class Setup(Workload):
     history: History | None = None
     changes: str = ""
     parts: Sequence[np.ndarray] = ()
+    left_out: str = ""
+    copy_watch: CopyWatch = field(default_factory=CopyWatch)
 
     @classmethod
     def build(
@@ -160,6 +166,8 @@ class Setup(Workload):
         # A worker that was not planned has its own data, or else another worker's shard; see `Coverage`.
         parts = [parts[number % len(parts)] for number in range(max(len(parts), worker + 1))]
         trains = not settings.data.is_test_only
+        with seeded(settings.seed) if is_serialised else contextlib.nullcontext():
+            parts[worker], left_out = without_small_classes(settings, worker, source, parts[worker])
         shard = Shard(source, parts[worker], order_seed, worker, settings.data.batch_size, settings.data.flip)
         if trains and len(shard) < settings.data.batch_size:
             log.info(
@@ -227,6 +235,7 @@ class Setup(Workload):
             history=history,
             changes=changes,
             parts=parts[: settings.workers] if settings.splits_one_dataset else (),
+            left_out=left_out,
         )
 
     @property
@@ -251,7 +260,7 @@ class Setup(Workload):
         return not self.origin.is_thread
 
     def check(self) -> list[str]:
-        return [] if self.settings.data.is_test_only else super().check()
+        return [] if self.settings.data.is_test_only else [*super().check(), *filter(None, [self.left_out])]
 
     def keep_initial_weights(self, home: Path) -> None:
         if not initial_weights.needs_copy(self.settings, self.worker, home):
@@ -277,6 +286,15 @@ class Setup(Workload):
         if self.settings.classifier is None:
             self.learner.adapt_to(self.shard)
 
+    def end_step(self, step: int, bus: Bus) -> None:
+        self.copy_watch.after_step(self.settings, self.learner, self.drawn / self.samples, self._copy_check)
+
+    def _copy_check(self) -> SourceCheck | None:
+        # With differential privacy, nothing but the training may depend on the images.
+        if not isinstance(self.evaluator, Evaluator) or self.settings.has_epsilon:
+            return None
+        return self.evaluator.copy_check
+
     def next_batch(self) -> Batch:
         return self.shard.next_batch()
 
@@ -298,7 +316,7 @@ class Setup(Workload):
         return self.learner.measure(self.evaluator.evaluate) if has_tests else []
 
     def fakes(self) -> np.ndarray | None:
-        return sample_grids.fakes(self.settings, self.learner, self.classes)
+        return sample_grids.fakes(self.settings, self.learner, self.classes, self._copy_check())
 
     def reals(self) -> np.ndarray | None:
         sample = self.sample_reals
@@ -358,6 +376,7 @@ class Setup(Workload):
             # After a change of the data or the number of workers, the shard has different samples and a new order.
             # A newcomer may have saved with any shard.
             has_other_data = checkpoint.values.get("data_digest", self.found.digest) != self.found.digest
+            has_other_data |= bool(self.left_out) and checkpoint.values["data"]["samples"] != self.samples
             if has_other_data or (self.parts and self.worker >= len(self.parts)):
                 self.shard.continue_after(checkpoint.values["data"])
             elif self._has_same_shard(checkpoint):

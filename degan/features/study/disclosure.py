@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from degan.features.privacy.protection import rows, statement
 from degan.features.privacy.run_units import RunUnits
+from degan.outgoing import generators
 from degan.outgoing.policy import Audience, Outgoing
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Pretrained
@@ -23,11 +24,12 @@ def closing_lines(outgoing: Outgoing) -> list[str]:
     """The end of the disclosure: how long the relay keeps messages, and what is never sent."""
     settings = outgoing.settings
     lines = [_retention(outgoing)] if _is_site(settings) else []
+    lines += generators.describe(settings)
     if settings.mode.is_own:
         return [*lines, f"degan sends no sample and no label; the code of {settings.mode.algorithm} fills its vectors."]
     if isinstance(settings.classifier, Pretrained) and outgoing.sends("sums"):
-        return [*lines, "No image leaves this site, but the sums of a class with few images show their features."]
-    return [*lines, "No sample and no label leaves this site."]
+        return [*lines, "degan sends no image, but the sums of a class with few images show their features."]
+    return [*lines, "degan sends no sample and no label, but the messages above can reveal something about them."]
 
 
 def _is_site(settings: Experiment) -> bool:

@@ -24,8 +24,9 @@ FLOOR, BY_CLASS = "_floor", "_by_class"
 # The number of classes of the data, and the fraction of the test images that nearly duplicate a training image.
 CLASSES, LEAKED = "classes", "leaked_test"
 # Followed by the source of a copy rate: the fraction of the training images that were searched for copies, the number
-# of held-out images behind its floor, and the number of samples that are exact copies.
+# of held-out images behind its floor, and the number of samples that are certainly copies.
 SEARCHED, HELD_OUT, EXACT_COPIES = "searched_", "held_out_", "exact_"
+COPIES_SOURCE = "training"
 # The source of the metrics of `run.metrics: [dinov2]`, and their default number of samples.
 FAST, LIKENESS_SAMPLES = "dinov2_fast", 512
 # The suffix of their values for real images with Gaussian noise, and its standard deviation in grey levels of 255. It
@@ -174,7 +175,7 @@ CLASSIFIER = MetricKind(
     "well as real images; for images, DINOv2 is the one to trust.",
 )
 COPIES = MetricKind(
-    "copies_dinov2",
+    f"copies_{COPIES_SOURCE}",
     "copies",
     unit="share",
     has_floor=True,
@@ -252,6 +253,8 @@ KINDS = (
 )
 RANKING_KINDS = tuple(kind for kind in KINDS if kind.is_principal)
 _BY_KEY = {kind.key: kind for kind in KINDS} | {f"{kind.family}_{FAST}": kind for kind in (COPIES, VARIETY)}
+# Stored runs have counted copies in DINOv2's features.
+_BY_KEY["copies_dinov2"] = COPIES
 
 
 class MetricName(NamedTuple):

@@ -151,8 +151,7 @@ def shows_copies(records: Records, name: str, worker: int) -> bool:
 
 def _memorisation(records: Records) -> dict[int, str]:
     evidence = {}
-    searches = (facts.newest_evaluations(records, metrics.COPIES, source) for source in (metrics.FAST, "dinov2"))
-    for worker, (_, name, share) in (item for search in searches for item in search.items()):
+    for worker, (_, name, share) in facts.newest_evaluations(records, metrics.COPIES).items():
         # The baseline copy rate differs between sites with different data.
         floor = facts.summarise_metric(records, name + metrics.FLOOR, worker).last
         if share is not None and floor is not None and shows_copies(records, name, worker):

@@ -96,6 +96,8 @@ def test_every_output_has_the_values_of_the_files(case, tmp_path, monkeypatch, c
     assert export.main([str(run.folder), "--out", str(tmp_path / "g.safetensors")]) == 0
     copy_training_images(run, monkeypatch)
     monkeypatch.setattr(utility, "STEPS", 1)
+    # These samples are copies on purpose, and a dataset would drop them.
+    monkeypatch.setattr("degan.metrics.copies.CopyCheck._scores", lambda self, images, _: torch.ones(1, len(images)))
     for source, out, *more in (
         (run.folder, "a.npz"),
         (tmp_path / "g.safetensors", "b/"),

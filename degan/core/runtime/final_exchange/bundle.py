@@ -83,7 +83,9 @@ class Bundle(NamedTuple):
             raise BundleError("malformed", "its metadata is missing or malformed") from None
         if len(counts) != classes:
             raise BundleError("classes", f"its teacher knows {len(counts)} classes, and there are {classes}")
-        is_valid = all(map(math.isfinite, (*counts, *mean, *std))) and min(counts) >= 0 and any(counts)
+        if not any(counts):
+            raise BundleError("withheld", "its site has withheld it, because its generator makes copies")
+        is_valid = all(map(math.isfinite, (*counts, *mean, *std))) and min(counts) >= 0
         if not is_valid or len(mean) != channels or len(std) != channels or min(std, default=1.0) <= 0:
             raise BundleError("malformed", "its counts or statistics are invalid")
         return cls(worker, dict(vectors), counts, accuracy, mean, std)

@@ -131,6 +131,10 @@ class Bundles:
         return bool(self._record)
 
     @property
+    def is_withheld(self) -> bool:
+        return bool(self._record.get("is_withheld"))
+
+    @property
     def workers(self) -> list[int]:
         return list(self._record.get("workers", []))
 
@@ -149,6 +153,15 @@ class Bundles:
             self._log(f"sends its bundle raw, because mode.codec: {self._mode.codec} would erase its small updates")
         self._as_bundle(rounded or parts).write(self._folder)
         self._write_record({} if rounded else {"is_raw": True})
+
+    def withhold(self) -> None:
+        """Instead of `keep`: publish an empty bundle, so that nobody waits. This worker does without its own too."""
+        self._folder.mkdir(parents=True, exist_ok=True)
+        self._write_record({"is_raw": True, "is_withheld": True})
+
+    def _empty_bundle(self) -> Bundle:
+        vectors = {name: np.zeros(size, np.float32) for name, size in self._layout.sizes.items()}
+        return Bundle(self._context.worker, vectors, (0.0,) * _classes(self._context), math.nan, (), ())
 
     def _as_bundle(self, vectors: dict[str, np.ndarray]) -> Bundle:
         """Our bundle, with the metadata of this worker's data."""
@@ -175,10 +188,10 @@ class Bundles:
 
     def publish(self, bus: Bus) -> None:
         """Write our bundle to our node."""
-        own = self.own()
+        own = self._empty_bundle() if self.is_withheld else self.own()
         context = self._context
         facts = own.facts
-        if not context.outgoing.sends("summary"):
+        if not context.outgoing.sends("summary") and not self.is_withheld:
             facts = outgoing_fields.without_summary(facts, context.outgoing.sends("samples"))
 
         def post(more: dict[str, Any]) -> None:
@@ -216,7 +229,7 @@ class Bundles:
         me = self._context.worker
         workers = self._context.settings.workers
         missing = set(range(workers)) - {me}
-        refused = dict[int, str]()
+        refused = {me: "it is withheld"} if self.is_withheld else dict[int, str]()
         retried = set[int]()
         gone_since = dict[int, float]()
         quorum = math.ceil(self._mode.quorum * workers)

@@ -26,11 +26,15 @@ from degan.core.runtime.peer_runner import connect
 from degan.core.runtime.program import Program
 from degan.core.runtime.rehearsal import Rehearsal, returned_sizes
 from degan.core.runtime.requirements import Requirements, check_board, float_bytes
+from degan.core.runtime.site_generator import find_copying
 from degan.errors import UsageError
+from degan.metrics.copies import SourceCheck
+from degan.outgoing.generators import sends_generator
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.training.codecs import build_codec
-from degan.training.protocol import Learner
+from degan.training.names import AVERAGE, CLASSIFIER
+from degan.training.protocol import Learner, SteppedLearner, stepped
 from peers.bus.interface import Bus
 from peers.errors import UnreachableError
 from peers.options import Options
@@ -135,7 +139,7 @@ class EndRunner(AloneRunner):
             return
         self._has_exchanged = True
         if not self.bundles.is_kept:
-            self.bundles.keep(self.give())
+            self._keep(self.give())
         if self.bus is None:
             return
         mode = self._settings.mode_as(AtTheEnd)
@@ -146,6 +150,23 @@ class EndRunner(AloneRunner):
             self.bundles.gather(self.bus, self._incarnations)
         if self._meeting is not None:
             self._meeting.stop_watching()
+
+    def _keep(self, vectors: dict[str, np.ndarray]) -> None:
+        shard, evidence = self.context.shard, ""
+        if sends_generator(self._settings) and shard is not None and shard.source.is_image:
+            check = SourceCheck(shard.source, self.context.learner.device)
+            evidence = find_copying(
+                self._settings, self.gan(), check, is_ema_only=vectors.keys() <= {AVERAGE, CLASSIFIER}
+            )
+        if evidence:
+            self._log(f"warning: this site withholds its networks, because {evidence}")
+            self.bundles.withhold()
+        else:
+            self.bundles.keep(vectors)
+
+    def gan(self) -> SteppedLearner:
+        """The GAN whose generator is in the bundle."""
+        return stepped(self.context.learner)
 
     def give(self) -> dict[str, np.ndarray]:
         """The vectors for the others. Raises UsageError: their names or sizes differ from the rehearsal's."""
@@ -167,6 +188,8 @@ class EndRunner(AloneRunner):
             self.driver.begin(self._settings.run.steps + 1, self.context.shard.next_batch)
             self.driver.finish(self.bundles.received())
             self._training.end()
+        elif self.bundles.is_withheld:
+            self._log("warning: there is no bundle to combine, so this worker ends with its own networks")
 
     @contextlib.contextmanager
     def interim(self, step: int) -> Iterator[Interim | None]:
