@@ -48,6 +48,24 @@ SECRET_VALUE = re.compile(
     rb"""(?i:key|token|passwd|auth|bearer)["']?[ \t:=]+["']?(?=[A-Za-z]*\d)[A-Za-z\d]{20}"""
     rb"|\b(hf_|gh[pos]_|sk-|AKIA)[A-Za-z\d]{16}"
 )
+# In Python or on a command line: a name, and the literal that it is given, also as an item or as a default.
+NAMED_VALUE = re.compile(
+    r"""(?i)((?P<password>pass(word|wd|phrase))|(?P<vague>key|token|auth|secret)"""
+    r"""|(api|access|secret|private|wandb)[_-]?key|(api|auth|access|hub|hf|bot)[_-]?token|(api|app|client)_secret)"""
+    r"""(["']?\]?[ \t]*(:[^="'\n]{1,30})?[:=]\s*\(?|["'],(\s*type=str,)?\s*default=|(?-i:(?<=[A-Z]))["'],)"""
+    r"""\s*[bru]?(?P<quote>["'])(Bearer )?(?P<value>[^\s"']{6,})(?P=quote)"""
+)
+KNOWN_SECRET = re.compile(
+    r"\b(hf_|gh[pousr]_|github_pat_|glpat-|sk-|xox[bp]-|wandb_v1_|AKIA|AIza)(?P<key>[\w-]{16,})"
+    r"|://[\w.-]*:(?P<password>[^\s/@\"']{6,})@"
+    r"|(PRIVATE KEY|BEGIN DEGAN INVITATION)-*(\s|\\n)+[A-Za-z\d+/]{40}"
+)
+LONG_RUN = re.compile(r"[A-Za-z\d]{16,}")
+# A template, a path, an environment variable's name, or an example.
+PLACEHOLDER = re.compile(
+    r"[<>{}]|^[$%~./-]|^[A-Z]+(_[A-Z\d]+)+$|\.[a-z]{3,4}$|[xX*.]{4}|0{8}"
+    r"|(?i:your|here|example|dummy|fake|change.?me|placeholder|password|secret|token|api.?key)"
+)
 MAX_SEARCHED_BYTES = 2**20
 MIN_ROWS = 30
 GIT_TIMEOUT_S = 60.0
@@ -135,4 +153,35 @@ def _has_secret(path: Path) -> bool:
     if not os.path.isfile(path) or not os.access(path, os.R_OK):
         return False
     with open(path, "rb") as file:
-        return bool(SECRET_TEXT.search(file.read(MAX_SEARCHED_BYTES)))
+        content = file.read(MAX_SEARCHED_BYTES)
+    return bool(SECRET_TEXT.search(content)) or secret_line(content.decode(errors="replace")) is not None
+
+
+def secret_line(text: str) -> int | None:
+    """The number of the first line of source code that has a credential, if any.
+
+    This leads to a refusal, so unlike `SECRET_TEXT` it needs a value that looks like one.
+    """
+    starts = [one.start() for one in KNOWN_SECRET.finditer(text) if _is_known_secret(one)]
+    starts += [one.start() for one in NAMED_VALUE.finditer(text) if _is_named_secret(one)]
+    return text.count("\n", 0, min(starts)) + 1 if starts else None
+
+
+def _is_known_secret(match: re.Match[str]) -> bool:
+    if PLACEHOLDER.search(match["key"] or match["password"] or ""):
+        return False
+    # `hf_hub_download_url` is no key.
+    return not match["key"] or any(not run.islower() or not run.isalpha() for run in LONG_RUN.findall(match["key"]))
+
+
+def _is_named_secret(match: re.Match[str]) -> bool:
+    value = match["value"]
+    if PLACEHOLDER.search(value):
+        return False
+    if match["password"]:
+        return True
+    if not match["vague"]:
+        return len(value) >= 12
+    # Any `key` or `token` must be a UUID, or have a long run of letters and digits.
+    runs = re.findall(r"[A-Za-z\d]{20,}|[\da-f]{8}(?:-[\da-f]{4}){3}-[\da-f]{12}", value)
+    return any(sum(map(str.isdigit, run)) >= 3 and not run.isdigit() for run in runs)

@@ -3,7 +3,7 @@
 degan uploads the files that the script imports or names, recursively: modules and whole packages of its project, and
 the files and folders in its strings or arguments. Of these, it uploads only Python and configuration files,
 and none that is hidden, looks like a secret, or is in a virtual environment, a run, a study, the data root or behind
-a link that leads outside.
+a link that leads outside. A needed module with a credential is refused.
 
 The project is the current folder if it contains the file, else the file's folder. A study sends nothing else, so a site
 reviews no unrelated code, and a script that needs only its neighbours has the digest of earlier releases.
@@ -110,6 +110,8 @@ def pack(
     script.check_steps(experiment)
     with _reading():
         search = _searched(given, experiment, experiment.script.arguments)
+        if not is_shared:
+            search.check_no_secret()
         # The packages of degan's own checkout must not hide the workers' degan.
         checkout = Checkout() if search.root == HOME else file_kinds.checkout_of(search.root)
         extras = search.add_extras(checkout, 1e6 * min(room_mb, experiment.project.max_mb))
@@ -130,9 +132,15 @@ def pack(
 
 
 def collect(given: str, experiment: Experiment, arguments: Sequence[str]) -> PackedCode:
-    """Pack a `--code` value without extras. Raises UsageError: a file is unreadable, or the files are too large."""
+    """Pack a `--code` value without extras. Raises UsageError: a file is unreadable, too large, or has a secret."""
+    # Each word is checked as a value that Python assigns to the word before it.
+    pairs = itertools.pairwise(re.split(r"[ =]", " ".join(["", *arguments])))
+    if any(file_kinds.secret_line(f"{name}={value!r}") for name, value in pairs):
+        raise UsageError("script.arguments: every site would get a secret; read it from an environment variable")
     with _reading():
-        return _packed(given, _searched(given, experiment, arguments))
+        search = _searched(given, experiment, arguments)
+        search.check_no_secret()
+        return _packed(given, search)
 
 
 @contextlib.contextmanager
@@ -229,6 +237,18 @@ class _Search:
                 self._follow_import(module[level:], path.parents[level - 1 : level] if level else self.import_folders)
             for name in sorted(names):
                 self._follow_name(name, path.parent)
+
+    def check_no_secret(self) -> None:
+        """Refuse a module with a credential, unless its own path is included. Leaving it out would break the code."""
+        for path in self.found:
+            if path.suffix != SUFFIX or path in self._asked:
+                continue
+            if line := file_kinds.secret_line(path.read_text("utf-8", "replace")):
+                name = os.path.relpath(path, self.root)
+                raise UsageError(
+                    f"{name} has a secret in line {line}, which other machines would get; read it from an "
+                    f"environment variable, or send the file as it is with project.include: [{name}]"
+                )
 
     def left_out(self) -> dict[str, list[str]]:
         """By reason, the paths that are not uploaded, the shallowest first."""

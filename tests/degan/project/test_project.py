@@ -384,3 +384,58 @@ def test_a_job_that_would_miss_its_data_in_the_copy_stays_and_says_so(monkeypatc
 def test_tables_records_and_environments_stay_whatever_their_suffix(tmp_path, name, text, stays):
     (tmp_path / name).write_text(text)
     assert bool(file_kinds.why_not_unasked(tmp_path / name, is_in_package=False)) == stays
+
+
+KEY = "m4deup0123456789madeup0123456789"
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        f'WANDB_API_KEY = "{KEY}"',
+        f"token: str = '{KEY}'",
+        f'wandb.login(key="{KEY}")',
+        f'os.environ["COMET_API_KEY"] = "{KEY}"',
+        f'os.getenv("NEPTUNE_API_TOKEN", "{KEY}")',
+        f'parser.add_argument("--api-key", type=str, default="{KEY}")',
+        f'HEADERS = {{"auth": "Bearer {KEY}"}}',
+        f'# login("hf_{KEY}")',
+        'DB = {"password": "hunter22"}',
+        'URL = "postgresql://ann:hunter22@db/lungs"',
+    ],
+)
+def test_a_module_with_a_secret_is_refused_unless_it_is_included(line):
+    write({"train.py": "import lib.config", "lib/config.py": f"RATE = 0.1\n{line}"})
+    for packer in (for_study, pack):
+        with pytest.raises(UsageError, match=r"lib/config\.py.*line 2.*project\.include") as raised:
+            packer()
+        assert KEY not in str(raised.value) and "hunter22" not in str(raised.value)
+        assert "lib/config.py" in packer("project.include=[lib/config.py]").files
+    assert "lib/config.py" in pack(is_shared=True).files
+
+
+def test_the_script_and_its_arguments_are_checked_too():
+    write({"train.py": ""})
+    for words in (["--api-key", KEY], [f"--hf_token={KEY}"]):
+        with pytest.raises(UsageError, match=r"script\.arguments"):
+            packing.collect(code_option.as_script("train.py"), settings_of("train.py"), words)
+    write({"train.py": f"API_KEY = {KEY!r}"})
+    with pytest.raises(UsageError, match=r"train\.py"):
+        for_study()
+
+
+def test_code_that_only_speaks_of_secrets_is_sent():
+    lines = [
+        'API_KEY = os.environ["WANDB_API_KEY"]',
+        'api_key = "YOUR_API_KEY_HERE"',
+        'password = "<password>"',
+        'API_KEY = "WANDB_API_KEY"',
+        'pad_token, token = "<pad>", "sentence"',
+        'key = "encoder.layers.10.attention.weight"',
+        'secret = "message"',
+        'FIELDS = ["password", "username"]',
+        'URL = f"redis://:{password}@host"',
+        'hf_hub_download(revision="0123456789abcdef0123456789abcdef01234567")',
+    ]
+    write({"train.py": "\n".join(lines)})
+    assert names(for_study()) == {"train.py"}
