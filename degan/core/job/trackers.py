@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib.util
+import os
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -32,6 +33,8 @@ from degan.utils.installing import install_command
 # The module that each tracker needs; its extra has the tracker's name.
 PACKAGES = {"tensorboard": "tensorboard", "wandb": "wandb", "mlflow": "mlflow"}
 DATABASE = "mlflow.db"
+# Without these, the packages report their use and their errors to their makers, even when they log offline.
+NO_TELEMETRY = {"wandb": {"WANDB_ERROR_REPORTING": "false"}, "mlflow": {"MLFLOW_DISABLE_TELEMETRY": "true"}}
 
 
 class Tracker(Protocol):
@@ -65,6 +68,7 @@ class Trackers:
         self._trackers: dict[str, Tracker] = {}
         self._described: set[str] = set()
         for name in settings.run.log:
+            os.environ.update(NO_TELEMETRY.get(name, {}))
             with self._guarded(name):
                 self._trackers[name] = _TRACKER_CLASSES[name](settings, worker, run, step)
 
@@ -151,7 +155,10 @@ class _Wandb:
             mode="offline",
             config=degan.settings.agreed(settings),
             reinit="create_new",
-            settings=wandb.Settings(silent=True, console="off", disable_git=True),
+            # `wandb sync` uploads all of it, so it gets no output, code or command line.
+            settings=wandb.Settings(
+                silent=True, console="off", disable_git=True, disable_code=True, save_code=False, x_disable_meta=True
+            ),
         )
 
     def describe(self, name: str, kind: metrics.MetricKind) -> None:

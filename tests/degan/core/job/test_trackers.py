@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 
 import msgspec
 import pytest
@@ -59,6 +60,18 @@ def test_a_tracker_that_fails_is_left_out_once(tmp_path, monkeypatch):
     assert [line for line in one.logged if "wandb" in line] == [
         "run.log: wandb fails (ConnectionError: no server); continuing without it"
     ]
+
+
+@pytest.mark.parametrize(
+    ("name", "variable", "value"),
+    [("wandb", "WANDB_ERROR_REPORTING", "false"), ("mlflow", "MLFLOW_DISABLE_TELEMETRY", "true")],
+)
+def test_telemetry_is_off_before_a_tracker_begins(tmp_path, monkeypatch, name, variable, value):
+    seen = []
+    monkeypatch.setenv(variable, "the user's")
+    monkeypatch.setitem(trackers._TRACKER_CLASSES, name, lambda *words: seen.append(os.environ[variable]))
+    trackers.Trackers(config.load("smoke", [f"run.log=[{name}]"]), 0, tmp_path, 0, print)
+    assert seen == [value]
 
 
 def test_a_missing_package_is_a_line_before_the_start(monkeypatch):
