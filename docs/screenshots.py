@@ -35,7 +35,7 @@ def main() -> int:
         try:
             assert server.stdout is not None
             address = server.stdout.readline().strip()
-            pages = {f"live-{name}": f"{address}runs/{name}/" for name in words.names}
+            pages = {f"live-{name}": address.replace("/?", f"/runs/{name}/?") for name in words.names}
             pages |= {f"report-{name}": write_report(words.runs / name).resolve().as_uri() for name in words.names}
             photograph(pages | {"runs": address}, words.out, words.whole)
         finally:

@@ -8,7 +8,7 @@
     /compare?run=A&run=B       the page of `degan compare`
 
 A name is looked up among the known runs, and a file among those that the report links, which rules out path traversal.
-Access from other machines needs a token, which the browser keeps as a cookie after its first visit.
+Every visitor needs a token, which the browser keeps as a cookie after its first visit.
 """
 
 from __future__ import annotations
@@ -241,7 +241,8 @@ def serve(
 
 def _serve(cache: RunCache, bind: str, port: int, log: Log) -> int:
     is_local = bind == "localhost" or _is_loopback(bind)
-    token = None if is_local else secrets.token_urlsafe(16)
+    # Other users of this machine can connect too, and the pages show real images.
+    token = secrets.token_urlsafe(16)
     try:
         family = socket.AF_INET6 if ":" in bind else socket.AF_INET
         listener = socket.create_server((bind, port), family=family, reuse_port=False)
@@ -251,7 +252,7 @@ def _serve(cache: RunCache, bind: str, port: int, log: Log) -> int:
     host = f"[{bind}]" if ":" in bind else bind
     # Other machines cannot connect to a wildcard address.
     url_host = socket.gethostname() if bind in ("0.0.0.0", "::") else host
-    log.show(f"http://{url_host}:{listener.getsockname()[1]}/{'' if token is None else f'?token={token}'}")
+    log.show(f"http://{url_host}:{listener.getsockname()[1]}/?token={token}")
     # Checking the Host header prevents DNS rebinding.
     app = build(cache, token, ["localhost", "127.0.0.1", "[::1]", host] if is_local else None)
     # Reading many runs takes a while, so start before the user opens the page.

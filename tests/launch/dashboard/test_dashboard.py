@@ -131,9 +131,14 @@ def address(runs):
 
 @pytest.mark.slow
 def test_changes_arrive_and_a_run_may_be_deleted_while_it_is_watched(address, runs):
-    with urllib.request.urlopen(f"{address}runs/one/") as answer:
+    address, query = address.split("?")
+    browser = urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
+    with pytest.raises(OSError, match="403") as refusal:
+        browser.open(f"{address}runs/one/")
+    refusal.value.close()
+    with browser.open(f"{address}runs/one/?{query}") as answer:
         version = re.search(r'data-version="(\d+)"', answer.read().decode())[1]
-    with urllib.request.urlopen(f"{address}runs/one/events?since={version}", timeout=30) as stream:
+    with browser.open(f"{address}runs/one/events?since={version}", timeout=30) as stream:
         append(runs / "one", 1010)
         lines = iter(stream.readline, b"")
         changed = json.loads(next(line for line in lines if line.startswith(b"data: ")).removeprefix(b"data: "))
