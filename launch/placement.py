@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 import degan.settings
 from degan.errors import UsageError, os_errors
+from degan.outgoing.site_files import local_patterns
 from degan.settings import Experiment, extending, newcomers, resuming
 from degan.storage.runs.folder import (
     DIRECTORY,
@@ -138,7 +139,8 @@ class Placement:
             elif number in self.moved or one.home != f"w{number}":
                 origin = f"{one.home} on {one.machine}" if one.machine else one.home
                 facts += [f"has the state of {origin} after {unit} {one.steps[-1]:,}"]
-                facts += ["gets its keep_local tensors"] if now.keep_local and number in self.moved else []
+                if now.keep_local and number in self.moved and machine and not now.splits_one_dataset:
+                    facts.append("begins its keep_local tensors again")
             facts += [f"takes a peer's model of {unit} {self.step:,} or later"] if number in joiners else []
             if facts:
                 yield f"w{number}{f' on {machine}' if machine else ''} {', and '.join(facts)}"
@@ -203,6 +205,12 @@ def place(run: Path, now: Experiment, machines: Sequence[str] = ()) -> Placement
     is_bound = now.security.study is not None or now.has_epsilon or now.privacy.has_secure_sum
     if machines and is_bound and placement.moved:
         raise UsageError(f"{run} cannot move: {newcomers.why_fixed(now)}; resume it on the machines where it ran")
+    for number in placement.moved if machines and not now.splits_one_dataset else ():
+        if any(saved[number].steps) and local_patterns(run / saved[number].home, now.keep_local, now.is_script) is None:
+            raise UsageError(
+                f"keep_local: the checkpoints of {saved[number].home} do not say which tensors must stay; resume "
+                f"{run} once on the machines where it ran, and move it then"
+            )
     return placement
 
 
@@ -210,7 +218,7 @@ def _successors(
     numbered: Sequence[str], current: Sequence[SavedWorker], former: Sequence[SavedWorker], now: Experiment
 ) -> dict[int, SavedWorker]:
     """By number, the saved worker of the same machine, or else of the same number."""
-    # With its own data, a host's `keep_local` tensors go to no other host, unless the run needs that checkpoint.
+    # With its own data, a worker moves without its `keep_local` tensors, so only if the run needs its checkpoint.
     is_private = bool(now.keep_local) and not now.splits_one_dataset and not newcomers.why_fixed(now)
     saved: dict[int, SavedWorker] = {}
     for (same_machine, same_number), (number, machine) in itertools.product(

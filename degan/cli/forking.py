@@ -22,6 +22,7 @@ from degan.data import history
 from degan.errors import UsageError, os_errors
 from degan.features.script import accountants
 from degan.features.script.site import INITIAL
+from degan.outgoing.site_files import LOCAL_TENSORS
 from degan.settings import Experiment, relative_paths, script
 from degan.settings.forks import fork_name, may_fork_change, why_no_fork
 from degan.settings.schema.modes.cellular import Cellular
@@ -57,7 +58,7 @@ from launch.placement import CHECKPOINTS, MACHINE, MANIFEST, checkpoints_of
 # What a worker needs besides its checkpoint, and what describes its data. All else may stem from later steps.
 WORKER_FILES = (
     *(DATA, CODE, MACHINE, history.FILE, total.FILE, content_digests.FILE, attendance.FILE, undrawn.FILE),
-    *(FROZEN_FILE.format("*"), INITIAL, initial_weights.COPY),
+    *(FROZEN_FILE.format("*"), INITIAL, initial_weights.COPY, LOCAL_TENSORS),
 )
 RUN_FILES = (SHARDS, REALS, *(f"w[0-9]*/{name}" for name in WORKER_FILES))
 

@@ -514,7 +514,8 @@ KINDS = (
     ),
     MessageKind(
         ("run_folder",),
-        "the run folder: checkpoints, logs, losses, metrics, class counts, the total of `sums`, generated images",
+        "the run folder: checkpoints, logs, losses, metrics, class counts, the total of `sums`, generated images; of a "
+        "host's own data, without names and `keep_local` tensors",
         "`degan hosts`, `degan collect`",
         never,
         reader=Audience.LAUNCHER,

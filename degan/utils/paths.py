@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 from pathlib import Path
@@ -10,6 +11,8 @@ from degan.errors import CacheError, UsageError, os_errors
 
 LEDGER_VARIABLE = "DEGAN_LEDGER"
 DEFAULT_LEDGER = "~/.local/state/degan/ledger"
+# The folder of downloaded weights, which users may share.
+PUBLIC_CACHE = "weights"
 
 
 def expand(path: str | Path, where: str) -> Path:
@@ -35,6 +38,8 @@ def outer_path(path: str | Path) -> Path:
 def cache_folder(name: str) -> Path:
     """The folder `name` under `$DEGAN_CACHE`, else under `~/.cache/degan`; created if missing.
 
+    Except for `PUBLIC_CACHE`, only its owner can open it: caches hold names, features and copies of real data.
+
     Raises:
         CacheError: the folder cannot be created.
         UsageError: the home folder is not known.
@@ -43,6 +48,10 @@ def cache_folder(name: str) -> Path:
     folder = expand(root or "~/.cache/degan", "DEGAN_CACHE") / name
     with os_errors(f"cannot create the cache folder {folder}", "set DEGAN_CACHE to a writable folder", CacheError):
         folder.mkdir(parents=True, exist_ok=True)
+    if name != PUBLIC_CACHE:
+        # Another user's folder stays as it is.
+        with contextlib.suppress(OSError):
+            folder.chmod(0o700)
     return folder
 
 

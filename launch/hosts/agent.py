@@ -82,6 +82,7 @@ def describe() -> dict[str, Any]:
         "takes_projects": True,
         "resumes_anywhere": True,
         "lists_newcomers": True,
+        "withholds_names": True,
     }
 
 
@@ -241,14 +242,16 @@ def start_worker(folder: str, number: int, words: list[str], is_script: bool = F
     return {}
 
 
-def look(folder: str, workers: list[int], known: dict[str, Sequence[int]]) -> dict[str, Any]:
+def look(folder: str, workers: list[int], known: dict[str, Sequence[int]], real_images: bool = False) -> dict[str, Any]:
     """Return each worker's state, the last log lines of a Redis that has exited, and the new lines of the small files.
 
     Args:
         known: the inode and size of each file that the launcher has, by its path in the run folder. A resumed worker
             creates a new file, which begins with its earlier lines.
+        real_images: see `export.site_of`.
     """
     home = Path(folder)
+    site = export.site_of(home / "run", real_images)
     remaining_bytes = MAX_RESPONSE_BYTES
     # Read the states first: a worker that has exited by now has written all its lines.
     states = {str(number): _worker_state(home, number) for number in workers}
@@ -261,7 +264,8 @@ def look(folder: str, workers: list[int], known: dict[str, Sequence[int]]) -> di
             data = file.read(remaining_bytes)
             if data := data[: data.rfind(b"\n") + 1]:
                 remaining_bytes -= len(data)
-                new_lines[name] = {"file": inode, "start": start, "data": base64.b64encode(data).decode()}
+                sent = base64.b64encode(data if site is None else site.lines(Path(name), data)).decode()
+                new_lines[name] = {"file": inode, "start": start, "end": start + len(data), "data": sent}
     has_redis = holder(home / "redis" / "pid") is not None
     redis_log = None if has_redis else processes.last_lines(home / "redis" / "log.txt", 3)
     return {
@@ -323,7 +327,7 @@ def end(folder: str, is_done: bool, kept: Sequence[str] = ()) -> dict[str, Any]:
     shutil.rmtree(home / nodes.SECRETS, ignore_errors=True)
     if is_done and home.parent == HOME.expanduser():
         remote_copy.remove(home / remote_copy.FOLDER)
-        left = _host_only_results(home)
+        left = _host_only_results(home, has_sent_out=not kept)
         _remove(home, {*(home / "run" / name for name in kept), *left.values()})
         packages = Path(__file__).resolve().parents[2]
         if packages.parent == home.parent and not any(home.parent.glob(f"*/{SETTINGS}")):
@@ -334,14 +338,15 @@ def end(folder: str, is_done: bool, kept: Sequence[str] = ()) -> dict[str, Any]:
     return {}
 
 
-def _host_only_results(home: Path) -> dict[str, Path]:
+def _host_only_results(home: Path, has_sent_out: bool) -> dict[str, Path]:
     """Return the folders with results that are never copied from this host, keyed by a description of their content."""
     results = {}
     for folder in (home / remote_copy.FOLDER, *sorted(home.glob(f"{EARLIER_FILES}/w*"))):
         whose = "your code" if folder.name == remote_copy.FOLDER else folder.name
         results[f"the files that {whose} has written"] = folder
     for name in (OUT, FILES, ELSEWHERE):
-        found = (*home.glob(f"run/w*/{name}"), *home.glob(f"run/{placement.FORMER}/*/w*/{name}"))
+        found = [] if name == OUT and has_sent_out else list(home.glob(f"run/w*/{name}"))
+        found += home.glob(f"run/{placement.FORMER}/*/w*/{name}")
         results |= {f"the script's files of {one.relative_to(home / 'run')}": one for one in found}
     results = {what: folder for what, folder in results.items() if any(folder.glob("*"))}
     # A personal model is loaded through its run folder.
@@ -389,28 +394,37 @@ def _start_detached(
 def _pack(
     folder: str, output: int, real_images: bool = False, known: dict[str, str] | None = None, is_backup: bool = False
 ) -> dict[str, Any]:
-    """Send a run folder, or `export.changed` of it, as a tar archive. Return the withheld files and all checkpoints."""
+    """Send a run folder, or `export.changed` of it, as a tar archive. Return what must stay, and all checkpoints."""
     message, run = boot.Message(output), Path(folder)
     with contextlib.ExitStack() as stack:
         stack.callback(message.end)
-        names, withheld = export.choose(run, real_images)
-        names = names if known is None else export.changed(run, names, known, is_backup)
+        site = export.site_of(run, real_images)
+        names = export.choose(run, site)
+        names = names if known is None else export.changed(run, names, known, is_backup, site)
         checkpoints = export.checkpoints_in(run)
         snapshots = export.snapshots_in(run)
-        export.record(run, names)
+        contents = export.contents(names, site)
+        export.record(run, contents)
+
         # On a slow link a worker deletes its checkpoint before that is sent, but an open file stays readable.
+        archive = stack.enter_context(tarfile.open(fileobj=cast("Any", message), mode="w|"))
         opened, recent = {}, export.checkpoints_in(run, newest=2)
-        for name in (name for name in names if str(name.parent) in recent):
+        for name, blocks in contents.items():
             with contextlib.suppress(OSError):
-                opened[name] = stack.enter_context(open(run / name, "rb"))
-        with tarfile.open(fileobj=cast("Any", message), mode="w|") as archive:
-            for name in names:
-                with contextlib.suppress(FileNotFoundError):
-                    if name in opened:
-                        archive.addfile(archive.gettarinfo(arcname=str(name), fileobj=opened[name]), opened[name])
-                    else:
-                        archive.add(run / name, str(name), recursive=False)
-    return {"kept": list(map(str, withheld)), "checkpoints": checkpoints, "snapshots": snapshots}
+                if blocks is not None or str(name.parent) in recent:
+                    status, entry = (run / name).stat(), tarfile.TarInfo(str(name))
+                    entry.mtime, entry.mode = status.st_mtime, status.st_mode
+                    entry.size = status.st_size if blocks is None else sum(map(len, blocks))
+                    opened[name] = entry, stack.enter_context(export.open_content(run / name, blocks))
+        for name, blocks in contents.items():
+            with contextlib.suppress(FileNotFoundError):
+                if name in opened:
+                    archive.addfile(*opened[name])
+                elif blocks is None:
+                    archive.add(run / name, str(name), recursive=False)
+    # A site keeps its whole folder, with which it can resume.
+    kept = ["."] if site is not None and run.is_dir() else []
+    return {"kept": kept, "checkpoints": checkpoints, "snapshots": snapshots}
 
 
 def main() -> int:

@@ -323,6 +323,8 @@ def _write_log(path: Path, sources: Sequence[SourceRun], chosen: Mapping[int, So
         numbers = ", ".join(str(number) for number, taken in chosen.items() if taken is source)
         text += add_timestamps(f"collected from {source.folder.resolve()}: workers {numbers or 'none'}")
     path.write_text(text, encoding="utf-8", errors="replace")
+    if first := next(filter(Path.is_file, logs), None):
+        shutil.copymode(first, path)
 
 
 # --- the summary -------------------------------------------------------------------------------------

@@ -33,7 +33,6 @@ from launch.local.stopping import StopWatch
 from launch.placement import checkpoints_of
 
 POLL_S = 0.5
-MAX_LISTED_FILES = 4
 
 
 class RemoteRun:
@@ -189,11 +188,10 @@ class RemoteRun:
                     f"missing: the newest files of {place.host.target}; the run folder has {', '.join(have)}. Its "
                     f"processes and secrets may remain in {place.folder} ({place.problem})"
                 )
-            elif withheld := place.host.kept_images:
-                more = f" and {len(withheld) - MAX_LISTED_FILES} more" if withheld[MAX_LISTED_FILES:] else ""
+            elif place.host.kept_images:
                 self._log.log(
-                    f"real images stay on {place.host.target} (no --real-images), in {place.folder}/run: "
-                    f"{', '.join(withheld[:MAX_LISTED_FILES])}{more}"
+                    f"full logs, names, local tensors and real images stay on {place.host.target}, in "
+                    f"{place.folder}/run; --real-images fetches them"
                 )
 
     def fetch_to_resume(self) -> None:
@@ -218,17 +216,21 @@ class RemoteRun:
 
     def has_finished_elsewhere(self) -> bool:
         """Whether the run has finished on hosts that are cleaned up, while the remaining ones were lost."""
-        return bool(self.finished_workers().difference(*(place.workers for place in self.places)))
+        return bool(self.finished_workers().difference(*(place.workers for place in self.active)))
 
-    def end(self, is_done: Callable[[Place], bool]) -> None:
-        """Kill what still runs, and delete the secrets. Remove the folders that are done, which must be fetched."""
+    def end(self, is_done: Callable[[Place], bool], keeps_sites: bool = False) -> None:
+        """Kill what still runs, and delete the secrets. Remove the folders that are done, which must be fetched.
+
+        Args:
+            keeps_sites: whether a host that has withheld files remains a place, so that an extension finds them.
+        """
 
         def end(place: Place) -> None:
             kept = {"kept": place.host.kept_images} if place.host.kept_images else {}
             for what, where in place.ask("end", is_done=is_done(place), **kept).get("left", {}).items():
                 self._log.log(f"{what} stay on {place.host.target}, in {where}")
             place.is_ended = True
-            if is_done(place):
+            if is_done(place) and not (keeps_sites and kept):
                 place.host.close()
                 self.places.remove(place)
 
@@ -247,7 +249,7 @@ class RemoteRun:
         is_finished = bool(reached) and (reached <= self.finished_workers() or self.has_finished_elsewhere())
         for place in self.places if is_finished else ():
             place.resume = self._resume_without_lost()
-        self.end(lambda place: is_finished)
+        self.end(lambda place: is_finished, keeps_sites=True)
         return is_finished
 
     def disown(self) -> None:

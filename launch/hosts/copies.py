@@ -19,14 +19,14 @@ from typing import Any
 
 from degan.errors import UsageError, is_out_of_space
 from degan.settings import yaml_text
-from degan.storage.runs.folder import DIRECTORY, METRICS, MOVED, SETTINGS, worker_folders
+from degan.storage.runs.folder import DIRECTORY, METRICS, MOVED, OUT, SETTINGS, worker_folders
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.snapshots import snapshots_of
 from degan.utils.atomic import move_over, write_atomically
 from degan.utils.logs import EVENTS, LOG, Log
 from launch.hosts import export, places
 from launch.hosts.places import Place
-from launch.placement import CHECKPOINTS, MACHINE, checkpoints_of, mark
+from launch.placement import CHECKPOINTS, MACHINE, SavedWorker, checkpoints_of, mark
 
 UPLOAD_BYTES = 4_000_000
 
@@ -46,10 +46,13 @@ class RunCopy:
     def poll(self, place: Place) -> dict[str, Any]:
         """Returns the result of `agent.look`. A failed write is not fatal: the hosts have the originals."""
         known = self._known.setdefault(place.folder, {})
-        response = place.ask("look", workers=place.workers, known=known)
+        request = {}
+        if place.host.gives_real_images and "withholds_names" in place.host.ask("describe"):
+            request = {"real_images": True}
+        response = place.ask("look", workers=place.workers, known=known, **request)
         for name, chunk in response["news"].items():
             data = base64.b64decode(chunk["data"])
-            known[name] = chunk["file"], chunk["start"] + len(data)
+            known[name] = chunk["file"], chunk.get("end", chunk["start"] + len(data))
             try:
                 self._write(name, data, is_new=chunk["start"] == 0)
             except OSError as error:
@@ -99,7 +102,8 @@ class RunCopy:
         for file in [one for one in source.rglob("*") if one.is_file()]:
             parts = file.relative_to(source).parts
             # Hidden files are partly written.
-            if parts[0] not in (CHECKPOINTS, "pid") and not any(one.startswith(".") for one in parts):
+            is_partial = parts[0] != OUT and any(one.startswith(".") for one in parts)
+            if parts[0] not in (CHECKPOINTS, "pid") and not is_partial:
                 home.joinpath(*parts[:-1]).mkdir(parents=True, exist_ok=True)
                 file.replace(home.joinpath(*parts))
         for checkpoint in checkpoints_of(source).values():
@@ -145,13 +149,18 @@ class RunCopy:
             write_atomically(self.run / SETTINGS, yaml_text.dump(theirs | kept))
 
     def upload(self, place: Place, worker: int) -> None:
-        """What never leaves a host does not leave this machine either."""
-        mark(self.run / f"w{worker}", MOVED)
-        for name in export.choose(self.run, real_images=False)[0]:
+        """What may not leave a site reaches no other host, even if this machine has it."""
+        home = self.run / f"w{worker}"
+        is_returning = SavedWorker.read(self.run, home).machine == place.host.target
+        site = export.site_of(self.run, real_images=is_returning)
+        mark(home, MOVED)
+        names = [name for name in export.choose(self.run, site) if name.parts[0] == home.name]
+        for name, blocks in export.contents(names, site).items():
             path = self.run / name
-            if name.parts[:1] == (f"w{worker}",) and name.name not in (MACHINE, "pid") and path.is_file():
-                with open(path, "rb") as file:
-                    status = path.stat()
-                    for start in range(0, status.st_size or 1, UPLOAD_BYTES):
+            if path not in (home / MACHINE, home / "pid") and path.is_file():
+                status = path.stat()
+                size = status.st_size if blocks is None else sum(map(len, blocks))
+                with export.open_content(path, blocks) as file:
+                    for start in range(0, size or 1, UPLOAD_BYTES):
                         data = base64.b64encode(file.read(UPLOAD_BYTES)).decode()
                         place.ask("write_file", name=str(name), start=start, data=data, time_s=status.st_mtime)

@@ -140,9 +140,18 @@ def test_the_cluster_files_continue_a_run_from_hosts(tmp_path, monkeypatch, caps
     assert main(["compose", "smoke", "--resume"]) == 2
 
 
-def test_local_tensors_reach_another_host_only_with_a_checkpoint_that_the_run_needs(tmp_path):
+def test_a_worker_with_local_tensors_moves_only_with_a_checkpoint_that_the_run_needs(tmp_path):
     overrides = "mode.name=federated", "keep_local=[discriminator]", "data.split.kind=own"
     stored(tmp_path, [("a", [5]), ("b", [5])], *overrides)
     assert placed(tmp_path, "ac").saved.keys() == {0}
     assert placed(tmp_path, ["", ""]).saved.keys() == {0, 1}
     assert sum("keep_local" in line for line in placed(tmp_path, "cd").lines()) == 1
+
+
+def test_a_worker_whose_local_tensors_are_unknown_stays(tmp_path):
+    stored(tmp_path, [("a", [5]), ("b", [5])], "mode.name=federated", "keep_local=[last_layer]", "data.split.kind=own")
+    assert not placed(tmp_path, "ab").moved
+    with pytest.raises(UsageError, match="keep_local"):
+        placed(tmp_path, "cd")
+    (tmp_path / "w0/keep_local.json").write_text('{"tensors": ["discriminator.out.weight"]}')
+    assert placed(tmp_path, "cd").moved

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -14,17 +15,34 @@ from degan import user_code
 from degan.core.job.workload import Workload
 from degan.data import history
 from degan.errors import UsageError, without_passwords
+from degan.outgoing.site_files import LOCAL_TENSORS
 from degan.settings import Experiment, relative_paths
 from degan.settings.credentials import access_of
 from degan.settings.loading import FILE
+from degan.settings.schema.data import SITE_DATASETS
 from degan.storage.artifacts.image_grids import save_png
 from degan.storage.runs.environment import describe
 from degan.storage.runs.folder import CODE, DATA, ENVIRONMENT, REALS, SHARDS
 from degan.training.random_generators import RNG_LOCK
 from degan.utils import content_digests
 from degan.utils.atomic import PRIVATE, write_atomically
+from degan.utils.logs import EVENTS, LOG
 from peers.bus.redis.client import server_version
 from peers.errors import PeersError
+
+
+def data_mode(settings: Experiment) -> int | None:
+    """The permissions of a file that shows or names samples; None for those of the umask, if the data is public."""
+    return PRIVATE if settings.data.name in SITE_DATASETS else None
+
+
+def restrict_logs(settings: Experiment, run: Path, worker: int) -> None:
+    """Let only the owner read the logs that exist, if they may name private samples."""
+    if (mode := data_mode(settings)) is not None:
+        for folder, name in itertools.product((run, run / f"w{worker}"), (LOG, EVENTS)):
+            # Some file systems have no permissions.
+            with contextlib.suppress(OSError):
+                (folder / name).chmod(mode)
 
 
 def write_files(workload: Workload, run: Path, is_first: bool, is_start: bool = False) -> None:
@@ -35,6 +53,8 @@ def write_files(workload: Workload, run: Path, is_first: bool, is_start: bool = 
     """
     settings = workload.settings
     home = run / f"w{workload.worker}"
+    mode = data_mode(settings)
+    restrict_logs(settings, run, workload.worker)
     if workload.origin.settings is None:
         text = degan.settings.dump(settings)
         write_atomically(run / FILE, text, mode=None if without_passwords(text) == text else PRIVATE)
@@ -43,8 +63,10 @@ def write_files(workload: Workload, run: Path, is_first: bool, is_start: bool = 
     if settings.mode.is_own:
         user_code.keep(settings.mode, home / CODE)
     if workload.history is not None:
-        write_atomically(home / history.FILE, msgspec.json.encode(workload.history))
-    write_atomically(home / DATA, workload.found.as_json())
+        write_atomically(home / history.FILE, msgspec.json.encode(workload.history), mode=mode)
+    write_atomically(home / DATA, workload.found.as_json(), mode=mode)
+    if settings.keep_local:
+        write_atomically(home / LOCAL_TENSORS, json.dumps({"tensors": sorted(workload.local_names)}))
     environment = environment_json(settings, workload.worker, workload.origin.command_line, workload.device_name)
     write_atomically(home / ENVIRONMENT, environment)
 
@@ -71,7 +93,7 @@ def _write_reals(workload: Workload, path: Path, is_start: bool) -> None:
     with contextlib.nullcontext() if is_start else workload.learner.preserving_rng(workload.origin.is_thread):
         image = workload.reals()
     if image is not None and not path.exists():
-        save_png(path, image)
+        save_png(path, image, data_mode(workload.settings))
 
 
 def shards_json(workload: Workload) -> str:

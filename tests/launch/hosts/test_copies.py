@@ -74,6 +74,7 @@ def test_an_upload_has_one_workers_files_in_blocks_but_no_real_images(pair, monk
     monkeypatch.setattr(copies, "UPLOAD_BYTES", 4)
     save(copy.run / "w0", 10, "ten bytes.")
     (copy.run / "w0/nearest.png").touch()
+    (copy.run / "w0/machine.txt").write_text("another host")
     copy.upload(place, 0)
     assert (there / "checkpoints/000010/model.safetensors").read_text() == "ten bytes."
     assert list(there.parent.iterdir()) == [there] and not (there / "nearest.png").exists()
@@ -123,6 +124,7 @@ def test_a_host_that_returns_after_the_end_is_stopped_and_cleaned_up(pair, monke
     copy, place, there = pair
     save(there, 7)
     save(copy.run / "w1", 1000)
+    (there.parent / "experiment.yaml").write_text("data: {split: {kind: iid}}")
     (secrets := there.parents[1] / "secrets").mkdir()
     places.write(copy.run, [place])
     stopped = []

@@ -61,13 +61,14 @@ def test_real_images_of_own_data_come_only_when_asked_for(tmp_path, host, capsys
 
 
 @pytest.mark.slow
-def test_of_a_finished_run_only_the_real_images_stay_on_the_host(tmp_path, host):
+def test_of_a_finished_run_the_real_images_stay_on_the_host_in_their_run_folder(tmp_path, host):
     home = run_on(tmp_path, "own")
+    whole = files_in(home / "run")
     host.fetch(str(home / "run"), tmp_path / "copy")
     remote = RemoteRun(tmp_path / "copy", Log())
     remote.places = [places.Place(host, str(home), [0, 1])]
     remote.end(lambda place: True)
-    assert files_in(home) == [f"run/{name}" for name in REAL]
+    assert files_in(home) == [f"run/{name}" for name in whole]
     assert not set(REAL) & set(files_in(tmp_path / "copy"))
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import signal
 import threading
+from pathlib import Path
 
 import pytest
 
@@ -41,6 +42,7 @@ def followed(tmp_path, *hosts: Host) -> HostFleet:
         (tmp_path / "there" / host.target / "run" / f"w{number}").mkdir(parents=True)
         (tmp_path / "here" / f"w{number}").mkdir(parents=True)
         there = str(tmp_path / "there" / host.target)
+        Path(there, "experiment.yaml").write_text("data: {split: {kind: iid}}")
         places.append(Place(host, there, [number]))
     return HostFleet(places, RunCopy(tmp_path / "here", Output()), Output())
 
