@@ -188,7 +188,7 @@ def _add_sync(parser: ArgumentParser) -> None:
 
 def _add_real_images(parser: ArgumentParser) -> None:
     parser.add_argument(
-        "--real-images", action="store_true", help="with the split own, copy the hosts' real images too (reals.png)"
+        "--real-images", action="store_true", help="fetch the hosts' real images, names, logs and local tensors too"
     )
 
 

@@ -93,7 +93,7 @@ def _choose_part(
         external = msgspec.structs.replace(external, data=msgspec.structs.replace(external.data, group_by=None))
     full_dataset = dataset(external.data)
     notes = tuple(full_dataset.warnings)
-    histories = [one for one in map(history.load_for_worker, folders) if one is not None]
+    histories = [one for one in map(history.load_for_worker, folders) if one is not None and one.entries]
     if full_dataset.history is None or not histories:
         if part != "all" and settings.data.folder in (None, saved.settings.data.folder):
             return EvaluationData(fitted)

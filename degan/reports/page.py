@@ -38,13 +38,13 @@ def render_page(title: str, subtitle: str, command: str, blocks: Sequence[Block]
     return render("page.html", title=title, subtitle=subtitle, command=command, body=render_blocks(blocks))
 
 
-def write_page(path: Path, html: str) -> None:
+def write_page(path: Path, html: str, mode: int | None = None) -> None:
     """Write a page atomically. Raises UsageError if it cannot be written."""
     if path.is_dir():
         raise UsageError(f"cannot write {path}: it is a folder; name a file")
     with os_errors(f"cannot write {path}"):
         # The name of a folder need not be UTF-8.
-        write_atomically(path, html.encode(errors="backslashreplace"))
+        write_atomically(path, html.encode(errors="backslashreplace"), mode=mode)
 
 
 @functools.cache

@@ -89,9 +89,9 @@ MUTANTS = (
     Mutant(
         "a host gives its real images unasked",
         "launch/hosts/export.py",
-        "not real_images and _has_own_data(folder)",
+        "site.has_own_data and not real_images",
         "False",
-        "tests/launch/hosts/test_export.py::test_of_a_finished_run_only_the_real_images_stay_on_the_host",
+        "tests/launch/hosts/test_export.py::test_of_a_finished_run_the_real_images_stay_on_the_host_in_their_run_folder",
     ),
     # --- attacks ------------------------------------------------------------------------------------
     Mutant(

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from degan.core.job import capacity, faults, home, trackers
+from degan.core.job import capacity, describe, faults, home, trackers
 from degan.core.job.console import Console
 from degan.core.job.hooks import Site
 from degan.core.job.isolation import RecoverableIsolationError
@@ -152,6 +152,7 @@ class Incarnation:
     def _set_up(self) -> Site:
         """Build the worker's data and networks. Raises UsageError."""
         settings = self.settings
+        describe.restrict_logs(settings, self.out, self.worker)
         trackers.check(settings)
         # Invalid faults are refused before the data is read.
         faults.parse(os.environ, settings)

@@ -19,6 +19,7 @@ import numpy as np
 from degan import user_code
 from degan.core.job.best_round import BestRound
 from degan.core.job.bottleneck import advised_workers
+from degan.core.job.describe import data_mode
 from degan.core.job.hooks import Site
 from degan.core.job.progress import StepReport
 from degan.core.job.trackers import Trackers
@@ -297,7 +298,7 @@ class Monitor:
         if (value := score(metrics)) is not None and math.isfinite(value):
             self._score = {step: value}
         if nearest is not None:
-            self._save_image(self._journal.folder / NEAREST, nearest)
+            self._save_image(self._journal.folder / NEAREST, nearest, data_mode(self._settings))
         if confusion is not None:
             self._save_confusion(step, confusion)
 
@@ -375,10 +376,10 @@ class Monitor:
                 f"cannot save a snapshot in {self._snapshots.folder}: {error.strerror or error}; continuing without it"
             )
 
-    def _save_image(self, path: Path, image: np.ndarray) -> bool:
+    def _save_image(self, path: Path, image: np.ndarray, mode: int | None = None) -> bool:
         """Returns whether the image was saved."""
         try:
-            save_png(path, image)
+            save_png(path, image, mode)
         except OSError as error:
             self._log(f"cannot save an image in {path.parent}: {error.strerror or error}; continuing without it")
             return False

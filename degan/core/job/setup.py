@@ -36,6 +36,7 @@ from degan.metrics.evaluate import Evaluator
 from degan.metrics.evaluators import create_evaluator, measure_utility
 from degan.metrics.metric import Metric, validation_metric
 from degan.outgoing.policy import Outgoing
+from degan.outgoing.site_files import SHARED_ONLY_KEY
 from degan.parsing.hook_names import HOOKS
 from degan.settings.across_sites import check_model_given
 from degan.settings.schema.data import Own
@@ -50,9 +51,10 @@ from degan.storage.runs.initial_weights import COPY
 from degan.storage.runs.named_classes import CLASS_NAMES
 from degan.training import class_digest, class_weights, initial_weights
 from degan.training.device import pick_device
+from degan.training.keep_local import local_tensors
 from degan.training.learner import GradientLearner
 from degan.training.loader import Loader
-from degan.training.names import AVERAGE, MIXTURE
+from degan.training.names import AVERAGE, GENERATOR, MIXTURE
 from degan.training.random_generators import RNG_LOCK, WorkerRandomState, seeded
 from degan.utils.allocator import reuse_large_blocks
 from degan.utils.atomic import write_atomically
@@ -253,6 +255,12 @@ class Setup(Workload):
     def check(self) -> list[str]:
         return [] if self.settings.data.is_test_only else super().check()
 
+    @property
+    def local_names(self) -> set[str]:
+        local = local_tensors(self.settings.keep_local, self.learner.trained_modules)
+        local[AVERAGE] = local.get(GENERATOR, frozenset())
+        return {f"{network}.{name}" for network, names in local.items() for name in names}
+
     def keep_initial_weights(self, home: Path) -> None:
         if not initial_weights.needs_copy(self.settings, self.worker, home):
             return
@@ -354,7 +362,14 @@ class Setup(Workload):
         try:
             counters = checkpoint.values["counters"]
             model = checkpoint.with_frozen(next(iter(self.learner.modules.values())))
-            learner_state.load(self.learner, model, checkpoint.optimiser, counters)
+            optimiser = checkpoint.optimiser
+            if SHARED_ONLY_KEY in checkpoint.values:
+                user_code.warn("the keep_local tensors have stayed on the earlier host, and begin again")
+                built = self.learner.live_tensors()
+                model = {name: built[name] for name in self.local_names & built.keys()} | model
+                optimiser = learner_state.optimiser_tensors(self.learner) | optimiser
+                counters = counters | self.learner.local_state()[1]
+            learner_state.load(self.learner, model, optimiser, counters)
             # After a change of the data or the number of workers, the shard has different samples and a new order.
             # A newcomer may have saved with any shard.
             has_other_data = checkpoint.values.get("data_digest", self.found.digest) != self.found.digest

@@ -107,6 +107,11 @@ class Workload(ABC):
         """The number of samples and their class counts, for the peers."""
         return {"samples": self.samples, "histogram": self.counts[self.worker]}
 
+    @property
+    def local_names(self) -> set[str]:
+        """The names of the `keep_local` tensors in a checkpoint."""
+        return set()
+
     def with_learner(self, learner: Learner) -> Workload:
         """A copy that saves another model of the same networks."""
         other = copy.copy(self)

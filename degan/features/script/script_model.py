@@ -18,6 +18,7 @@ from degan.features.script.averages import EMA, as_network, by_name
 from degan.features.script.learner import copy_into
 from degan.features.script.tensors import Shadow, Tensors, is_copy, local_names, networks_of, tensors_of
 from degan.features.verdict import own_models
+from degan.outgoing.site_files import SHARED_ONLY_KEY
 from degan.settings import Experiment
 from degan.settings.loading import FILE
 from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, FROZEN_FILE, Checkpoint, Checkpoints
@@ -131,7 +132,7 @@ class ScriptModel(NamedTuple):
             model=model,
             is_single=all(name.startswith(f"{CLASSIFIER}.") for name in tensors),
             frozen="" if frozen else digest,
-            is_shared_only=provenance.WEIGHTS_KEY in checkpoint.values,
+            is_shared_only=provenance.WEIGHTS_KEY in checkpoint.values or SHARED_ONLY_KEY in checkpoint.values,
             keep_local=settings.keep_local,
         )
         return cls(tensors, origin)

@@ -104,6 +104,10 @@ class ScriptWorkload(Workload):
         devices = {one.device for network in self.learner.modules.values() for one in network.parameters()}
         return ", ".join(sorted(map(name_of, devices)))
 
+    @property
+    def local_names(self) -> set[str]:
+        return self.learner.tensors.local
+
     def check(self) -> list[str]:
         for warning in gpus.warnings(self.learner.modules.values()):
             self.script.console.warn(warning)

@@ -6,6 +6,7 @@ gets its section through its keys; no page checks a mode's name.
 
 from __future__ import annotations
 
+import dataclasses
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -20,6 +21,8 @@ from degan.features.privacy import report_section as privacy
 from degan.features.study.reports import page as study
 from degan.features.study.reports.results import Results
 from degan.features.verdict import report_section as verdict
+from degan.outgoing import site_files
+from degan.outgoing.vocabulary import Vocabulary
 from degan.reports.blocks import Block
 from degan.reports.labels import Labels
 from degan.reports.page import render, render_blocks, write_page
@@ -39,6 +42,7 @@ from degan.reports.sections import (
 from degan.reports.text import join_dotted, many
 from degan.storage.runs import state
 from degan.storage.runs.folder import Run, last_write_s, read_run
+from degan.utils.atomic import PRIVATE
 
 
 def _study_section(section: Callable[[Results], list[Block]]) -> Callable[[Run], list[Block]]:
@@ -86,10 +90,20 @@ def run_page(run: Run, shows_reals: bool = False) -> str:
         parts = render_sections(run)
     else:
         parts = render_sections(samples.without_reals(run)) | {"nearest": render_blocks(samples.left_out(run))}
+        parts |= _without_names(run)
     parts = {name: html for name, html in parts.items() if html}
     run_state = state.run_state(run)
     # The file is not updated while the run continues.
     return render_report(run, parts, run_state.changed_s if run_state.name == "running" else None)
+
+
+def _without_names(run: Run) -> dict[str, Markup]:
+    """The sections that quote the workers, with counts instead of the names of files and patients."""
+    words = Vocabulary(run.settings, [str(run.folder), *map(run.name_of, run.workers)])
+    summaries = {worker: site_files.without_names(record, words) for worker, record in run.data.items()}
+    shared = dataclasses.replace(run, data=summaries, log=words.censor_log("\n".join(run.log)).splitlines())
+    sections = {"state": status.line(run, words.censor), "data": data.section(shared), "log": status.log(shared)}
+    return {name: render_blocks(blocks) for name, blocks in sections.items()}
 
 
 def render_report(run: Run, parts: dict[str, Markup], as_of_s: float | None = None) -> str:
@@ -137,7 +151,7 @@ def write_report(run: Path, shows_reals: bool = False) -> Path:
     path = Path(run) / "report.html"
     loaded = read_run(Path(run))
     if (results := Results.of(loaded)) is None:
-        write_page(path, run_page(loaded, shows_reals))
+        write_page(path, run_page(loaded, shows_reals), PRIVATE if shows_reals else None)
     else:
         study.write_files(results)
         write_page(path, study_page(loaded))

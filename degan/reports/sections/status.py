@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 
 from degan.reports.assessment import status_of
@@ -16,11 +17,11 @@ from degan.utils.spelling import short_list
 MAX_WARNINGS = 5
 
 
-def line(run: Run) -> list[Block]:
+def line(run: Run, censor: Callable[[str], str] = str) -> list[Block]:
     """The status line, the workers' warnings, advice for each symptom, and each site's attendance."""
-    sentences = _warnings(run) + [symptom.sentence for symptom in symptoms.detect(run, run.experiment)]
+    sentences = _warnings(run, censor) + [symptom.sentence for symptom in symptoms.detect(run, run.experiment)]
     now = state.run_state(run)
-    status = status_of(run, now)
+    status = status_of(run, now._replace(why=censor(now.why)))
     if number := len(list(faults.fault_sentences(run))):
         status = replace(status, faults=many(number, "fault"))
     return [
@@ -39,10 +40,10 @@ def _how_to_extend(run: Run) -> str | None:
     return "To train N minutes more, resume the run where you started it, as in: degan local --resume --minutes N"
 
 
-def _warnings(run: Run) -> list[str]:
+def _warnings(run: Run, censor: Callable[[str], str]) -> list[str]:
     """Each recorded warning once, with the workers that issued it."""
     warnings = events.run_warnings(run.folder, run.workers).items()
-    lines = [f"Warning of {short_list([*map(run.name_of, workers)])}: {text}" for text, workers in warnings]
+    lines = [f"Warning of {short_list([*map(run.name_of, workers)])}: {censor(text)}" for text, workers in warnings]
     more = len(lines) - MAX_WARNINGS
     return lines[:MAX_WARNINGS] + ([f"The workers' logs have {many(more, 'more warning')}."] if more > 0 else [])
 

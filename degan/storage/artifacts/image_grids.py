@@ -70,17 +70,18 @@ def grid(samples: torch.Tensor | np.ndarray, columns: int) -> np.ndarray:
     return tile_images(to_uint8(_downsample(values)), columns) if values.ndim == 4 else _scatter(values)
 
 
-def save_png(path: str | Path, array: np.ndarray) -> None:
+def save_png(path: str | Path, array: np.ndarray, mode: int | None = None) -> None:
     """Write `array` as a PNG, atomically.
 
     Args:
         path: the file; its folder must exist.
         array: uint8 (height, width, 3), or (height, width) for grey, which may also be uint16.
+        mode: as in `write_atomically`.
 
     Raises:
         OSError: the folder is missing, full or read-only. Nothing is left behind.
     """
-    write_atomically(Path(path), lambda temporary: Image.fromarray(array).save(temporary, format="PNG"))
+    write_atomically(Path(path), lambda temporary: Image.fromarray(array).save(temporary, format="PNG"), mode=mode)
 
 
 def _to_numpy(samples: torch.Tensor | np.ndarray) -> np.ndarray:

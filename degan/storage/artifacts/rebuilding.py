@@ -67,6 +67,11 @@ def rebuild(
             network = classifiers.build(settings.classifier, sample_shape, classes, is_empty=True)
     if isinstance(tensors, Checkpoint):
         tensors = strip_prefix(f"{CLASSIFIER}.", tensors.with_frozen(network))
+    if settings.keep_local and not is_mixture and network.state_dict().keys() - tensors.keys():
+        raise ValueError(
+            "it lacks tensors; if those of keep_local have stayed on their host, use the run folder there, or fetch "
+            "them with degan collect RUN --real-images"
+        )
     if settings.model is None:
         _load_fitted(network, tensors)
         return to_cpu(network).eval()

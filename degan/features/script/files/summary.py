@@ -12,8 +12,11 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from degan.features.script.files.layout import ADVICE, Kind, Note, notes, stamp_of
 from degan.features.script.files.writers import Writers
+from degan.outgoing.site_files import SHARED_ONLY_KEY
 from degan.settings import Experiment
 from degan.settings.script import has_own_files
 from degan.storage.runs import final_weights
@@ -50,7 +53,8 @@ def of_models(run: Path, settings: Experiment, worker: int | None = None) -> lis
 
     newest = max(models, key=_round_of)
     is_alone = len(homes) > 1 and len({model.parents[2] for model in models}) == 1
-    name_of = functools.partial(_name_of_model, settings, is_alone)
+    has_local = SHARED_ONLY_KEY not in read_object(newest.with_name("manifest.json")).get("values", {})
+    name_of = functools.partial(_name_of_model, settings if has_local else replace(settings, keep_local=()), is_alone)
     has_frozen = any(newest.parents[2].glob("frozen-*.safetensors"))
     frozen = ", without the frozen parameters, which degan export adds" if has_frozen else ""
     lines = [f"{name_of(_round_of(newest), newest.parents[2].name)} is in {_shown(newest)}{frozen}"]

@@ -315,7 +315,7 @@ def test_steps_in_which_a_worker_had_no_part_have_no_losses(live):
 def test_a_picture_that_cannot_be_saved_is_logged_and_the_other_one_is_saved(live, monkeypatch):
     one, save = live(), monitor.save_png
 
-    def full(path, picture):
+    def full(path, picture, mode):
         if path.parent == one.home:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         save(path, picture)

@@ -187,7 +187,7 @@ def test_each_worker_reloads_its_own_checkpoints_and_none_is_lost(project, out):
     (line,) = project.warnings()
     assert line.startswith("warning: w1") and "last, written by w0" in line and "best.txt" not in line
     write(project.run / "w0/out/result", "")
-    assert set(export.choose(project.run, real_images=True)[0]) == {Path(), Path("w0"), Path("w1")}
+    assert export.choose(project.run) == [Path("w0/out/result")]
 
 
 @pytest.mark.slow
