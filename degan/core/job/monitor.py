@@ -21,6 +21,7 @@ import numpy as np
 from degan import user_code
 from degan.core.job.best_round import BestRound
 from degan.core.job.bottleneck import advised_workers
+from degan.core.job.describe import data_mode
 from degan.core.job.hooks import Site
 from degan.core.job.progress import StepReport
 from degan.core.job.trackers import Trackers
@@ -311,7 +312,7 @@ class Monitor:
         if (value := score(metrics)) is not None and math.isfinite(value):
             self._score = {step: value}
         if nearest is not None:
-            self._save_image(self._journal.folder / NEAREST, nearest)
+            self._save_image(self._journal.folder / NEAREST, nearest, data_mode(self._settings))
         if confusion is not None:
             self._save_confusion(step, confusion)
 
@@ -388,12 +389,12 @@ class Monitor:
         except OSError as error:
             self._report_failure("a snapshot", self._snapshots.folder, error)
 
-    def _save_image(self, path: Path, image: np.ndarray) -> bool:
+    def _save_image(self, path: Path, image: np.ndarray, mode: int | None = None) -> bool:
         """Returns whether the image was saved."""
         try:
             # A PNG has about this size.
             size_bytes = len(zlib.compress(image.tobytes(), 1))
-            self._disk.write(Rank.GRID, size_bytes, partial(save_png, path, image))
+            self._disk.write(Rank.GRID, size_bytes, partial(save_png, path, image, mode))
         except OSError as error:
             self._report_failure("an image", path.parent, error)
             return False
