@@ -18,6 +18,7 @@ data:
   size: null
   window: null
   plane: null
+  per_site: []
   extra_images: []
   exclude: []
   skip_unreadable: false

@@ -30,6 +30,7 @@ stringData:
       size: null
       window: null
       plane: null
+      per_site: []
       extra_images: []
       exclude: []
       skip_unreadable: false
@@ -239,7 +240,7 @@ spec:
             - |
               # The pod is asked to end, as when its node is drained. With 0 the Job would start no other in its place.
               trap 'asked=143; kill -TERM $!' TERM
-              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/eight-fc45b036 --resume latest & wait $!
+              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/eight-9231bb2b --resume latest & wait $!
               code=$?
               if [ $asked ]; then wait $!; fi
               # The others still read the worker's last messages from the Redis of this pod.

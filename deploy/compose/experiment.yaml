@@ -20,6 +20,7 @@ data:
   size: null
   window: null
   plane: null
+  per_site: []
   extra_images: []
   exclude: []
   skip_unreadable: false
