@@ -69,7 +69,8 @@ def test_a_ruined_checkpoint_with_more_work_is_not_resumed(options, kind):
 
 
 def test_a_whole_worker_resumes_from_its_last_sound_checkpoint(tmp_path):
-    run(WEIGHTS, (0.5, 0.5), (24, "kill", (1,)), (45, "diverge", (0,)), last_round=30, folder=tmp_path)
+    ruined, _ = run(WEIGHTS, (0.5, 0.5), (24, "kill", (1,)), (45, "diverge", (0,)), last_round=30, folder=tmp_path)
+    assert ruined.has_reported_ruin
     assert max(checkpoints_of(tmp_path / "w0")) == 30 > max(SavedWorker.read(tmp_path, tmp_path / "w0").steps)
     assert are_sound(run(WEIGHTS, (0.5, 0.5), (1, "hang", (0,)), last_round=32, folder=tmp_path))
 

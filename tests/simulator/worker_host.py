@@ -175,6 +175,10 @@ class WorkerHost(Host):
             console.close_log()
         is_asked = signals.is_leaving or signals.is_together
         has_ended = any(line.startswith("finished after") for line in self.lines[-8:])
+        self.has_reported_ruin = has_ended and "final weights are not finite" in str(self.outcome)
+        if self.has_reported_ruin:
+            # The simulation judges whether it may end with such weights.
+            self.outcome = "finished"
         if self.outcome == "finished" and not has_ended and self.away_s and (is_asked or self._loop.has_left):
             self.outcome = None
             self.return_later()

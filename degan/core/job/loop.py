@@ -53,7 +53,6 @@ from degan.utils.command_names import resume_option
 from peers import activity, timesheet
 from peers.bus.interface import Bus
 from peers.errors import AbsentError, BusError, LeaseExpiredError, OutrankedError, ResultWantedError, StalledError
-from peers.membership.lifecycle import RUINED_WARNING
 from peers.vectors.divergence import DivergedError
 
 
@@ -326,8 +325,6 @@ class Loop:
         self._budget.end(step, self._site.console.warn_launcher)
         self._warn_if_never_asked()
         self._coverage.end()
-        if self._site.history.health.is_ruined:
-            self._site.console.warn_launcher(RUINED_WARNING)
         self._hand_over.publish_best(step)
         if difference:
             raise IsolatedError(difference)
@@ -337,6 +334,11 @@ class Loop:
         # So that the log also warns of symptoms in the last evaluation.
         monitor.note_step(step, {}, mode.company())
         self._log(f"finished after {step} {self._settings.unit}s and {self._trained_s:.1f} s")
+        if self._site.history.health.is_ruined:
+            raise UsageError(
+                "the training has diverged: this worker's final weights are not finite, or have exploded; lower the "
+                "learning rate or check the data, and resume from its last healthy checkpoint"
+            )
         return step
 
     def _warn_if_never_asked(self) -> None:
