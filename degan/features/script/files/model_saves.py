@@ -11,6 +11,7 @@ import contextlib
 import functools
 import io
 import os
+import pickle
 import shutil
 import sys
 import threading
@@ -37,6 +38,7 @@ BLOCK_BYTES = 2**20
 SAVERS = (
     (torch, "save", ("obj", "f")),
     (safetensors.torch, "save_file", ("tensors", "filename")),
+    (pickle, "dump", ("obj", "file")),
 )
 
 

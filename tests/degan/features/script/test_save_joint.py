@@ -96,7 +96,7 @@ def test_a_local_run_that_fails_leaves_the_files_in_place_and_names_the_joint_mo
 
 
 PLAIN_SAVES = """\
-import copy, io, shutil
+import copy, io, pickle, shutil
 folder = f"{HERE}/{epoch}-{W}"
 os.mkdir(f"{folder}.tmp")
 os.chdir(f"{folder}.tmp")
@@ -111,6 +111,8 @@ with open("buffered", "wb") as file:
     file.write(buffer.getvalue())
 with open("whole", "wb") as file:
     torch.save(copy.deepcopy(model), file)
+with open("pickled", "wb") as file:
+    pickle.dump({"G": copy.deepcopy(model)}, file)
 os.chdir(HERE)
 os.rename(f"{folder}.tmp", folder)
 """
@@ -130,6 +132,7 @@ def test_a_plain_save_in_a_pass_ends_as_the_joint_model(tmp_path, redis_url):
         assert not torch.load(folder / "renamed")["zeros"].any()
         assert_equal(load_file(folder / "cloned"), joint)
         assert_equal(dict(torch.load(folder / "whole", weights_only=False).state_dict()), joint)
+        assert_equal(dict(pickle.loads((folder / "pickled").read_bytes())["G"].state_dict()), joint)
         assert torch.equal(torch.load(folder / "half")["model"]["0.weight"], joint["0.weight"].half())
 
 
