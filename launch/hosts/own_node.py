@@ -11,7 +11,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import cast
 
 import msgspec
 import redis
@@ -138,7 +137,7 @@ def record_finish(settings: Experiment, worker: int, url: str, home: Path) -> No
 
     secret, keep_s = load_secret(file), 0
     with protected.visiting(url, secret) as client:
-        keep_s = cast("int", client.ttl(Keys(settings.name).finished(worker)))
+        keep_s = client.ttl(Keys(settings.name).finished(worker))
     if keep_s <= 0:
         return
 

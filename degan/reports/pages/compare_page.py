@@ -182,7 +182,8 @@ def _metric_charts(name: str, entries: Sequence[ComparedRun], styles: Mapping[st
     yield Legend([(styles[entry.label], entry.label, finite(entry.curves[name][-1].value)) for entry in entries])
     yield Grid(figures, "wide")
 
-    remarks = [f"{metrics.kind_of(name).better.capitalize()}, and further to the left, is better."]
+    kind = metrics.kind_of(name)
+    remarks = [f"{kind.better.capitalize()}, and further to the left, is better."] if kind.has_direction else []
     if len(finite_values) < len(values):
         remarks.append(f"{many(len(values) - len(finite_values), 'value')} not finite: the curve has a gap.")
     doubts = [
@@ -194,7 +195,7 @@ def _metric_charts(name: str, entries: Sequence[ComparedRun], styles: Mapping[st
         remarks.append(doubts[0] + (f"; likewise in {many(len(doubts) - 1, 'other run')}." if doubts[1:] else "."))
     if floors and max(floors) > 1.01 * min(floors):
         remarks.append(f"The floors are from {short(min(floors))} to {short(max(floors))}; the lowest is drawn.")
-    yield " ".join([*remarks, metrics.kind_of(name).caution]).strip()
+    yield " ".join([*remarks, kind.caution]).strip()
 
 
 def _line(points: Sequence[EvaluationPoint], axis: Axis) -> list[svg.Point]:
