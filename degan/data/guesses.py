@@ -16,7 +16,14 @@ from degan.settings.schema.data import NONE, Data
 # A column with fewer values holds categories, such as sex or scanner.
 MIN_PATIENTS = 5
 # The last word of a header such as `exam_id` or `RecordNo`, or a word for a person anywhere in it.
-_ID_HEADER = re.compile(r"(?i:(?<![a-z])(?:u?id|no|nr|num|number)$|patient|subject|donor)|(?<=[a-z])(?:U?ID|Id|No|Nr)$")
+_ID_HEADER = re.compile(
+    r"(?i:(?<![a-z])(?:u?id|no|nr|num|number)$|patient|subject|donor|person|participant)|(?<=[a-z])(?:U?ID|Id|No|Nr)$"
+)
+# A measurement repeats by chance, and may determine the label.
+_MEASURE_HEADER = re.compile(r"(?i)(?<![a-z])(?:age|weight|height|bmi|score|grade|year|date)(?![a-z])")
+# Codes such as `P017`. Fewer of them may name scanners or sites.
+_CODE = re.compile(r"[A-Za-z]+[-_]?\d{2,}")
+MIN_CODES = 20
 # A longer value is truncated in a warning; `data.json` has it in full.
 _MAX_CHARACTERS = 300
 
@@ -66,7 +73,8 @@ def question_id_columns(
 ) -> None:
     """Ask for `data.group_by` if the values of an unused column repeat like patient IDs.
 
-    The question is `Unsettled` if the header is that of an ID, or if the values determine one of several labels.
+    The question is `Unsettled` if the header is that of an ID, if the values are many codes, or if they determine one
+    of several labels.
 
     Among the columns in which nearly every value has a single label, the one with the fewest values is proposed.
 
@@ -79,6 +87,8 @@ def question_id_columns(
     pure = {}
     certain = []
     for title, values in columns.items():
+        if _MEASURE_HEADER.search(title):
+            continue
         counts = Counter(filter(None, values))
         pairs = {(value, label) for value, label in zip(values, labels, strict=True) if value}
         repeats_labels = len(pairs) == len({label for _, label in pairs})
@@ -88,7 +98,9 @@ def question_id_columns(
             groups = sum(count > 1 for count in counts.values())
             if 10 * (len(pairs) - len(counts)) <= groups:
                 pure[title] = len(counts)
-            if _ID_HEADER.search(title) or (title in pure and groups >= MIN_PATIENTS and len(set(labels)) > 1):
+            has_codes = len(counts) >= MIN_CODES and all(map(_CODE.fullmatch, counts))
+            decides_label = title in pure and groups >= MIN_PATIENTS and len(set(labels)) > 1
+            if _ID_HEADER.search(title) or has_codes or decides_label:
                 certain.append(title)
     if not repeating:
         return

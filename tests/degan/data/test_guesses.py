@@ -239,9 +239,15 @@ def test_the_patients_of_headers_go_before_a_column_of_their_visits(root):
 @pytest.mark.slow
 def test_an_unused_column_that_repeats_as_a_patients_is_named(root):
     rows = [(f"{n}.png", "ab"[n // 20], f"F{n // 2}", "fm"[n % 2], n, 40 + n % 7) for n in range(40)]
-    found = found_in(listed(root, "file,label,Fall,sex,row,age", rows))
-    assert found.proposed == {"group_by": "Fall"} and found.warnings[0].startswith("the values of Fall, age repeat")
+    found = found_in(listed(root, "file,label,Fall,sex,row,bed", rows))
+    assert found.proposed == {"group_by": "Fall"} and found.warnings[0].startswith("the values of Fall, bed repeat")
     assert pairs_are_whole(root, group_by="Fall") and not found_in(root, group_by="none").warnings
+
+
+def test_codes_are_patients_even_with_several_labels(root):
+    rows = [(f"{n}.png", "ab"[n % 2], 20 + n // 2, f"P{n // 2:03}") for n in range(40)]
+    (warning,) = found_in(listed(root, "file,label,age,who", rows)).unsettled
+    assert "the values of who repeat" in warning and "data.group_by: who" in warning
 
 
 def test_patients_that_a_setting_splits_are_named(root):

@@ -116,6 +116,7 @@ UNSETTLED = {
 }
 HONEST = {
     "ages": lambda root: with_column(root, "age", lambda n: 40 + n // 3),
+    "ages that decide the label": lambda root: with_column(root, "age_years", lambda n: 40 + n % 8),
     "results": lambda root: with_file(root, "test_results.txt", "accuracy 0.93\n"),
     "sub-classes": lambda root: make(root, *(f"{n % 2}/{'klmnopqr'[n % 8]}/{n}.png" for n in range(24))),
     "one window": lambda root: scans(root, lambda n: window(400)),
@@ -194,7 +195,7 @@ def write_site(root, kind):
     elif kind in ("soft", "wide"):
         scans(root, lambda n: window(400 if kind == "soft" else 1500))
     else:
-        for number, name in enumerate(NAMES[:8]):
+        for number, name in enumerate(NAMES):
             save(root / name, values(number, high=2**kind, dtype=np.uint8 if kind == 8 else np.uint16))
     return str(root)
 
