@@ -50,7 +50,8 @@ SECRET_VALUE = re.compile(
 )
 # In Python or on a command line: a name, and the literal that it is given, also as an item or as a default.
 NAMED_VALUE = re.compile(
-    r"""(?i)((?P<password>pass(word|wd|phrase))|(?P<vague>key|token|auth|secret)"""
+    r"""(?i)((?P<password>pass(word|wd|phrase)|(db|sql|smtp|ftp|redis|admin|user)_(pass|pwd))"""
+    r"""|(?P<vague>key|token|auth|secret)"""
     r"""|(api|access|secret|private|wandb)[_-]?key|(api|auth|access|hub|hf|bot)[_-]?token|(api|app|client)_secret)"""
     r"""(["']?\]?[ \t]*(:[^="'\n]{1,30})?[:=]\s*\(?|["'],(\s*type=str,)?\s*default=|(?-i:(?<=[A-Z]))["'],)"""
     r"""\s*[bru]?(?P<quote>["'])(Bearer )?(?P<value>[^\s"']{6,})(?P=quote)"""
@@ -59,6 +60,12 @@ KNOWN_SECRET = re.compile(
     r"\b(hf_|gh[pousr]_|github_pat_|glpat-|sk-|xox[bp]-|wandb_v1_|AKIA|AIza)(?P<key>[\w-]{16,})"
     r"|://[\w.-]*:(?P<password>[^\s/@\"']{6,})@"
     r"|(PRIVATE KEY|BEGIN DEGAN INVITATION)-*(\s|\\n)+[A-Za-z\d+/]{40}"
+)
+# Without quotes of its own: in a header, a URL, a connection string or a comment. Or the second half of a login.
+EMBEDDED_SECRET = re.compile(
+    r"(?i)(bearer |(api|access|secret)[_-]?(key|token)[ \t]*[=:][ \t]*|[?&](key|token)=)"
+    r"(?P<key>(?=([a-z]*\d){3})[a-z\d]{20,})"
+    r"""|([;?&](pwd|password)=|\bauth ?= ?\w*\(["'][^"'\n]+["'], ?["'])(?P<password>[^\s;&"']{6,})"""
 )
 LONG_RUN = re.compile(r"[A-Za-z\d]{16,}")
 # A template, a path, an environment variable's name, or an example.
@@ -162,7 +169,8 @@ def secret_line(text: str) -> int | None:
 
     This leads to a refusal, so unlike `SECRET_TEXT` it needs a value that looks like one.
     """
-    starts = [one.start() for one in KNOWN_SECRET.finditer(text) if _is_known_secret(one)]
+    known = (*KNOWN_SECRET.finditer(text), *EMBEDDED_SECRET.finditer(text))
+    starts = [one.start() for one in known if _is_known_secret(one)]
     starts += [one.start() for one in NAMED_VALUE.finditer(text) if _is_named_secret(one)]
     return text.count("\n", 0, min(starts)) + 1 if starts else None
 
