@@ -17,7 +17,8 @@ import degan.settings
 from degan import user_code
 from degan.errors import UsageError, os_errors
 from degan.settings.loading import FILE
-from degan.storage.runs import model_names
+from degan.storage.runs import model_names, symptoms
+from degan.storage.runs.folder import read_run
 from degan.synthetic.options import COUNT, PATH_COUNT, DrawOptions
 from degan.utils import console, device_option
 from degan.utils.ignored_options import DefaultInt, warn_ignored
@@ -100,6 +101,10 @@ def main(argv: list[str]) -> int:
         _note("drawing and checking the samples; on a CPU, the checks can take a few minutes")
     with os_errors(f"cannot write {arguments.out}"):
         results = write(sampler, request, _note)
+    if run.is_dir() and symptoms.has_copies(read_run(run, with_images=False)):
+        is_filtered = arguments.dataset or arguments.drop_copies
+        remedy = "the check misses some" if is_filtered else "these samples are not checked without --drop-copies"
+        _note(f"the run's last evaluation found copies of training images, and {remedy}; do not publish them")
     paths = f" path{'s' if options.draws > 1 else ''} of {options.interpolate}" if options.interpolate else ""
     print(f"{options.draws}{paths} samples {sampler.origin} in {arguments.out}", *results, sep="\n")
     return 0

@@ -22,7 +22,7 @@ from degan.settings.loading import FILE
 from degan.settings.schema.data import SITE_DATASETS
 from degan.storage.artifacts.image_grids import save_png
 from degan.storage.runs.environment import describe
-from degan.storage.runs.folder import CODE, DATA, ENVIRONMENT, REALS, SHARDS
+from degan.storage.runs.folder import CODE, DATA, ENVIRONMENT, NEAREST, REALS, SHARDS
 from degan.training.random_generators import RNG_LOCK
 from degan.utils import content_digests
 from degan.utils.atomic import PRIVATE, write_atomically
@@ -36,10 +36,10 @@ def data_mode(settings: Experiment) -> int | None:
     return PRIVATE if settings.data.name in SITE_DATASETS else None
 
 
-def restrict_logs(settings: Experiment, run: Path, worker: int) -> None:
-    """Let only the owner read the logs that exist, if they may name private samples."""
+def restrict_files(settings: Experiment, run: Path, worker: int) -> None:
+    """Let only the owner read the existing files that may name or show private samples."""
     if (mode := data_mode(settings)) is not None:
-        for folder, name in itertools.product((run, run / f"w{worker}"), (LOG, EVENTS)):
+        for folder, name in itertools.product((run, run / f"w{worker}"), (LOG, EVENTS, REALS, NEAREST)):
             # Some file systems have no permissions.
             with contextlib.suppress(OSError):
                 (folder / name).chmod(mode)
@@ -54,7 +54,7 @@ def write_files(workload: Workload, run: Path, is_first: bool, is_start: bool = 
     settings = workload.settings
     home = run / f"w{workload.worker}"
     mode = data_mode(settings)
-    restrict_logs(settings, run, workload.worker)
+    restrict_files(settings, run, workload.worker)
     if workload.origin.settings is None:
         text = degan.settings.dump(settings)
         write_atomically(run / FILE, text, mode=None if without_passwords(text) == text else PRIVATE)

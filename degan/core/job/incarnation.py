@@ -152,7 +152,7 @@ class Incarnation:
     def _set_up(self) -> Site:
         """Build the worker's data and networks. Raises UsageError."""
         settings = self.settings
-        describe.restrict_logs(settings, self.out, self.worker)
+        describe.restrict_files(settings, self.out, self.worker)
         trackers.check(settings)
         # Invalid faults are refused before the data is read.
         faults.parse(os.environ, settings)

@@ -20,12 +20,13 @@ from degan.reports.page import render_page, write_page
 from degan.reports.pages import compare_data, cross_validation
 from degan.reports.pages.compare_data import ComparedRun, Group, by_data
 from degan.reports.pages.compare_tables import groups_table, runs_table, settings_table
-from degan.reports.sections.samples import has_copies, has_private_reals
+from degan.reports.sections.samples import has_private_reals
 from degan.reports.text import byte_size, count, finite, many, metric_label, or_dash, short, word
 from degan.storage.runs import facts, images, metrics
 from degan.storage.runs.facts import EvaluationPoint
 from degan.storage.runs.folder import REALS
 from degan.storage.runs.images import RunImage
+from degan.storage.runs.symptoms import has_copies
 
 # For each dataset: the maximum number of curves (one per line style), and of sample grids.
 MAX_CURVES, MAX_IMAGES = svg.COLOURS * svg.DASHES, 11

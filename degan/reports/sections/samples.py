@@ -55,18 +55,12 @@ def has_private_reals(run: Run) -> bool:
     return run.experiment is None or run.experiment.data.name in SITE_DATASETS
 
 
-def has_copies(run: Run) -> bool:
-    """Whether the newest evaluation of any worker shows that its generator copies."""
-    newest = facts.newest_evaluations(run, metrics.COPIES)
-    return any(symptoms.shows_copies(run, name, worker) for worker, (_, name, _) in newest.items())
-
-
 def without_reals(run: Run) -> Run:
     """Return a copy of the run without any image that shows real samples.
 
     If the generator copies, its other samples may be copies that the check has missed, so they are left out too.
     """
-    if has_copies(run):
+    if symptoms.has_copies(run):
         return replace(run, sample_grids=[], newest={}, nearest={})
     return replace(run, sample_grids=[image for image in run.sample_grids if not image.is_reals], nearest={})
 
@@ -77,7 +71,7 @@ def left_out(run: Run) -> list[Block]:
     if run.nearest:
         files.append(f"wN/{NEAREST}")
     what = "the real images"
-    if has_copies(run):
+    if symptoms.has_copies(run):
         files.append(FAKES_GLOB)
         what += ", and the samples, because the generator copies"
     if not files:

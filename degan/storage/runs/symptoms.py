@@ -149,6 +149,12 @@ def shows_copies(records: Records, name: str, worker: int) -> bool:
     return bool(exact) or (share > MAX_COPY_RATIO * floor and is_excess)
 
 
+def has_copies(records: Records) -> bool:
+    """Whether the newest evaluation of any worker shows that its generator copies."""
+    newest = facts.newest_evaluations(records, metrics.COPIES)
+    return any(shows_copies(records, name, worker) for worker, (_, name, _) in newest.items())
+
+
 def _memorisation(records: Records) -> dict[int, str]:
     evidence = {}
     for worker, (_, name, share) in facts.newest_evaluations(records, metrics.COPIES).items():

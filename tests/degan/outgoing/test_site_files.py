@@ -11,11 +11,13 @@ from safetensors.torch import load_file
 import degan.settings
 from degan.assemble import build_setup
 from degan.core.job import describe
+from degan.core.job.describe import restrict_files
 from degan.core.job.setup import Setup
 from degan.errors import UsageError
 from degan.outgoing.vocabulary import Vocabulary
 from degan.reports.pages.run_page import write_report
 from degan.storage.artifacts.checkpoints import Checkpoints, read
+from degan.storage.runs.folder import read_run
 from degan.utils.logs import Log
 from degan.utils.paths import cache_folder
 from launch.hosts import agent, export
@@ -141,6 +143,14 @@ def test_other_local_users_can_read_no_name_and_no_image(site, tmp_path, shows_r
     assert found(page) == ({"name", "label", "pixels"} if shows_reals else set())
     readable = [path for path in run.rglob("*") if path.is_file() and path.stat().st_mode & 0o077]
     assert set().union(*(found(path.read_bytes()) for path in readable)) <= {"shared", "local"}
+
+
+def test_a_start_closes_the_real_images_that_a_folder_already_has(site, tmp_path):
+    (tmp_path / "w0").mkdir()
+    for path in (files := [tmp_path / "reals.png", tmp_path / "w0/nearest.png"]):
+        path.touch(0o644)
+    restrict_files(read_run(site / "run").experiment, tmp_path, 0)
+    assert [path.stat().st_mode & 0o777 for path in files] == [0o600, 0o600]
 
 
 def test_only_the_downloaded_weights_of_the_cache_are_open(tmp_path, monkeypatch):

@@ -360,6 +360,17 @@ def test_a_class_that_is_drawn_well_does_not_pass_for_membership():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("share", [0.01, 0.5])
+def test_unchecked_samples_repeat_the_runs_finding_of_copies(share, run, call, tmp_path):
+    copy = shutil.copytree(run, tmp_path / "run")
+    values = {"copies256_training": share, "copies256_training_floor": 0.01}
+    lines = [json.dumps({"step": 1, "worker": 0, "metric": name, "value": value}) for name, value in values.items()]
+    (copy / "metrics.jsonl").write_text("\n".join(lines) + "\n")
+    _, err = call(copy, "--out", tmp_path / "samples.png")
+    assert ("--drop-copies" in err) == (share > 0.01)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("near", "exact", "is_finding"), [(1, 0, False), (4, 0, False), (60, 0, True), (0, 1, True)])
 def test_near_copies_are_a_finding_beyond_the_false_alarms(near, exact, is_finding, run, call, tmp_path, monkeypatch):
     """The held-out images score from 0.7 to 1, and the samples 0.9 unless they are flagged."""
