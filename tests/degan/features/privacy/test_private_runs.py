@@ -122,10 +122,11 @@ def test_a_site_is_told_the_few_kinds_that_leave_and_keeps_its_own_budget():
     assert for_sites(settings).privacy.budget is None
     assert not describe_unnoised(settings)
     assert {kind.names[0] for kind in outgoing_of(settings).kinds} == {
-        *("result", "model", "final", "progress", "hello", "lease", "round_start", "goodbye", "notice", "connection")
+        *("result", "model", "final", "progress", "hello", "lease", "round_start", "goodbye", "notice", "connection"),
+        "decline",
     }
     page = approver_page(outgoing_of(settings))
-    assert page.count("\n|") == 12
+    assert page.count("\n|") == 13
     for words in ("epsilon 3 and delta 1e-05", "21%", "cohorts", "class that one site holds", "No cryptographer"):
         assert words in page
 
