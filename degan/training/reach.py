@@ -9,7 +9,6 @@ from torch import nn
 from degan.data.base import Source
 from degan.data.history import has_trained
 from degan.errors import DataError
-from degan.models.custom import ENDING
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import OwnModel
 
@@ -48,6 +47,8 @@ def check(settings: Experiment, networks: Mapping[str, nn.Module], source: Sourc
 def _ending(settings: Experiment, networks: Mapping[str, nn.Module], source: Source) -> str:
     """The generator's last activation; "" if it has none, or certainly fits."""
     if isinstance(settings.model, OwnModel):
+        from degan.models.custom import ENDING
+
         layers = networks["generator"].modules()
         return next((str(vars(layer)[ENDING]) for layer in layers if ENDING in vars(layer)), "")
     # Only a custom dataset has unscaled images.

@@ -22,7 +22,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import RoundSettings
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.training import loss_trial, task
+from degan.training import loss_trial
 from degan.training.learner import GradientLearner
 from degan.training.protocol import Step
 
@@ -81,6 +81,8 @@ def _try_functions(learner: GradientLearner, shard: Shard, evaluator: Evaluator 
 @contextlib.contextmanager
 def _watching_loss_parameters(learner: GradientLearner) -> Iterator[None]:
     """Object to a parameter of the loss that gets a gradient. A module in eval mode, such as a teacher, is fixed."""
+    from degan.training import task
+
     candidates: set[nn.Parameter] = set()
     for one in task.objects_of(learner.custom.loss):
         if isinstance(one, nn.Parameter):

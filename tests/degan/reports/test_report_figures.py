@@ -103,7 +103,7 @@ def test_the_row_of_each_worker(run):
 
 
 def test_the_best_value_stands_beside_the_last(tmp_path):
-    metrics = [*METRICS, metric(20, 1, FID, 12.0), metric(30, 0, FID, 25.0)]
+    metrics = sorted([*METRICS, metric(20, 1, FID, 12.0), metric(30, 0, FID, 25.0)], key=lambda line: line["step"])
     text = text_of(write_run(tmp_path / "run", metrics=metrics))
     assert (
         "training time classifier distance 50" in text

@@ -42,7 +42,7 @@ def make_classifier_run(folder: Path, *words: str, last=(0.5, 0.75)) -> Path:
     ]
     lines += [measure(step, w, "loss", 3.0 - w - step / 100) for step in (0, 100) for w in (0, 1)]
     lines += [measure(100, w, "accuracy_by_class", values) for w, values in BY_CLASS.items()]
-    write_lines(folder / "metrics.jsonl", [*lines, measure(0, 0, "accuracy_by_class", [0.0, 0.0, 0.0])])
+    write_lines(folder / "metrics.jsonl", [measure(0, 0, "accuracy_by_class", [0.0, 0.0, 0.0]), *lines])
     return folder
 
 

@@ -64,7 +64,7 @@ def test_no_worker_gets_the_own_data_of_another(project, monkeypatch):
 
 
 def test_the_record_stays_on_its_host(project):
-    assert export.choose(project / "runs/r", real_images=True) == ([Path(), Path("experiment.yaml")], [])
+    assert export.choose(project / "runs/r") == [Path("experiment.yaml")]
 
 
 @pytest.mark.slow

@@ -46,7 +46,7 @@ def test_a_run_that_has_just_begun_takes_a_model_with_more_work_and_keeps_its_ow
     assert (fresh.end(), resumed.end()) == (0, 0)
     assert newest(tmp_path, 0, "yielded").step < 90 < newest(tmp_path, 0).step
     assert newest(tmp_path, 0).values["history"]["identity"] == history["identity"]
-    sent = {part for path in export.choose(tmp_path / "host0", real_images=True)[0] for part in path.parts}
+    sent = {part for path in export.choose(tmp_path / "host0") for part in path.parts}
     assert "checkpoints" in sent and "yielded" not in sent
 
 

@@ -101,7 +101,7 @@ def test_what_a_script_has_written_stays_on_its_host(tmp_path, monkeypatch):
         (home / name).parent.mkdir(parents=True, exist_ok=True)
         (home / name).touch()
 
-    assert export.choose(home / "run", real_images=True)[0] == [Path(), Path("w0")]
+    assert export.choose(home / "run") == [Path("w0/out/best.pt")]
     left = agent.end(str(home), is_done=True)["left"].values()
     assert set(left) == {str(home / name) for name in ("project", "files/w1", "run/w0/out", "run/w0/files")}
     assert {path for path in home.rglob("*") if path.is_file()} == {home / name for name in results}

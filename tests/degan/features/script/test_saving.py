@@ -77,7 +77,7 @@ def test_workers_that_are_killed_in_a_long_pass_after_their_notice_repeat_only_t
 )
 def test_a_state_too_large_to_copy_resumes_from_the_shared_weights(sites, mode, route, has_previous):  # noqa: F811
     more = f"mode.route={route}", "keep_local=[classifier.3.bias]", "run.checkpoint_every=1"
-    before = f"{LARGE}\nsaving.Saver.try_to_save = lambda self, step: step <= {has_previous} and self.save(step)"
+    before = f"{LARGE}\nsaving.Saver.try_to_save = lambda self, step, *_: step <= {has_previous} and self.save(step)"
     run, _ = stop_in_a_long_pass(sites, mode, signal.SIGTERM, *more, before=before, line="shared weights alone")
     run.close()
     shared = assert_unswapped(run, 2).model["classifier.0.weight"].clone()

@@ -218,7 +218,7 @@ def test_an_identity_stays_private_and_a_change_needs_the_operator(tmp_path):
     again = Identities(settings, 0, tmp_path)
     assert again.pinned == first.pinned and again.own_fingerprint == first.own_fingerprint
     assert stat.S_IMODE((tmp_path / "keys/0/identity.key").stat().st_mode) == 0o600
-    assert [name.as_posix() for name in export.choose(tmp_path, real_images=True)[0]] == ["."]
+    assert export.choose(tmp_path) == []
     with pytest.raises(UntrustedError, match=rf"privacy\.identities=\[.*{identities.fingerprint(new)}\]"):
         again.trust("1", new)
 

@@ -123,7 +123,7 @@ def test_nothing_leaves_by_default_with_noise_or_outside_a_study(tmp_path):
 
 def test_the_history_is_the_sites_own_and_ends_at_the_current_step(tmp_path):
     journal = journal_of(tmp_path)
-    for step, value in ((1, 0.1), (2, 0.2), (3, 0.3), (4, 0.4), (2, float("nan"))):
+    for step, value in ((1, 0.1), (2, 0.2), (3, 0.3), (4, 0.4), (2, float("nan")), (3, 0.3), (4, 0.4)):
         journal.metric(step, step, "accuracy", value, 0.0)
     journal_of(tmp_path, 1).metric(1, 1, "auroc", 0.9, 0.0)
     Attendance(took_part=[(1, 1), (3, 4)]).write(journal.folder)

@@ -121,7 +121,7 @@ def test_a_personal_model_is_never_that_of_an_earlier_end_and_stays_on_its_host(
     run = study(tmp_path / "run", "1:50:7")
     with pytest.raises(degan.UsageError, match="--worker"):
         run.network(model="personal")
-    assert not [path for path in export.choose(run.folder, True)[0] if {"personal", "alone"} & set(path.parts)]
+    assert not [path for path in export.choose(run.folder) if {"personal", "alone"} & set(path.parts)]
     shared = json.loads(msgspec.json.encode(verdict.read(run.folder / "w0").as_shared()))
     assert {kind for kind, value in study_outgoing.classify_report({"verdict": shared}) if value} == {"verdict"}
     assert "validation" not in shared["personal"]
