@@ -92,16 +92,22 @@ def test_without_a_number_of_rounds_nothing_is_written(words, capsys):
     assert "run.steps" in capsys.readouterr().err and not Path("run").exists()
 
 
-def test_what_a_script_has_written_stays_on_its_host(tmp_path, monkeypatch):
+def test_what_a_script_has_written_outside_of_out_stays_on_its_host(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     home = Path(agent.prepare("a", None)["folder"])
     agent.write_run(str(home), "", {"train.py": "", "models/net.py": ""})
-    results = ["project/models/model.pt", "files/w1/earlier.pt", "run/w0/out/best.pt", "run/w0/files/own.pt"]
-    for name in (*results, "project/__pycache__/a.pyc", "run/project/a.csv", "run/w0/without-peers/alone/model.pt"):
+    results = ["project/models/model.pt", "files/w1/earlier.pt", "run/w0/files/own.pt"]
+    for name in (
+        *results,
+        "run/w0/out/best.pt",
+        "project/__pycache__/a.pyc",
+        "run/project/a.csv",
+        "run/w0/without-peers/alone/model.pt",
+    ):
         (home / name).parent.mkdir(parents=True, exist_ok=True)
         (home / name).touch()
 
     assert export.choose(home / "run") == [Path("w0/out/best.pt")]
     left = agent.end(str(home), is_done=True)["left"].values()
-    assert set(left) == {str(home / name) for name in ("project", "files/w1", "run/w0/out", "run/w0/files")}
+    assert set(left) == {str(home / name) for name in ("project", "files/w1", "run/w0/files")}
     assert {path for path in home.rglob("*") if path.is_file()} == {home / name for name in results}
