@@ -15,6 +15,7 @@ import degan.settings
 from config import UsageError
 from degan.planning.inputs import Machine
 from degan.planning.plan import plan
+from degan.settings.classifier_defaults import with_betas
 from degan.settings.loading import FILE
 from degan.storage.runs.folder import read_run
 from launch.__main__ import main
@@ -109,7 +110,7 @@ def test_a_classifier_has_a_personal_model_and_lines_that_may_be_made_active(her
     assert (found.data.name, found.classifier.__struct_config__.tag, found.model) == (data, name, None)
     assert (found.run.personal, found.data.validation, found.is_discriminant) == (True, 0.2, name == "pretrained")
     for line, changed in variants((here / FILE).read_text()):
-        assert config.build(config.parse(changed)) == found, line
+        assert config.build(with_betas(config.parse(changed), {})) == found, line
 
 
 @pytest.mark.slow

@@ -65,7 +65,7 @@ def script(clinic):
     arguments.gradient_accumulation_steps = len(parts["train_dataloader"])
     state = SimpleNamespace(global_step=0, num_train_epochs=EPOCHS, max_steps=EPOCHS)
     control = SimpleNamespace(should_training_stop=False, should_evaluate=False)
-    callback = degan.huggingface_callback(samples=None if is_first else SAMPLES)
+    callback = degan.huggingface_callback(samples=None if is_first else SAMPLES, labels=False)
 
     def fire(*events):
         for event in events:
