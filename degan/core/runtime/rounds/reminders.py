@@ -3,7 +3,7 @@
 The answer may have been refused on arrival, or the member may be past a round that a new leader repeats. In both cases
 the member waits for the next announcement while the leader waits for it. So a member that has waited for `bus.lease_s`
 sends `decline`: no further answer comes from it in this round. The message follows the answer on the same stream, so it
-never overtakes an answer that is still in transit. It is repeated with doubling pauses, in case it is lost too.
+never overtakes an answer that is still in transit. It is repeated, since a leader may repeat several rounds.
 """
 
 from __future__ import annotations
@@ -39,5 +39,4 @@ class Reminders:
 
     def send(self, announcement: PeerMessage) -> None:
         self._send(announcement.sender, DECLINE, announcement.round, {"term": term_of(announcement)})
-        self._pause_s *= 2
         self._due_s = self._now() + self._pause_s
