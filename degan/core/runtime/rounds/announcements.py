@@ -86,7 +86,7 @@ class Announcements:
         matches: list[Announced] = []
         unanswered: list[PeerMessage] = []
         first_s = self._link.settings.bus.lease_s if self._link.has_reminders else math.inf
-        reminders = Reminders(self._me, first_s, self._rounds.session.send)
+        reminders = Reminders(self._me, self._state.newest, first_s, self._rounds.session.send)
 
         def poll() -> bool:
             newest = self._rounds.newest()
