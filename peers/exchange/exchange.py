@@ -524,7 +524,7 @@ class Exchange:
     def finish[Vector: np.ndarray | Remote](self, values: Vector, may_batch: bool = True) -> Vector | None:
         """Publish the unsent values, collect the peers' remaining ones, and return what is left to apply or load.
 
-        Waits up to `finish_timeout_s` for the members to finish. Those that have not are counted as `unfinished`.
+        Waits for the members to finish; see `Session.finish`. Those that have not are counted as `unfinished`.
 
         Args:
             values: zeros for gradients, or the current parameters; float32 (size,), changed in place.
@@ -537,7 +537,7 @@ class Exchange:
         last = self._round
         # After batches, a goodbye also says that its sender has read everything.
         unfinished = self.roster.members if is_batched else partial(self.bound.unfinished, last)
-        missing = self._session.finish(last, unfinished, self._options.slack is not None)
+        missing = self._session.finish(last, unfinished, self._options.slack is not None, is_result=True)
         if is_batched and self._slowest_clock() == MAX_ROUND:
             self._session.submit(partial(self._trim, last))
             self._session.drain()

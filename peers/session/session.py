@@ -96,13 +96,16 @@ class Session:
         ]
         self._readers = ReaderThreads(readers, self._roster.fail, lambda server: readers[server].is_vacant)
 
-    def finish(self, round: int, unfinished: Callable[[], Collection[int]], is_bounded: bool = True) -> int:
+    def finish(
+        self, round: int, unfinished: Callable[[], Collection[int]], is_bounded: bool = True, is_result: bool = False
+    ) -> int:
         """Say goodbye after a round, and wait until the peers have finished as well.
 
         Args:
             unfinished: returns the peers that have not finished.
             is_bounded: whether the peers are at most a few rounds behind. The finish timeout then counts from the
                 latest transfer. Otherwise it counts from now, since a peer that still trains also transfers.
+            is_result: whether their remaining messages enter the model. They then get as long as in any round.
 
         Returns:
             How many peers had not finished at the timeout.
@@ -110,6 +113,10 @@ class Session:
         self.publish("goodbye", round, {})
         missing = 0
         limit_s = self._options.finish_timeout_s
+        setting = "finish_timeout_s"
+        if is_bounded and is_result and self._options.stall_timeout_s > limit_s:
+            limit_s = self._options.stall_timeout_s
+            setting = "stall_timeout_s"
         progress = self._roster.any_progress if is_bounded else no_progress
         try:
             self._roster.until(
@@ -117,9 +124,9 @@ class Session:
             )
         except StalledError as error:
             missing = len(unfinished())
-            fix = f"if they are only slow, raise {term('finish_timeout_s')}"
+            fix = f"if they are only slow, raise {term(setting)}"
             activity.current().warn_too_slow(f"{error}; exiting without their remaining messages; {fix}", self._log)
-        self._sender.drain(limit_s, self._log)
+        self._sender.drain(self._options.finish_timeout_s, self._log)
         return missing
 
     def leave(self, round: int) -> None:

@@ -31,7 +31,8 @@ class Bus(Settings, frozen=True):
     unbounded_backlog: Positive = 64
     """Rounds that are kept where slack is `null`."""
     finish_timeout_s: Seconds = 60.0
-    """How long a worker waits for the others at the end. With a bounded `slack`, transfers extend it."""
+    """How long a worker waits for the others at the end. With a bounded `slack`, transfers extend it, and a peer's
+    last updates are awaited for at least `stall_timeout_s`."""
     keep_result_h: Private[Weight] = 72.0
     """For how many hours a worker that was away at the end can still get the final model, or a study's bundles."""
     stall_timeout_s: Seconds = 600.0

@@ -107,8 +107,10 @@ def test_a_malformed_message_is_an_offence_and_a_damaged_one_is_none(monkeypatch
     assert refused == [(1, "a")]
 
 
-def test_a_peer_that_does_not_finish_is_awaited_until_the_time_out_and_counted(monkeypatch):
-    fleet = Lockstep(monkeypatch, 3, make_layout(SIZE), SIZE, rules(slack=2, reduce="sum", finish_timeout_s=7.0))
+@pytest.mark.parametrize(("stall_s", "limit_s"), [(5.0, 7.0), (20.0, 20.0)])
+def test_a_peer_that_does_not_finish_is_awaited_until_the_time_out_and_counted(monkeypatch, stall_s, limit_s):
+    options = rules(slack=2, reduce="sum", finish_timeout_s=7.0, stall_timeout_s=stall_s)
+    fleet = Lockstep(monkeypatch, 3, make_layout(SIZE), SIZE, options)
     first, waited = fleet.exchanges[0], []
     first.exchange(ONES.copy())
     fleet.exchanges[1].exchange(5 * ONES)
@@ -120,7 +122,7 @@ def test_a_peer_that_does_not_finish_is_awaited_until_the_time_out_and_counted(m
 
     first.roster.until = until
     left = first.finish(ZEROS.copy())
-    assert waited == [("workers 2 to finish", 7.0)]
+    assert waited == [("workers 2 to finish", limit_s)]
     close(left, 5 * ONES)
     assert first.stats()["dropped"] == {"unfinished": 1}
     assert any("exiting without their remaining messages" in line for line in fleet.lines)
