@@ -69,6 +69,12 @@ class WorkerProcess:
         end = events.worker_end_event(self.folder) if self.was_restarted else None
         return end is not None and end.name in ("finished", "stopped")
 
+    @property
+    def has_trained(self) -> bool:
+        """Whether it has reported or saved a step, in this start or an earlier one."""
+        stats = self.folder / STATS
+        return bool(self._saved_step()) or (stats.is_file() and stats.stat().st_size > 0)
+
     def state(self, seen: bool) -> str:
         """Return starting, training, finished, alone or died. `seen` is whether the worker has reported a step."""
         if self.code is None:

@@ -59,7 +59,7 @@ class Supervisor:
     ) -> None:
         """`update` is called several times a second, to refresh the display.
 
-        `servers` is None for a fleet on remote hosts. With `survives_errors`, one worker's error stops no other.
+        `servers` is None for a fleet on remote hosts. With `survives_errors`, an error during training stops no other.
         With fewer than `least_workers`, the remaining workers wait.
         """
         self._fleet = fleet
@@ -87,7 +87,7 @@ class Supervisor:
                     self._log_alone(worker)
                 elif worker.code is not None and worker.code < 0:
                     self._log_died(worker)
-                elif worker.code and (self._survives_errors or worker.is_newcomer):
+                elif worker.code and self._is_tolerated(worker):
                     self._log_tolerated_failure(worker)
                 elif worker.code:
                     failed.append(worker)
@@ -101,6 +101,12 @@ class Supervisor:
             self._end_hung()
             self._refresh()
             self._interrupts.wait(POLL_S)
+
+    def _is_tolerated(self, worker: WorkerProcess) -> bool:
+        """Whether the others continue after its error. A model without a site that is refused at once is wrong."""
+        if worker.is_newcomer:
+            return True
+        return self._survives_errors and (worker.code != USAGE_ERROR or worker.has_trained)
 
     def _end_hung(self) -> None:
         """Once the others have finished, end the workers that still hang; they might never wake."""

@@ -79,7 +79,7 @@ class StandInFleet:
 class Script:
     """A supervisor over stand-ins: `at` has the events of each of its looks, from 1."""
 
-    def __init__(self, workers: int, at: dict[int, object]):
+    def __init__(self, workers: int, at: dict[int, object], **options):
         self.fleet, self.at, self.said, self.looks = StandInFleet(workers), at, [], 0
         self.servers = SimpleNamespace(newly_dead=self.newly_dead)
         self.dead: list = []
@@ -88,7 +88,7 @@ class Script:
         self.events: list = []
         log = SimpleNamespace(log=self.said.append, record=lambda *event: self.events.append(event))
         limits = Limits(together_s=60, terminate_s=10, hung_s=0)
-        self.supervisor = Supervisor(self.fleet, self.servers, self.interrupts, log, limits, self.look)
+        self.supervisor = Supervisor(self.fleet, self.servers, self.interrupts, log, limits, self.look, **options)
 
     def look(self) -> None:
         self.looks += 1
@@ -119,6 +119,13 @@ class Script:
 
 
 # --- the cause of a failure ---------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("code", "has_trained", "calls"), [(2, False, ["terminate"]), (2, True, []), (1, False, [])])
+def test_a_scripts_site_that_is_refused_before_its_training_stops_the_others(code, has_trained, calls):
+    one = Script(2, {1: {1: code}, 4: {0: 0}}, survives_errors=True)
+    one.fleet.workers[1].has_trained = has_trained
+    assert one.ended() == (code, 1) and one.fleet.calls == calls
 
 
 def test_all_go_well():
