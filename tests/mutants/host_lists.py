@@ -37,7 +37,7 @@ MUTANTS = (
     Mutant(
         "a newcomer only claims to draw the missing shard",
         "degan/core/job/coverage.py",
-        "self._workload.use_part(shard)",
+        "self._workload.use_part(shard, more)",
         "pass",
         LISTS + "test_a_newcomer_takes_the_runs_rates_and_the_shard_of_a_lost_host",
     ),

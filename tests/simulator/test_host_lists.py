@@ -337,6 +337,26 @@ def test_nobody_trains_if_a_host_with_checkpoints_has_the_number_of_an_empty_one
     ByHand(story).run(tmp_path)
 
 
+def test_the_survivors_divide_a_lost_shard_and_resume_with_their_own(tmp_path):
+    def story(run):
+        hosts, batches = run.machines(3), ("--set", "data.batch_size=512")
+        run.start(hosts, 100, *batches)
+        run.reach(hosts, 2)
+        own = [host.shard for host in hosts]
+        hosts[2].signals.is_leaving = True
+        run._await(lambda: all(host.has_said("is drawn again") for host in hosts[:2]), END_S, "no division")
+        run.stop(hosts[:2])
+        assert hosts[0].shard | hosts[1].shard == set().union(*own) and hosts[0].shard.isdisjoint(hosts[1].shard)
+
+        last = max(hosts[0].steps)
+        run.start(hosts, 100, *batches, "--resume", "latest")
+        run.reach(hosts, last + 6)
+        run.stop(hosts)
+        assert [host.shard for host in hosts] == own
+
+    ByHand(story).run(tmp_path)
+
+
 def test_a_newcomer_takes_the_runs_rates_and_the_shard_of_a_lost_host(tmp_path):
     def story(run):
         room, hosts = ("--set", "bus.max_workers=6"), run.machines(3)

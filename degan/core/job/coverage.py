@@ -1,8 +1,8 @@
 """Who draws from which shard of a split dataset while workers come and go, and which data nobody draws.
 
 A planned worker has the shard of its number. The newcomers, in their order, take the shards of the absent ones; a
-newcomer for which none is left shares that of worker `number mod shards`. Each worker derives this from the members
-that it sees, so nothing is sent.
+newcomer for which none is left shares that of worker `number mod shards`. If shards are random, the workers divide
+those that stay vacant for an epoch. Each worker derives this from the members that it sees, so nothing is sent.
 """
 
 from __future__ import annotations
@@ -18,10 +18,12 @@ from degan.core.job.console import Console
 from degan.core.job.workload import Workload
 from degan.core.runtime.mode import Mode
 from degan.settings import newcomers
+from degan.settings.schema.data import Iid
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import undrawn
 from degan.storage.runs.undrawn import Gap
 from peers.types import MembershipView
+from peers.wording import names
 
 
 def assign(shards: int, present: Collection[int]) -> dict[int, int]:
@@ -49,6 +51,13 @@ class Coverage:
         self._missing: tuple[int, ...] = ()
         self._shares: dict[tuple[int, ...], float] = {(): 0.0}
         self._shard = workload.worker % max(1, self._shards)
+        # Other splits stand for sites. On a graph, the workers do not see the same members.
+        traits = self._settings.mode.traits
+        sees_all = not (self._unseen - {workload.worker} or traits.gossips or traits.evolves)
+        self._may_divide = isinstance(self._settings.data.split, Iid) and sees_all
+        # The samples that this worker had drawn when a shard became vacant, and what it has divided among whom.
+        self._vacant_since: int | None = None
+        self._division: tuple[int, tuple[int, ...], list[int]] | None = None
 
     def begin(self, step: int) -> None:
         """Start after `step`; the run repeats the later ones."""
@@ -66,8 +75,10 @@ class Coverage:
             missing = self._missing
         else:
             holders = assign(self._shards, self._present(view))
-            self._draw_from(holders[self._workload.worker], step)
-            missing = tuple(shard for shard in range(self._shards) if shard not in holders.values())
+            vacant = tuple(shard for shard in range(self._shards) if shard not in holders.values())
+            divided = vacant if self._is_time_to_divide(vacant) else ()
+            self._draw_from(holders, divided, step)
+            missing = () if divided else vacant
 
         if missing != self._missing:
             self._note_change(missing, step)
@@ -103,11 +114,32 @@ class Coverage:
             present |= set(range(self._shards)) - set(view.lost)
         return present
 
-    def _draw_from(self, shard: int, step: int) -> None:
+    def _is_time_to_divide(self, vacant: tuple[int, ...]) -> bool:
+        """A worker that returns within an epoch has missed each sample at most once, and changes nobody's batches."""
+        if not vacant or not self._may_divide:
+            self._vacant_since = None
+            return False
+        if self._vacant_since is None:
+            self._vacant_since = self._workload.drawn
+        return self._workload.drawn - self._vacant_since >= len(self._workload.parts[self._shard])
+
+    def _draw_from(self, holders: dict[int, int], divided: tuple[int, ...], step: int) -> None:
+        """Draw from this worker's shard, and from its share of the `divided` ones."""
+        me = self._workload.worker
+        shard = holders[me]
+        workers = sorted(holders) if divided else []
+        if (shard, divided, workers) == self._division:
+            return
+        self._division = shard, divided, workers
+        more = [self._workload.parts[one][workers.index(me) :: len(workers)] for one in divided]
+        self._workload.use_part(shard, more)
+
+        since = f"from {self._settings.unit} {step:,} on"
         if shard != self._shard:
             self._shard = shard
-            self._workload.use_part(shard)
-            self._console.log(f"from {self._settings.unit} {step:,} on, this worker draws the shard of worker {shard}")
+            self._console.log(f"{since}, this worker draws the shard of worker {shard}")
+        if divided:
+            self._console.log(f"{since}, this worker also draws a part of the shards of workers {names(divided)}")
 
     def _note_change(self, missing: tuple[int, ...], step: int) -> None:
         unit = self._settings.unit

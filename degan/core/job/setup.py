@@ -42,7 +42,7 @@ from degan.outgoing.policy import Outgoing
 from degan.outgoing.site_files import SHARED_ONLY_KEY
 from degan.parsing.hook_names import HOOKS
 from degan.settings.across_sites import check_model_given
-from degan.settings.schema.data import Own
+from degan.settings.schema.data import Iid, Own
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import AnyOwn
 from degan.storage.artifacts import learner_state
@@ -293,8 +293,11 @@ class Setup(Workload):
         if optimiser.schedule or optimiser.warm_up:
             self.learner.scale_rates(rate_share)
 
-    def use_part(self, number: int) -> None:
-        self.shard.replace_samples(self.parts[number])
+    def use_part(self, number: int, more: Sequence[np.ndarray] = ()) -> None:
+        indices = np.concatenate([self.parts[number], *more])
+        if np.array_equal(indices, self.shard.indices):
+            return
+        self.shard.replace_samples(indices)
         # A classifier's statistics are the sum over all shards by now.
         if self.settings.classifier is None:
             self.learner.adapt_to(self.shard)
@@ -394,9 +397,10 @@ class Setup(Workload):
                 counters = counters | self.learner.local_state()[1]
             learner_state.load(self.learner, model, optimiser, counters)
             # After a change of the data or the number of workers, the shard has different samples and a new order.
-            # A newcomer may have saved with any shard.
+            # A newcomer may have saved with any shard, and a survivor with a part of an absent worker's.
             has_other_data = checkpoint.values.get("data_digest", self.found.digest) != self.found.digest
-            has_other_data |= bool(self.left_out) and checkpoint.values["data"]["samples"] != self.samples
+            may_differ = self.left_out or (isinstance(self.settings.data.split, Iid) and len(self.parts) > 1)
+            has_other_data |= bool(may_differ) and checkpoint.values["data"]["samples"] != self.samples
             if has_other_data or (self.parts and self.worker >= len(self.parts)):
                 self.shard.continue_after(checkpoint.values["data"])
             elif self._has_same_shard(checkpoint):

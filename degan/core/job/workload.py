@@ -133,8 +133,8 @@ class Workload(ABC):
     def begin_step(self, step: int, rate_share: float) -> None:
         """Called before each step, with the schedule's factor on the learning rates."""
 
-    def use_part(self, number: int) -> None:
-        """Draw the next batches from this one of `parts`."""
+    def use_part(self, number: int, more: Sequence[np.ndarray] = ()) -> None:
+        """Draw the next batches from this one of `parts`, and from `more` samples."""
         raise NotImplementedError
 
     def end_step(self, step: int, bus: Bus) -> None:  # noqa: B027
