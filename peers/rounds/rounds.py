@@ -447,6 +447,8 @@ class LeaderRounds:
 
     def _is_gather_done(self, awaited: AwaitedAnswers, answers: Collection[int]) -> bool:
         missing = self._missing(awaited, answers)
+        if math.isinf(awaited.timeout_s) and self.is_outbid():
+            return True
         return not missing or len(answers) + len(missing) < awaited.least or self.leader() != self._bus.worker
 
     # --- leadership ---------------------------------------------------------------------------
@@ -457,8 +459,13 @@ class LeaderRounds:
         may_lead = self._is_caught_up and len(self.roster.live_or_finished(0)) >= self._options.min_peers
         return self.leadership.leader({*self.roster.members(), *([self._bus.worker] if may_lead else [])})
 
+    def is_outbid(self) -> bool:
+        """Whether a member follows a later term, of a leader that this worker has lost. It answers no earlier one."""
+        with self.roster.lock:
+            return self.roster.arbiter is not None and self.roster.arbiter.highest_term() > self.leadership.term
+
     def outbid(self) -> None:
-        """Before this worker leads: a member may follow a later term, of a leader that this worker has lost."""
+        """Before this worker leads: make its next term later than any that a member follows."""
         with self.roster.lock:
             if self.roster.arbiter and (term := self.roster.arbiter.highest_term()) > self.leadership.term:
                 self.leadership.vacate(term)

@@ -231,7 +231,7 @@ class Leader:
                 are_back, lambda: f"workers {', '.join(map(str, missing))} to resume round {step} (bus.min_peers)"
             )
         senders = [worker for worker in missing if worker in roster.members(step)]
-        if not senders or self._is_deposed():
+        if not senders or self._is_deposed() or self._rounds.is_outbid():
             return None
         return awaited._replace(senders=senders, incarnations=roster.incarnations())
 
