@@ -16,12 +16,12 @@ import sys
 import time
 import zlib
 from collections.abc import Callable
+from compression import zstd
 
 os.environ["OMP_NUM_THREADS"] = "1"
 
 import lz4.block
 import torch
-import zstandard
 
 import config
 from benchmarks.support.table import show
@@ -83,11 +83,9 @@ def main() -> int:
     torch.set_num_threads(1)
     said = payloads(options.data, options.steps)
     size = sum(map(len, said))
-    packer, opener = zstandard.ZstdCompressor(1), zstandard.ZstdDecompressor()
-    fastest = zstandard.ZstdCompressor(-5)
     ways: dict[str, Way] = {
-        "zstd 1": (packer.compress, opener.decompress),
-        "zstd -5": (fastest.compress, opener.decompress),
+        "zstd 1": (lambda payload: zstd.compress(payload, 1), zstd.decompress),
+        "zstd -5": (lambda payload: zstd.compress(payload, -5), zstd.decompress),
         "lz4": (lz4.block.compress, lz4.block.decompress),
         "Huffman": (huffman, zlib.decompress),
     }

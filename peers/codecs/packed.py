@@ -6,8 +6,9 @@ zstd's fastest level recovers most of the difference.
 
 from __future__ import annotations
 
+from compression import zstd
+
 import numpy as np
-import zstandard
 
 from peers.codecs.quantised import Int8
 from peers.errors import MessageError
@@ -40,7 +41,7 @@ class PackedInt8(Int8):
 
 def compress(payload: Buffer) -> Buffer:
     """Return the compressed payload, or the original if compression does not shrink it."""
-    packed = zstandard.ZstdCompressor(ZSTD_LEVEL).compress(payload)
+    packed = zstd.compress(payload, ZSTD_LEVEL)
     return packed if len(packed) < len(payload) else payload
 
 
@@ -48,11 +49,15 @@ def decompress(packed: Buffer, size: int) -> bytes:
     """Decompress a payload whose original size is `size`.
 
     Raises:
-        MessageError: the payload is invalid. At most `size` bytes are allocated to find that out.
+        MessageError: the payload is invalid. The memory needed to find that out is bounded by `size`.
     """
+    decompressor = zstd.ZstdDecompressor()
     try:
-        if zstandard.frame_content_size(packed) == size:
-            return zstandard.ZstdDecompressor().decompress(packed, allow_extra_data=False)
-    except zstandard.ZstdError as error:
+        if zstd.get_frame_info(packed).decompressed_size == size:
+            # With room for another byte, it also reads the end of the frame.
+            payload = decompressor.decompress(packed, size + 1)
+            if len(payload) == size and decompressor.eof and not decompressor.unused_data:
+                return payload
+    except zstd.ZstdError as error:
         raise MessageError("malformed", f"zstd cannot decompress the payload: {error}") from None
     raise MessageError("malformed", f"the payload does not decompress to the expected {size} bytes")

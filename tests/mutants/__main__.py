@@ -39,7 +39,7 @@ LIMIT_S = 600.0
 PRELOAD = (
     *("numpy", "scipy.linalg", "msgspec", "msgpack", "yaml", "rich.live", "redis", "pytest"),
     *("sklearn.datasets", "safetensors.torch", "torch", "torch._dynamo", "torchvision", "torchmetrics", "PIL.Image"),
-    *("hypothesis.strategies", "jinja2", "cryptography.x509", "scipy.stats", "starlette.applications", "zstandard"),
+    *("hypothesis.strategies", "jinja2", "cryptography.x509", "scipy.stats", "starlette.applications"),
 )
 PASSED = 0
 # By the child's exit code. The codes of pytest itself end at 5.

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import tracemalloc
+from compression import zstd
+
 import numpy as np
 import pytest
-import zstandard
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peers.codecs.packed import ZSTD_LEVEL, PackedInt8, compress
+from peers.codecs.packed import ZSTD_LEVEL, PackedInt8, compress, decompress
 from peers.codecs.registry import build
 from peers.doctor.goodput import packing_pays_below
 from peers.errors import MessageError
@@ -47,18 +49,36 @@ def test_differences_take_four_fifths_and_noise_no_more_than_before():
 
 def test_a_chunk_that_packs_to_its_own_length_is_read_as_it_is():
     """The length tells a receiver whether a payload is compressed."""
-    noise, compressor = (
-        np.random.default_rng(5).integers(-127, 128, 300).astype(np.float32),
-        zstandard.ZstdCompressor(ZSTD_LEVEL),
-    )
+    noise = np.random.default_rng(5).integers(-127, 128, 300).astype(np.float32)
     # The more of the values are equal, the shorter is the compressed payload: at some number it is as long.
     chunks = [np.where(np.arange(noise.size) < equal, 0, noise).astype(np.float32) for equal in range(100)]
     payloads = [bytes(PLAIN.encode(values)) for values in chunks]
-    (values, *_) = [v for v, p in zip(chunks, payloads, strict=True) if len(compressor.compress(p)) == len(p)]
+    (values, *_) = [v for v, p in zip(chunks, payloads, strict=True) if len(zstd.compress(p, ZSTD_LEVEL)) == len(p)]
     read = np.zeros((2, noise.size), np.float32)
     CODEC.decode(CODEC.encode(values), read[0])
     PLAIN.decode(PLAIN.encode(values), read[1])
     np.testing.assert_array_equal(read[0], read[1])
+
+
+def test_the_wire_format_is_a_zstd_frame_with_its_size():
+    values, read = np.arange(64, dtype=np.float32) % 4, np.zeros((2, 64), np.float32)
+    CODEC.decode(bytes.fromhex("28b52ffd2044750000400683c13c002a557f010059725c"), read[0])
+    PLAIN.decode(PLAIN.encode(values), read[1])
+    np.testing.assert_array_equal(read[0], read[1])
+    assert zstd.get_frame_info(CODEC.encode(values)).decompressed_size == PLAIN.encoded_bytes(64)
+
+
+def test_a_frame_that_understates_its_size_is_not_expanded():
+    large, honest = zstd.compress(bytes(2**26)), zstd.compress(bytes(1004))
+    # The headers have 10 and 7 bytes.
+    payload = honest[:7] + large[10:]
+    tracemalloc.start()
+    try:
+        with pytest.raises(MessageError):
+            decompress(payload, 1004)
+        assert tracemalloc.get_traced_memory()[1] < 2**20
+    finally:
+        tracemalloc.stop()
 
 
 @pytest.mark.slow
@@ -87,11 +107,17 @@ def test_workers_that_pack_agree_on_the_same_values_and_send_less():
     [
         pytest.param(b"", id="nothing"),
         pytest.param(b"\x00" * 50, id="no frame"),
-        pytest.param(zstandard.compress(bytes(2**30 // 8)), id="far more than it should have"),
-        pytest.param(zstandard.compress(bytes(1003)), id="a byte less"),
-        pytest.param(zstandard.ZstdCompressor(write_content_size=False).compress(bytes(1004)), id="no size"),
-        pytest.param(zstandard.compress(bytes(1004))[:-2], id="cut off"),
-        pytest.param(zstandard.compress(bytes(1004)) + b"more", id="more behind it"),
+        pytest.param(zstd.compress(bytes(2**30 // 8)), id="far more than it should have"),
+        pytest.param(zstd.compress(bytes(1003)), id="a byte less"),
+        pytest.param(
+            zstd.compress(bytes(1004), options={zstd.CompressionParameter.content_size_flag: 0}), id="no size"
+        ),
+        pytest.param(zstd.compress(bytes(1004))[:-2], id="cut off"),
+        pytest.param(
+            zstd.compress(bytes(1004), options={zstd.CompressionParameter.checksum_flag: 1})[:-2], id="no end"
+        ),
+        pytest.param(zstd.compress(bytes(1004)) + b"more", id="more behind it"),
+        pytest.param(zstd.compress(bytes(1004)) + zstd.compress(b""), id="a second frame"),
     ],
 )
 def test_what_no_worker_sends_is_refused(payload):
