@@ -33,7 +33,6 @@ from degan.utils.advancing import advance
 SMALL_BYTES = 32 * 2**20
 # Joining the rows and selecting from them copies them, and other workers may share the host.
 _MEMORY_FRACTION = 1 / 8
-_DEFAULT_MEMORY_BYTES = 8 * 2**30
 # Up to this many cases, a function of (model, batch) is called per case; with more, one call on all is faster.
 _FEW_CASES = 256
 _RANDOM_PAIRS, _RANDOM_PAIRS_OF_CONSTANT = 2, 16
@@ -185,7 +184,7 @@ class _Measurement:
     def _try_at_once(self, batches: _BatchResults) -> tuple[dict[str, Statistic] | None, str]:
         """Return the values of one call on all cases, or why that failed. Raises UsageError if a batch fails too."""
         try:
-            return self._evaluate_at_once(_MEMORY_FRACTION * (memory.free_bytes() or _DEFAULT_MEMORY_BYTES)), ""
+            return self._evaluate_at_once(_MEMORY_FRACTION * memory.free_bytes()), ""
         except (CollationError, MemoryError) as error:
             why = UNEQUAL_SIZES if isinstance(error, CollationError) else TOO_LARGE
             if batches.error is not None:

@@ -5,28 +5,18 @@ from __future__ import annotations
 import math
 import mmap
 from collections.abc import Sequence
-from pathlib import Path
 
 import numpy as np
+import psutil
 
 from degan.errors import UsageError
+from degan.utils import cgroups
 
-HOST, CGROUP_FILE, CGROUP_ROOT = Path("/proc/meminfo"), Path("/proc/self/cgroup"), Path("/sys/fs/cgroup")
 
-
-def free_bytes() -> int | None:
-    """The smaller of the host's available memory and this process's cgroup v2 limit; None if unknown."""
-    bounds = []
-    try:
-        lines = HOST.read_text(encoding="ascii").splitlines()
-        bounds += [1024 * int(line.split()[1]) for line in lines if line.startswith("MemAvailable:")]
-        cgroup = next((line[3:] for line in CGROUP_FILE.read_text().splitlines() if line.startswith("0::")), "/")
-        folder = CGROUP_ROOT / cgroup.strip("/")
-        limits = [each / "memory.max" for each in (folder, *folder.parents) if each.is_relative_to(CGROUP_ROOT)]
-        bounds += [int(text) for file in limits if file.is_file() and (text := file.read_text().strip()).isdigit()]
-    except OSError, ValueError, IndexError:
-        pass
-    return min(bounds, default=None)
+def free_bytes() -> int:
+    """The smaller of the host's available memory and this process's cgroup v2 limit."""
+    limits = [limit for (limit,) in cgroups.limits("memory", "memory.max")]
+    return min([psutil.virtual_memory().available, *limits])
 
 
 def shared_bytes(shape: Sequence[int]) -> np.ndarray:
@@ -46,7 +36,7 @@ def check(needed_bytes: int, what: str, fix: str) -> None:
         UsageError: there is not enough memory.
     """
     free = free_bytes()
-    if free is not None and needed_bytes > free:
+    if needed_bytes > free:
         raise UsageError(
             f"{what} need {needed_bytes / 1e9:,.1f} GB of memory, and this host has {free / 1e9:,.1f}; {fix}"
         )

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 from collections.abc import Mapping
-from pathlib import Path
 from typing import NamedTuple
 
 from degan.errors import UsageError, without_passwords
@@ -68,19 +68,18 @@ def _is_slurm_shell(environment: Mapping[str, str]) -> bool:
 
     # The steps and jobs that start in the shell of `srun --pty` inherit its variables. Only the process that Slurm has
     # started tells them apart: the shell has a terminal, and a batch script's parent is named after its step.
-    task = environment.get("SLURM_TASK_PID", "unknown")
-    if not (status := _process_file(task, "stat")):
-        return os.isatty(0)
-    _state, parent, _group, _session, terminal, *_ = status.rpartition(")")[2].split()
-    return (terminal != "0" and task != str(os.getpid())) or ".batch]" in _process_file(parent, "cmdline")
+    import psutil
 
-
-def _process_file(pid: str, name: str) -> str:
-    """A file in /proc; "" if the process is hidden, as in a container."""
     try:
-        return Path("/proc", pid, name).read_text("utf-8", "replace")
-    except OSError:
-        return ""
+        task = psutil.Process(int(environment.get("SLURM_TASK_PID", "")))
+        if task.terminal() and task.pid != os.getpid():
+            return True
+    except ValueError, psutil.Error:
+        # The process is hidden, as in a container.
+        return os.isatty(0)
+    with contextlib.suppress(psutil.Error):
+        return ".batch]" in " ".join(psutil.Process(task.ppid()).cmdline())
+    return False
 
 
 def worker_number(given: str | None, workers: int, environment: Mapping[str, str], host: str) -> tuple[int, str]:

@@ -2,28 +2,29 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 
 from config import UsageError
 from degan.data.base import resize
-from degan.utils import memory
+from degan.utils import cgroups, memory
 
 
 @pytest.fixture
 def system(tmp_path, monkeypatch):
     """Files of the system: 8 GB are free, and the process is in the group /jobs/7."""
     for name, text in (
-        ("meminfo", "MemTotal: 16000000 kB\nMemAvailable: 8000000 kB\n"),
         ("self", "1:cpu:/x\n0::/jobs/7\n"),
         ("groups/jobs/7/memory.max", "max\n"),
         ("groups/jobs/memory.max", "9000000000000\n"),
     ):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
-    monkeypatch.setattr(memory, "HOST", tmp_path / "meminfo")
-    monkeypatch.setattr(memory, "CGROUP_FILE", tmp_path / "self")
-    monkeypatch.setattr(memory, "CGROUP_ROOT", tmp_path / "groups")
+    monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(available=8_192_000_000))
+    monkeypatch.setattr(cgroups, "MEMBERSHIPS", tmp_path / "self")
+    monkeypatch.setattr(cgroups, "ROOT", tmp_path / "groups")
     return tmp_path
 
 
@@ -33,8 +34,6 @@ def test_the_lowest_limit_counts(system):
     assert memory.free_bytes() == 2_000_000_000
     (system / "self").unlink()
     assert memory.free_bytes() == 8_192_000_000
-    (system / "meminfo").unlink()
-    assert memory.free_bytes() is None
 
 
 def test_a_data_set_that_would_not_fit_is_refused_before_it_is_made(system):
