@@ -11,6 +11,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import functools
+import http.client
 import ipaddress
 import os
 import re
@@ -22,7 +23,6 @@ from urllib.parse import unquote_to_bytes, urlsplit
 
 # A proxy may query a directory service for the password, and DNS for the relay, before it replies.
 REPLY_TIMEOUT_S = 15.0
-MAX_HEADER_BYTES = 16 * 1024
 _FORMAT_HINT = "write HTTPS_PROXY=http://USER:PASSWORD@HOST:PORT"
 
 
@@ -70,35 +70,36 @@ class Proxy:
     def tunnel(self, host: str, port: int, timeout_s: float | None) -> socket.socket:
         """Return a socket tunnelled to an address, with the timeout `timeout_s`. Raises ProxyError."""
         target = _format_address(host, port)
-        lines = [f"CONNECT {target} HTTP/1.1", f"Host: {target}"]
+        headers = {"Host": target}
         if self.login:
             login = self.login if b":" in self.login else self.login + b":"
-            lines.append(f"Proxy-Authorization: Basic {base64.b64encode(login).decode()}")
+            headers["Proxy-Authorization"] = f"Basic {base64.b64encode(login).decode()}"
 
         with contextlib.ExitStack() as on_failure:
             try:
-                link = on_failure.enter_context(socket.create_connection((self.host, self.port), timeout_s))
-                link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                link.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-                link.settimeout(REPLY_TIMEOUT_S)
-                link.sendall("\r\n".join([*lines, "", ""]).encode())
-                header = _read_header(link)
-            except (OSError, UnicodeError) as error:
+                # Not `set_tunnel`, which has the status of a refusal only in the text of its error.
+                with contextlib.closing(http.client.HTTPConnection(self.host, self.port, timeout_s)) as connection:
+                    connection.request("CONNECT", target, headers=headers)
+                    connection.sock.settimeout(REPLY_TIMEOUT_S)
+                    # The response closes the connection's own socket.
+                    link: socket.socket = on_failure.enter_context(connection.sock.dup())
+                    with connection.getresponse() as response:
+                        challenges = response.headers.get_all("Proxy-Authenticate", [])
+            except (OSError, UnicodeError, http.client.InvalidURL) as error:
                 why = getattr(error, "strerror", None) or error
                 raise ProxyError(f"the proxy {self} does not answer: {why}", "check HTTPS_PROXY") from None
-            self._check(header, target)
+            except http.client.HTTPException:
+                raise ProxyError(f"the proxy {self} does not answer in HTTP", "check HTTPS_PROXY") from None
+            self._check(response.status, challenges, target)
+            link.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             link.settimeout(timeout_s)
             on_failure.pop_all()
         return link
 
-    def _check(self, header: bytes, target: str) -> None:
+    def _check(self, status: int, challenges: list[str], target: str) -> None:
         """Raise ProxyError unless the response to CONNECT is a success."""
-        status_line = re.match(rb"HTTP/\d(?:\.\d)? (\d{3})", header)
-        if status_line is None:
-            raise ProxyError(f"the proxy {self} does not answer in HTTP", "check HTTPS_PROXY")
-        status = int(status_line[1])
         if status == 407:
-            raise ProxyError(*self._explain_auth_failure(header), may_pass=False)
+            raise ProxyError(*self._explain_auth_failure(challenges), may_pass=False)
         if status >= 500:
             raise ProxyError(
                 f"the proxy {self} cannot reach {target}: HTTP {status}", "check that the relay is running"
@@ -110,8 +111,8 @@ class Proxy:
                 "ask its administrator to allow that address, or the study's organiser for a relay on port 443",
             )
 
-    def _explain_auth_failure(self, header: bytes) -> tuple[str, str]:
-        schemes = {name.decode().lower() for name in re.findall(rb"(?im)^proxy-authenticate: *(\w{1,20})", header)}
+    def _explain_auth_failure(self, challenges: list[str]) -> tuple[str, str]:
+        schemes = {name[0].lower() for one in challenges if (name := re.match(r"[A-Za-z0-9]{1,20}", one))}
         if schemes and "basic" not in schemes:
             return (
                 f"the proxy {self} requires {', '.join(sorted(schemes))} authentication, but degan supports only "
@@ -217,15 +218,3 @@ def _is_exempt(host: str, port: int, no_proxy: str) -> bool:
 
 def _format_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
-def _read_header(link: socket.socket) -> bytes:
-    """Read the header of an HTTP response without consuming any byte after it. Raises OSError."""
-    header = bytearray()
-    while not header.endswith((b"\r\n\r\n", b"\n\n")) and len(header) < MAX_HEADER_BYTES:
-        if not (byte := link.recv(1)):
-            if not header:
-                raise ConnectionError("it has closed the connection")
-            break
-        header += byte
-    return bytes(header)

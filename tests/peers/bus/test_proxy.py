@@ -105,6 +105,25 @@ def failure(access, timeout_s=0.0):
     return str(caught.value)
 
 
+@pytest.mark.parametrize("host", ["relay", "::1"])
+def test_a_tunnel_carries_bytes_both_ways(host):
+    with socket.create_server(("127.0.0.1", 0)) as target, HttpProxy(target.getsockname(), "änn:€") as server:
+        link = Proxy(*server.server_address, "änn:€".encode()).tunnel(host, 443, 30)
+        with link, target.accept()[0] as relay:
+            link.sendall(b"?")
+            relay.sendall(relay.recv(1) + b"!")
+            assert link.recv(2) == b"?!" and link.gettimeout() == 30
+            assert link.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
+            assert link.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+    assert server.requests == [f"CONNECT {'[::1]' if host == '::1' else host}:443 HTTP/1.1"]
+
+
+def test_a_silent_proxy_is_given_up(monkeypatch):
+    monkeypatch.setattr("peers.bus.redis.proxy.REPLY_TIMEOUT_S", 0.01)
+    with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(ProxyError, match="does not answer"):
+        Proxy(*silent.getsockname()).tunnel("relay", 443, None)
+
+
 def test_only_a_relay_is_sought_through_the_proxy(proxy):
     assert "refused" in failure(Access()) and not proxy.requests
 
