@@ -44,19 +44,13 @@ def _flags() -> dict[str, _Flag]:
         "anomaly": _Flag(torch.is_anomaly_enabled, torch.autograd.set_detect_anomaly),
         "mha.fastpath": _Flag(mha.get_fastpath_enabled, mha.set_fastpath_enabled),
         FILL: _Flag(*(functools.partial(access, torch.utils.deterministic, FILL) for access in (getattr, setattr))),
+        "math_sdp.reduction": _Flag(cuda.fp16_bf16_reduction_math_sdp_allowed, cuda.allow_fp16_bf16_reduction_math_sdp),
     }
-    # An older torch lacks some of the flags.
-    if hasattr(cuda, "allow_fp16_bf16_reduction_math_sdp"):
-        flags["math_sdp.reduction"] = _Flag(
-            cuda.fp16_bf16_reduction_math_sdp_allowed, cuda.allow_fp16_bf16_reduction_math_sdp
-        )
     for name in ATTENTION:
         flags[f"{name}_sdp"] = _Flag(getattr(cuda, f"{name}_sdp_enabled"), getattr(cuda, f"enable_{name}_sdp"))
     for path in ATTRIBUTES:
         *owners, name = path.split(".")
-        owner: Any = torch.backends
-        for child in owners:
-            owner = getattr(owner, child, None)
+        owner: Any = functools.reduce(getattr, owners, torch.backends)
         flags[path] = _Flag(functools.partial(getattr, owner, name), functools.partial(setattr, owner, name))
     return flags
 
@@ -65,7 +59,7 @@ def current_flags() -> dict[str, Any]:
     result = {}
     for name, flag in _flags().items():
         # torch refuses to read a legacy TF32 flag after a newer one was set.
-        with contextlib.suppress(RuntimeError, AttributeError):
+        with contextlib.suppress(RuntimeError):
             result[name] = flag.get()
     return result
 
@@ -89,5 +83,5 @@ def apply_inherited() -> None:
     flags = _flags()
     for name, value in json.loads(os.environ[VARIABLE]).items():
         # Setting a flag to its current value would still mix torch's two TF32 APIs.
-        if name in flags and current_flags().get(name) != value:
+        if current_flags().get(name) != value:
             flags[name].set(value)

@@ -38,11 +38,6 @@ REPLY_BYTES = 512 * 1024
 # Entries of at least this size are decrypted on the thread pool.
 MIN_POOLED_BYTES = 200 * 1024
 MAX_SEQUENCE = 2**64
-# Stops redis-py from sending CLIENT SETINFO, which degan's ACL users do not need. The option's name depends on the
-# version of redis-py.
-_NO_CLIENT_INFO = (
-    {"driver_info": None} if hasattr(redis.connection, "DriverInfo") else {"lib_name": None, "lib_version": None}
-)
 
 # Log lines describe a longer timeout as unlimited.
 UNLIMITED_TIMEOUT_S = 1e6
@@ -166,7 +161,8 @@ def make_client(url: str, access: Access, fails_fast: bool = False) -> NodeClien
             retry=Retry(NoBackoff(), 0),
             retry_on_timeout=False,
             health_check_interval=0,
-            **_NO_CLIENT_INFO,
+            # No CLIENT SETINFO, which degan's ACL users do not need.
+            driver_info=None,
             **access.options(url),
         )
     except ValueError, TypeError:
