@@ -2,6 +2,9 @@
 
 They work between processes, between threads, and on NFS between hosts. A process releases its locks however it exits,
 even by `kill -9`.
+
+`filelock.FileLock` does not fit. Its release also ends the lock of a child that has inherited the file, it has no
+shared lock for `is_locked`, and its audit hook slows down `id` and `copy.deepcopy` in the user's script.
 """
 
 from __future__ import annotations

@@ -52,6 +52,7 @@ def holder(path: Path) -> int | None:
     except OSError, ValueError:
         return None
     try:
+        # psutil lists open files by path, which differs between a container and its host.
         # Without /proc, or for another user's process, only the lock can be checked.
         files = os.listdir(f"/proc/{pid}/fd") if os.path.isdir("/proc/self/fd") else None
     except PermissionError:

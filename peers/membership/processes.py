@@ -12,6 +12,7 @@ from peers.types import Lease
 
 def process_birth(pid: int) -> str:
     """Return a process's start time, which detects pid reuse; `gone` for a zombie, and "" if it is unknown."""
+    # psutil's `create_time` changes when the system clock is set, so a running process would count as dead.
     try:
         with open(f"/proc/{pid}/stat", encoding="ascii", errors="replace") as file:
             fields = file.read().rpartition(")")[2].split()
