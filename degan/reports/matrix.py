@@ -5,6 +5,7 @@ A small matrix prints its values. A large one shows them as tooltips, and a very
 
 from __future__ import annotations
 
+import itertools
 import math
 import statistics
 from collections.abc import Callable, Mapping, Sequence
@@ -58,7 +59,7 @@ class Matrix:
             return Table(["", *self.columns], rows, title, aside, css)
 
         every = math.ceil(len(self.columns) / MAX_TITLES)
-        head = [Cell(names[0], span=len(names)) for names in _chunks(self.columns, every)]
+        head = [Cell(names[0], span=len(names)) for names in itertools.batched(self.columns, every, strict=False)]
         return Table(["", *head], rows, title, f"{aside} The darkest: {self.text(darkest)}.".strip(), "matrix fine")
 
     @property
@@ -80,8 +81,8 @@ class Matrix:
         for (row, column), value in self.values.items():
             cells.setdefault((row // row_factor, column // column_factor), []).append(value)
         return Matrix(
-            [_range_label(names) for names in _chunks(self.rows, row_factor)],
-            [_range_label(names) for names in _chunks(self.columns, column_factor)],
+            [_range_label(names) for names in itertools.batched(self.rows, row_factor, strict=False)],
+            [_range_label(names) for names in itertools.batched(self.columns, column_factor, strict=False)],
             {position: self.merge(values) for position, values in cells.items()},
             self.text,
             self.darkest,
@@ -96,10 +97,6 @@ def by_position(rows: Sequence[Sequence[float | None]]) -> dict[tuple[int, int],
         for column, value in enumerate(values)
         if value is not None
     }
-
-
-def _chunks(names: Sequence[str], size: int) -> list[Sequence[str]]:
-    return [names[start : start + size] for start in range(0, len(names), size)]
 
 
 def _range_label(names: Sequence[str]) -> str:
