@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import fcntl
 import gc
@@ -79,7 +80,11 @@ def pytest_collection(session):
 
 
 def pytest_unconfigure():
-    """Triton lists its objects that remain at the exit as leaks, below the summary."""
+    """Let the exit collect all objects: Triton prints those that remain as leaks, below the summary.
+
+    A worker of xdist shares the terminal, and has started with `sitecustomize`, which freezes them again at the exit.
+    """
+    atexit.unregister(gc.freeze)
     gc.unfreeze()
 
 
