@@ -29,20 +29,6 @@ MAX_CHARACTERS = 200
 # The connections that a worker keeps to its own node, and to each node that it reads. All count against maxclients.
 WRITING_CONNECTIONS, READING_CONNECTIONS = 3, 3
 _PIPELINE_ERROR_MARKER = "of pipeline caused error: "
-# For versions of redis-py whose errors do not keep the code themselves.
-_CODES: dict[type, str] = {
-    redis.exceptions.OutOfMemoryError: "OOM",
-    redis.exceptions.BusyLoadingError: "LOADING",
-    redis.exceptions.ReadOnlyError: "READONLY",
-    redis.exceptions.NoPermissionError: "NOPERM",
-    redis.exceptions.MovedError: "MOVED",
-    redis.exceptions.AskError: "ASK",
-    redis.exceptions.TryAgainError: "TRYAGAIN",
-    redis.exceptions.ClusterDownError: "CLUSTERDOWN",
-    redis.exceptions.ClusterCrossSlotError: "CROSSSLOT",
-    redis.exceptions.MasterDownError: "MASTERDOWN",
-    redis.exceptions.ExecAbortError: "EXECABORT",
-}
 # The exceptions that parsing an invalid reply can raise.
 PARSE_ERRORS = (ValueError, TypeError, KeyError, IndexError, AttributeError)
 
@@ -258,7 +244,7 @@ def printable(text: str | bytes, most: int = 0) -> str:
 def quote(error: BaseException | str) -> str:
     """Return the server's error text, starting with its code, as one short printable line."""
     text = str(error).rpartition(_PIPELINE_ERROR_MARKER)[2]
-    code = getattr(error, "status_code", None) or _CODES.get(type(error), "")
+    code = getattr(error, "status_code", None)
     if code and code != "ERR" and not text.startswith(code):
         text = f"{code} {text}"
     return printable(text, MAX_CHARACTERS) or type(error).__name__

@@ -9,6 +9,7 @@ if the first ping times out as well. Bulk transfers have their own connections a
 
 from __future__ import annotations
 
+import copy
 import math
 import threading
 import time
@@ -44,7 +45,7 @@ class NodeClient(redis.Redis):
 
     def execute_command(self, *arguments: Any, **options: Any) -> Any:
         if self.fails_fast and (silence := self._silence) is not None:
-            raise type(silence)(*silence.args) from silence
+            raise copy.copy(silence) from silence
         began_s = time.monotonic()
         try:
             reply = super().execute_command(*arguments, **options)  # type: ignore[no-untyped-call]

@@ -53,15 +53,7 @@ def test_a_known_error_has_its_code_and_its_fix(line, fix):
         words = explain_error(error)
         assert fix in words and (code == "ERR" or words.startswith(code + " ")), words
     assert quote(line) == line
-
-
-@pytest.mark.parametrize("line", [line for line, _ in LINES])
-def test_the_code_is_put_back_for_an_old_redis_py_too(line):
-    error = DefaultParser.parse_error(line)
-    if type(error) not in (redis.ResponseError, redis.AuthenticationError, redis.ConnectionError):
-        error.status_code = None
-        # The code ERR says nothing, and is left out.
-        assert quote(error) == line.removeprefix("ERR ")
+    assert quote(DefaultParser.parse_error(line)) == line.removeprefix("ERR ")
 
 
 def test_a_pipelines_error_shows_no_command():
