@@ -32,6 +32,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import IO, Any, cast
 
+import psutil
+
 from degan.errors import UsageError
 from degan.project import remote_copy
 from degan.project.remote_copy import EARLIER_FILES
@@ -74,7 +76,7 @@ def describe() -> dict[str, Any]:
         "redis": redis,
         "redis_with_tls": redis_with_tls,
         "has_cryptography": importlib.util.find_spec("cryptography") is not None,
-        "free_bytes": _free_bytes(),
+        "free_bytes": psutil.virtual_memory().available,
         "reached_at": server,
         "reached_from": client,
         "measures_links": True,
@@ -84,14 +86,6 @@ def describe() -> dict[str, Any]:
         "lists_newcomers": True,
         "withholds_names": True,
     }
-
-
-def _free_bytes() -> int | None:
-    """Return the memory available to new processes; None if the system does not report it."""
-    with contextlib.suppress(OSError, StopIteration, ValueError):
-        lines = Path("/proc/meminfo").read_text().splitlines()
-        return 1024 * int(next(line for line in lines if line.startswith("MemAvailable:")).split()[1])
-    return None
 
 
 def prepare(name: str, folder: str | None) -> dict[str, Any]:

@@ -44,11 +44,7 @@ def finding(settings: Experiment, workers: int, values: int, redis_bytes: int = 
         redis_bytes: the memory that one worker needs on its Redis; 0 for the usual amount of its mode.
         held_bytes: the memory that this process has already allocated; it counts as free.
     """
-    free = memory.free_bytes()
-    if free is None:
-        return Finding("memory", WARN, "the free memory is unknown (no /proc/meminfo)")
-
-    free += held_bytes
+    free = memory.free_bytes() + held_bytes
     min_bytes = workers * MIN_VECTORS * 4 * values
     max_bytes = _peak_bytes(settings, workers, values, redis_bytes)
     what = (
@@ -78,8 +74,6 @@ def check(settings: Experiment, workers: int, values: int, held_bytes: int = 0) 
     Raises:
         UsageError: the memory cannot hold the workers.
     """
-    if memory.free_bytes() is None:
-        return
     result = finding(settings, workers, values, held_bytes=held_bytes)
     line = f"memory: the networks have {values:,} values; {result.seen}"
     if result.state == FAIL:

@@ -378,8 +378,7 @@ class FolderSource(Source):
 
         # An empty array's pages take no memory until an image is written to them.
         shape = len(records), *self.sample_shape
-        free = memory.free_bytes()
-        self._pixels = memory.shared_bytes(shape) if free is None or math.prod(shape) <= free / 2 else None
+        self._pixels = memory.shared_bytes(shape) if math.prod(shape) <= memory.free_bytes() / 2 else None
         self._is_decoded = memory.shared_bytes([len(records)]).view(bool)
 
     def take(self, indices: Indices) -> torch.Tensor:

@@ -10,6 +10,7 @@ import contextlib
 import functools
 import importlib.metadata
 import json
+import math
 import os
 import platform
 import socket
@@ -22,6 +23,7 @@ from typing import Any
 from degan.errors import without_passwords
 from degan.storage.runs.folder import ENVIRONMENT
 from degan.storage.runs.lines import read_object
+from degan.utils import cgroups
 from degan.utils.atomic import write_atomically
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -43,7 +45,6 @@ PACKAGES = (
     "scikit-learn",
 )
 GIT_TIMEOUT_S = 5.0
-CGROUPS = Path("/sys/fs/cgroup")
 
 
 def describe(command_line: Sequence[str], redis: Mapping[str, Any], device: str | None = None) -> str:
@@ -118,36 +119,8 @@ def _run_git(*args: str) -> str:
     return result.stdout.strip()
 
 
-def usable_cores(cgroups: Path = CGROUPS, own: Path = Path("/proc/self/cgroup")) -> int:
+def usable_cores() -> int:
     """The cores that this process may use: its CPU affinity, capped by the quota of its container or job."""
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    return max(1, min([cores, *_quotas(cgroups, own)]))
-
-
-def _quotas(cgroups: Path, cgroup_file: Path) -> list[int]:
-    """Each cgroup CPU quota of this process, in cores, rounded up."""
-    try:
-        lines = cgroup_file.read_text(encoding="utf-8").splitlines()
-    except OSError:
-        return []
-    quotas = []
-    for line in lines:
-        _, controllers, path = line.split(":", 2)
-        # Version 1 of cgroups has a tree for each controller, and version 2 one for all.
-        if controllers and "cpu" not in controllers.split(","):
-            continue
-        group = (cgroups / "cpu" if controllers else cgroups) / path.lstrip("/")
-        for folder in (group, *group.parents):
-            quota = _read_fields(folder / "cpu.max")
-            if not quota:
-                quota = [*_read_fields(folder / "cpu.cfs_quota_us"), *_read_fields(folder / "cpu.cfs_period_us")]
-            if len(quota) == 2 and all(map(str.isdecimal, quota)):
-                quotas.append(-(-int(quota[0]) // int(quota[1])))
-    return quotas
-
-
-def _read_fields(file: Path) -> list[str]:
-    try:
-        return file.read_text(encoding="ascii").split()
-    except OSError:
-        return []
+    limits = cgroups.limits("cpu", "cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us")
+    quotas = [math.ceil(quota_us / period_us) for quota_us, period_us in limits]
+    return min([os.process_cpu_count() or 1, *quotas])

@@ -166,5 +166,5 @@ def test_networks_for_large_images_are_refused_before_they_take_the_memory(monke
     )
     with pytest.raises(UsageError, match=line):
         models.build(Mlp(hidden=64), (3, 512, 1024))
-    monkeypatch.setattr("degan.utils.memory.free_bytes", lambda: None)
+    monkeypatch.setattr("degan.utils.memory.free_bytes", lambda: 10**12)
     assert models.build(Mlp(hidden=2), (1, 512, 1024))[0](torch.zeros(1, 64)).shape == (1, 1, 512, 1024)

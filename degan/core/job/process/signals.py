@@ -41,15 +41,11 @@ class Signals:
         if threading.current_thread() is not threading.main_thread():
             # The user's code has the main thread, in which the handlers were installed before it began.
             return
-        for name in ("SIGINT", "SIGTERM", "SIGUSR1", "SIGHUP"):
-            if not hasattr(signal, name):
-                continue
-            number = getattr(signal, name)
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP):
             # Signals that are ignored stay ignored: SIGHUP under nohup, SIGTERM and SIGUSR1 in a batch job.
-            if name == "SIGINT" or signal.getsignal(number) != signal.SIG_IGN:
+            if number == signal.SIGINT or signal.getsignal(number) != signal.SIG_IGN:
                 signal.signal(number, self._leave)
-        if hasattr(signal, "SIGUSR2"):
-            signal.signal(signal.SIGUSR2, self._stop if may_stop_others else self._leave_gently)
+        signal.signal(signal.SIGUSR2, self._stop if may_stop_others else self._leave_gently)
 
     def check_cancelled(self) -> None:
         """Do nothing: the handlers interrupt the main thread themselves."""
@@ -58,7 +54,7 @@ class Signals:
         # A second signal's handler may run during any call, so no call lies between reading and setting the flag.
         now_s = self._now()
         if self.is_leaving:
-            may_be_duplicate = self._was_gentle or number == getattr(signal, "SIGHUP", None)
+            may_be_duplicate = self._was_gentle or number == signal.SIGHUP
             if may_be_duplicate and now_s - self._left_at_s < HANGUP_WINDOW_S:
                 return
             signal.signal(number, signal.SIG_DFL)

@@ -20,6 +20,8 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
+import psutil
+
 from degan.errors import UsageError
 from degan.features.study.organiser.study_folder import (
     RELAY,
@@ -154,7 +156,7 @@ def _serve(folder: Path, memory: str | None, port: int | None, log: Log, on_read
     listen_port = port or (int(public[1]) if public else None)
     if listen_port is not None:
         _check_port(listen_port)
-    limit = memory or f"{int(MEMORY_SHARE * os.sysconf('SC_PAGE_SIZE') * os.sysconf('SC_PHYS_PAGES')) // 2**20}mb"
+    limit = memory or f"{int(MEMORY_SHARE * psutil.virtual_memory().total) // 2**20}mb"
     command = [program, nodes.CONF, "--maxmemory", limit, "--logfile", "", "--loglevel", "notice", "--daemonize", "no"]
     command += ["--tls-port", str(port)] if port else []
 

@@ -25,12 +25,12 @@ SETTINGS = config.load("smoke", ["device=cpu", EXCHANGE])
 
 @pytest.fixture
 def free(monkeypatch):
-    return lambda free_bytes: monkeypatch.setattr(memory, "free_bytes", lambda: free_bytes and int(free_bytes))
+    return lambda free_bytes: monkeypatch.setattr(memory, "free_bytes", lambda: int(free_bytes))
 
 
 @pytest.mark.parametrize(
     ("free_bytes", "state"),
-    [(35.5 * MIB, OK), (35.4 * MIB, WARN), (12 * MIB, WARN), (12 * MIB - 1, FAIL), (None, WARN)],
+    [(35.5 * MIB, OK), (35.4 * MIB, WARN), (12 * MIB, WARN), (12 * MIB - 1, FAIL)],
 )
 def test_three_workers_take_four_vectors_each_up_to_their_peak_and_their_redis(free, free_bytes, state):
     free(free_bytes)

@@ -61,7 +61,9 @@ def test_the_quota_of_a_container_counts(tmp_path, monkeypatch, groups, files, e
         file = tmp_path / "cgroups" / name
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(f"{text}\n", encoding="ascii")
-    assert usable_cores(tmp_path / "cgroups", own) == expected
+    monkeypatch.setattr("degan.utils.cgroups.MEMBERSHIPS", own)
+    monkeypatch.setattr("degan.utils.cgroups.ROOT", tmp_path / "cgroups")
+    assert usable_cores() == expected
 
 
 @pytest.mark.parametrize(
