@@ -23,8 +23,8 @@ MUTANTS = (
     Mutant(
         "archives: the encoding is not in the cache key",
         "degan/data/archives/index.py",
-        "(options.zip_encoding, ",
-        "(None, ",
+        "ZIP: options.zip_encoding",
+        "ZIP: None",
         READINGS + "test_windows_names",
     ),
     Mutant(
@@ -44,14 +44,14 @@ MUTANTS = (
     Mutant(
         "archives: a bomb is inflated",
         "degan/data/archives/member.py",
-        "MAX_WBITS).decompress(stored, block.size + 1)",
-        "MAX_WBITS).decompress(stored)",
+        "info).read(block.size)",
+        "info).read()",
         TESTS + "test_a_bomb_is_not_inflated_beyond_its_declared_size",
     ),
     Mutant(
         "archives: a damaged header ends a tar file",
         "degan/data/archives/tar_file.py",
-        "    _check_end(stream, end)\n",
+        "        _check_end(cast(IO[bytes], archive.fileobj), end)\n",
         "",
         TESTS + "test_other_bad_members",
     ),

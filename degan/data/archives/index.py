@@ -34,7 +34,7 @@ from degan.utils.atomic import PRIVATE, temporary_path, write_atomically
 
 log = logging.getLogger(__name__)
 
-VERSION = 1  # The format version of the cached listings.
+VERSION = 2  # The format version of the cached listings.
 ZIP, TAR, PARQUET = "zip", "tar", "Parquet"
 SUFFIX = re.compile(r"\.(?:(?P<zip>zip)|(?P<tar>tar(?:\.gz|\.bz2|\.xz)?|tgz)|(?P<Parquet>parquet|pq))$", re.IGNORECASE)
 _LFS_POINTER = b"version https://git-lfs"
@@ -63,7 +63,7 @@ def read(path: Path, options: ListingOptions) -> tuple[Listing, os.stat_result]:
         raise DataError(f"{shown(path)} is a Git LFS pointer, not the data; run git lfs pull in its repository")
 
     marks = status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_ino
-    variants = {PARQUET: options.image_column, ZIP: (options.zip_encoding, options.reads_unicode_paths)}
+    variants = {PARQUET: options.image_column, ZIP: options.zip_encoding}
     cache = cache_file(path, f"{VERSION}:{variants.get(format_of(path.name) or TAR)}:", "archives")
     copy_path = cache.with_suffix(".bin") if cache else None
     with cache_lock(cache):

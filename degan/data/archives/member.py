@@ -9,6 +9,7 @@ import importlib
 import io
 import os
 import tempfile
+import zipfile
 import zlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -33,14 +34,14 @@ class Block(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A range of a file that is decompressed in one piece, to `size` bytes.
 
     Attributes:
-        codec: "" for none, "deflate", "bzip2" or "lzma" as in a zip file, or a codec of pyarrow.
+        codec: "" for none, the number of a zip file's compression method, or the name of a codec of pyarrow.
         is_copy: whether the range is in the cache's copy of the archive.
     """
 
     offset: int
     stored_size: int
     size: int
-    codec: str = ""
+    codec: str | int = ""
     is_copy: bool = False
 
 
@@ -117,7 +118,6 @@ class ListingOptions(NamedTuple):
 
     image_column: str | None
     zip_encoding: str | None
-    reads_unicode_paths: bool
 
 
 # Stores content to which its archive gives no random access.
@@ -157,29 +157,22 @@ def on_disk(path: Path, member: Member | None) -> Iterator[Path]:
 
 
 def read_block(file: str, block: Block) -> bytes:
-    """Read a block, and decompress at most one byte more than it declares. The codecs may raise any exception."""
-    with open(file, "rb") as stream:
+    """Read a block, and decompress no more than it declares. The codecs may raise any exception."""
+    # The default buffer would read far beyond a small image.
+    with open(file, "rb", buffering=512) as stream:
         stream.seek(block.offset)
+        if isinstance(block.codec, int):
+            # `ZipFile.open` returns this reader, but needs the whole directory in each process.
+            info = zipfile.ZipInfo()
+            info.compress_type = block.codec
+            info.compress_size = block.stored_size
+            info.file_size = block.size
+            return zipfile.ZipExtFile(stream, "r", info).read(block.size)
         stored = stream.read(block.stored_size)
 
-    # Python may be built without bz2 and lzma.
-    match block.codec:
-        case "":
-            return stored
-        case "deflate":
-            return zlib.decompressobj(-zlib.MAX_WBITS).decompress(stored, block.size + 1)
-        case "bzip2":
-            import bz2
-
-            return bz2.BZ2Decompressor().decompress(stored, block.size + 1)
-        case "lzma":
-            import lzma
-
-            # The header of an .lzma file: the zip member's five bytes of properties, and an unknown size.
-            header = stored[4:9] + b"\xff" * 8
-            return lzma.LZMADecompressor(lzma.FORMAT_ALONE).decompress(header + stored[9:], block.size)
-        case _:
-            return bytes(importlib.import_module("pyarrow").decompress(stored, block.size, block.codec, asbytes=True))
+    if not block.codec:
+        return stored
+    return bytes(importlib.import_module("pyarrow").decompress(stored, block.size, block.codec, asbytes=True))
 
 
 @functools.lru_cache(maxsize=3)

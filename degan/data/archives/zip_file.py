@@ -1,12 +1,10 @@
-"""Lists a zip file. Members are later read without `zipfile`, which would parse the directory in every process."""
+"""Lists a zip file. Its members are later read by their offsets, so that no other process parses the directory."""
 
 from __future__ import annotations
 
-import contextlib
 import stat
 import struct
 import zipfile
-import zlib
 from pathlib import Path
 from typing import BinaryIO
 
@@ -23,15 +21,12 @@ from degan.data.archives.member import (
 from degan.data.names import shown
 from degan.errors import DataError
 
-_CODECS = {
-    zipfile.ZIP_STORED: "",
-    zipfile.ZIP_DEFLATED: "deflate",
-    zipfile.ZIP_BZIP2: "bzip2",
-    zipfile.ZIP_LZMA: "lzma",
-}
+_METHODS = (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED, zipfile.ZIP_BZIP2, zipfile.ZIP_LZMA, zipfile.ZIP_ZSTANDARD)
 _ENCRYPTED_FLAG = 0x1
 _UTF8_FLAG = 0x800
-_UNICODE_PATH_FIELD = 0x7075
+# `zipfile` decodes undeclared names with this codec. It has all 256 bytes, and no zip file uses it. So a name differs
+# from that decoding exactly if Info-ZIP's extra field has replaced it.
+_PLACEHOLDER = "iso8859_5"
 # The values of `create_system` for FAT, NTFS (in two numberings) and VFAT.
 _WINDOWS = (0, 10, 11, 14)
 _CODE_PAGES = ("utf-8", "gbk", "cp950", "cp932", "cp949", "cp866", "cp850")
@@ -41,24 +36,24 @@ _LOCAL_HEADER = struct.Struct("<26xHH")
 
 def read(path: Path, options: ListingOptions) -> Listing:
     """`zipfile` may raise any exception for a damaged file."""
-    with open(path, "rb") as stream, zipfile.ZipFile(stream) as archive:
-        infos = archive.infolist()
-        names = {one: name for one in infos if options.reads_unicode_paths and (name := _unicode_path(one))}
+    with open(path, "rb") as stream, zipfile.ZipFile(stream, metadata_encoding=_PLACEHOLDER) as archive:
+        names = {one: one.filename for one in archive.infolist()}
         undeclared = {
             one: _stored_name(one)
-            for one in infos
-            if not (one in names or one.flag_bits & _UTF8_FLAG or one.orig_filename.isascii())
+            for one, name in names.items()
+            if not (one.flag_bits & _UTF8_FLAG or name.isascii() or name != one.orig_filename)
         }
+        names |= {one: _decode(raw, "utf-8") or raw.decode("cp437") for one, raw in undeclared.items()}
         # macOS writes UTF-8 without the flag.
         if all(one.create_system not in _WINDOWS and _decode(raw, "utf-8") for one, raw in undeclared.items()):
             undeclared = {}
         if encoding := options.zip_encoding:
             names |= {one: _decode(raw, encoding) for one, raw in undeclared.items()}
-            if not all(names.values()):
+            if not all(names[one] for one in undeclared):
                 fix = encoding_fix(list(undeclared.values()))
                 raise DataError(f"the names in {shown(path)} are not in {encoding}; {fix}")
 
-        paths = {one: (names.get(one) or _default_name(one)).replace("\\", "/") for one in infos}
+        paths = {one: name.replace("\\", "/") for one, name in names.items()}
         members = [_member(one, name.encode(), stream) for one, name in paths.items() if not name.endswith("/")]
         return Listing(members, guessed_names=[] if encoding else list(undeclared.values()))
 
@@ -74,7 +69,7 @@ def encoding_fix(names: list[bytes]) -> str:
 def _member(info: zipfile.ZipInfo, name: bytes, stream: BinaryIO) -> Member:
     if info.flag_bits & _ENCRYPTED_FLAG:
         return Member(name, problem=f"is encrypted; {UNPACK}")
-    if info.compress_type not in _CODECS:
+    if info.compress_type not in _METHODS:
         return Member(name, problem=f"has an unsupported compression (method {info.compress_type}); {UNPACK}")
     if stat.S_ISLNK(info.external_attr >> 16):
         return Member(name, problem=f"is a link; {UNPACK}")
@@ -91,12 +86,12 @@ def _member(info: zipfile.ZipInfo, name: bytes, stream: BinaryIO) -> Member:
     if stream.read(name_bytes).replace(b"\\", b"/") != listed.replace(b"\\", b"/") or b"PK\1\2" in info.comment:
         raise ValueError(f"its directory contradicts the header at byte {info.header_offset:,}")
     offset = stream.tell() + extra_bytes
-    block = Block(offset, info.compress_size, info.file_size, _CODECS[info.compress_type])
+    block = Block(offset, info.compress_size, info.file_size, info.compress_type or "")
     return Member(name, info.file_size, info.CRC, block)
 
 
 def _stored_name(info: zipfile.ZipInfo) -> bytes:
-    return info.orig_filename.encode("utf-8" if info.flag_bits & _UTF8_FLAG else "cp437")
+    return info.orig_filename.encode("utf-8" if info.flag_bits & _UTF8_FLAG else _PLACEHOLDER)
 
 
 def _decode(name: bytes, encoding: str) -> str:
@@ -105,21 +100,3 @@ def _decode(name: bytes, encoding: str) -> str:
         return name.decode(encoding)
     except UnicodeError:
         return ""
-
-
-def _default_name(info: zipfile.ZipInfo) -> str:
-    if not info.flag_bits & _UTF8_FLAG:
-        with contextlib.suppress(UnicodeError):
-            return info.filename.encode("cp437").decode()
-    return info.filename
-
-
-def _unicode_path(info: zipfile.ZipInfo) -> str:
-    """Return the name in Info-ZIP's extra field; "" if there is none, or if the member was renamed since."""
-    extra = info.extra
-    while len(extra) >= 4:
-        kind, size = struct.unpack_from("<HH", extra)
-        if kind == _UNICODE_PATH_FIELD and extra[4:9] == struct.pack("<BI", 1, zlib.crc32(_stored_name(info))):
-            return _decode(extra[9 : 4 + size], "utf-8")
-        extra = extra[4 + size :]
-    return ""

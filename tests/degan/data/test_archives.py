@@ -126,7 +126,9 @@ def test_large_pages_are_copied_again_if_the_cache_is_lost(tmp_path, monkeypatch
     assert samples(file) == before and "copied" in found_in(file).warnings[0]
 
 
-@pytest.mark.parametrize("compression", [zipfile.ZIP_STORED, zipfile.ZIP_BZIP2, zipfile.ZIP_LZMA])
+@pytest.mark.parametrize(
+    "compression", [zipfile.ZIP_STORED, zipfile.ZIP_BZIP2, zipfile.ZIP_LZMA, zipfile.ZIP_ZSTANDARD]
+)
 def test_a_zip_with_a_top_folder_has_the_digest_of_that_folder(tmp_path, compression):
     files = pets(range(9), "pets/") | {"__MACOSX/pets/dog/._0.png": b"x", "README": b"x", "pets/dog/bare": png(99)}
     file = write_zip(tmp_path / "a.zip", files, compression)
