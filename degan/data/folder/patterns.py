@@ -6,22 +6,21 @@ directly in the root. `*` and `?` match within one name, `**` matches across fol
 
 from __future__ import annotations
 
-import fnmatch
 import functools
 import glob
 import re
 import unicodedata
 from collections.abc import Iterator, Sequence
 
-_TOKEN = re.compile(r"\*\*/|\*\*|\[!?\]?[^\]]*\]|.", re.DOTALL)
-_WILDCARDS = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*", "?": "[^/]"}
+# `glob` lets `**` cross folders only where it is a whole name. Elsewhere, it passes through `glob` as a NUL.
+_STARS_IN_NAME = re.compile(r"(?<=[^/*])\*\*+|\*\*+(?=[^/*])")
 # Beyond this many patterns, the remaining files are listed by path.
 _MAX_PATTERNS = 20
 
 
 def matches(pattern: str, path: str) -> bool:
     """Whether a pattern matches this root-relative path, or one of its parent folders."""
-    return _compile(pattern).search(unicodedata.normalize("NFC", path)) is not None
+    return _compile(pattern).match(unicodedata.normalize("NFC", path)) is not None
 
 
 def infer_patterns(paths: Sequence[str], others: Sequence[str]) -> dict[str, list[str]]:
@@ -41,9 +40,11 @@ def infer_patterns(paths: Sequence[str], others: Sequence[str]) -> dict[str, lis
 @functools.cache
 def _compile(pattern: str) -> re.Pattern[str]:
     pattern = re.sub(r"^\./", "/", unicodedata.normalize("NFC", pattern))
-    tokens = _TOKEN.findall(pattern.strip("/"))
-    body = "".join(_WILDCARDS.get(token) or fnmatch.translate(token)[:-2] for token in tokens)
-    return re.compile(f"{'^' if pattern.startswith('/') else '(?:^|/)'}{body}(?:/|$)", re.DOTALL)
+    start = "" if pattern.startswith("/") else "**/"
+    body = _STARS_IN_NAME.sub("\0", pattern.strip("/"))
+    itself = glob.translate(start + body, recursive=True, include_hidden=True, seps="/")
+    content = glob.translate(f"{start}{body}/**", recursive=True, include_hidden=True, seps="/")
+    return re.compile(f"{itself}|{content}".replace("\0", ".*"))
 
 
 def _candidates(path: str) -> Iterator[str]:
