@@ -17,8 +17,8 @@ MUTANTS = (
     Mutant(
         "signed values are written as unsigned",
         "degan/storage/artifacts/tiff.py",
-        '"i": 2',
-        '"i": 1',
+        "image[..., 0],",
+        "image[..., 0].astype(np.uint16),",
         UNITS + "test_values_beyond_the_window_are_clipped_and_pillow_reads_signed_ones",
     ),
     Mutant(
