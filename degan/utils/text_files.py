@@ -6,21 +6,14 @@ is refused, with its line and the fix.
 
 from __future__ import annotations
 
-import codecs
 import csv
+import json
 import re
 from collections.abc import Iterator
+from itertools import chain
 from pathlib import Path
 
 from degan.errors import UsageError
-
-# The BOM of UTF-32 begins with that of UTF-16. The BOM of UTF-8 decodes to U+FEFF, which is removed afterwards.
-_BOMS = (
-    (codecs.BOM_UTF32_LE, "utf-32-le"),
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
 
 # A spreadsheet's error value is not a comment.
 COMMENT = re.compile("#(?!(?:REF|DIV/0|VALUE|NAME|NUM|NULL|N/A))")
@@ -57,36 +50,28 @@ def read_bytes(path: Path, where: str, max_bytes: int = -1) -> bytes:
     return content
 
 
-def decode_text(content: bytes, where: str) -> str:
-    """Decode a file's content as `read` does."""
-    bom, encoding = next(((bom, name) for bom, name in _BOMS if content.startswith(bom)), (b"", ""))
-    encoding = encoding or _guess_encoding(content)
-    if encoding == "utf-8" and b"\0" in content:
-        raise UsageError(f"{where}: this is not text; if it is UTF-16, save the file as UTF-8")
+def decode_text(content: bytes, where: str, encoding: str | None = None, errors: str = "strict") -> str:
+    """Decode a file's content as `read` does. Without `encoding`, a BOM or the zeros of UTF-16 name it."""
     try:
-        text = content[len(bom) :].decode(encoding)
-    except UnicodeDecodeError as error:
-        if encoding != "utf-8":
-            raise UsageError(f"{where}: damaged {encoding.upper()}; save the file again, as UTF-8") from None
-        start = error.start + len(bom)
-        line = content[:start].replace(b"\r\n", b"\n").replace(b"\r", b"\n").count(b"\n") + 1
-        raise UsageError(
-            f"{where}: cannot read line {line}: the byte {content[start]:#x} is not UTF-8; the file is in a legacy "
-            "code page, such as Windows-1252; save the file as UTF-8"
-        ) from None
+        text = content.decode(encoding or json.detect_encoding(content), errors)
+    except UnicodeError:
+        raise decoding_error(content, where) from None
+    if "\0" in text:
+        raise decoding_error(content, where)
     # Concatenated files have BOMs in the middle.
     return text.replace("\ufeff", "").replace("\r\n", "\n").replace("\r", "\n")
 
 
-def _guess_encoding(content: bytes) -> str:
-    """Guess the encoding of a text without a BOM. In UTF-16, every second byte of ASCII text is 0."""
-    first = content[:4]
-    if len(content) % 2 == 0 and first:
-        if not any(first[1::2]) and all(first[::2]):
-            return "utf-16-le"
-        if not any(first[::2]) and all(first[1::2]):
-            return "utf-16-be"
-    return "utf-8"
+def decoding_error(content: bytes, where: str) -> UsageError:
+    """Say where a file is not UTF-8, without quoting it."""
+    valid = re.split("[\udc80-\udcff]", content.decode(errors="surrogateescape"), maxsplit=1)[0].encode()
+    if b"\0" in content or valid == content:
+        return UsageError(f"{where}: this is not text, or it is damaged; save the file as UTF-8")
+    line = len(content[: len(valid) + 1].splitlines())
+    return UsageError(
+        f"{where}: cannot read line {line}: the byte {content[len(valid)]:#x} is not UTF-8; the file is in a legacy "
+        "code page, such as Windows-1252; save the file as UTF-8"
+    )
 
 
 def guess_separator(lines: list[str], candidates: str) -> str:
@@ -113,28 +98,38 @@ def rows(
     Raises:
         UsageError: a quote is not closed.
     """
+    lines, declared = split_lines(text, separators)
+    for number, row in records(lines, declared or guess_separator(lines, separators), where):
+        values = [cell.strip() for cell in row]
+        while values and not values[-1]:
+            values.pop()
+        if values and (keep_comments or not COMMENT.match(values[0])):
+            yield number, values
+
+
+def split_lines(text: str, separators: str) -> tuple[list[str], str]:
+    """Return the lines of a table, and the separator that a spreadsheet has named in the first line, or ""."""
     lines = text.split("\n")
-    # A spreadsheet may name the separator in a line of its own.
-    if separator := next((one for one in separators if lines[0].lower() == f"sep={one}"), ""):
-        lines[0] = ""
-    else:
-        separator = guess_separator(lines, separators)
-    if separator == " ":
-        lines = [" ".join(line.split()) for line in lines]
-    while lines and not lines[-1].strip():
+    while lines and not lines[-1].strip(" "):
         lines.pop()
-    # The empty line at the end is a row of its own, unless a quoted cell is still open.
-    reader = csv.reader((f"{line}\n" for line in [*lines, ""]), delimiter=separator, skipinitialspace=True)
+    for separator in separators:
+        if lines and lines[0].lower() == f"sep={separator}":
+            return ["", *lines[1:]], separator
+    return lines, ""
+
+
+def records(lines: list[str], separator: str, where: str) -> Iterator[tuple[int, list[str]]]:
+    """Yield the line number and the cells of every row, also of an empty one. Raises UsageError, as `rows` does."""
+    texts = (" ".join(line.split()) for line in lines) if separator == " " else lines
+    # Only a quoted cell that is still open reads the added line.
+    reader = csv.reader((f"{line}\n" for line in chain(texts, [""])), delimiter=separator, skipinitialspace=True)
     number = 1
     try:
-        for row in reader:
+        while number <= len(lines):
+            row = next(reader)
             if reader.line_num > len(lines) > number:
                 raise csv.Error("a quoted cell reaches to the end of the file")
-            values = [cell.strip() for cell in row]
-            while values and not values[-1]:
-                values.pop()
-            if values and (keep_comments or not COMMENT.match(values[0])):
-                yield number, values
+            yield number, row
             number = reader.line_num + 1
     except csv.Error as error:
         raise UsageError(

@@ -8,9 +8,9 @@
 | `delimited` | finds the separator of a text, and splits it into rows |
 | `files` | reads compressed text, JSON Lines, workbooks and Parquet |
 | `headers` | finds the header row, and the column that a name means |
-| `blocks` | holds consecutive rows, and has NumPy parse those of a text |
 | `decimal_mark`, `numbers` | find the decimal mark; convert cells to numbers |
-| `cells` | the text of one cell, and whether it is missing |
+| `cells` | the text of one cell, whether it is missing, and a block of rows |
 
-Text files need only NumPy: pandas is not a requirement of degan.
+chardet names the encoding, `csv` splits text, openpyxl and pyarrow read their formats, and NumPy parses numbers. The
+rest decides what those libraries must be told: the separator, the header, the rows of data and the decimal mark.
 """

@@ -1,9 +1,13 @@
-"""The text of one cell of a table, and whether it is missing."""
+"""The text of one cell of a table, whether it is missing, and a block of such cells."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import chain
 from typing import Any
+
+import numpy as np
 
 # How a spreadsheet, R or pandas writes an empty cell.
 _ERRORS = ("#N/A", "#NV", "#REF!", "#VALUE!", "#NAME?", "#DIV/0!", "#NUM!", "#NULL!")
@@ -24,3 +28,21 @@ def trimmed(row: Sequence[Any]) -> list[str]:
     while cells and not cells[-1]:
         cells.pop()
     return cells
+
+
+@dataclass(frozen=True)
+class Block:
+    """Consecutive rows of a table, as one array for each column."""
+
+    columns: list[np.ndarray]
+
+    @classmethod
+    def of(cls, rows: Sequence[Sequence[Any]], width: int) -> Block:
+        # `np.array` would unpack a cell that is a list.
+        return cls(list(np.fromiter(chain.from_iterable(rows), object, len(rows) * width).reshape(-1, width).T))
+
+    def __len__(self) -> int:
+        return len(self.columns[0])
+
+    def last_rows(self, count: int) -> list[tuple[Any, ...]]:
+        return list(zip(*(column[-count:] for column in self.columns), strict=True))

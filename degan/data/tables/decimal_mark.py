@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Iterator
 from itertools import islice
 
@@ -36,15 +35,8 @@ class DecimalMark:
         self._shapes |= shapes
         if lead := _lead_of_points({shape for shape in shapes if not WHOLE.fullmatch(shape.strip())}):
             self.known = "." if lead > 0 else ","
-        elif shapes and self._has_only_points:
-            # This spares the search through all further blocks.
-            self.known = "."
         elif not self._examples and any(map(is_ambiguous, shapes)):
             self._examples = numbers.ambiguous()
-
-    @functools.cached_property
-    def _has_only_points(self) -> bool:
-        return self._table.has_points and not self._table.may_have_commas()
 
     def decide(self, where: str) -> tuple[str, list[str]]:
         """Return the mark and any warnings, once all wanted cells are observed. Raises DataError if it is unclear."""
@@ -71,7 +63,7 @@ class DecimalMark:
         has_words = [False] * len(self._table.titles)
         for block in self._table.blocks():
             total = 0
-            for place, column in enumerate(block.columns(range(len(has_words)))):
+            for place, column in enumerate(block.columns[: len(has_words)]):
                 cells = {to_text(cell) for cell in column[:BLOCK_ROWS] if isinstance(cell, str)} - MISSING
                 has_words[place] |= not all(map(is_number, cells))
                 lead = _lead_of_points({cell for cell in cells if "." in cell or "," in cell})

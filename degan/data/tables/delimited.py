@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import csv
 import re
-from collections.abc import Collection, Iterator
-from itertools import chain, islice
+from collections.abc import Collection, Iterator, Sequence
+from itertools import batched, islice
 
-from degan.data.tables.blocks import Lines
 from degan.data.tables.headers import SEARCH_ROWS, Header, find_header
-from degan.errors import DataError
+from degan.errors import UsageError
 from degan.utils import text_files
 
-# The cells of such a block stay in the processor's cache.
+# Only the cells of one block are in memory as separate strings.
 BLOCK_ROWS = 2000
+_MAX_BLOCK_CELLS = 2_000_000
 # The separator of a table with one column: a noncharacter.
 NO_SEPARATOR = "\uffff"
 
@@ -26,28 +25,14 @@ def likely_separators(text: str) -> str:
     return "".join(separator for separator, count in counts.items() if count == most) if most else "| "
 
 
-def may_have_commas(text: str, separator: str) -> bool:
-    """Whether a cell may be a number with a comma. Between commas, such a cell is quoted."""
-    if separator != ",":
-        return "," in text
-    return '"' in text and bool(re.search(r'"(?:[^\w",\n]|\d)*,\d(?:[^\w"\n]|[\deE])*"', text))
-
-
 class Delimited:
     """A CSV text, with the separator under which its header has most of `names`."""
 
     def __init__(self, text: str, where: str, names: Collection[str]) -> None:
         self._where = where
-        self._lines = text.split("\n")
-        while self._lines and not self._lines[-1].strip(" "):
-            self._lines.pop()
-
-        # A spreadsheet may name the separator in a line of its own.
-        if declared := re.match("(?i)sep=([\t;,| ])\n", text):
-            self._lines[0] = ""
-            self.separator = declared[1]
-        else:
-            self.separator = text_files.guess_separator(self._lines, likely_separators(text))
+        lines, declared = text_files.split_lines(text, "\t;,| ")
+        self._lines = [line.strip(" ") for line in lines]
+        self.separator = declared or text_files.guess_separator(lines, likely_separators(text))
         self.header = find_header(self.rows(), names)
         if self.header and not declared:
             self.separator, self.header = self._better_separator(self.header, names)
@@ -71,44 +56,22 @@ class Delimited:
 
     def _header_with(self, separator: str, names: Collection[str]) -> Header | None:
         try:
-            return find_header((row for row, _ in self._records(0, separator)), names)
-        except DataError:  # Under a wrong separator, quotes may not pair.
+            return find_header(self._split(separator), names)
+        except UsageError:  # Under a wrong separator, quotes may not pair.
             return None
 
     def rows(self) -> Iterator[list[str]]:
         """Yield all rows, including the header and empty lines."""
-        return (row for row, _ in self._records(0, self.separator))
+        return self._split(self.separator)
 
-    def blocks(self, header: Header) -> Iterator[Lines | list[list[str]]]:
-        """Yield the rows below the header: as `Lines` where they are regular, else as lists of cells."""
-        _, start = next(islice(self._records(0, self.separator), header.row, None))
-        while start < len(self._lines):
-            if (block := Lines.of(self._lines[start : start + BLOCK_ROWS], self.separator)) is not None:
-                start += len(block)
-                yield block
-            else:
-                records = list(islice(self._records(start, self.separator), BLOCK_ROWS))
-                start = records[-1][1]
-                yield [row for row, _ in records]
+    def blocks(self, header: Header) -> Iterator[Sequence[list[str]]]:
+        """Yield the rows below the header."""
+        size = min(BLOCK_ROWS, 1 + _MAX_BLOCK_CELLS // len(header.titles))
+        return batched(islice(self.rows(), header.row + 1, None), size, strict=False)
 
-    def _records(self, start: int, separator: str) -> Iterator[tuple[list[str], int]]:
-        """Yield each row from the line `start`, and the index of the line after it. Raises DataError."""
-        count = len(self._lines)
-        lines = (self._lines[index].strip(" ") for index in range(start, count))
-        if separator == " ":
+    def _split(self, separator: str) -> Iterator[list[str]]:
+        for number, row in text_files.records(self._lines, separator, self._where):
             # The # of a comment is not a cell of its own.
-            lines = (re.sub("^# ", "#\u00a0", " ".join(line.split())) for line in lines)
-        # Only a quoted cell that is still open reads the added line.
-        reader = csv.reader((f"{line}\n" for line in chain(lines, [""])), delimiter=separator, skipinitialspace=True)
-        end = start
-        try:
-            while end < count:
-                row = next(reader)
-                if start + reader.line_num > count > end + 1:
-                    raise csv.Error("a quoted cell reaches to the end of the file")
-                end = start + reader.line_num
-                yield row, end
-        except csv.Error as error:
-            raise DataError(
-                f"{self._where}, line {end + 1}: not a valid table row ({error}); is a quotation mark missing?"
-            ) from None
+            if separator == " " and len(row) > 1 and self._lines[number - 1].split()[0] == "#":
+                row[:2] = [f"# {row[1]}"]
+            yield row

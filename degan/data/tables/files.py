@@ -21,6 +21,7 @@ from degan.utils.installing import install_command
 PARQUET = (".parquet", ".pq")
 # By suffix, the module that opens it. Python may be built without some of them.
 _COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".xz": "lzma", ".zip": "zipfile"}
+_ENCODINGS = ("ascii", "utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252")
 
 
 class Sheet(NamedTuple):
@@ -40,14 +41,15 @@ def format_of(path: Path, where: str) -> str:
 
 def read_text(path: Path, where: str) -> tuple[str, UsageError | None]:
     """Return a file's text, and the decoding error if it was read as Windows-1252, Excel's Western default."""
+    import chardet  # Most workers read no table.
+
     is_compressed = path.suffix.lower() in _COMPRESSIONS and path.is_file()
     content = _decompress(path, where) if is_compressed else text_files.read_bytes(path, where)
-    try:
-        return text_files.decode_text(content, where), None
-    except UsageError as error:
-        if b"\0" in content:
-            raise
-        return content.decode("cp1252", "replace").replace("\r\n", "\n").replace("\r", "\n"), error
+    found = chardet.detect(content, max_bytes=len(content) + 1, include_encodings=_ENCODINGS, compat_names=False)
+    if found["encoding"] == "cp1252":
+        # Numbers and ASCII text are the same in other code pages, whose bytes may be undefined in this one.
+        return text_files.decode_text(content, where, "cp1252", "replace"), text_files.decoding_error(content, where)
+    return text_files.decode_text(content, where, found["encoding"]), None
 
 
 def _decompress(path: Path, where: str) -> bytes:

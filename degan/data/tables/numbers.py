@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import math
 import re
-from collections.abc import Container
 from decimal import Decimal
 
 import numpy as np
@@ -27,7 +26,7 @@ _NOTATIONS = {
 # This is the same integer in a table with either decimal mark.
 WHOLE = re.compile(r"(-?[0-9]+)[.,]00?")
 _NOT_FINITE = re.compile(r"[-+]?(inf|infinity|nan)", re.IGNORECASE | re.ASCII)
-WORDS = {
+_WORDS = {
     **dict.fromkeys((*MISSING, "null", "None", "<NA>"), "nan"),
     **dict.fromkeys(("True", "TRUE", "true"), "1"),
     **dict.fromkeys(("False", "FALSE", "false"), "0"),
@@ -45,7 +44,7 @@ class NotANumber(Exception):
 def parse(cell: str, mark: str) -> float | None:
     """Return the value of a text: NaN if it is missing, and None if it is not a number with this decimal mark."""
     text = to_text(cell).translate(_TO_ASCII)
-    text = WORDS.get(text, text)
+    text = _WORDS.get(text, text)
     return float(_plain(text, mark)) if _NOTATIONS[mark].fullmatch(text) or _NOT_FINITE.fullmatch(text) else None
 
 
@@ -114,24 +113,10 @@ def _shapes(text: str) -> set[str]:
     return set(text.encode().translate(_TO_SHAPE).decode().split(_JOINT))
 
 
-def replace_words(text: str, separator: str, initials: Container[str]) -> str:
-    """Write the booleans and missing values between two separators as NumPy reads them.
-
-    Args:
-        initials: only words that begin with one of these are searched for.
-    """
-    for word, value in WORDS.items():
-        if word != value and word[:1] in initials and all(character in text for character in word):
-            old, new = (f"{separator}{cell}{separator}" for cell in (word, value))
-            # Neighbours share a separator, so they need a second pass.
-            if (replaced := text.replace(old, new)) != text:
-                text = replaced.replace(old, new)
-    return text
-
-
 def _parse_joined(joined: str, mark: str) -> np.ndarray:
     """Equivalent to `parse` for each cell. Raises NotANumber."""
-    text = replace_words(f"{_JOINT}{joined}{_JOINT}", _JOINT, joined)[1:-1]
+    cells = joined.split(_JOINT)
+    text = _JOINT.join(map(_WORDS.get, cells, cells, strict=True))
     has_groups = any(character in text for character in _GROUPING[mark])
     if not has_groups or all(
         _NOTATIONS[mark].fullmatch(shape) or parse(shape, mark) is not None for shape in _shapes(text)
@@ -141,7 +126,6 @@ def _parse_joined(joined: str, mark: str) -> np.ndarray:
         with contextlib.suppress(ValueError):
             return np.loadtxt([line], delimiter=_JOINT, comments=None)[1:]
 
-    cells = joined.split(_JOINT)
     distinct = {cell: parse(cell, mark) for cell in set(cells)}
     # Beside 1.0, however, 1.234 may not be thousands.
     foreign = {cell: WHOLE.fullmatch(to_text(cell)) for cell in distinct if _GROUPING[mark][0] in cell}

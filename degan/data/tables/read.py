@@ -12,7 +12,6 @@ from typing import Any
 import numpy as np
 
 from degan.data.names import few, shown
-from degan.data.tables.blocks import Block
 from degan.data.tables.cells import MISSING, RECALCULATE, UNCALCULATED, to_text
 from degan.data.tables.decimal_mark import DecimalMark
 from degan.data.tables.headers import FULL_NAME, SEARCH_ROWS, is_inexact, loosely_titled, rough, titled
@@ -130,7 +129,7 @@ def _loose_column(table: Table, name: str, request: Request) -> list[int]:
 
 
 def _has_values(table: Table, column: int) -> bool:
-    return any(to_text(cell) not in MISSING for block in table.blocks() for cell in block.columns([column])[0])
+    return any(to_text(cell) not in MISSING for block in table.blocks() for cell in block.columns[column])
 
 
 def _cell_error(request: Request, row: int, name: str, problem: str) -> DataError:
@@ -144,10 +143,9 @@ def _read_text(
     start = 0
     for block in table.blocks():
         count = len(block)
-        found = iter(block.columns([place for place in places if place is not None]))
         columns = []
         for name, place in zip(request.names, places, strict=True):
-            texts = [""] * count if place is None else _texts(next(found), is_typed=not table.separator)
+            texts = [""] * count if place is None else _texts(block.columns[place], is_typed=not table.separator)
             if table.undecoded and not "".join(texts).isascii():
                 raise table.undecoded
             if UNCALCULATED in texts:
@@ -180,15 +178,15 @@ def _read_numbers(table: Table, places: list[int | None], request: Request, deci
     parts: list[tuple[slice, int, Numbers]] = []
     present = {column: place for column, place in enumerate(places) if place is not None}
     decimal_mark = DecimalMark(table, decimal)
-    last_blocks: deque[Block] = deque(maxlen=3)
+    last_rows: deque[Sequence[Any]] = deque(maxlen=SEARCH_ROWS)
     count = 0
     for block in table.blocks():
         rows = slice(count, count + len(block))
-        for column, cells in zip(present, block.numbers(list(present.values()), decimal_mark.known), strict=True):
-            numbers = Numbers(cells)
+        for column, place in present.items():
+            numbers = Numbers(block.columns[place])
             decimal_mark.observe(numbers)
             parts.append((rows, column, numbers))
-        last_blocks.append(block)
+        last_rows.extend(block.last_rows(SEARCH_ROWS))
         count = rows.stop
 
     mark, warnings = decimal_mark.decide(request.where)
@@ -210,8 +208,7 @@ def _read_numbers(table: Table, places: list[int | None], request: Request, deci
     if infinite := [name for name, column in zip(request.names, values.T, strict=True) if np.isinf(column).any()]:
         table.warnings.append(f"{few(infinite)}: has infinite values, which no training can use; replace them")
     if "totals" not in request.rules.keep:
-        last_rows = [row for block in last_blocks for row in block.rows(range(len(block))[-SEARCH_ROWS:])]
-        table.warnings += check_totals(values, last_rows, request.where)
+        table.warnings += check_totals(values, list(last_rows), request.where)
     return values
 
 

@@ -14,8 +14,7 @@ from typing import Any
 import numpy as np
 
 from degan.data.names import few, shown
-from degan.data.tables.blocks import Block, Cells, Lines, distinct_characters
-from degan.data.tables.cells import MISSING, UNCALCULATED, to_text, trimmed
+from degan.data.tables.cells import MISSING, UNCALCULATED, Block, to_text, trimmed
 from degan.data.tables.numbers import is_number, is_word
 from degan.errors import DataError
 
@@ -28,7 +27,6 @@ SKIPPABLE = {
 }
 _NO_VALUE = MISSING | {UNCALCULATED}
 _NA_WORDS = {text for text in MISSING if text[:1] not in ("", "#")}
-_NO_VALUE_INITIALS = {text[:1] for text in _NO_VALUE}
 # A line that begins with an ID, as `#17,59` does, is data without a warning.
 _ID_LINE = re.compile(r"#[^\s;,]+[\t;,].*\d")
 _TOTAL = re.compile(
@@ -124,14 +122,11 @@ class RowFilter:
         self._counts: Counter[tuple[str, str]] = Counter()
         self._first: dict[tuple[str, str], int] = {}
 
-    def cases(self, blocks: Iterable[Lines | list[list[Any]]]) -> Iterator[Block]:
+    def cases(self, blocks: Iterable[Sequence[list[Any]]]) -> Iterator[Block]:
         """Yield the cases of each block. Raises DataError for an overlong row."""
         for block in blocks:
-            if isinstance(block, Lines) and self._is_plain(block):
-                self._cases += len(block)
-                yield block
-            elif rows := self._select(block.rows(range(len(block))) if isinstance(block, Lines) else block):
-                yield Cells.of(rows, self._width)
+            if rows := self._select(block):
+                yield Block.of(rows, self._width)
         # Spreadsheets leave empty rows and filled-down formulas below a table.
         for kind, _ in self._pending:
             self._note(kind, "skipped")
@@ -140,7 +135,7 @@ class RowFilter:
         """Describe the decisions that the user has not made."""
         if self._doubtful_case and "comments" not in (*self._rules.keep, *self._rules.skip):
             yield (
-                f"kept rows that begin with # (the first is {shown(self._doubtful_case)}), which degan 0.5 skipped; "
+                f"kept rows that begin with # (the first is {shown(self._doubtful_case)}); "
                 'pass keep=["comments"] if they are data, or skip=["comments"] if not'
             )
         for (kind, action), count in self._counts.items():
@@ -155,24 +150,7 @@ class RowFilter:
                     f'rows of data); pass keep=["{kind}"] if they are data, or skip=["{kind}"] if not'
                 )
 
-    def _is_plain(self, block: Lines) -> bool:
-        """Whether all rows are cases. Only those are examined that begin with #, no value or the first title."""
-        if block.initials.shape[1] != self._width or self._pending:
-            return False
-        title = self._titles[0].removeprefix("# ")
-        initials = block.initials[:, 0]
-        distinct = distinct_characters(initials)
-        is_doubtful = np.zeros(len(block), bool)
-        for character in distinct:
-            if to_text(character) in ("", "#"):
-                is_doubtful |= initials == character
-            elif character in _NO_VALUE_INITIALS:
-                is_doubtful |= (initials == character) & np.isin(block.initials[:, -1], [*_NO_VALUE_INITIALS, " "])
-        if title and title[0] in distinct:
-            is_doubtful |= np.array([to_text(cell) == title for cell in block.columns([0])[0]])
-        return not any(map(self._kind, block.rows(np.flatnonzero(is_doubtful).tolist())))
-
-    def _select(self, rows: list[list[Any]]) -> list[list[Any]]:
+    def _select(self, rows: Sequence[list[Any]]) -> list[list[Any]]:
         cases: list[list[Any]] = []
         for index, row in enumerate(rows):
             kind = self._kind(row)

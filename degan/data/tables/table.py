@@ -10,9 +10,8 @@ from typing import Any
 
 from degan.data.names import few, shown
 from degan.data.tables import files
-from degan.data.tables.blocks import Block, Cells, Lines
-from degan.data.tables.cells import to_text, trimmed
-from degan.data.tables.delimited import NO_SEPARATOR, Delimited, may_have_commas
+from degan.data.tables.cells import Block, to_text, trimmed
+from degan.data.tables.delimited import NO_SEPARATOR, Delimited
 from degan.data.tables.headers import SEARCH_ROWS, Header, find_header, loosely_titled, rough, titled
 from degan.data.tables.numbers import is_word
 from degan.data.tables.rows import RowFilter, RowFormat, RowRules, numeric_columns
@@ -37,7 +36,6 @@ class Table:
     Attributes:
         blocks: iterates over the cases; each call starts again.
         separator: that of a CSV file; "" if the cells have types.
-        may_have_commas: False if it is certain that no number has a comma.
         undecoded: the decoding error, if the file is not UTF-8 and was read as Windows-1252.
         row_warnings: those of the latest complete pass over the blocks.
         wanted: the requested columns once they are found, and whether each has a default.
@@ -46,7 +44,6 @@ class Table:
     titles: list[str]
     blocks: Callable[[], Iterable[Block]]
     separator: str = ""
-    may_have_commas: Callable[[], bool] = lambda: True
     undecoded: UsageError | None = None
     warnings: list[str] = field(default_factory=list)
     row_warnings: list[str] = field(default_factory=list)
@@ -72,7 +69,7 @@ def open_table(path: Path, request: Request) -> Table | None:
     if suffix in files.PARQUET:
         wanted = set(map(rough, request.names))
         titles, columns = files.parquet_columns(path, where, lambda title: rough(to_text(title)) in wanted)
-        return Table(list(map(to_text, titles)), lambda: [Cells(columns)]) if columns and len(columns[0]) else None
+        return Table(list(map(to_text, titles)), lambda: [Block(columns)]) if columns and len(columns[0]) else None
 
     text, undecoded = files.read_text(path, where)
     table = _open_json(text, request) if suffix == ".jsonl" else _open_csv(text, request)
@@ -95,7 +92,6 @@ def _open_csv(text: str, request: Request) -> Table | None:
     numeric = numeric_columns(row for row in first[header.row + 1 :] if row != first[header.row])
     table = _below_header(header, first, lambda: content.blocks(header), RowFormat(content.separator, numeric), request)
     table.separator = content.separator
-    table.may_have_commas = lambda: may_have_commas(text, content.separator)
     if content.separator == " ":
         rows = (row for row in islice(content.rows(), header.row, None) if row and not row[0].startswith("#"))
         if short := next((row for row in rows if len(row) < len(header.titles)), None):
@@ -168,7 +164,7 @@ def _filled_down(sheet: files.Sheet, header: Header) -> range:
 def _below_header(
     header: Header,
     first_rows: list[list[Any]],
-    rows: Callable[[], Iterable[Lines | list[list[Any]]]],
+    rows: Callable[[], Iterable[Sequence[list[Any]]]],
     row_format: RowFormat,
     request: Request,
 ) -> Table:

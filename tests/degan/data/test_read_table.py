@@ -77,6 +77,19 @@ def test_the_options(read):
         read(SAVED["windows"], ["id"], as_text=True)
 
 
+def test_a_code_page_is_noticed_far_into_a_file(read):
+    rows = "name;x\n" + "abcdefghijklmnopqrstuvwxyz;1\n" * 8000 + "Müller;2\n"
+    assert read(rows.encode(), ["name"], as_text=True)[-1] == "Müller"
+    assert read(rows.encode("cp1252"), ["x"])[-1] == 2
+    with pytest.raises(UsageError, match="line 8002.*UTF-8"):
+        read(rows.encode("cp1252"), ["name"], as_text=True)
+
+
+@pytest.mark.parametrize(("title", "encoding"), [("Größe", "cp1252"), ("x", "cp932")])
+def test_the_numbers_of_a_table_in_a_code_page(read, title, encoding):
+    assert read(f"{title},note\n7,“、”\n".encode(encoding, "ignore"), [title]).item() == 7
+
+
 def test_the_example_reads_a_spreadsheet_of_new_cases(tmp_path):
     (path := tmp_path / "new.csv").write_text("S5;S3;BP;BMI;Sex;Age\n4,5;38;101;32,25;2;59\n")
     inputs, targets = runpy.run_path(ROOT / "examples/regression.py")["dataset"](path)
@@ -156,6 +169,7 @@ def test_other_spellings_of_a_header_are_found(read):
         ("a,x\n1,2\na,x\n3,4\n", {}, [2, 4], "headers"),
         ("#,x\n1,2\n#,x\n3,4\n", {}, [2, 4], "headers"),
         ("# about\n# a x\n1 2\n", {}, [2], ""),
+        ('"#" "x"\n1 2\n', {}, [2], ""),
         ("a x b\n1 2\n", {}, [2], "NA"),
         ('a, x\n"b\nc", "2"\n"d\n", 3\n', {}, [2, 3], ""),
         ("a,x\nAnn,1\nBob,2\nCy,3\n", {}, [1, 2, 3], "totals"),

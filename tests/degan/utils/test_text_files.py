@@ -36,7 +36,7 @@ def test_files_with_a_mark_each_that_were_joined_to_one():
         ("a\r\rb: é".encode("cp1252"), "here: cannot read line 3: the byte 0xe9 is not UTF-8; the file is in a legacy"),
         ("a\n数据".encode("gbk"), "here: cannot read line 2: the byte 0xca is not UTF-8"),
         (b"\xef\xbb\xbfa\r\n\xff", "here: cannot read line 2: the byte 0xff is not UTF-8"),
-        (b"\xff\xfea\0b", "here: damaged UTF-16-LE; save the file again, as UTF-8"),
+        (b"\xff\xfea\0b", "damaged; save the file as UTF-8"),
         (b"\x89PNG\x01\0\0\0", "here: this is not text"),
         ("数a".encode("utf-16-le"), "UTF-8"),
     ],
