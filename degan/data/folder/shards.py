@@ -61,9 +61,7 @@ class Shard:
         self.path = path
         self.file = outer_path(root / path)
         self.format = index.format_of(self.file.name)
-        options = ListingOptions(
-            None if data.label_file else data.file_column, data.zip_encoding, rules > Rules.CHECKED
-        )
+        options = ListingOptions(None if data.label_file else data.file_column, data.zip_encoding)
         self.listing, self._status = index.read(self.file, options)
         self.series, self.total = series_of(self.file.name)
         may_merge_classes = any(map(_SPLIT_FOLDER_NAME.search, self.listing.guessed_names))
