@@ -39,6 +39,7 @@ class DataSet:
         sizes: as in the summary; None if the sources' images have the size of their files.
         content: returns the input of the digest; None for the class names, samples and labels. Checkpoints store the
             digest, so the content of a released dataset must never change.
+        digest: the digest, if the history gives it; "" for that of `content`.
         history: what a run records about its samples; None for data that cannot grow.
         changes: how the data has changed since the run's last start; "" if it has not.
         valid: the validation set, or None. It is not in `content`, because the weights do not depend on it.
@@ -58,6 +59,7 @@ class DataSet:
     warnings: Sequence[str] = ()
     sizes: tuple[tuple[int, int], ...] | None = None
     content: Callable[[], Content] | None = None
+    digest: str = ""
     history: History | None = None
     changes: str = ""
     valid: Source | None = None
@@ -109,7 +111,7 @@ class DataSet:
             left_out=dict(self.left_out),
             warnings=tuple(map(str, warnings)),
             unsettled=tuple(str(one) for one in warnings if isinstance(one, Unsettled)),
-            digest=sha256_of(content)[:DIGEST_DIGITS],
+            digest=self.digest or sha256_of(content)[:DIGEST_DIGITS],
             proposed=dict(self.proposed),
             most_lost=str(most_lost),
             in_folds=self.in_folds,

@@ -38,13 +38,12 @@ class ClassMap:
     warnings: list[str]
 
 
-def class_map(data: Data, counts: Mapping[str, int], are_indices: bool = False, by_value: bool = True) -> ClassMap:
+def class_map(data: Data, counts: Mapping[str, int], are_indices: bool = False) -> ClassMap:
     """Map a site's labels onto the classes.
 
     Args:
         counts: the number of samples of each label, in label order.
         are_indices: whether the labels are indices of unnamed classes, which then index `data.classes`.
-        by_value: whether the label 1 matches the class 1.0; False for an existing run that skipped such labels.
 
     Raises:
         DataError: no sample maps to a class.
@@ -58,7 +57,7 @@ def class_map(data: Data, counts: Mapping[str, int], are_indices: bool = False, 
     reasons = {}
     used = set()
     for label in counts:
-        as_declared = _match_by_value(label, [*label_map, *declared]) if by_value else label
+        as_declared = _match_by_value(label, [*label_map, *declared])
         if (key := _match_by_spelling(as_declared, list(label_map))) is not None:
             used.add(key)
             name = label_map[key]

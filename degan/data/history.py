@@ -6,7 +6,6 @@ fields. A resumed run finds its samples again by name, or by content if files we
 
 from __future__ import annotations
 
-import enum
 import hashlib
 import re
 from collections import defaultdict
@@ -17,37 +16,17 @@ from typing import NamedTuple
 import msgspec
 
 from degan.data.dataset_summary import DatasetSummary
+from degan.data.folder.reading import DEFAULT, Reading
 from degan.data.formats import Formats
 from degan.data.pixels import Scale
 from degan.errors import DataError
+from degan.migrations import histories
 from degan.settings.schema.data import Data, Own, RunData
 from degan.utils.paths import expand
 from degan.utils.structs import read_json_or_none
 
 FILE = "samples.json"
 SUMMARY = "data.json"
-
-
-class Rules(enum.IntEnum):
-    """The version of the rules by which a run finds its folder's samples and labels, fixed at its first start.
-
-    Attributes:
-        WITHOUT_LISTS: folders are the classes; no masks, no patients, and only the formats of Pillow.
-        FIRST_LISTS: the same, but a label list gives the classes of a flat folder (`degan.compat.first_release`).
-        GUESSED: every guess of `degan.data.folder.released_rules` applies.
-        CHECKED: a guess that the data contradicts is dropped, and duplicates stay in one split.
-        WITH_HEIC: also reads HEIC images, Parquet label lists and the Unicode paths of zip files; knows shard folders,
-            the Hub's split folders, and previews beside archives.
-        CURRENT: skips the outputs of other runs, and keeps the test marks of a split column with unknown values.
-            A Parquet list yields to folders that have the declared classes.
-    """
-
-    WITHOUT_LISTS = 0
-    FIRST_LISTS = 1
-    GUESSED = 2
-    CHECKED = 3
-    WITH_HEIC = 4
-    CURRENT = 5
 
 
 class SampleRecord(NamedTuple):
@@ -59,20 +38,31 @@ class SampleRecord(NamedTuple):
     is_test: bool
 
 
+class Binding(msgspec.Struct, frozen=True, kw_only=True):
+    """Marks entries that today's reader may not reproduce, and that take precedence (`degan.data.folder.recorded`).
+
+    Attributes:
+        binds_samples: whether the selection of the samples and their labels are fixed, besides classes and splits.
+        skipped: the name hashes of some files that the run has left out.
+    """
+
+    binds_samples: bool = True
+    skipped: list[str] = []
+
+
 class History(msgspec.Struct, frozen=True, kw_only=True):
     """A run's data as of its most recent start.
 
     Attributes:
         digests: the digest of each version of the run's data, oldest first; the last describes `entries`.
-        classes, channels, scales: the values that the networks were trained with.
-        is_first_release: whether the run reads its folder by the rules of the first release.
-        version: the version of the folder rules; see `rules`.
+        classes, channels, scales, decoding: the values that the networks were trained with.
         inherited: the content digests of the samples that the run's initial weights were trained on.
         removed: samples that were deleted; if they return, they keep their split.
-        reading: the version of the decoding rules (`degan.data.folder.reading`).
         validation: the content digests of the training entries that `data.validation` holds out.
         pixels: maps a content digest to the digest of the pixels alone, which duplicates in other files share.
-        formats: the formats of the images; None for a custom dataset, and in the history of an earlier release.
+        formats: the formats of the images; None for a custom dataset, and if they are unknown.
+        is_checked: whether every start refuses unsettled data (`degan.data.readiness`) and skips burned-in text.
+        binding: None if the reader reproduces the entries.
     """
 
     digests: tuple[str, ...]
@@ -80,19 +70,14 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
     channels: int
     scales: dict[str, Scale]
     entries: list[SampleRecord]
-    is_first_release: bool = False
     removed: list[SampleRecord] = []
-    reading: int = 1
     validation: list[str] = []
-    version: Rules = Rules.GUESSED
     inherited: list[str] = []
     pixels: dict[str, str] = {}
     formats: Formats | None = None
-
-    @property
-    def rules(self) -> Rules:
-        """The run's rules; also correct for a history that was saved without `version`."""
-        return min(self.version, Rules.FIRST_LISTS) if self.is_first_release else self.version
+    decoding: Reading = DEFAULT
+    is_checked: bool = False
+    binding: Binding | None = None
 
     @property
     def trained(self) -> set[str]:
@@ -135,8 +120,15 @@ def load_for_run(data: Data) -> History | None:
     return None if worker_dir is None else load_for_worker(worker_dir)
 
 
+def last_digest(data: Data) -> str | None:
+    """Return the digest of the data at the run's last start; None for a new run."""
+    worker_dir = worker_folder(data.history, data) if isinstance(data, RunData) else None
+    summary = None if worker_dir is None else read_summary(worker_dir)
+    return None if summary is None else summary.digest
+
+
 def has_trained(data: Data) -> bool:
-    """Whether the run on this data has a checkpoint, whichever release has written it."""
+    """Whether the run on this data has a checkpoint."""
     if not isinstance(data, RunData) or not data.history:
         return False
     folder = Path(data.history) if isinstance(data.split, Own) else run_of(Path(data.history))
@@ -147,7 +139,7 @@ def load_for_worker(home: Path) -> History | None:
     """Return the history in a worker's folder, if any. Raises like `load_for_run`."""
     file = home / FILE
     try:
-        return msgspec.json.decode(file.read_bytes(), type=History)
+        return msgspec.json.decode(histories.upgrade(file), type=History)
     except FileNotFoundError, NotADirectoryError:
         return None
     except (OSError, msgspec.MsgspecError) as error:
@@ -207,7 +199,9 @@ def update_history(before: History | None, now: History, matches: Matches | None
     if before is None:
         return now, ""
     now = msgspec.structs.replace(now, pixels=before.pixels | now.pixels)
-    if before.digests[-1] == now.digests[-1] and before.classes == now.classes:
+    # The same samples keep their digest, however they are decoded.
+    is_unchanged = before.digests[-1] == now.digests[-1] or before.entries == now.entries
+    if is_unchanged and before.classes == now.classes:
         return msgspec.structs.replace(now, digests=before.digests, removed=before.removed), ""
 
     matches = matches or match(before, [one.name for one in now.entries], [one.content for one in now.entries])

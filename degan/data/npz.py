@@ -21,10 +21,8 @@ from degan.data.dataset_summary import LeftOut, Unsettled
 from degan.data.declared import UNUSED_PLANE, UNUSED_WINDOW, ClassMap, class_map
 from degan.data.discarded import EXTRA_CHANNEL, GREYED, Discarded
 from degan.data.extras import BY_CODE
-from degan.data.folder.reading import LATEST
 from degan.data.formats import Format, Formats
 from degan.data.guesses import Guesses, question_id_columns
-from degan.data.history import Rules
 from degan.data.holdout import EMPTY_HOLDOUT_HINT
 from degan.data.names import few, shown
 from degan.data.pixels import FLOATS, INTEGERS, RULE_OF_8_BITS, Ranges, shows_colour, to_pixels
@@ -70,7 +68,7 @@ def find(root: Path) -> Path | None:
     return root / archives[0] if archives else None
 
 
-def _map_classes(labels: list[str], data: Data, where: str, left_out: LeftOut, rules: Rules) -> ClassMap:
+def _map_classes(labels: list[str], data: Data, where: str, left_out: LeftOut) -> ClassMap:
     """Map the labels onto the classes. Raises DataError."""
     counts = dict(zip(*(one.tolist() for one in np.unique(labels, return_counts=True)), strict=True))
     are_indices = all(label.isdecimal() and int(label) < _MAX_CLASSES for label in counts)
@@ -83,7 +81,7 @@ def _map_classes(labels: list[str], data: Data, where: str, left_out: LeftOut, r
                 f"{where} has the labels 1 to {len(declared)}, but the indices of data.classes start at 0; map them "
                 f"with data.label_map: {{1: {declared[0]}, ...}}"
             )
-    classes = class_map(data, counts, are_indices, by_value=rules >= Rules.CHECKED)
+    classes = class_map(data, counts, are_indices)
     for label, reason in classes.reasons.items():
         left_out.add(reason, *[f"label {label}"] * counts[label])
     return classes
@@ -113,7 +111,7 @@ def dataset(data: Data, file: Path) -> DataSet:
 
     before = history.load_for_run(data)
     past = Past.load(data, before)
-    classes = _map_classes(labels, data, where, left_out, past.version)
+    classes = _map_classes(labels, data, where, left_out)
     kept_indices = [number for number, label in enumerate(labels) if label in classes.numbers]
     class_ids = [classes.numbers[labels[one]] for one in kept_indices]
     patients = [patients[one] for one in kept_indices]
@@ -164,7 +162,7 @@ def dataset(data: Data, file: Path) -> DataSet:
     digest = sha256_of(content)[:DIGEST_DIGITS]
     decoding = {
         "scales": scales,
-        "reading": before.reading if before else LATEST,
+        "is_checked": before is None or before.is_checked,
         "formats": Formats.of([array_format]),
     }
     current = past.record(digest, parts.entries, classes=classes.classes, channels=channels, **decoding)

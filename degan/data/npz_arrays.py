@@ -19,7 +19,7 @@ import numpy as np
 from degan.data.dataset_summary import MASK, NO_PART, LeftOut
 from degan.data.extras import BY_CODE
 from degan.data.folder import patterns
-from degan.data.folder.released_rules import role
+from degan.data.folder.conventions import role
 from degan.data.folder.tree import EXCLUDED
 from degan.data.guesses import Guesses, line
 from degan.data.names import error_line, few, shown

@@ -109,6 +109,7 @@ class SamplePool:
             read=lambda part: train if part == "train" else test,
             parts=parts,
             content=content,
+            digest="" if record is None else record.digests[-1],
             history=record,
             changes=changes,
         )

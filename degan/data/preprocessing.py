@@ -7,13 +7,13 @@ inferred, so a prediction never depends on the other input files. What a run did
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Literal
+from typing import Literal
 
 import msgspec
 
 from degan.data.custom.sample import UNSCALED
 from degan.data.dataset_summary import DatasetSummary
-from degan.data.folder.reading import FIRST, LATEST, Reading
+from degan.data.folder.reading import DEFAULT, Reading
 from degan.data.formats import EIGHT_BITS, Format, Formats
 from degan.data.history import History
 from degan.data.pixels import CT, FILE_RANGE, HOUNSFIELD, RULE_OF_8_BITS, WIDE_KINDS, Scale
@@ -33,7 +33,7 @@ class Preprocessing(msgspec.Struct, frozen=True, kw_only=True):
         by_site: the kinds whose range is that of one site; other sites have trained, or may have, with their own.
         window: `data.window`, if the ranges are declared instead of inferred.
         kinds: for a custom dataset, which of `8 bits` and `free` floats it returned; None if that is unknown.
-        plane, reading: as in `degan.data.folder.reading.Reading`; `reading` is None if it is unknown.
+        plane, applies_geometry, ct_by_header: as in `degan.data.folder.reading.Reading`.
         jpeg_draft: the size passed to Pillow's `draft`, which decodes a large JPEG at a fraction of its size.
         orientation, colour_profile, background, mode: the image is rotated upright, converted from its embedded profile
             to this one, composited on this colour, and converted to this mode.
@@ -48,7 +48,8 @@ class Preprocessing(msgspec.Struct, frozen=True, kw_only=True):
     window: tuple[float, float] | None = None
     kinds: tuple[str, ...] | None = None
     plane: Literal["axial", "coronal", "sagittal"] | None = None
-    reading: Annotated[int, msgspec.Meta(ge=FIRST, le=LATEST)] | None = None
+    applies_geometry: bool = True
+    ct_by_header: bool = False
     jpeg_draft: int | None = None
     orientation: Literal["exif"] | None = None
     colour_profile: Literal["sRGB"] | None = None
@@ -60,11 +61,11 @@ class Preprocessing(msgspec.Struct, frozen=True, kw_only=True):
     mean: float | None = None
     std: float | None = None
 
-    def __post_init__(self) -> None:
-        # It follows from the other fields, and so is also right for a model that was stored without it.
-        is_decoded = self.origin != "dataset" and self.mode is not None
-        applies = is_decoded and Reading(self.reading or LATEST).applies_profiles
-        msgspec.structs.force_setattr(self, "colour_profile", "sRGB" if applies else None)
+    @property
+    def decoding(self) -> Reading:
+        """How the model's files are decoded."""
+        applies_profiles = self.colour_profile is not None or self.origin == "dataset"
+        return Reading(self.plane, self.applies_geometry, applies_profiles, self.ct_by_header)
 
     @property
     def scales(self) -> dict[str, Scale]:
@@ -96,11 +97,11 @@ def derive_for_run(
     Args:
         history, found: the worker's history and dataset summary; None if the run folder lacks them, as a study
             organiser's folder does.
-        is_current: without a history, whether the sites are known to use the latest decoding rules.
+        is_current: without a history, whether the sites are known to use one range for all CT.
     """
     origin: Origin = "files" if data.name == "folder" else "dataset" if data.name == "own" else "built_in"
     scales = dict(history.scales) if history else _parse_scales(found.scales if found else {})
-    reading = history.reading if history else LATEST if is_current else None
+    decoding = history.decoding if history and origin == "files" else DEFAULT
     is_organiser = isinstance(data.split, Own) and history is None and is_current
     if origin == "files" and is_organiser and "window" not in data.per_site:
         # The organiser has read no data. A study that has CT but no `data.window` scales it this way at every site.
@@ -123,9 +124,11 @@ def derive_for_run(
             steps,
             ranges={EIGHT_BITS: (0.0, 255.0)} | steps.ranges,
             plane=data.plane,
-            reading=reading if origin == "files" else LATEST,
+            applies_geometry=decoding.applies_geometry,
+            ct_by_header=decoding.ct_by_header,
             jpeg_draft=2 * sample_shape[1] if origin == "files" else None,
             orientation="exif",
+            colour_profile="sRGB" if origin != "dataset" and decoding.applies_profiles else None,
             background="white",
             mode="L" if sample_shape[0] == 1 else "RGB",
             crop="centre" if size else None,

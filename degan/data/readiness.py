@@ -1,13 +1,12 @@
 """Refuses to train on data whose reading is unsettled, and lists what the sites of a run must have inferred alike.
 
-Readers only mark such findings (`Unsettled`), so every command that does not train can still read the data. A run of
-an earlier release gets them as warnings, because it must resume with the settings that it has.
+Readers only mark such findings (`Unsettled`), so every command that does not train can still read the data. A run
+that has trained without this check gets them as warnings, because it must resume with the settings that it has.
 """
 
 from collections.abc import Iterator, Sequence
 
 from degan.data.dataset_summary import DatasetSummary
-from degan.data.folder.reading import UNCHECKED
 from degan.data.history import History, has_trained
 from degan.data.pixels import CT, WIDE_KINDS
 from degan.errors import DataError
@@ -59,7 +58,7 @@ def check_alike(sites: Sequence[dict[str, str]]) -> None:
 def _is_checked(data: Data, history: History | None) -> bool:
     if data.is_test_only:
         return False
-    if history is not None and history.reading > UNCHECKED:
+    if history is not None and history.is_checked:
         return True
     return not has_trained(data)
 

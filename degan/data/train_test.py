@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 from degan.data import history
 from degan.data.dataset_summary import Unsettled
-from degan.data.history import History, Matches, Rules, SampleRecord
+from degan.data.history import History, Matches, SampleRecord
 from degan.data.holdout import hold_out, hold_out_independently, merge_groups
 from degan.data.names import normal, shown
 from degan.settings.schema.data import Data
@@ -92,22 +92,23 @@ class Past(NamedTuple):
         own: the run's history; None for a new run.
         earlier: `own`, or else the history of `init_from`. Its samples keep their splits.
         inherited: the digests of the samples that the initial weights were trained on, sorted.
+        is_unrecorded: whether the run has trained without a history, and so must keep the reader's default split.
     """
 
     own: History | None
     earlier: History | None
     inherited: list[str]
-    version: Rules
+    is_unrecorded: bool = False
 
     @classmethod
     def load(cls, data: Data, own: History | None) -> Past:
         """Add the `init_from` run to a run's history. Raises DataError if a history is damaged."""
         earlier = own or history.load_for_ancestor(data)
-        return cls(own, earlier, history.inherited_digests(data, own), own.rules if own else Rules.CURRENT)
+        return cls(own, earlier, history.inherited_digests(data, own))
 
     def record(self, digest: str, entries: list[SampleRecord], **fields: Any) -> History:
         """Return the history of this start alone, with further `fields`; see `history.update_history`."""
-        return History(digests=(digest,), entries=entries, version=self.version, inherited=self.inherited, **fields)
+        return History(digests=(digest,), entries=entries, inherited=self.inherited, **fields)
 
 
 class SplitRules(NamedTuple):
@@ -118,7 +119,7 @@ class SplitRules(NamedTuple):
         independent_skips_inherited: even then, keep the samples of `Past.inherited` in the training set.
         min_test: the number of samples to hold out at least, if the groups allow it.
         tops_up: to reach it, also hold out a class's only image; other sites train on that class.
-        always_joins_copies: keep duplicates together under earlier `Rules` too, and even if nothing is held out then.
+        always_joins_copies: keep duplicates together even if nothing is held out then.
         finds_copies: whether equal samples count as duplicates.
         keeps_given: never move a sample of given splits, and drop only the test samples of `Past.inherited`.
     """
@@ -195,8 +196,7 @@ def assign(samples: SampleTable, past: Past, rules: SplitRules) -> Assignment:
         _hold_out(parts, inherited, past, rules)
     elif not rules.keeps_given:
         _move_inherited(parts, inherited, is_resumed=past.own is not None)
-        if past.version >= Rules.CHECKED:
-            parts.drop_copies(parts.trained)
+        parts.drop_copies(parts.trained - _recorded_copies(parts, past))
     elif dropped := parts.drop_tested(samples.contents, inherited):
         parts.warnings.append(
             f"init_from: {len(dropped):,} of the {sum(samples.given):,} test samples were trained on in the earlier "
@@ -253,6 +253,16 @@ def _move_inherited(parts: Assignment, inherited: Collection[str], is_resumed: b
     )
 
 
+def _recorded_copies(parts: Assignment, past: Past) -> set[str]:
+    """Return the pixel digests that the run already has in both splits. Dropping them would change its test set."""
+    recorded = set(past.own.entries) if past.own else set()
+    by_split: dict[bool, set[str]] = {False: set(), True: set()}
+    for pixels, entry in zip(parts.samples.pixels, parts.matches.entries, strict=True):
+        if entry is not None and entry in recorded:
+            by_split[entry.is_test].add(pixels)
+    return by_split[False] & by_split[True]
+
+
 def _hold_out(parts: Assignment, inherited: Collection[str], past: Past, rules: SplitRules) -> None:
     """Hold out the largest groups that give a test sample."""
     samples = parts.samples
@@ -268,7 +278,7 @@ def _hold_out(parts: Assignment, inherited: Collection[str], past: Past, rules: 
         parts.is_test = hold_out_independently(samples.groups, fixed if rules.independent_skips_inherited else recorded)
         return
 
-    for parts.unit, parts.groups in _groupings(samples, past, rules):
+    for parts.unit, parts.groups in _groupings(samples, rules):
         parts.is_test = hold_out(samples.labels, parts.groups, fixed, rules.min_test)
         if any(parts.is_test):
             break
@@ -286,12 +296,12 @@ def _hold_out(parts: Assignment, inherited: Collection[str], past: Past, rules: 
                 missing -= 1
 
 
-def _groupings(samples: SampleTable, past: Past, rules: SplitRules) -> Iterator[tuple[str, list[bytes]]]:
+def _groupings(samples: SampleTable, rules: SplitRules) -> Iterator[tuple[str, list[bytes]]]:
     """Yield each unit with the samples' groups, from the coarsest to the finest."""
     has_copies = len(set(samples.pixels)) < len(samples.pixels)
     units = [("patient", samples.groups)] if any(samples.patients) else []
     for unit, groups in (*units, ("file", samples.files), ("slice", samples.keys)):
-        if rules.always_joins_copies or (has_copies and past.version >= Rules.CHECKED):
+        if rules.always_joins_copies or has_copies:
             yield unit, samples.joined(groups)
         if not rules.always_joins_copies:
             yield unit, groups
@@ -300,7 +310,7 @@ def _groupings(samples: SampleTable, past: Past, rules: SplitRules) -> Iterator[
 def _adjust_default(samples: SampleTable, default: list[bool], past: Past, rules: SplitRules) -> list[bool]:
     """Return `default`, or a new hold-out if it divides a group or an earlier start has used some samples."""
     groups = samples.files
-    if past.version >= Rules.CHECKED and rules.finds_copies:
+    if rules.finds_copies and not past.is_unrecorded:
         groups = merge_groups(groups, samples.contents, set(groups) if len(set(groups)) < len(groups) else ())
 
     # Duplicates have no names, so they are matched in order.

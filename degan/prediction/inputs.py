@@ -29,7 +29,6 @@ from degan.data.folder import packed, tree
 from degan.data.folder.check import why_unreadable
 from degan.data.folder.tree import ImageFile
 from degan.data.guesses import Guesses
-from degan.data.history import Rules
 from degan.data.names import few, shown
 from degan.data.npz_arrays import kind_of_key
 from degan.errors import DataError, UsageError
@@ -166,9 +165,7 @@ class Inputs:
         def read(image_column: str | None) -> tree.Folder:
             encoding = self._description.experiment().data.zip_encoding
             data = Data("folder", label_column=NONE, part_folders={}, file_column=image_column, zip_encoding=encoding)
-            return packed.read_archives(
-                disk, packed.find_archives(disk, data), FORMATS, self.left_out, data, Rules.CURRENT, guesses
-            )
+            return packed.read_archives(disk, packed.find_archives(disk, data), FORMATS, self.left_out, data, guesses)
 
         guesses = Guesses()
         try:

@@ -27,7 +27,6 @@ from degan.data.folder import header_rules
 from degan.data.folder.check import read_extremes, read_metadata
 from degan.data.folder.image_format import ImageMetadata
 from degan.data.folder.parts import BLANK, NO_IMAGE
-from degan.data.folder.reading import LATEST, Reading
 from degan.data.folder.source import decode_file
 from degan.data.folder.tree import ImageFile
 from degan.data.formats import EIGHT_BITS, Format
@@ -76,12 +75,12 @@ class Preprocessor:
                 yield "", self.read_item(image, name)
             return
 
-        reading = Reading(self._steps.reading or LATEST, self._steps.plane)
+        reading = self._steps.decoding
         metadata = read_metadata(path, file, reading)
-        frames = self._frames(metadata, reading, name)
+        frames = self._frames(metadata, name)
         if not frames:
             return
-        self._check(metadata, name)
+        self._note_differences(metadata, name)
         scaling = self._scaling(metadata.format, functools.partial(read_extremes, path, file, metadata), name)
         side = self._crop_side(min(metadata.size))
         pixels = decode_file(path, file, frames, (self._shape[0], side, side), scaling.scales, reading)
@@ -159,20 +158,17 @@ class Preprocessor:
         self.has_scaled |= kind in self._steps.scales
         return parsed.tensor(self._shape, self._steps.scales)
 
-    def _frames(self, metadata: ImageMetadata, reading: Reading, name: str) -> list[int]:
+    def _frames(self, metadata: ImageMetadata, name: str) -> list[int]:
+        plane = self._steps.plane
         if not metadata.frames:
             self._left_out.add(NO_IMAGE, name)
-        elif reading.plane and not reading.is_first and set(metadata.planes) - {reading.plane}:
-            raise DataError(f"it is {' and '.join(metadata.planes)}, and the model is for {reading.plane} slices")
+        elif plane and set(metadata.planes) - {plane}:
+            raise DataError(f"it is {' and '.join(metadata.planes)}, and the model is for {plane} slices")
         self._left_out.add(BLANK, *[name] * len(metadata.blank))
         return [number for number in range(metadata.frames) if number not in metadata.blank]
 
-    def _check(self, metadata: ImageMetadata, name: str) -> None:
-        """Refuse a file whose preprocessing would have to be guessed."""
-        if self._steps.reading is None and metadata.is_revised:
-            raise DataError(
-                "the run does not record whether it has rotated and scaled such files; predict in a site's run folder"
-            )
+    def _note_differences(self, metadata: ImageMetadata, name: str) -> None:
+        """Record how a file differs from the model's samples."""
         self._note_channels(metadata.kind == COLOUR, name)
         self._note_losses(metadata.size, metadata.losses, name)
         if metadata.is_animation:

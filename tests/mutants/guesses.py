@@ -21,13 +21,6 @@ MUTANTS = (
         GUESSES + "test_an_id_that_names_no_patient_gives_way_to_the_study",
     ),
     Mutant(
-        "a stored run loses the guesses of its start",
-        PATIENTS,
-        "if layout.rules >= Rules.CHECKED:",
-        "if layout.rules >= Rules.GUESSED:",
-        GUESSES + "test_a_stored_run_keeps_the_guesses_of_its_start",
-    ),
-    Mutant(
         "copies are held out apart",
         "degan/data/train_test.py",
         "yield unit, samples.joined(groups)",

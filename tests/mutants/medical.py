@@ -54,7 +54,7 @@ MUTANTS = (
     Mutant(
         "all reading rules share a cache",
         CHECK,
-        "{reading.version}:{reading.plane}:",
+        "{reading}:",
         "",
         TESTS + "test_the_cache_keeps_the_planes_apart",
     ),

@@ -14,7 +14,7 @@ TESTS = "tests/degan/data"
 MUTANTS = (
     Mutant(
         "the names of parts in lower case only",
-        "degan/data/folder/released_rules.py",
+        "degan/data/folder/conventions.py",
         "name.strip().casefold()",
         "name.strip()",
         f"{TESTS}/test_layout.py::test_the_usual_pairs_are_parts_and_no_classes",
@@ -71,8 +71,8 @@ MUTANTS = (
     Mutant(
         "the range of the training part alone",
         FOLDER,
-        "ranges = _ranges(files)",
-        "ranges = _ranges({file: files[file] for file in train})",
+        "ranges = ranges_of(files.values())",
+        "ranges = ranges_of(files[file] for file in train)",
         f"{TESTS}/test_pixels.py::test_the_scale_is_that_of_all_pictures_of_both_parts",
     ),
     Mutant(

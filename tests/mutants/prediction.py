@@ -13,13 +13,6 @@ MUTANTS = (
         TESTS + "test_predict.py::test_one_file_alone_is_scaled_and_turned_as_in_training",
     ),
     Mutant(
-        "new DICOM files are read as they are stored",
-        "degan/prediction/samples.py",
-        "Reading(self._steps.reading or LATEST,",
-        "Reading(FIRST,",
-        TESTS + "test_predict.py::test_one_file_alone_is_scaled_and_turned_as_in_training",
-    ),
-    Mutant(
         "another folder is evaluated with its own scaling",
         "degan/data/folder/source.py",
         "scales = self._common.scales_of(file)",

@@ -37,11 +37,11 @@ MUTANTS = (
         GROWTH + "test_earlier_images_keep_their_part",
     ),
     Mutant(
-        "a run of the first release is read by today's rules",
+        "a run without a history is read like a new one",
         "degan/data/folder/source.py",
-        "build(before, before.rules",
-        "build(before, Rules.CURRENT",
-        GROWTH + "test_a_run_of_the_first_release_keeps_its_reading",
+        " or unrecorded_folders.own_history(root, formats, data)",
+        "",
+        GROWTH + "test_a_run_without_a_history_keeps_its_samples",
     ),
     Mutant(
         "the initial weights are not loaded",
@@ -52,7 +52,7 @@ MUTANTS = (
     ),
     Mutant(
         "a column that numbers the rows names the images",
-        "degan/data/folder/released_rules.py",
+        "degan/data/folder/conventions.py",
         '_VAGUE_FILE_HEADERS = ("id", "name")',
         "_VAGUE_FILE_HEADERS = ()",
         HOLDOUT + "test_lists_of_other_programs_give_each_image_its_label",

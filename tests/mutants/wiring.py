@@ -36,8 +36,8 @@ MUTANTS = (
     Mutant(
         "a volume is predicted in another plane than the training's",
         "degan/prediction/samples.py",
-        "reading = Reading(self._steps.reading or LATEST, self._steps.plane)",
-        "reading = Reading(self._steps.reading or LATEST, None)",
+        "self._steps.decoding",
+        "self._steps.decoding.with_plane(None)",
         PREDICTION,
     ),
     Mutant(

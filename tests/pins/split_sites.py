@@ -20,8 +20,6 @@ import torch
 from PIL import Image
 
 from degan import user_code
-from degan.data.folder.reading import WITHOUT_PROFILES
-from degan.data.history import Rules
 from degan.datasets import dataset, load
 from degan.errors import UsageError
 from degan.settings.schema.data import Own, RunData
@@ -138,7 +136,7 @@ class Site:
         contents = sources["test"].sample_digests().tolist() if self.reader == "raw" else None
         left_out = [f"left out: {count} {reason} ({first})" for reason, (count, first) in summary.left_out.items()]
         return {name: _numbers(source) for name, source in sources.items()} | {
-            "history": _digest(_as_pinned(whole.history)),
+            "history": _digest(whole.history),
             "details": _digest([details, summary.digest, summary.in_folds, contents, whole.is_test_given]),
             "messages": [summary.parts, *filter(None, [whole.changes]), *left_out, *summary.warnings],
         }
@@ -225,14 +223,6 @@ def _numbers(source) -> list[int]:
     if not source.sample_shape:
         return [int(item[0].min()) for item in source.items(indices)]
     return source.take(indices).flatten(1).amin(1).add(1).mul(127.5).round().int().tolist()
-
-
-def _as_pinned(history):
-    """Later rules only find or decode other files, so they must give the pinned history, apart from their numbers."""
-    if history is None:
-        return None
-    version, reading = min(history.version, Rules.CHECKED), min(history.reading, WITHOUT_PROFILES)
-    return msgspec.structs.replace(history, version=version, reading=reading)
 
 
 def _digest(value) -> str:

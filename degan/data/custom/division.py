@@ -6,9 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from degan.compat import unrecorded_runs
 from degan.data import history, train_test
-from degan.data.history import Rules
 from degan.data.holdout import can_have_copies
 from degan.data.train_test import Past, SampleTable, SplitRules
 from degan.settings.schema.data import Data
@@ -17,9 +15,9 @@ from degan.settings.schema.data import Data
 def past_of(data: Data) -> Past:
     """Return a run's past; a run that kept no history keeps its first split. Raises DataError if it is damaged."""
     own = history.load_for_run(data)
-    if own is None and unrecorded_runs.first_release_info(data) is not None:
-        return Past(None, None, [], Rules.GUESSED)
-    return Past.load(data, own)._replace(version=own.version if own else Rules.CURRENT)
+    if own is None and history.last_digest(data) is not None:
+        return Past(None, None, [], is_unrecorded=True)
+    return Past.load(data, own)
 
 
 def divide(

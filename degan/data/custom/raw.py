@@ -24,7 +24,7 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset, default_collate
 
 from degan import user_code
-from degan.compat import unrecorded_runs
+from degan.data import history
 from degan.data.base import Content, Indices, Source, as_digests, sha256_of
 from degan.data.custom import raw_labels
 from degan.data.custom.classes import agree, renumbering
@@ -187,11 +187,11 @@ def build_data_set(datasets: Sequence[Any], data: Data, valid: Any = None) -> Da
     key = raw_labels.find_label_key(item, data.label_column)
     data_set = _build_with_label_key(key, datasets, data, valid)
     if splits_by_label and data.label_column is None and raw_labels.conventional_keys(item)[:1] not in ([], [key]):
-        # Earlier releases used the first conventional name, even if `label` came later.
-        stored = unrecorded_runs.first_release_info(data)
+        # A resumed run keeps the key that gives its stored digest.
+        stored = history.last_digest(data)
         first = raw_labels.conventional_keys(item)[0]
         is_label = raw_labels.label_at(item, first) is not None
-        if stored is not None and is_label and stored[0] != data_set.record(data.name).digest:
+        if stored is not None and is_label and stored != data_set.record(data.name).digest:
             key = first
             data_set = _build_with_label_key(first, datasets, data, valid)
     if needs_labels and data.label_column is None and isinstance(item, Mapping):

@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from degan import user_code
-from degan.compat import unrecorded_runs
 from degan.data import history
 from degan.data.custom import division, raw_labels
 from degan.data.custom.classes import Label, agree, class_names_of
@@ -125,7 +124,7 @@ def assign_parts(
         digest: the digest of the given splits. A resumed run with the same digest reuses its recorded assignment.
     """
     before = history.load_for_run(data)
-    if before is None and unrecorded_runs.first_release_info(data) is not None:
+    if before is None and history.last_digest(data) is not None:
         return parts, None, []
     numbers, labels = (np.concatenate([part[position] for part in parts]) for position in (1, 2))
     was_test = [False] * len(parts[0].numbers) + [True] * len(parts[1].numbers)

@@ -18,7 +18,6 @@ from PIL import Image
 from torch.utils.data import ConcatDataset, default_collate
 
 from degan import user_code
-from degan.compat import unrecorded_runs
 from degan.data import history
 from degan.data.base import Content, Indices, Source, as_digests, scale_pixels, sha256_of
 from degan.data.custom import division, float_labels, raw, valid_part
@@ -31,7 +30,7 @@ from degan.data.data_set import DIGEST_DIGITS, PARTS, DataSet
 from degan.data.dataset_summary import LeftOut, Unsettled
 from degan.data.declared import UNUSED_WINDOW, ClassMap, class_map
 from degan.data.discarded import Discarded
-from degan.data.history import Rules, SampleRecord
+from degan.data.history import SampleRecord
 from degan.data.names import shown
 from degan.data.pixels import COLOUR, GREY, RULE_OF_8_BITS, WIDE_KINDS, Ranges, Scale, to_pixels
 from degan.data.train_test import Past
@@ -142,7 +141,7 @@ def _try_class_labels(
     """
     if user_code.optional_part("model") is not None or user_code.optional_part("collate_fn") is not None:
         return None
-    stored = unrecorded_runs.first_release_info(data)
+    stored = history.last_digest(data)
     with contextlib.suppress(UsageError, ValueError):
         items = raw.first_items(parts, 2)
         parse_label(split_item(items[0], data.label_column)[1])
@@ -151,7 +150,7 @@ def _try_class_labels(
             return None
         datasets, valid = unpack_parts()
         data_set = build_data_set(datasets, data, valid)
-        if stored is not None and data_set.record(data.name).digest == stored[0]:
+        if stored is not None and data_set.record(data.name).digest == stored:
             return data_set
         return (
             data_set if not is_raw and float_labels.loss_accepts(lambda: data_set.read("train").batch([0, 0])) else None
@@ -301,8 +300,8 @@ def _find_classes(
     """Return the classes, and both splits' labels as indices of the local ones."""
     names = max((class_names_of(one, data.label_column) for one in datasets), key=len)
     # A run without a history must keep its original labels to resume.
-    is_unrecorded = past.own is None and past.version < Rules.CHECKED
-    local, labels = agree(names, [part.labels if is_unrecorded else _renumber(names, part) for part in (train, test)])
+    given = [part.labels if past.is_unrecorded else _renumber(names, part) for part in (train, test)]
+    local, labels = agree(names, given)
     if not (data.classes or data.label_map):
         return _Classes(local, local), labels
 

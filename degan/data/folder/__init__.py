@@ -11,11 +11,13 @@
 | `ambiguities` | names the reading of a layout that has two, and the setting for the other |
 | `label_lists`, `tables` | read the labels, patients and split from files next to the images |
 | `patients` | determines each image's patient |
-| `released_rules` | guesses what the settings do not say; frozen |
+| `conventions` | guesses what the settings do not say |
 | `parts` | maps the labels to the classes, and lists the samples for `degan.data.train_test` |
 | `check` | scans every image before the first step, and caches its metadata |
 | `image_format`, `header_rules` | the interface of formats that Pillow does not read; what their headers decide |
 | `layout_warnings` | warns of probable mistakes in the data |
+| `listing` | applies all of the above, and returns the samples with their splits |
+| `recorded` | takes a run's samples from its history, where the listing contradicts it |
 | `source` | builds the dataset, and decodes the images of a batch |
 
 Names are sorted and hashed in normalised form (`degan.data.names`), so two copies of the data have the same digest.

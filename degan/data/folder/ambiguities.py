@@ -15,7 +15,6 @@ from degan.data.folder.layout_warnings import STYLEGAN_IMAGE, is_shard_folder
 from degan.data.folder.shards import series_of, without_hub_affix
 from degan.data.folder.tree import Folder, is_hidden, stem_of
 from degan.data.guesses import Guesses, line
-from degan.data.history import Rules
 from degan.data.names import few
 from degan.errors import UsageError
 from degan.settings.schema.data import FOLDER, NONE, Data
@@ -59,7 +58,7 @@ def _resolve_numbered_folders(layout: FolderLayout, data: Data, guesses: Guesses
 
     subject = f"the numbered folders {few(layout.names)}"
     are_shards = all(map(is_shard_folder, layout.classes))
-    if are_shards and layout.rules > Rules.CHECKED and not layout.lists.has_columns and data.group_by != FOLDER:
+    if are_shards and not layout.lists.has_columns and data.group_by != FOLDER:
         otherwise = f"if they are classes, write {line('label_column', FOLDER)}"
         guesses.note(f"{subject} are read as shards of one class", "label_column", NONE, otherwise)
         return as_one_class(layout, "shards")

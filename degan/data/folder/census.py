@@ -21,7 +21,7 @@ from degan.data.archives.member import on_disk, open_file
 from degan.data.census import Census
 from degan.data.dataset_summary import LeftOut
 from degan.data.fingerprints import Fingerprint
-from degan.data.folder import layout, packed
+from degan.data.folder import layout, packed, recorded
 from degan.data.folder.check import ImageScanner, cache_file, cache_lock, read_cache, sampled_digest, write_cache
 from degan.data.folder.image_format import ImageFormat, ImageMetadata
 from degan.data.folder.label_lists import LabelLists
@@ -30,7 +30,6 @@ from degan.data.folder.patients import PatientResolver, merge_patient_folders
 from degan.data.folder.reading import DEFAULT
 from degan.data.folder.tree import Folder, ImageFile, read_tree
 from degan.data.guesses import Guesses
-from degan.data.history import Rules
 from degan.data.names import shown
 from degan.data.pixels import WIDE_KINDS, kind_of
 from degan.errors import DataError, UsageError
@@ -58,8 +57,12 @@ def census(root: Path, formats: Sequence[ImageFormat], data: Data, own: Data) ->
     """
     trees = _read_trees(root, formats, data, own)
     tree = trees[()]
+    listed = list(trees.values())
+    before = history.load_for_run(data)
+    if before is not None and before.binding is not None and before.binding.binds_samples:
+        listed = [*recorded.read_trees(root, formats, data), *listed]
     # A file with several links is listed once, so `exclude` may change its path.
-    files = list({file.path: file for one in trees.values() for file in one.all_images()}.values())
+    files = list({file.path: file for one in listed for file in one.all_images()}.values())
     headers = _headers(root, files)
 
     by_folder = []
@@ -86,7 +89,7 @@ def census(root: Path, formats: Sequence[ImageFormat], data: Data, own: Data) ->
         plain = Data("folder", label_column=NONE, label_file=label_file, file_column=file_column, group_by=group_by)
         with contextlib.suppress(UsageError):
             lists = LabelLists(tree, LeftOut(), plain, Guesses())
-            one_class = layout.FolderLayout([tree], None, "", lists, Rules.CURRENT)
+            one_class = layout.FolderLayout([tree], None, "", lists)
             patients = PatientResolver(dict.fromkeys(files, 0), one_class, headers, plain, Guesses())
             namings.append((group_by, patients.of(files, headers)))
     return Census([file.path for file in files], namings, functools.partial(_fingerprints, root, files))
@@ -94,8 +97,6 @@ def census(root: Path, formats: Sequence[ImageFormat], data: Data, own: Data) ->
 
 def _read_trees(root: Path, formats: Sequence[ImageFormat], data: Data, own: Data) -> dict[tuple[str, ...], Folder]:
     """Return the tree without `exclude`, with the site's, and with the experiment's."""
-    before = history.load_for_run(data)
-    rules = before.rules if before else Rules.CURRENT
     trees = {exclude: Folder(root, "", "") for exclude in [(), own.exclude, data.exclude]}
     for exclude in trees if root.is_dir() else ():
         trees[exclude] = read_tree(
@@ -104,11 +105,10 @@ def _read_trees(root: Path, formats: Sequence[ImageFormat], data: Data, own: Dat
             LeftOut(),
             exclude,
             failed=lambda path, error: None,
-            rules=rules,
-            outputs=Outputs.of(data, rules),
+            outputs=Outputs(),
         )
     read = packed.find_archives(trees[data.exclude], data)
-    if not packed.reads_archives(trees[data.exclude], formats, data, rules):
+    if not packed.reads_archives(trees[data.exclude], formats, data):
         return trees
 
     # These settings change the images' paths, by which folders and label lists name the patients.
@@ -132,7 +132,7 @@ def _read_trees(root: Path, formats: Sequence[ImageFormat], data: Data, own: Dat
             zip_encoding=data.zip_encoding,
             skip_unreadable=True,
         )
-        trees[exclude] = packed.read_archives(tree, archives, formats, LeftOut(), plain, rules, Guesses())
+        trees[exclude] = packed.read_archives(tree, archives, formats, LeftOut(), plain, Guesses())
     return trees
 
 
@@ -143,7 +143,7 @@ def _patient_folders(
     readable = copy.deepcopy(tree)
     readable.remove({file for file in files if file.names_patient and file not in headers})
     found = merge_patient_folders(
-        layout.find(readable, LeftOut(), data, Rules.CURRENT, Guesses()),
+        layout.find(readable, LeftOut(), data, Guesses()),
         # An invitation's class does not stop a folder from being one patient.
         msgspec.structs.replace(data, classes=()),
         lambda some: {file: headers[file] for file in some if file in headers},

@@ -5,7 +5,7 @@ set, may lose its colour, has values without a fixed range, or lacks its format'
 
 The metadata is cached in `$DEGAN_CACHE` (default `~/.cache/degan`), keyed by path, size, inode and timestamps, so the
 next start opens only new and changed files. One process scans while the others on its machine wait, and then read the
-cache. Each version of the decoding rules (`degan.data.folder.reading`) has its own cache.
+cache. Each decoding (`degan.data.folder.reading`) has its own cache.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class ImageScanner:
         self._root = root
         self._files = files
         self._reading = reading
-        self._cache = cache_file(root, f"{VERSION}:{PIL.__version__}:{reading.version}:{reading.plane}:")
+        self._cache = cache_file(root, f"{VERSION}:{PIL.__version__}:{reading}:")
         self._metadata = read_cache(self._cache, _MetadataByKey)
 
     def check(self, files: Sequence[ImageFile], test: Sequence[ImageFile] = ()) -> dict[ImageFile, ImageMetadata]:

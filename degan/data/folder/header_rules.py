@@ -17,8 +17,6 @@ from degan.data.folder.reading import (
     SCREEN,
     SECTION,
     TEXT,
-    UNCHECKED,
-    WITHOUT_PROFILES,
     Reading,
 )
 from degan.data.folder.tree import ImageFile
@@ -40,23 +38,20 @@ _KEEP_TEXT = f"if the text identifies nobody, set data.extra_images: [{TEXT}]"
 
 
 def select(
-    labelled: LabelledFiles, facts: Mapping[ImageFile, ImageMetadata], data: Data, reading: Reading, left_out: LeftOut
+    labelled: LabelledFiles, facts: Mapping[ImageFile, ImageMetadata], data: Data, skips_text: bool, left_out: LeftOut
 ) -> LabelledFiles:
     """Drop the files whose headers mark them as non-samples, and any class that consists only of such files.
 
     Args:
         facts: the metadata of all files with a header.
+        skips_text: whether files that declare burned-in text are dropped, unless `data.extra_images` keeps them.
 
     Raises:
         DataError: no image remains.
     """
     images = _images(labelled.records, facts)
     extras = _auxiliary_images(images, data)
-    if reading.is_first:
-        warnings = [*_version_1_warnings(extras, data), *_text_warnings(labelled, images, {}, data)]
-        return labelled._replace(warnings=[*labelled.warnings, *warnings])
-
-    reasons = _skip_reasons(images, extras, data, reading)
+    reasons = _skip_reasons(images, extras, data, skips_text)
     if images and len(reasons) == len(images):
         if WITH_TEXT in reasons.values():
             raise DataError(f"all images declare text in their pixels (BurnedInAnnotation); {_KEEP_TEXT}")
@@ -86,17 +81,15 @@ def select(
 
 
 def select_valid(
-    labelled: LabelledFiles, facts: Mapping[ImageFile, ImageMetadata], data: Data, reading: Reading, left_out: LeftOut
+    labelled: LabelledFiles, facts: Mapping[ImageFile, ImageMetadata], data: Data, skips_text: bool, left_out: LeftOut
 ) -> LabelledFiles:
     """Like `select`, for the validation set. Call it afterwards, so that it cannot affect the other splits.
 
     Args:
         facts: the metadata of the files of all splits.
     """
-    if reading.is_first:
-        return labelled
     images = _images([*labelled.records, *labelled.valid], facts)
-    reasons = _skip_reasons(images, _auxiliary_images(images, data), data, reading)
+    reasons = _skip_reasons(images, _auxiliary_images(images, data), data, skips_text)
     return labelled._replace(valid=_drop_records(labelled.valid, reasons, left_out))
 
 
@@ -107,18 +100,18 @@ def ct_scale(files: Mapping[ImageFile, ImageMetadata], data: Data, reading: Read
     that does not compare its window with those of the others takes the full range too.
     """
     windows = {metadata.window for metadata in files.values() if metadata.window}
-    if not windows or data.window or reading.is_first:
+    if not windows or data.window or reading.ct_by_header:
         return {}
-    is_uncompared = isinstance(data.split, Own) and (reading.version <= UNCHECKED or data.is_external)
+    is_uncompared = isinstance(data.split, Own) and data.is_external
     return {CT: HOUNSFIELD if len(windows) > 1 or is_uncompared else Scale(*windows.pop())}
 
 
 def digest_suffix(files: Mapping[ImageFile, ImageMetadata], data: Data, reading: Reading) -> bytes:
-    """Return what the decoding rules add to the data's digest; nothing if version 1 gives the same samples."""
+    """Return what the decoding adds to the data's digest, if it transforms a file. Checkpoints store the digest."""
     scale = ct_scale(files, data, reading).get(CT)
     is_rescaled = scale and any(metadata.window and Scale(*metadata.window) != scale for metadata in files.values())
-    is_revised = is_rescaled or any(metadata.is_revised for metadata in files.values())
-    suffix = f"reading {min(reading.version, WITHOUT_PROFILES)} {reading.plane}\0".encode() if is_revised else b""
+    is_transformed = is_rescaled or any(metadata.is_transformed for metadata in files.values())
+    suffix = f"reading 2 {reading.plane}\0".encode() if is_transformed else b""
     if reading.applies_profiles and any(metadata.has_profile for metadata in files.values()):
         suffix += b"colour profiles\0"
     return suffix
@@ -152,9 +145,9 @@ def _images(
 
 
 def _skip_reasons(
-    images: Mapping[ImageFile, ImageMetadata | None], extras: Mapping[ImageFile, str], data: Data, reading: Reading
+    images: Mapping[ImageFile, ImageMetadata | None], extras: Mapping[ImageFile, str], data: Data, skips_text: bool
 ) -> dict[ImageFile, str]:
-    reasons = dict.fromkeys(_with_text(images, data) if reading.version > UNCHECKED else (), WITH_TEXT)
+    reasons = dict.fromkeys(_with_text(images, data) if skips_text else (), WITH_TEXT)
     off_plane = [
         file for file, metadata in images.items() if data.plane and metadata and set(metadata.planes) - {data.plane}
     ]
@@ -263,12 +256,3 @@ def _plane_warnings(samples: Mapping[ImageFile, ImageMetadata], data: Data) -> I
         yield f"the files have slices of several planes ({counts}); data.plane selects one"
     if data.plane and not planes:
         yield UNUSED_PLANE
-
-
-def _version_1_warnings(extras: Mapping[ImageFile, str], data: Data) -> Iterator[str]:
-    why = "this run reads its data by the rules of its first start"
-    if extras:
-        counts = ", ".join(f"{count:,} {REASONS[each]}" for each, count in Counter(extras.values()).items())
-        yield f"{why}, so it trains on files that may show names ({counts}); a new run leaves them out"
-    if data.plane:
-        yield f"{why}, so data.plane is not applied"

@@ -13,7 +13,7 @@ from degan.data.folder.reading import ACQUIRED, Reading
 from degan.data.formats import EIGHT_BITS, Format
 from degan.data.history import short_hash
 from degan.data.names import normal
-from degan.data.pixels import WIDE_KINDS, Scale
+from degan.data.pixels import WIDE_KINDS, Ranges, Scale
 
 # The header fields that `data.group_by` may name.
 IDENTIFIERS = ("PatientID", "StudyInstanceUID", "SeriesInstanceUID")
@@ -45,7 +45,7 @@ class ImageMetadata(msgspec.Struct, frozen=True, array_like=True):
         has_text: whether the header says that text is burned into the pixels.
         image_type: as in `degan.data.folder.reading`.
         planes: the distinct planes of its frames; empty if the file states no orientation.
-        is_revised: whether version 1 of the decoding rules may give different pixels.
+        is_transformed: whether decoding reorients, stretches or remaps its pixels; the dataset's digest says so.
         other_unit: the RescaleType of a CT image that gets the Hounsfield range, for lack of a window, although it
             states another unit; else "".
         header_format: how its header scales its values; None if it does not.
@@ -68,7 +68,7 @@ class ImageMetadata(msgspec.Struct, frozen=True, array_like=True):
     has_text: bool = False
     image_type: str = ACQUIRED
     planes: tuple[str, ...] = ()
-    is_revised: bool = False
+    is_transformed: bool = False
     pixels: str = ""
     other_unit: str = ""
     header_format: Format | None = None
@@ -114,6 +114,15 @@ class ImageFormat(NamedTuple):
     has_signature: Callable[[bytes], bool] | None = None
     extremes: Callable[[Path], tuple[float, float]] | None = None
     family_name: Callable[[Path], str] | None = None
+
+
+def ranges_of(files: Iterable[ImageMetadata]) -> Ranges:
+    """Return the extremes of the decoded files."""
+    ranges = Ranges()
+    for metadata in files:
+        if metadata.values:
+            ranges.widen(metadata.kind, metadata.values.low, metadata.values.high)
+    return ranges
 
 
 def hash_identifier(value: str) -> str:

@@ -7,7 +7,7 @@
 
 A list is next to its images, or in a parent folder. A row names an image, or a folder and thus all images in it.
 Settings name the columns. By default the headers `label`, `split` and `patient_id` are used; failing that,
-`released_rules` guesses, with a warning. Ambiguous information is ignored with a warning, unless a setting requires it.
+`conventions` guesses, with a warning. Ambiguous information is ignored with a warning, unless a setting requires it.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ import msgspec
 
 from degan.data.dataset_summary import LeftOut, Unsettled
 from degan.data.declared import count_declared
-from degan.data.folder import released_rules, split_column, tables
-from degan.data.folder.released_rules import (
+from degan.data.folder import conventions, split_column, tables
+from degan.data.folder.conventions import (
     DIAGNOSIS_HEADERS,
     LABEL_HEADERS,
     PATIENT_HEADERS,
@@ -33,7 +33,6 @@ from degan.data.folder.released_rules import (
 from degan.data.folder.tables import LabelTable
 from degan.data.folder.tree import Columns, Folder, ImageFile, is_parquet_list, stem_of
 from degan.data.guesses import Guesses, line
-from degan.data.history import Rules
 from degan.data.names import few, normal, shown
 from degan.data.tables.cells import RECALCULATE, UNCALCULATED
 from degan.data.tables.headers import FULL_NAME, is_inexact, loosely_titled, normalise_header, titled
@@ -71,7 +70,10 @@ class ListColumn(NamedTuple):
 
 
 class AmbiguousList(NamedTuple):
-    """A list that yields no labels: the error, the folder that it covers, and the header closest to `label`."""
+    """A list that yields no labels: the error, the folder that it covers, and the header closest to `label`.
+
+    `title` is "" if no column may hold labels, and None if the list has another fault.
+    """
 
     error: UsageError
     place: Folder
@@ -106,14 +108,11 @@ class Lists:
     def classes(self, folder: Folder) -> list[Folder]:
         """Group the images below `folder` into one folder per label; [] if no list labels them."""
         classes = group_by_label(folder, self.labels)
-        return [] if released_rules.repeats_folders(classes, folder) else classes
+        return [] if conventions.repeats_folders(classes, folder) else classes
 
     def is_used(self, root: Path, path: str) -> bool:
         """Whether a file is a used list, however `data.label_file` spells its path."""
         return any(os.path.abspath(root / path) == os.path.abspath(root / one) for one in self.used)
-
-    def leave_out_unused(self) -> None:
-        """Count the lists that label no images, once all classes are known."""
 
 
 class LabelLists(Lists):
@@ -121,16 +120,17 @@ class LabelLists(Lists):
 
     Args:
         left_out: receives the labels without an image, and the unused lists.
+        folders_may_win: whether a Parquet list yields to folders that have the declared classes.
 
     Raises:
         UsageError: a list lacks what a setting requires.
     """
 
     def __init__(
-        self, tree: Folder, left_out: LeftOut, data: Data, guesses: Guesses, rules: Rules = Rules.CURRENT
+        self, tree: Folder, left_out: LeftOut, data: Data, guesses: Guesses, folders_may_win: bool = True
     ) -> None:
         super().__init__()
-        self._rules = rules
+        self._folders_may_win = folders_may_win
         self._data = data
         self._left_out = left_out
         self._guesses = guesses
@@ -208,10 +208,9 @@ class LabelLists(Lists):
 
     def _are_folders_declared(self, tree: Folder) -> bool:
         """Whether the folders' names match more of the declared classes than the labels of the lists do."""
-        if self._rules <= Rules.WITH_HEIC or not self._declared or self._data.label_column is not None:
+        if not self._folders_may_win or not self._declared or self._data.label_column is not None:
             return False
-        # The earlier rules take the lists' labels in any case.
-        labels = set(LabelLists(tree, LeftOut(), self._data, Guesses(), Rules.WITH_HEIC).labels.values())
+        labels = set(LabelLists(tree, LeftOut(), self._data, Guesses(), folders_may_win=False).labels.values())
         is_mapped = not labels.isdisjoint(map(str, self._data.label_map))
         if not labels or is_mapped:
             return False
@@ -274,7 +273,7 @@ class LabelLists(Lists):
     def _read_table(self, place: Folder, path: str) -> None:
         data = self._data
         where = f"data.root: {shown(place.root / path)}"
-        titles = {*released_rules.KNOWN_HEADERS, *self._named_columns.values(), *filter(None, [data.file_column])}
+        titles = {*conventions.KNOWN_HEADERS, *self._named_columns.values(), *filter(None, [data.file_column])}
         has_labels = data.label_file is not None or os.path.basename(path).lower().startswith("labels")
         index = NameIndex(place)
         try:
@@ -351,7 +350,7 @@ class LabelLists(Lists):
             )
         if table.marked:
             self._guesses.warn(
-                f"rows of {shown(path)} that begin with # are read ({few(table.marked)}), which degan 0.5 skipped; "
+                f"rows of {shown(path)} that begin with # are read ({few(table.marked)}); "
                 "if they are not data, delete them"
             )
         if label_column is None:
@@ -411,7 +410,7 @@ class LabelLists(Lists):
             self._has_file_column = True
             return next(filter(matches, [_require_column(table, "file_column", name)]), None)
 
-        columns = released_rules.file_columns(table, matches, labels)
+        columns = conventions.file_columns(table, matches, labels)
         if len(columns) > 1:
             guess = f"several columns of {shown(path)} name images ({table.listed(columns)}), and the first is used"
             self._guesses.note(guess, "file_column", table.titles[columns[0]])
@@ -421,7 +420,7 @@ class LabelLists(Lists):
         self, table: LabelTable, place: Folder, reserved_columns: Sequence[int | None], has_labels: bool
     ) -> int | None:
         """Guess the label column if no setting names it."""
-        columns = released_rules.label_columns(table, reserved_columns, has_labels)
+        columns = conventions.label_columns(table, reserved_columns, has_labels)
         if len(columns) == 1:
             return columns[0]
         if columns:
@@ -434,7 +433,7 @@ class LabelLists(Lists):
         elif self._data.label_file:
             raise error
         else:
-            self._skip_list(AmbiguousList(error, place, table.titles[columns[0]] if columns else None))
+            self._skip_list(AmbiguousList(error, place, table.titles[columns[0]] if columns else ""))
         return None
 
     def _patient_column(self, table: LabelTable, labels: int | None) -> int | None:
@@ -451,7 +450,7 @@ class LabelLists(Lists):
     def _part_column(self, table: LabelTable, labels: int | None) -> int | None:
         name = self._data.part_column
         if name is None:
-            return split_column.find(table, labels, self._rules)
+            return split_column.find(table, labels)
         return _require_column(table, "part_column", name) if name != NONE and _columns_titled(table, name) else None
 
     def _record_columns(
@@ -483,7 +482,7 @@ class LabelLists(Lists):
         for use, column in sorted(columns.items()):
             known = {"labels": self.labels, "patients": self.patients, "split": self.parts}[use]
             try:
-                parts = split_column.parts_by_value(table, column, self._rules, self._guesses) if use == "split" else {}
+                parts = split_column.parts_by_value(table, column, self._guesses) if use == "split" else {}
                 values = _values_by_image(table, use, column, row_images, known, parts)
                 self._use_column(use, ListColumn(path, table.titles[column], values), known)
             except DataError as error:
@@ -498,7 +497,7 @@ class LabelLists(Lists):
         reserved = (
             file_column,
             *columns.values(),
-            *table.named((*LABEL_HEADERS, *DIAGNOSIS_HEADERS, *released_rules.SPLIT_HEADERS)),
+            *table.named((*LABEL_HEADERS, *DIAGNOSIS_HEADERS, *conventions.SPLIT_HEADERS)),
         )
         for column, title in enumerate(table.titles):
             if title and column not in reserved and self._data.group_by is None:

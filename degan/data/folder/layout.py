@@ -20,17 +20,17 @@ import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 
-from degan.compat import first_release
-from degan.compat.first_release import FirstReleaseLists
+import msgspec
+
 from degan.data.dataset_summary import OUTSIDE_CLASSES, UNLISTED, LeftOut
 from degan.data.extras import BY_CODE
 from degan.data.folder import masks, tiny_imagenet
+from degan.data.folder.conventions import LABEL_HEADERS, PART_WORDS, TEST_PATTERN, TRAIN_PATTERN, WORD_BOUNDARY, roles
 from degan.data.folder.label_lists import SINGLE_CLASS, LabelLists, Lists
-from degan.data.folder.released_rules import PART_WORDS, TEST_PATTERN, TRAIN_PATTERN, WORD_BOUNDARY, roles
 from degan.data.folder.tree import Folder, ImageFile, has_file_suffix, heic_fix
 from degan.data.guesses import Guesses, as_yaml, line
-from degan.data.history import Rules
 from degan.data.names import few, normal, shown
+from degan.data.tables.headers import normalise_header
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import FOLDER, Data, Own
 
@@ -56,7 +56,6 @@ class FolderLayout:
         tested: the class folders of the test set; None if there is no test folder.
         origin: a description of how the splits were determined.
         lists: the labels, patients and splits read from label lists.
-        rules: the version of the rules by which the folder is read.
         validated: the class folders of the validation set, if there is also a test set.
     """
 
@@ -64,17 +63,12 @@ class FolderLayout:
     tested: list[Folder] | None
     origin: str
     lists: Lists
-    rules: Rules
     validated: list[Folder] = field(default_factory=list)
 
     @property
     def names(self) -> list[str]:
         """The names of the training set's class folders."""
         return [shown(folder.name) for folder in self.classes]
-
-    @property
-    def is_first_release(self) -> bool:
-        return self.rules <= Rules.FIRST_LISTS
 
     @functools.cached_property
     def _subfolders(self) -> dict[str, str]:
@@ -105,7 +99,7 @@ class FolderLayout:
         return "" if self.lists.has_columns else self._subfolders.get(file.path, "")
 
 
-def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Guesses) -> FolderLayout:
+def find(tree: Folder, left_out: LeftOut, data: Data, guesses: Guesses) -> FolderLayout:
     """Find the splits and the classes in a folder.
 
     Args:
@@ -114,8 +108,9 @@ def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Gue
     Raises:
         UsageError: there are no images, or the layout is ambiguous.
     """
-    lists = _read_lists(tree, left_out, data, rules, guesses)
-    is_first_release = rules <= Rules.FIRST_LISTS
+    masks.remove(tree, left_out, data, guesses)
+    lists = LabelLists(tree, left_out, data, guesses)
+    tiny_imagenet.apply(tree, lists, left_out, data)
     by_names = data.part_folders is None
     parent, parts = (
         _parts_by_names(tree, left_out, data) if by_names else (tree, _configured_parts(tree, left_out, data))
@@ -129,7 +124,7 @@ def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Gue
         return _find_classes(class_roots[part_role], lists, left_out, by_names)
 
     if lists.unclear:
-        _fall_back_from_ambiguous_list(lists, tree, list(parts.values()) or [parent], guesses)
+        _fall_back_from_ambiguous_list(lists, tree, next(iter(parts.values()), parent), data, guesses)
     test_classes: list[Folder] | None = None
     valid_classes: list[Folder] = []
     if not parts:
@@ -147,7 +142,7 @@ def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Gue
         if tests and may_lack_test and not any(part.has_images for part in tests.values()):
             test_classes, used = [], {part_role: part.path for part_role, part in tests.items()} | used
         elif tests:
-            part_role = _choose_test_role(tests, classes, lists, is_first_release)
+            part_role = _choose_test_role(tests, classes, lists)
             test_classes = classes_of(part_role)
             used["test"] = class_roots[part_role].path
             if not data.classes and not data.label_map:
@@ -166,12 +161,11 @@ def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Gue
         ):
             guess = f"the folders {_few(list(parts.values()))} are assumed to be parts"
             guesses.note(guess, "part_folders", used, f"if they are classes, write {line('part_folders', {})}")
-    lists.leave_out_unused()
 
     # A site without images of a class keeps that empty folder, so that all sites infer the same classes.
-    if isinstance(data.split, Own) and not is_first_release and classes[0].path != class_root.path:
+    if isinstance(data.split, Own) and classes[0].path != class_root.path:
         classes = [inner for inner in class_root.folders if inner.has_images or not (inner.has_others or inner.folders)]
-    return FolderLayout(classes, test_classes, origin, lists, rules, valid_classes)
+    return FolderLayout(classes, test_classes, origin, lists, valid_classes)
 
 
 def as_one_class(layout: FolderLayout, meaning: str) -> FolderLayout:
@@ -193,50 +187,29 @@ def as_one_class(layout: FolderLayout, meaning: str) -> FolderLayout:
 # --- lists ----------------------------------------------------------------------------------------
 
 
-def _read_lists(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Guesses) -> Lists:
-    """Remove the files that are not samples from the tree, and read the label lists."""
-    if rules > Rules.FIRST_LISTS:
-        masks.remove(tree, left_out, data, rules, guesses)
-        lists = LabelLists(tree, left_out, data, guesses, rules)
-        tiny_imagenet.apply(tree, lists, left_out, data)
-        return lists
-    first_release.keep_pillow_images(tree, left_out)
-    return FirstReleaseLists(tree, left_out) if rules == Rules.FIRST_LISTS else Lists()
-
-
-def _fall_back_from_ambiguous_list(lists: Lists, tree: Folder, parts: list[Folder], guesses: Guesses) -> None:
-    """For an ambiguous list, fall back to the labels that the first release read from it, or to the class folders.
-
-    Args:
-        parts: the folder of each split, with the training folder first.
+def _fall_back_from_ambiguous_list(lists: Lists, tree: Folder, train: Folder, data: Data, guesses: Guesses) -> None:
+    """For an ambiguous list, fall back to the class folders, or else to its first column with a conventional title.
 
     Raises:
         UsageError: the list's own error, if neither fallback exists.
     """
-    first_lists = FirstReleaseLists(tree, LeftOut())
     labelled = set(lists.labels)
+    has_class_folders = any(len(folder.filled) > 1 for folder in train.walk())
     for error, list_folder, title in lists.unclear:
         problem = str(error).removeprefix("data.root: ")
         are_labelled = [file.path in labelled for file in list_folder.all_images()]
         if any(are_labelled) or (labelled and not are_labelled):
             guesses.warn(f"a list is not used: {problem}")
-            continue
-        try:
-            listed = [first_lists.classes(part) for part in parts]
-        except UsageError:
-            raise error from None
-        if listed[0]:
-            lists.labels |= {file.path: one.name for classes in listed for one in classes for file in one.files}
-            lists.used |= {path: sorted({*lists.used.get(path, ()), "labels"}) for path in first_lists.used}
-            guess = (
-                f"the list is ambiguous ({problem}), so its first column with a conventional title is used for the "
-                "labels"
-            )
-            if title is None:
-                guesses.warn(guess)
-            else:
-                guesses.note(guess, "label_column", title)
-        elif parts[0].filled:
+        elif title and normalise_header(title) in LABEL_HEADERS and not has_class_folders:
+            try:
+                named = LabelLists(tree, LeftOut(), msgspec.structs.replace(data, label_column=title), Guesses())
+            except UsageError:
+                raise error from None
+            lists.labels |= named.labels
+            lists.used |= named.used
+            guess = "its first column with a conventional title is used for the labels"
+            guesses.note(f"the list is ambiguous ({problem}), so {guess}", "label_column", title)
+        elif has_class_folders or (train.filled and title is not None):
             # Labels that other lists give to only some folders would hide the remaining folders.
             lists.labels.clear()
             guesses.note(
@@ -334,10 +307,10 @@ def _train_and_test_folders(parent: Folder, is_external: bool) -> tuple[Folder, 
     return train, parts
 
 
-def _choose_test_role(tests: dict[str, Folder], classes: list[Folder], lists: Lists, is_first_release: bool) -> str:
+def _choose_test_role(tests: dict[str, Folder], classes: list[Folder], lists: Lists) -> str:
     """Return the role of the test set: the first split whose images are sorted into classes."""
     labelled_roles = [part_role for part_role, part in tests.items() if part.filled or lists.classes(part)]
-    if [folder.name for folder in classes] == [SINGLE_CLASS] and not is_first_release:
+    if [folder.name for folder in classes] == [SINGLE_CLASS]:
         labelled_roles = [part_role for part_role, part in tests.items() if part.has_images]
     if not labelled_roles:
         part = next(iter(tests.values()))

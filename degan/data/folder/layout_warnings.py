@@ -16,7 +16,6 @@ from degan.data.folder.parts import AssignedSamples
 from degan.data.folder.tree import BROKEN_LINK, Folder, ImageFile, heic_fix
 from degan.data.generated import GENERATED
 from degan.data.guesses import Guesses, line
-from degan.data.history import Rules
 from degan.data.names import few, shown
 from degan.data.pixels import COLOUR, WIDE_KINDS, Scale, choose_scale
 from degan.settings.schema.data import FOLDER, NONE, Data
@@ -72,9 +71,7 @@ def class_warnings(layout: FolderLayout, parts: AssignedSamples, data: Data, lef
             yield f"{count:,} {problem} ({example})"
 
     names = (os.path.basename(record.file.path) for record in parts.records)
-    if layout.rules == Rules.WITHOUT_LISTS:
-        yield "this run began before degan read label lists, so its folders stay the classes"
-    elif all(map(STYLEGAN_FOLDER.fullmatch, classes)) and all(map(STYLEGAN_IMAGE.match, names)):
+    if all(map(STYLEGAN_FOLDER.fullmatch, classes)) and all(map(STYLEGAN_IMAGE.match, names)):
         yield f"{few(classes)} are folders of StyleGAN's dataset_tool, not classes; copy its dataset.json too"
 
     by_casefold = {name.casefold(): name for name in classes}
@@ -97,7 +94,7 @@ def class_warnings(layout: FolderLayout, parts: AssignedSamples, data: Data, lef
         yield f"{table} is not used; if it holds the labels, name it with data.label_file"
 
 
-def skipped_warnings(left_out: LeftOut, rules: Rules) -> Iterator[str]:
+def skipped_warnings(left_out: LeftOut) -> Iterator[str]:
     """Warn of the skipped files that may be samples, unless `class_warnings` does."""
     skipped = [
         f"{count:,} {reason} ({example})"
@@ -106,7 +103,7 @@ def skipped_warnings(left_out: LeftOut, rules: Rules) -> Iterator[str]:
         and not _COMPANION.fullmatch(reason)
     ]
     if skipped:
-        fix = heic_fix(left_out, rules)
+        fix = heic_fix(left_out)
         yield f"files are left out: {few(skipped)}{fix}; if that is intended, add them to data.exclude"
     if GENERATED in left_out:
         count, example = left_out[GENERATED]

@@ -1,6 +1,6 @@
-"""Removes segmentation masks from the samples: those that `data.masks` names, or that `released_rules` guesses.
+"""Removes segmentation masks from the samples: those that `data.masks` names, or that `conventions` guesses.
 
-For a new run, a guess is checked against the pixels, in every format: files that look like ordinary images stay.
+A guess is checked against the pixels, in every format: files that look like ordinary images stay.
 """
 
 from __future__ import annotations
@@ -15,10 +15,9 @@ from PIL import Image
 
 from degan.data.archives.member import on_disk, open_file
 from degan.data.dataset_summary import MASK, LeftOut
-from degan.data.folder import patterns, released_rules
+from degan.data.folder import conventions, patterns
 from degan.data.folder.tree import Folder, ImageFile
 from degan.data.guesses import Guesses, line
-from degan.data.history import Rules
 from degan.data.names import few, shown
 from degan.settings.schema.data import Data
 
@@ -30,11 +29,11 @@ _MIN_FRACTION = 0.85
 _ENOUGH_VOLUMES = 6
 
 
-def remove(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Guesses) -> None:
+def remove(tree: Folder, left_out: LeftOut, data: Data, guesses: Guesses) -> None:
     """Remove the masks from a folder and its sub-folders, and count them in `left_out`."""
     if data.masks is None:
         # A row holds its mask in another column.
-        masks = [] if tree.columns else _guess_masks(tree, data, rules, guesses)
+        masks = [] if tree.columns else _guess_masks(tree, data, guesses)
     else:
         by_pattern = {
             one: [file for file in tree.all_images() if patterns.matches(one, file.path)] for one in data.masks
@@ -48,10 +47,10 @@ def remove(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: G
     tree.remove(set(masks))
 
 
-def _guess_masks(tree: Folder, data: Data, rules: Rules, guesses: Guesses) -> list[ImageFile]:
-    is_flat = functools.partial(_has_few_values, tree.root, defaultdict(list) if rules >= Rules.CHECKED else None)
+def _guess_masks(tree: Folder, data: Data, guesses: Guesses) -> list[ImageFile]:
+    is_flat = functools.partial(_has_few_values, tree.root, defaultdict(list))
     declared = {*data.class_names, *map(str, data.label_map)}
-    candidates = {file.path: file for file in released_rules.find_masks(tree, declared, is_flat)}
+    candidates = {file.path: file for file in conventions.find_masks(tree, declared, is_flat)}
     if not candidates:
         return []
     paths_by_pattern = patterns.infer_patterns(
@@ -59,10 +58,9 @@ def _guess_masks(tree: Folder, data: Data, rules: Rules, guesses: Guesses) -> li
     )
 
     image_patterns = []
-    for pattern, paths in paths_by_pattern.items() if rules >= Rules.CHECKED else ():
+    for pattern, paths in paths_by_pattern.items():
         if all(
-            _is_ordinary(tree.root, file)
-            for file in released_rules.representatives([candidates[path] for path in paths])
+            _is_ordinary(tree.root, file) for file in conventions.representatives([candidates[path] for path in paths])
         ):
             image_patterns.append(pattern)
     masks = [pattern for pattern in paths_by_pattern if pattern not in image_patterns]
@@ -78,16 +76,14 @@ def _guess_masks(tree: Folder, data: Data, rules: Rules, guesses: Guesses) -> li
     return [candidates[path] for path in paths]
 
 
-def _has_few_values(root: Path, seen: dict[str, list[bool | None]] | None, file: ImageFile) -> bool | None:
+def _has_few_values(root: Path, seen: dict[str, list[bool | None]], file: ImageFile) -> bool | None:
     """Whether an image has only a few distinct values; None if it is unreadable, which `check` reports.
 
     Args:
-        seen: earlier results for files with a `reader`, by name pattern; None to treat such files as never flat.
+        seen: earlier results for files with a `reader`, by name pattern.
     """
-    if file.reader is not None and seen is None:
-        return False
-    name_pattern = repr((released_rules.MASK_HINT.findall(file.path.casefold()), re.sub(r"^.*/|\d", "", file.path)))
-    results = [] if seen is None or file.reader is None else seen[name_pattern]
+    name_pattern = repr((conventions.MASK_HINT.findall(file.path.casefold()), re.sub(r"^.*/|\d", "", file.path)))
+    results = [] if file.reader is None else seen[name_pattern]
     if len(results) < _ENOUGH_VOLUMES or len(set(results)) > 1:
         counts = _value_counts(root, file)
         results.append(None if counts is None else len(counts) <= min(_MAX_VALUES, max(2, int(counts.sum()) // 4)))

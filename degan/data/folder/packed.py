@@ -16,13 +16,12 @@ from degan.data.archives.member import Member
 from degan.data.dataset_summary import LeftOut
 from degan.data.extras import BY_CODE
 from degan.data.folder import rows, webdataset
+from degan.data.folder.conventions import role
 from degan.data.folder.image_format import ImageFormat
 from degan.data.folder.outputs import Outputs
-from degan.data.folder.released_rules import role
 from degan.data.folder.shards import Exclusion, Shard, shard_warnings
 from degan.data.folder.tree import Folder, heic_fix, is_label_list, is_parquet_list, read_tree, skip_reason
 from degan.data.guesses import Guesses, line
-from degan.data.history import Rules
 from degan.data.names import few, normal, shown
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import Data
@@ -35,20 +34,18 @@ _MAX_PREVIEWS = 9
 _MIN_IMAGES_PER_PREVIEW = 4
 
 
-def read_root(
-    root: Path, formats: Sequence[ImageFormat], left_out: LeftOut, data: Data, rules: Rules, guesses: Guesses
-) -> Folder:
+def read_root(root: Path, formats: Sequence[ImageFormat], left_out: LeftOut, data: Data, guesses: Guesses) -> Folder:
     """List the images of `data.root`, on the disk or in archives. Raises UsageError."""
     on_disk = LeftOut()
     tree = Folder(root, "", "")
     if root.is_dir():
-        tree = read_tree(root, formats, on_disk, data.exclude, rules=rules, outputs=Outputs.of(data, rules))
+        tree = read_tree(root, formats, on_disk, data.exclude, outputs=Outputs())
     archives = find_archives(tree, data)
     if data.archives and not archives:
         guesses.warn("data.archives has no effect, because data.root has no archives; remove it")
     if data.zip_encoding and index.ZIP not in (index.format_of(outer_path(root / one).name) for one in archives):
         guesses.warn("data.zip_encoding has no effect, because data.root has no zip files; remove it")
-    if not reads_archives(tree, formats, data, rules):
+    if not reads_archives(tree, formats, data):
         left_out.update(on_disk)
         _warn_of_unread(tree, archives, guesses)
         return tree
@@ -63,7 +60,7 @@ def read_root(
     # `read_archives` counts the files that are not images again, without the archives.
     recounted = {skip_reason(path) for folder in tree.walk() for path in folder.others}
     left_out.update({reason: entry for reason, entry in on_disk.items() if reason not in recounted})
-    return read_archives(tree, archives, formats, left_out, data, rules, guesses)
+    return read_archives(tree, archives, formats, left_out, data, guesses)
 
 
 def find_archives(tree: Folder, data: Data) -> list[str]:
@@ -74,7 +71,7 @@ def find_archives(tree: Folder, data: Data) -> list[str]:
     return [path for path in paths if index.format_of(path) and path != data.label_file]
 
 
-def reads_archives(tree: Folder, formats: Sequence[ImageFormat], data: Data, rules: Rules) -> bool:
+def reads_archives(tree: Folder, formats: Sequence[ImageFormat], data: Data) -> bool:
     """Whether a run reads the archives of a tree, and not the images beside them."""
     archives = find_archives(tree, data)
     if (archives and data.archives) or is_packed(tree, archives):
@@ -82,12 +79,12 @@ def reads_archives(tree: Folder, formats: Sequence[ImageFormat], data: Data, rul
 
     images = tree.all_images()
     has_classes = sum(len(folder.files) > 1 for folder in tree.walk() if folder is not tree) > 1
-    if rules <= Rules.CHECKED or len(images) > _MAX_PREVIEWS or has_classes or any(one.reader for one in images):
+    if len(images) > _MAX_PREVIEWS or has_classes or any(one.reader for one in images):
         return False
     count = 0
     for path in archives:
         try:
-            shard = Shard(tree.root, path, formats, data, rules, LeftOut())
+            shard = Shard(tree.root, path, formats, data, LeftOut())
         except UsageError:
             continue  # `read_archives` or `_warn_of_unread` reports it.
         count += len(shard.listing.members if shard.format == index.PARQUET else shard.images)
@@ -109,12 +106,11 @@ def read_archives(
     formats: Sequence[ImageFormat],
     left_out: LeftOut,
     data: Data,
-    rules: Rules,
     guesses: Guesses,
 ) -> Folder:
     """Return the tree of the archives' members, with the label lists of `disk`. Raises UsageError."""
     image_column = None if data.label_file else data.file_column
-    shards = [Shard(disk.root, path, formats, data, rules, left_out) for path in archives]
+    shards = [Shard(disk.root, path, formats, data, left_out) for path in archives]
     filled = [shard for shard in shards if shard.has_images]
     if not filled:
         raise _no_images_error(shards[0])
@@ -122,11 +118,11 @@ def read_archives(
         guesses.warn(warning)
 
     left_out.add(_BESIDE_ARCHIVES, *(file.path for file in disk.all_images()))
-    if empty := [shard.path for shard in shards if not (shard.has_images or is_label_list(shard.path, rules))]:
+    if empty := [shard.path for shard in shards if not (shard.has_images or is_label_list(shard.path))]:
         guesses.warn(f"no images in {few(empty)}; if that is expected, add it to data.exclude")
     # Messages give true paths, which the user can copy into `data.root`.
     top = _top_folder(filled) if all(shard.images for shard in filled) else ""
-    builder = _TreeBuilder(disk.root if filled[0].path else disk.root / top, left_out, rules)
+    builder = _TreeBuilder(disk.root if filled[0].path else disk.root / top, left_out)
     used = {shard.path for shard in filled}
     for folder in disk.walk():
         builder.tree.excluded |= folder.excluded
@@ -151,17 +147,16 @@ def read_archives(
         samples = [row for shard in filled for row in webdataset.read(shard, image_column, left_out)]
     lists = [path for folder in disk.walk() for path in folder.lists if path not in used]
     tree = Folder(disk.root, "", "", lists=lists, excluded=builder.tree.excluded)
-    rows.fill(tree, samples, exclusion, left_out, data, rules, guesses)
+    rows.fill(tree, samples, exclusion, left_out, data, guesses)
     return tree
 
 
 class _TreeBuilder:
     """Builds the tree that `read_tree` would find after unpacking."""
 
-    def __init__(self, root: Path, left_out: LeftOut, rules: Rules) -> None:
+    def __init__(self, root: Path, left_out: LeftOut) -> None:
         self.tree = Folder(root, "", "")
         self._left_out = left_out
-        self._rules = rules
         self._folders = {b"": self.tree}
         self._owners: dict[bytes, Shard] = {}
 
@@ -212,7 +207,7 @@ class _TreeBuilder:
                 raise member.error("is also beside the archive; remove one of them")
             self.tree.members[path] = member
         folder.others.append(path)
-        if is_label_list(path, self._rules):
+        if is_label_list(path):
             folder.lists.append(path)
         elif member is not None and index.format_of(path) in (index.ZIP, index.TAR):
             self._left_out.add(NESTED_ARCHIVE, path)

@@ -18,7 +18,7 @@ from degan.data.folder.image_format import ImageMetadata
 from degan.data.folder.layout import FolderLayout
 from degan.data.folder.patients import PatientResolver
 from degan.data.folder.tree import ImageFile
-from degan.data.history import Rules, short_hash
+from degan.data.history import short_hash
 from degan.data.names import normal, shown
 from degan.data.train_test import COPY, MIN_TEST_IMAGES, ONE_PART, Assignment, Past, SampleTable, SplitRules
 from degan.errors import DataError
@@ -96,7 +96,7 @@ def label(layout: FolderLayout, data: Data, left_out: LeftOut) -> LabelledFiles:
     counts: Counter[str] = Counter()
     for folder, _ in folders:
         counts[shown(folder.name)] += len(folder.all_images())
-    classes = class_map(data, counts, by_value=layout.rules >= Rules.CHECKED)
+    classes = class_map(data, counts)
 
     records: list[ImageRecord] = []
     is_test: dict[str, bool] = {}
@@ -165,10 +165,11 @@ class PartAssigner:
         Raises:
             DataError: `data.group_by` leaves no test images.
         """
-        records, samples = self._list(self.labelled.records, facts, left_out)
+        records = expand_frames(self.labelled.records, facts, left_out)
+        samples = sample_table(records, facts, self.patients)
         if (given := self.labelled.is_test) is not None:
             samples = samples._replace(given=[given[path] for path in samples.paths])
-        is_site = isinstance(self.data.split, Own) and not self.layout.is_first_release
+        is_site = isinstance(self.data.split, Own)
         rules = SplitRules(self.data.is_private, min_test=MIN_TEST_IMAGES if is_site else 0, tops_up=is_site)
         parts = train_test.assign(samples, self.past, rules)
         left_out.add(COPY, *parts.copies)
@@ -207,7 +208,8 @@ class PartAssigner:
         left_out: LeftOut,
     ) -> AssignedSamples:
         """Return the frames of the provided validation set, all of which are marked as test samples."""
-        records, samples = self._list(files, facts, left_out)
+        records = expand_frames(files, facts, left_out)
+        samples = sample_table(records, facts, self.patients)
         valid = train_test.assign_validation(samples, parts.assignment, self.past)
         left_out.add(COPY, *valid.copies)
         for name, is_test in (("training", False), ("test", True)):
@@ -217,26 +219,26 @@ class PartAssigner:
                 valid.warnings.append(Unsettled(f"{problem} images; {ONE_PART}"))
         return AssignedSamples(parts.names, [records[position] for position in valid.kept], valid)
 
-    def _list(
-        self, files: Sequence[ImageRecord], metadata: Mapping[ImageFile, ImageMetadata], left_out: LeftOut
-    ) -> tuple[list[ImageRecord], SampleTable]:
-        """List the frames of these files. A file that is not yet scanned has a unique placeholder as its digest."""
-        records = _expand_frames(files, metadata, left_out)
-        contents = [content_digest(one, metadata) if one.file in metadata else f"/{one.file.path}" for one in records]
-        file_digests = [metadata[one.file].pixels if one.file in metadata else "" for one in records]
-        return records, SampleTable(
-            names=[short_hash(one.key) for one in records],
-            contents=contents,
-            labels=[one.label for one in records],
-            pixels=[
-                f"{digest}.{one.frame}" if digest else content
-                for one, digest, content in zip(records, file_digests, contents, strict=True)
-            ],
-            patients=self.patients.of([one.file for one in records], metadata),
-            files=[one.file.key for one in records],
-            keys=[one.key for one in records],
-            paths=[one.file.path for one in records],
-        )
+
+def sample_table(
+    records: Sequence[ImageRecord], metadata: Mapping[ImageFile, ImageMetadata], patients: PatientResolver
+) -> SampleTable:
+    """List these frames. A file that is not yet scanned has a unique placeholder as its digest."""
+    contents = [content_digest(one, metadata) if one.file in metadata else f"/{one.file.path}" for one in records]
+    file_digests = [metadata[one.file].pixels if one.file in metadata else "" for one in records]
+    return SampleTable(
+        names=[short_hash(one.key) for one in records],
+        contents=contents,
+        labels=[one.label for one in records],
+        pixels=[
+            f"{digest}.{one.frame}" if digest else content
+            for one, digest, content in zip(records, file_digests, contents, strict=True)
+        ],
+        patients=patients.of([one.file for one in records], metadata),
+        files=[one.file.key for one in records],
+        keys=[one.key for one in records],
+        paths=[one.file.path for one in records],
+    )
 
 
 def _describe_holdout(parts: Assignment) -> str:
@@ -257,7 +259,17 @@ def content_digest(record: ImageRecord, facts: Mapping[ImageFile, ImageMetadata]
     return facts[record.file].digest + (f".{record.frame}" if record.frame else "")
 
 
-def _expand_frames(
+def digest_input(
+    records: Sequence[ImageRecord], classes: Sequence[str], files: Mapping[ImageFile, ImageMetadata]
+) -> bytes:
+    """Return the input of the digest: each image's class, name, size and sampled bytes."""
+    return b"".join(
+        b"%s\0%s\0%d\0%s" % (classes[one.label].encode(), one.name, one.file.size, content_digest(one, files).encode())
+        for one in records
+    )
+
+
+def expand_frames(
     records: Sequence[ImageRecord], metadata: Mapping[ImageFile, ImageMetadata], left_out: LeftOut
 ) -> list[ImageRecord]:
     """Expand each file into one sample per frame or slice."""

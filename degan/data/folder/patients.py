@@ -7,13 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 
-from degan.data.folder import released_rules
+from degan.data.folder import conventions
 from degan.data.folder.image_format import IDENTIFIERS, ImageMetadata, hash_identifier
 from degan.data.folder.label_lists import ListColumn, format_use
 from degan.data.folder.layout import FolderLayout, as_one_class
 from degan.data.folder.tree import ImageFile
 from degan.data.guesses import MIN_PATIENTS, Guesses, line, question_id_columns
-from degan.data.history import Rules
 from degan.data.names import few, shown
 from degan.data.tables.headers import normalise_header
 from degan.errors import DataError
@@ -39,23 +38,18 @@ def merge_patient_folders(
     """
     if layout.tested is not None or data.label_column is not None or layout.lists.labels:
         return layout
-    if not released_rules.are_patients(layout.classes, scan):
+    if not conventions.are_patients(layout.classes, scan):
         return layout
 
     # A declared class is not a patient, nor is a folder with several patients, such as grade_1 with patient 1.
-    if layout.rules >= Rules.CHECKED:
-        if {*data.class_names, *map(str, data.label_map)}.intersection(layout.names):
+    if {*data.class_names, *map(str, data.label_map)}.intersection(layout.names):
+        return layout
+    for folder in layout.classes:
+        headers = scan(folder.all_images()).values()
+        if len({metadata.identifiers[0] for metadata in headers if metadata.identifiers}) > 1:
             return layout
-        for folder in layout.classes:
-            if (
-                len(
-                    {metadata.identifiers[0] for metadata in scan(folder.all_images()).values() if metadata.identifiers}
-                )
-                > 1
-            ):
-                return layout
-        if layout.lists.unclear:
-            raise layout.lists.unclear[0].error
+    if layout.lists.unclear:
+        raise layout.lists.unclear[0].error
 
     guess = f"the folders {few(layout.names)} are assumed to be patients, so all images are one class"
     guesses.note(guess, "label_column", NONE, f"if they are classes, write {line('label_column', FOLDER)}")
@@ -88,12 +82,10 @@ class PatientResolver:
         self._metadata = facts
         name = normalise_header(data.group_by or "patient")
         keywords = list(map(normalise_header, IDENTIFIERS))
-        self._field = (
-            keywords.index(name) if name in keywords else 0 if name in released_rules.PATIENT_HEADERS else None
-        )
+        self._field = keywords.index(name) if name in keywords else 0 if name in conventions.PATIENT_HEADERS else None
         self._listed_ids = dict(layout.lists.patients)
         self._empty_ids = {""}
-        if layout.is_first_release or data.group_by in (FOLDER, NONE):
+        if data.group_by in (FOLDER, NONE):
             return
 
         if data.group_by is None:
@@ -116,7 +108,7 @@ class PatientResolver:
 
     def of(self, files: Sequence[ImageFile], facts: Mapping[ImageFile, ImageMetadata]) -> list[str]:
         """Return the patient of each file; "" if it is unknown."""
-        if self._layout.is_first_release or self._group_by == NONE:
+        if self._group_by == NONE:
             return [""] * len(files)
         if self._group_by == FOLDER:
             return list(map(self._layout.folder_of, files))
@@ -136,7 +128,7 @@ class PatientResolver:
         if self._field is not None and file in metadata and (identifiers := metadata[file].identifiers):
             # An anonymiser may blank the patient ID but keep the study and series IDs.
             return next((one for one in identifiers[self._field :] if one not in self._empty_ids), "")
-        return released_rules.subject(file.path) if self._field == 0 else ""
+        return conventions.subject(file.path) if self._field == 0 else ""
 
     def _drop_placeholders(self) -> None:
         listed = set(self._listed_ids.values())

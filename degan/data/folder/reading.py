@@ -1,20 +1,8 @@
-"""The versioned rules for decoding files. A run's history pins the version of its first start.
-
-| version | rules |
-| --- | --- |
-| 1 | DICOM as it is stored, NIfTI in axial slices, no spacing; CT by each file's window; every type of image |
-| 2 | one orientation and square pixels (`geometry`); one range for all CT, and acquired images only (`header_rules`) |
-| 3 | embedded colour profiles are applied (`degan.data.colour_profiles`) |
-| 4 | no files that declare burned-in text; a site uses the window that its CT files share; `degan.data.readiness` |
-
-Any change to the pixels or to the selection of samples needs a new version.
-"""
+"""The decisions by which a run decodes its files, and the image types that a header can state."""
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
-FIRST, WITHOUT_PROFILES, UNCHECKED, LATEST = 1, 2, 3, 4
+import msgspec
 
 # The image types that a header can state: a cross-section, another acquired image, or a value of `data.extra_images`.
 SECTION, ACQUIRED = "sections", "acquired"
@@ -25,20 +13,24 @@ TEXT = "burned_in_text"
 NOT_HOUNSFIELD = ("MGML", "Z_EFF", "ED", "EDW", "PCT")
 
 
-class Reading(NamedTuple):
-    """How a run decodes its files: the version of the rules, and `data.plane`."""
+class Reading(msgspec.Struct, frozen=True):
+    """How a run decodes its files. Its history and its exports store these values.
 
-    version: int = LATEST
+    Attributes:
+        plane: `data.plane`, the plane in which volumes are sliced; None to choose it by each volume's shape.
+        applies_geometry: whether slices get one orientation and square pixels. If not, volumes are sliced axially.
+        applies_profiles: whether embedded colour profiles are applied (`degan.data.colour_profiles`).
+        ct_by_header: whether each CT file is scaled by its own window, instead of one range for all.
+    """
+
     plane: str | None = None
+    applies_geometry: bool = True
+    applies_profiles: bool = True
+    ct_by_header: bool = False
 
-    @property
-    def is_first(self) -> bool:
-        return self.version == FIRST
-
-    @property
-    def applies_profiles(self) -> bool:
-        return self.version > WITHOUT_PROFILES
+    def with_plane(self, plane: str | None) -> Reading:
+        return msgspec.structs.replace(self, plane=plane)
 
 
-# The rules of a new run without `data.plane`.
+# That of a new run, without `data.plane`.
 DEFAULT = Reading()

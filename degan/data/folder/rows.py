@@ -16,12 +16,11 @@ from typing import NamedTuple
 from degan.data.archives.member import NOT_SCALAR, Member
 from degan.data.dataset_summary import UNLISTED, LeftOut
 from degan.data.folder.check import SKIP_UNREADABLE
+from degan.data.folder.conventions import DIAGNOSIS_HEADERS, LABEL_HEADERS, role, roles
 from degan.data.folder.image_format import ImageFormat
-from degan.data.folder.released_rules import DIAGNOSIS_HEADERS, LABEL_HEADERS, role, roles
 from degan.data.folder.shards import Exclusion, Shard, without_hub_affix
 from degan.data.folder.tree import Columns, Folder
 from degan.data.guesses import Guesses, line
-from degan.data.history import Rules
 from degan.data.names import few, normal, shown
 from degan.data.tables.headers import normalise_header, titled
 from degan.errors import DataError
@@ -61,14 +60,13 @@ def fill(
     exclusion: Exclusion,
     left_out: LeftOut,
     data: Data,
-    rules: Rules,
     guesses: Guesses,
 ) -> None:
     """Add the rows to an empty tree. Raises DataError if their labels or splits are ambiguous."""
     if data.group_by == FOLDER:
         raise DataError(f"data.group_by: the samples of {rows[0].shard} have no patient folders; name a column")
     titles = list(dict.fromkeys(title for row in rows for title in row.cells))
-    parts, names = _parts_and_names(rows, data, rules)
+    parts, names = _parts_and_names(rows, data)
     title = None if data.label_file or data.archives == "classes" else _label_title(rows, titles, data, guesses)
     if data.archives == "classes":
         labels = [shown(row.shard.class_name) for row in rows]
@@ -112,14 +110,14 @@ def fill(
     tree.folders = [folders[part] for part in sorted(folders, key=normal) if part]
 
 
-def _parts_and_names(rows: Sequence[Row], data: Data, rules: Rules) -> tuple[list[str], list[str]]:
+def _parts_and_names(rows: Sequence[Row], data: Data) -> tuple[list[str], list[str]]:
     """Return the folder of each row's split, "" if there are no splits, and the row's name within it."""
     shards = list(dict.fromkeys(row.shard for row in rows))
     configured = {os.path.normpath(path) for path in (data.part_folders or {}).values()}
 
     folder_of = {shard: os.path.dirname(shard.path) for shard in shards}
     paired: dict[str, str] = {}
-    if rules > Rules.CHECKED and data.part_folders is None:
+    if data.part_folders is None:
         folder_of = {shard: without_hub_affix(folder) for shard, folder in folder_of.items()}
         # As for images, the folders pets_train and pets_test are splits.
         unnamed = {name for shard in shards if not role(shard.part) for name in folder_of[shard].split("/")}

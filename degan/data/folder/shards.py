@@ -13,10 +13,9 @@ from degan.data.archives import index, zip_file
 from degan.data.archives.member import UNPACK, ListingOptions, Member
 from degan.data.dataset_summary import LeftOut
 from degan.data.folder import patterns
+from degan.data.folder.conventions import WORD_BOUNDARY, role
 from degan.data.folder.image_format import ImageFormat
-from degan.data.folder.released_rules import WORD_BOUNDARY, role
 from degan.data.folder.tree import EXCLUDED, HIDDEN, ImageFile, identify_member, is_hidden, is_label_list
-from degan.data.history import Rules
 from degan.data.names import few, normal, shown
 from degan.errors import DataError
 from degan.settings.schema.data import NONE, Data
@@ -55,19 +54,15 @@ class Shard:
         outside: if the root is a folder in the archive, the other members, by their path from there.
     """
 
-    def __init__(
-        self, root: Path, path: str, formats: Sequence[ImageFormat], data: Data, rules: Rules, left_out: LeftOut
-    ) -> None:
+    def __init__(self, root: Path, path: str, formats: Sequence[ImageFormat], data: Data, left_out: LeftOut) -> None:
         self.path = path
         self.file = outer_path(root / path)
         self.format = index.format_of(self.file.name)
-        options = ListingOptions(
-            None if data.label_file else data.file_column, data.zip_encoding, rules > Rules.CHECKED
-        )
+        options = ListingOptions(None if data.label_file else data.file_column, data.zip_encoding, True)
         self.listing, self._status = index.read(self.file, options)
         self.series, self.total = series_of(self.file.name)
         may_merge_classes = any(map(_SPLIT_FOLDER_NAME.search, self.listing.guessed_names))
-        if may_merge_classes and rules > Rules.CHECKED and data.label_column != NONE:
+        if may_merge_classes and data.label_column != NONE:
             raise DataError(f"data.root: {self.encoding_warning}")
 
         self.outside: dict[str, Member] = {}
@@ -85,12 +80,12 @@ class Shard:
             if any(map(is_hidden, names)):
                 left_out.add(HIDDEN, member.name)
                 continue
-            is_image, reader = identify_member(member, formats, rules)
+            is_image, reader = identify_member(member, formats)
             if is_image:
                 self.images.append(("/".join(names), member, reader))
             else:
                 self.others.append(("/".join(names), member))
-        self.lists = [name for name, _ in self.others if is_label_list(name, rules)]
+        self.lists = [name for name, _ in self.others if is_label_list(name)]
 
         if inner and not (self.images or self.others):
             folders = sorted({os.path.dirname(one.name) for one in self.outside.values()} - {""})

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -14,32 +13,34 @@ import numpy as np
 import torch
 from PIL import Image
 
-from degan.compat import first_release, unrecorded_runs
 from degan.data import history, npz
 from degan.data.archives.index import format_of
 from degan.data.archives.member import on_disk, open_file
 from degan.data.base import Content, Indices, Source, as_digests, scale_pixels, sha256_of
 from degan.data.data_set import DIGEST_DIGITS, PARTS, DataSet, Part, root_of
-from degan.data.dataset_summary import DAMAGED, UNREADABLE, LeftOut, Unsettled
+from degan.data.dataset_summary import LeftOut, Unsettled
 from degan.data.declared import UNUSED_WINDOW
 from degan.data.discarded import EXTRA_CHANNEL
 from degan.data.extras import BY_CODE
-from degan.data.folder import ambiguities, header_rules, layout, layout_warnings, packed, patients
-from degan.data.folder.check import SKIP_UNREADABLE, ImageScanner, read_extremes, unreadable_error
-from degan.data.folder.image_format import ImageFormat, ImageMetadata
-from degan.data.folder.parts import AssignedSamples, ImageRecord, LabelledFiles, PartAssigner, content_digest, label
-from degan.data.folder.reading import LATEST, WITHOUT_PROFILES, Reading
-from degan.data.folder.tree import ImageFile, heic_fix, is_label_list, skip_reason
+from degan.data.folder import header_rules, layout, layout_warnings, listing, recorded
+from degan.data.folder.check import read_extremes, unreadable_error
+from degan.data.folder.image_format import ImageFormat, ImageMetadata, ranges_of
+from degan.data.folder.parts import (
+    AssignedSamples,
+    ImageRecord,
+    content_digest,
+    digest_input,
+)
+from degan.data.folder.reading import DEFAULT, Reading
+from degan.data.folder.tree import ImageFile
 from degan.data.formats import Formats
-from degan.data.guesses import Guesses
-from degan.data.history import History, Rules
-from degan.data.holdout import EMPTY_HOLDOUT_HINT
-from degan.data.names import few, shown
+from degan.data.names import shown
 from degan.data.pixels import COLOUR, CT, FILE_RANGE, RULE_OF_8_BITS, WIDE_KINDS, Ranges, Scale, decode, to_pixels
 from degan.data.preprocessing import Preprocessing
 from degan.data.scaling import Scaling
 from degan.data.train_test import Past
-from degan.errors import DataError, UsageError
+from degan.errors import DataError
+from degan.migrations import unrecorded_folders
 from degan.settings.schema.data import Data, Own
 from degan.utils import memory
 from degan.utils.paths import outer_path
@@ -74,148 +75,81 @@ def folder(data: Data, formats: Sequence[ImageFormat]) -> DataSet:
             "downloaded: put your images there, or set data.root to their folder"
         )
 
-    build = functools.partial(_build, root, formats, data)
-    before = history.load_for_run(data)
-    if data.is_external:
-        # The history's rules for folders and lists apply only to the run's own data.
-        return build(before, Rules.CURRENT)
-    if before is None and (stored := unrecorded_runs.first_release_info(data)):
-        before = first_release.recover_history(build, *stored)
-    elif before is None and (classes := unrecorded_runs.unrecorded_classes(data)):
-        with contextlib.suppress(UsageError):
-            recovered = build(None, Rules.WITHOUT_LISTS, version=WITHOUT_PROFILES).history
-            before = recovered if recovered is not None and recovered.classes == classes else None
-    if before is not None:
-        return build(before, before.rules)
+    before = history.load_for_run(data) or unrecorded_folders.own_history(root, formats, data)
+    past = Past.load(data, before)
+    warnings = []
+    if before is None and (ancestor_dir := unrecorded_folders.ancestor_of(root, data)):
+        if ancestor := unrecorded_folders.recover(root, formats, ancestor_dir):
+            past = Past(None, ancestor, sorted(ancestor.trained))
+        else:
+            warnings.append(_UNKNOWN_ANCESTOR)
 
-    stored = unrecorded_runs.ancestor_without_history(data, root)
-    ancestor = first_release.recover_history(build, *stored) if stored else None
-    data_set = build(None, Rules.CURRENT, ancestor=ancestor)
-    return replace(data_set, warnings=[*data_set.warnings, _UNKNOWN_ANCESTOR]) if stored and not ancestor else data_set
+    model = Preprocessing.of_evaluated_model(data)
+    decoding = DEFAULT if model is None else model.decoding
+    if before is not None:
+        decoding = before.decoding
+    reading = decoding.with_plane(data.plane)
+    # The history describes only the run's own data.
+    is_bound = before is not None and before.binding is not None and not data.is_external
+    read = recorded.read if is_bound else listing.read
+    listed = read(root, formats, data, past, reading)
+    data_set = _build(root, listed, data, past, reading, model)
+    return replace(data_set, warnings=[*data_set.warnings, *warnings])
 
 
 def _build(
-    root: Path,
-    formats: Sequence[ImageFormat],
-    data: Data,
-    before: History | None,
-    rules: Rules,
-    existed: Callable[[ImageFile], bool] | None = None,
-    version: int = LATEST,
-    ancestor: History | None = None,
+    root: Path, listed: listing.Listing, data: Data, past: Past, reading: Reading, model: Preprocessing | None
 ) -> DataSet:
-    """Build the dataset of a folder.
-
-    Args:
-        before: the run's history.
-        existed: selects the files to use; None for all.
-        version: the version of the decoding rules, unless the history has one.
-        ancestor: the reconstructed history of `init_from`, if that run kept none.
-    """
-    left_out = LeftOut()
-    guesses = Guesses()
-    is_first_release = rules <= Rules.FIRST_LISTS
-    tree = packed.read_root(root, formats, left_out, data, rules, guesses)
-    if unmatched := sorted(set(data.exclude).difference(*(each.excluded for each in tree.walk()))):
-        guesses.warn(f"data.exclude: nothing matches {few(unmatched)}; correct it, or remove it")
-    others = [path for each in tree.walk() for path in each.others]
-    model = Preprocessing.of_evaluated_model(data)
-    reading = Reading(before.reading if before else (model and model.reading) or version, data.plane)
-    scanner = ImageScanner(root, tree.all_images(), reading)
-    for each in tree.walk() if existed else ():
-        each.files = list(filter(existed, each.files))
-    if data.skip_unreadable:
-        damaged = scanner.unreadable(tree.all_images())
-        left_out.add(DAMAGED, *(file.path for file in damaged))
-        tree.remove(set(damaged))
-    try:
-        folder_layout = layout.find(tree, left_out, data, rules, guesses)
-        folder_layout = patients.merge_patient_folders(folder_layout, data, scanner.check, guesses)
-        folder_layout = ambiguities.resolve(folder_layout, tree, others, data, guesses)
-        labelled = label(folder_layout, data, left_out)
-    except DataError as error:
-        if not tree.encoding_warning:
-            raise
-        raise DataError(f"{error}; a likely cause: {tree.encoding_warning}") from None
-    _uncount_label_file(folder_layout, tree.root, others, left_out)
-
-    past = Past(None, ancestor, sorted(ancestor.trained), rules) if ancestor else Past.load(data, before)
-    past = past._replace(version=rules)
-    earlier = past.earlier
-    labelled = _drop_unreadable(labelled, scanner, left_out, guesses)
-    headers = scanner.check([one.file for one in labelled.records if earlier or past.inherited or one.file.reader])
-    labelled = header_rules.select(labelled, headers, data, reading, left_out)
-    labels = {record.file: record.label for record in labelled.records}
-    patient_ids = patients.PatientResolver(labels, folder_layout, headers, data, guesses)
-    assigner = PartAssigner(labelled, folder_layout, patient_ids, data, past)
-
-    # Split once before duplicates are known, so that test files can be decoded the first time that they are opened.
-    if labels.keys() - headers.keys():
-        tested = assigner.divide(headers, LeftOut()).of(is_test=True)
-        headers |= scanner.check(list(labels), [record.file for record in tested])
-    parts = assigner.divide(headers, left_out)
-    records = {"train": parts.of(is_test=False), "test": parts.of(is_test=True)}
-    if not records["train"]:
-        raise DataError(f"data.root: {shown(root)} leaves no images for training; mark some as train, or add some")
-    may_lack_test = isinstance(data.split, Own) or data.is_one_part or data.folds is not None
-    if not records["test"] and earlier and any(one.is_test for one in earlier.entries) and not data.is_one_part:
-        raise DataError(f"data.root: {shown(root)} has none of the run's test images; restore them, or add new images")
-    if not records["test"] and not may_lack_test and data.is_private:
-        raise DataError(f"data.root: {shown(root)} leaves no images for testing; {EMPTY_HOLDOUT_HINT}")
-    if not records["test"] and not may_lack_test:
-        other = (
-            ", or set data.label_column: none if the folders are not classes" if len(folder_layout.classes) > 1 else ""
-        )
-        raise DataError(
-            f"data.root: {shown(root)} leaves no images for testing; give every class at least two images{other}"
-            f"{heic_fix(left_out)}"
-        )
-
+    """Build the dataset of a folder's samples. `model` is as in `_FolderProperties`."""
+    before = past.own
+    parts = listed.parts
+    scanner = listed.scanner
+    records = {part: parts.of(is_test=part == "test") for part in PARTS}
     train, test = (list(dict.fromkeys(record.file for record in records[part])) for part in PARTS)
     files = scanner.check([*train, *test], test or train)
     if data.channels == 1:
         # Only its pixels show whether an RGB file loses colour.
         rgb = [file for file, metadata in files.items() if metadata.kind == COLOUR and file.reader is None]
         files |= scanner.check(rgb, rgb)
-    revision = header_rules.digest_suffix(files, data, reading)
-    contents = {part: revision + _digest_input(records[part], parts.names, files) for part in PARTS}
-    digest_input = [b"\0part\0" + content for content in contents.values()]
+    suffix = header_rules.digest_suffix(files, data, reading)
+    contents = {part: suffix + digest_input(records[part], parts.names, files) for part in PARTS}
+    content = [b"\0part\0" + one for one in contents.values()]
 
     # A resumed run keeps its number of channels and its scaling.
     has_colour = any(metadata.kind == COLOUR for metadata in files.values())
-    ranges = _ranges(files)
-    scales = _scales(ranges, files, data, is_site=isinstance(data.split, Own) and not is_first_release)
+    ranges = ranges_of(files.values())
+    scales = _scales(ranges, files, data, is_site=isinstance(data.split, Own))
     scales |= header_rules.ct_scale(files, data, reading)
-    properties = _FolderProperties(
-        root=root,
+    samples = parts.assignment.samples
+    record = past.record(
+        sha256_of(content)[:DIGEST_DIGITS],
+        parts.assignment.entries,
         classes=parts.names,
         channels=data.channels or (before.channels if before else 3 if has_colour else 1),
         scales=scales | before.scales if before and not data.window else scales,
-        digest=sha256_of(digest_input)[:DIGEST_DIGITS],
-        reading=reading,
-        model=model,
-        files=dict(files),
+        pixels={one: pixels for one, pixels in zip(samples.contents, samples.pixels, strict=True) if one != pixels},
+        formats=Formats.of([metadata.format for metadata in files.values()]),
+        decoding=reading,
+        is_checked=before is None or before.is_checked,
+        binding=listed.binding,
     )
-    current, changes = history.update_history(before, _build_history(parts, properties, past), parts.assignment.matches)
+    current, changes = history.update_history(before, record, parts.assignment.matches)
+    properties = _FolderProperties(
+        root, parts.names, current.channels, current.scales, current.digests[-1], reading, model, dict(files)
+    )
     sizes = sorted({metadata.size for metadata in files.values()}, key=lambda size: (math.prod(size), size))
 
     def read(part: Part) -> FolderSource:
         return _source(parts, part == "test", contents[part], properties, min(sizes[0]), not data.is_private)
 
     valid = None
-    valid_warnings = []
+    warnings = list(listed.warnings)
     try:
-        if labelled.valid:
-            valid_files = list(dict.fromkeys(one.file for one in labelled.valid))
-            metadata = scanner.check(valid_files, valid_files)
-            labelled = header_rules.select_valid(labelled, headers | metadata, data, reading, left_out)
-            metadata = {one.file: metadata[one.file] for one in labelled.valid}
-            valid_samples = assigner.validation_part(labelled.valid, metadata, parts, left_out)
-            valid = _valid_source(valid_samples, metadata, properties, min(sizes[0]))
-            valid_warnings = valid_samples.assignment.warnings
+        if listed.valid is not None:
+            metadata = scanner.check([one.file for one in listed.valid.records])
+            valid = _valid_source(listed.valid, metadata, properties, min(sizes[0]))
     except DataError as error:
-        # The weights do not depend on the validation set, so a problem with it is only a warning.
-        valid_warnings = [f"the validation part is not used: {error}"]
+        warnings.append(listing.unused_validation(error))
 
     scale_warnings = list(header_rules.ct_warnings(files, properties.scales, data))
     if not data.window and (problem := ranges.ct_without_window(properties.scales)):
@@ -227,37 +161,24 @@ def _build(
         root=root,
         sizes=(sizes[0], sizes[-1]),
         scales=properties.scales,
-        left_out=left_out,
+        left_out=listed.left_out,
         warnings=[
-            *guesses.warnings,
-            *layout_warnings.class_warnings(folder_layout, parts, data, left_out),
-            *layout_warnings.skipped_warnings(left_out, rules),
-            *valid_warnings,
-            *layout_warnings.subfolder_warnings(folder_layout, parts, data, guesses),
+            *warnings,
             *layout_warnings.file_warnings(files, {} if model else properties.scales),
             *layout_warnings.loss_warnings(files, properties.channels),
             *([] if model else scale_warnings),
             *([UNUSED_WINDOW] if data.window and not scales else []),
         ],
-        content=lambda: digest_input,
+        content=lambda: content,
+        digest=properties.digest,
         history=current,
         changes=changes,
         valid=valid,
-        proposed=guesses.proposed,
-        files=len(files) + len(labelled.valid),
-        is_test_given=labelled.is_test is not None,
+        proposed=listed.guesses.proposed,
+        files=listed.files,
+        is_test_given=listed.is_test_given,
         remarks=properties.remarks,
     )
-
-
-def _uncount_label_file(found: layout.FolderLayout, root: Path, others: Sequence[str], left_out: LeftOut) -> None:
-    """Remove `data.label_file` from `left_out`, where the listing has counted it by its suffix."""
-    for reason in {skip_reason(path) for path in found.lists.used if not is_label_list(path, found.rules)}:
-        counted = [path for path in others if skip_reason(path) == reason and not is_label_list(path, found.rules)]
-        unused = [path for path in counted if not found.lists.is_used(root, path)]
-        if len(unused) < len(counted):
-            left_out.pop(reason, None)
-            left_out.add(reason, *unused)
 
 
 def _source(
@@ -285,42 +206,8 @@ def _valid_source(
         - properties.scales.keys()
     ):
         raise DataError(f"it has {min(kinds)}, but the other parts have none; save all images in the same format")
-    content = _digest_input(valid.records, valid.names, files)
+    content = digest_input(valid.records, valid.names, files)
     return _source(valid, True, content, replace(properties, files=files), image_size, joins_copies=True) or None
-
-
-def _drop_unreadable(
-    labelled: LabelledFiles, scanner: ImageScanner, left_out: LeftOut, guesses: Guesses
-) -> LabelledFiles:
-    """Drop unreadable medical files if every class has ordinary images, so that a run on those alone can resume."""
-    medical = [record.file for record in labelled.records if record.file.reader is not None]
-    classes = {record.label for record in labelled.records}
-    if classes != {record.label for record in labelled.records if record.file.reader is None}:
-        return labelled
-    try:
-        scanner.check(medical)
-    except DataError as error:
-        failed = {file for file in medical if not scanner.is_scanned(file)}
-        left_out.add(UNREADABLE, *(file.path for file in medical if file in failed))
-        problem = str(error).removesuffix(f"; {SKIP_UNREADABLE}")
-        guesses.warn(Unsettled(f"{len(failed):,} DICOM or NIfTI files are left out: {problem}; {SKIP_UNREADABLE}"))
-        return labelled._replace(records=[record for record in labelled.records if record.file not in failed])
-    return labelled
-
-
-def _build_history(parts: AssignedSamples, properties: _FolderProperties, past: Past) -> History:
-    samples = parts.assignment.samples
-    return past.record(
-        properties.digest,
-        parts.assignment.entries,
-        classes=parts.names,
-        channels=properties.channels,
-        scales=properties.scales,
-        is_first_release=past.version <= Rules.FIRST_LISTS,
-        pixels={one: pixels for one, pixels in zip(samples.contents, samples.pixels, strict=True) if one != pixels},
-        reading=properties.reading.version,
-        formats=Formats.of([metadata.format for metadata in properties.files.values()]),
-    )
 
 
 @dataclass(frozen=True)
@@ -453,24 +340,6 @@ def decode_file(
     with on_disk(path, file.member) as local:
         images = file.reader.images(local, scales, frames, reading)
         return [to_pixels(Image.fromarray(image), channels, {}, size, aspect) for image, aspect in images]
-
-
-def _digest_input(
-    records: Sequence[ImageRecord], classes: Sequence[str], files: dict[ImageFile, ImageMetadata]
-) -> bytes:
-    """Return the input of the digest: each image's class, name, size and sampled bytes."""
-    return b"".join(
-        b"%s\0%s\0%d\0%s" % (classes[one.label].encode(), one.name, one.file.size, content_digest(one, files).encode())
-        for one in records
-    )
-
-
-def _ranges(files: dict[ImageFile, ImageMetadata]) -> Ranges:
-    ranges = Ranges()
-    for metadata in files.values():
-        if metadata.values:
-            ranges.widen(metadata.kind, metadata.values.low, metadata.values.high)
-    return ranges
 
 
 def _scales(ranges: Ranges, files: dict[ImageFile, ImageMetadata], data: Data, is_site: bool) -> dict[str, Scale]:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from degan.data.dataset_summary import Unsettled
-from degan.data.folder import released_rules
-from degan.data.folder.released_rules import (
+from degan.data.folder import conventions
+from degan.data.folder.conventions import (
     DIAGNOSIS_HEADERS,
     FLAG_HEADERS,
     LABEL_HEADERS,
@@ -15,7 +15,6 @@ from degan.data.folder.released_rules import (
 )
 from degan.data.folder.tables import LabelTable
 from degan.data.guesses import Guesses
-from degan.data.history import Rules
 from degan.data.names import few, shown
 from degan.data.tables.headers import normalise_header
 from degan.errors import DataError
@@ -25,13 +24,13 @@ _MAX_VALUES = 20
 _FIX = "write train, val or test"
 
 
-def find(table: LabelTable, labels: int | None, rules: Rules) -> int | None:
+def find(table: LabelTable, labels: int | None) -> int | None:
     """The split column, if no setting names it. `labels` is the user's label column."""
-    found = released_rules.part_column(table, labels)
-    if found is not None or rules < Rules.CURRENT:
+    found = conventions.part_column(table, labels)
+    if found is not None:
         return found
 
-    # The released rules overlook these columns if they have a single unknown value.
+    # The conventions overlook these columns if they have a single unknown value.
     reserved = labels, *table.named((*LABEL_HEADERS, *DIAGNOSIS_HEADERS))
     for column, title in enumerate(map(normalise_header, table.titles)):
         if column in reserved or len(table.values(column)) > _MAX_VALUES:
@@ -42,7 +41,7 @@ def find(table: LabelTable, labels: int | None, rules: Rules) -> int | None:
     return None
 
 
-def parts_by_value(table: LabelTable, column: int, rules: Rules, guesses: Guesses) -> dict[str, str]:
+def parts_by_value(table: LabelTable, column: int, guesses: Guesses) -> dict[str, str]:
     """Map the column's values to "train", "test" or "valid".
 
     The images of other values are left out. If the column marks only held-out images, the other values may be
@@ -53,8 +52,6 @@ def parts_by_value(table: LabelTable, column: int, rules: Rules, guesses: Guesse
     """
     values = sorted(table.values(column))
     parts = _known_parts(table, column)
-    if len(parts) < len(values) and rules < Rules.CURRENT:
-        parts = {value: part for value, part in parts.items() if role(value)}
     unknown = [value for value in values if value not in parts]
     if not unknown:
         return parts
@@ -64,7 +61,7 @@ def parts_by_value(table: LabelTable, column: int, rules: Rules, guesses: Guesse
     if "train" in parts.values():
         guesses.warn(f"{problem}, which are left out; {_FIX}")
         return parts
-    if parts and rules >= Rules.CURRENT:
+    if parts:
         guesses.warn(Unsettled(f"{problem}, which are read as train; {_FIX} there, or set data.part_column: none"))
         return parts | dict.fromkeys(unknown, "train")
     raise DataError(f"{table.where}: {problem}; {_FIX}")

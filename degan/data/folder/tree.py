@@ -26,8 +26,7 @@ from degan.data.dataset_summary import LeftOut
 from degan.data.extras import HEIC_SUFFIXES, enable_heic
 from degan.data.folder import patterns
 from degan.data.folder.image_format import ImageFormat
-from degan.data.folder.outputs import OUTPUT, Outputs
-from degan.data.history import Rules
+from degan.data.folder.outputs import OUTPUT, Outputs, is_run
 from degan.data.names import normal, shown
 from degan.errors import DataError
 from degan.utils.advancing import counted
@@ -201,7 +200,6 @@ def read_tree(
     path: str = "",
     ancestor_ids: frozenset[tuple[int, int]] = frozenset(),
     failed: Callable[[str, DataError], None] | None = None,
-    rules: Rules = Rules.CURRENT,
     outputs: Outputs | None = None,
 ) -> Folder:
     """List a folder recursively. Entries that are not images are counted in `left_out`.
@@ -223,8 +221,8 @@ def read_tree(
     if outputs is not None and generated.RECORD in names:
         outputs = outputs.with_record(root, path)
         del entries[names.index(generated.RECORD)]
-    is_run = outputs is not None and outputs.is_run(root / path, names)
-    folder.has_outputs = is_run
+    is_run_folder = outputs is not None and is_run(root / path, names)
+    folder.has_outputs = is_run_folder
 
     def add(entry: os.DirEntry[str], entry_path: str) -> None:
         if matching := [pattern for pattern in exclude if patterns.matches(pattern, entry_path)]:
@@ -232,7 +230,7 @@ def read_tree(
             left_out.add(EXCLUDED, entry_path)
         elif is_hidden(entry.name):
             left_out.add(HIDDEN, entry_path)
-        elif outputs is not None and (reason := outputs.reason(entry_path, is_run)):
+        elif outputs is not None and (reason := outputs.reason(entry_path, is_run_folder)):
             folder.has_outputs = True
             left_out.add(reason, entry_path)
         elif (status := _stat(entry)) is None:
@@ -241,17 +239,17 @@ def read_tree(
         elif (status.st_dev, status.st_ino) in ancestor_ids and stat.S_ISDIR(status.st_mode):
             left_out.add("link to a folder that contains the link", entry_path)
         elif stat.S_ISDIR(status.st_mode):
-            folder.adopt(read_tree(root, formats, left_out, exclude, entry_path, ancestor_ids, failed, rules, outputs))
+            folder.adopt(read_tree(root, formats, left_out, exclude, entry_path, ancestor_ids, failed, outputs))
         elif not stat.S_ISREG(status.st_mode):
             left_out.add("no file (a socket, a pipe or a device)", entry_path)
-        elif (reader := _reader(entry, formats)) or _is_image(entry, rules):
+        elif (reader := _reader(entry, formats)) or _is_image(entry):
             folder.files.append(_image_file(entry_path, status, reader))
         else:
             folder.others.append(entry_path)
-            if is_label_list(entry.name, rules):
+            if is_label_list(entry.name):
                 folder.lists.append(entry_path)
             else:
-                left_out.add(OUTPUT if is_run else skip_reason(entry.name), entry_path)
+                left_out.add(OUTPUT if is_run_folder else skip_reason(entry.name), entry_path)
 
     for entry in counted(entries, f"listing {folder}"):
         entry_path = os.path.join(path, entry.name)
@@ -267,17 +265,17 @@ def read_tree(
 def file_at(path: Path, formats: Sequence[ImageFormat]) -> ImageFile | None:
     """Describe a single file; None if it is not an image. Raises DataError or OSError if it is unreadable."""
     reader = _reader(path, formats)
-    return _image_file(path.name, path.stat(), reader) if reader or _is_image(path, Rules.CURRENT) else None
+    return _image_file(path.name, path.stat(), reader) if reader or _is_image(path) else None
 
 
-def identify_member(member: Member, formats: Sequence[ImageFormat], rules: Rules) -> tuple[bool, ImageFormat | None]:
+def identify_member(member: Member, formats: Sequence[ImageFormat]) -> tuple[bool, ImageFormat | None]:
     """Return whether a member of an archive is an image, and its `ImageFile.reader`, by the rules for files."""
     name = member.name.lower()
     for one in formats:
         if name.endswith(one.suffixes):
             return True, one
     suffix = _suffix(name)
-    if _is_image_suffix(suffix, rules):
+    if _is_image_suffix(suffix):
         return True, None
     if suffix == ".cls" or has_file_suffix(name):
         return False, None
@@ -300,10 +298,8 @@ def is_hidden(name: str) -> bool:
     return name.startswith((".", "~$")) or name.lower() in _SYSTEM_NAMES
 
 
-def is_label_list(path: str, rules: Rules) -> bool:
-    if is_parquet_list(path):
-        return rules > Rules.CHECKED
-    return LABEL_LIST_NAME.fullmatch(os.path.basename(path).lower()) is not None
+def is_label_list(path: str) -> bool:
+    return is_parquet_list(path) or LABEL_LIST_NAME.fullmatch(os.path.basename(path).lower()) is not None
 
 
 def is_parquet_list(path: str) -> bool:
@@ -372,9 +368,9 @@ def _reader(entry: os.DirEntry[str] | Path, formats: Sequence[ImageFormat]) -> I
     return None
 
 
-def _is_image(entry: os.DirEntry[str] | Path, rules: Rules) -> bool:
+def _is_image(entry: os.DirEntry[str] | Path) -> bool:
     if suffix := _suffix(entry.name):
-        return _is_image_suffix(suffix, rules)
+        return _is_image_suffix(suffix)
     try:
         with Image.open(os.fspath(entry)) as image:
             return image.format in _FORMATS
@@ -388,8 +384,8 @@ def _is_image(entry: os.DirEntry[str] | Path, rules: Rules) -> bool:
         return False
 
 
-def _is_image_suffix(suffix: str, rules: Rules) -> bool:
-    if suffix in HEIC_SUFFIXES and rules > Rules.CHECKED and enable_heic():
+def _is_image_suffix(suffix: str) -> bool:
+    if suffix in HEIC_SUFFIXES and enable_heic():
         return True
     kind = Image.registered_extensions().get(suffix)
     return kind in _FORMATS and kind in Image.OPEN
@@ -406,14 +402,11 @@ def skip_reason(path: str) -> str:
     return f"suffix {suffix}" if re.fullmatch(r"\.[a-z][a-z0-9_]{0,9}", suffix) else "another suffix"
 
 
-def heic_fix(reasons: Collection[str], rules: Rules = Rules.CURRENT) -> str:
+def heic_fix(reasons: Collection[str]) -> str:
     """Return a clause that says how to read the skipped HEIC files; "" if there are none."""
     if not any(f"suffix {suffix}" in reasons for suffix in HEIC_SUFFIXES):
         return ""
-    install = "" if enable_heic() else f"; to read HEIC files, run {install_command('heic')}"
-    if rules <= Rules.CHECKED:
-        return f"; this run began before degan read HEIC files, so only a new run can use them{install}"
-    return install
+    return "" if enable_heic() else f"; to read HEIC files, run {install_command('heic')}"
 
 
 def _access_error(path: str, error: OSError, verb: str) -> DataError:

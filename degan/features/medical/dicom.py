@@ -34,7 +34,7 @@ from degan.data.folder.image_format import (
     ValueRange,
     hash_identifier,
 )
-from degan.data.folder.reading import ACQUIRED, CAPTURE, DEFAULT, LOCALISER, NOT_HOUNSFIELD, SCREEN, SECTION, Reading
+from degan.data.folder.reading import ACQUIRED, CAPTURE, LOCALISER, NOT_HOUNSFIELD, SCREEN, SECTION, Reading
 from degan.data.formats import EIGHT_BITS, STORED_BITS, WINDOWED_8_BITS, Format
 from degan.data.pixels import COLOUR, CT, FILE_RANGE, FLOATS, GREY, HOUNSFIELD, INTEGERS, WIDE_KINDS, Scale
 from degan.features.medical import dicom_jpeg
@@ -74,9 +74,7 @@ def scan(request: ScanRequest) -> ImageMetadata:
         if "Image Storage" in sop_class_uid.name:
             raise ValueError("it has no pixel data, and may be truncated")
     sop_class = f"{dataset.get('SOPClassUID') or sop_class_uid}."
-    is_derived = dataset.get("Modality") in _DERIVED_MODALITIES or (
-        sop_class.startswith(_DERIVED_CLASSES) and not reading.is_first
-    )
+    is_derived = dataset.get("Modality") in _DERIVED_MODALITIES or sop_class.startswith(_DERIVED_CLASSES)
     if name is None or is_derived:
         return ImageMetadata(marks, digest, GREY, (0, 0), False, None, frames=0, header_format=Format(EIGHT_BITS))
 
@@ -115,19 +113,17 @@ def scan(request: ScanRequest) -> ImageMetadata:
         has_text=str(dataset.get("BurnedInAnnotation")).strip().upper() in _TRUE,
         image_type=_image_type(dataset, sop_class),
         planes=planes,
-        is_revised=not reading.is_first and (is_remapped or not all(view.is_as_stored for view in views)),
+        is_transformed=is_remapped or not all(view.is_as_stored for view in views),
         other_unit=other_unit,
         header_format=_format(dataset, described, reading)._replace(planes=planes, has_other_unit=bool(other_unit)),
     )
-    values = (
-        _value_range(stream, frames, reading) if must_decode or not is_complete or header.kind in WIDE_KINDS else None
-    )
+    values = _value_range(stream, frames) if must_decode or not is_complete or header.kind in WIDE_KINDS else None
     return msgspec.structs.replace(header, values=values, pixels=_pixel_digest(stream, pixels_at) if pixels_at else "")
 
 
-def _value_range(stream: BinaryIO, frames: int, reading: Reading) -> ValueRange:
+def _value_range(stream: BinaryIO, frames: int) -> ValueRange:
     stream.seek(0)
-    extrema = np.array([(frame.min(), frame.max()) for frame in read_values(stream, reading)], dtype=np.float64)
+    extrema = np.array([(frame.min(), frame.max()) for frame in read_values(stream)], dtype=np.float64)
     if not np.isfinite(extrema).all():
         raise ValueError("it has values that are not finite (NaN or infinity)")
     if len(extrema) < frames:
@@ -151,7 +147,7 @@ def family_name(path: Path) -> str:
     return str(_read_dataset(path, defer_size=256).get("PatientName") or "").partition("^")[0]
 
 
-def read_values(source: Path | BinaryIO, reading: Reading = DEFAULT) -> Iterator[np.ndarray]:
+def read_values(source: Path | BinaryIO) -> Iterator[np.ndarray]:
     """Yield the frames for the range scan: rescaled if the dataset determines their range, else as `images` does."""
     dataset = _read_dataset(source)
     is_shared = _kind(dataset) in (INTEGERS, FLOATS)
@@ -159,7 +155,7 @@ def read_values(source: Path | BinaryIO, reading: Reading = DEFAULT) -> Iterator
         yield (
             _apply_modality_lut(dataset, frame_index, frame)
             if is_shared
-            else _render_frame(dataset, frame_index, frame, {}, reading)
+            else _render_frame(dataset, frame_index, frame, {})
         )
 
 
@@ -205,7 +201,7 @@ def images(
     dataset = _read_dataset(path)
     for frame_index, frame in zip(numbers, _iter_frames(dataset, numbers), strict=True):
         view = _view(dataset, frame_index, reading)
-        yield np.ascontiguousarray(view.apply(_render_frame(dataset, frame_index, frame, scales, reading))), view.aspect
+        yield np.ascontiguousarray(view.apply(_render_frame(dataset, frame_index, frame, scales))), view.aspect
 
 
 FORMAT = ImageFormat(
@@ -280,7 +276,7 @@ def _image_type_terms(dataset: Any) -> list[str]:
 
 
 def _view(dataset: Any, frame_index: int, reading: Reading) -> SliceView:
-    if reading.is_first:
+    if not reading.applies_geometry:
         return SliceView()
     orientation = _frame_attributes(dataset, frame_index, "PlaneOrientationSequence")
     if "RECON TOMO" in _image_type_terms(dataset) and dataset.get("DetectorInformationSequence"):
@@ -344,15 +340,13 @@ def _format(dataset: Any, frames: range, reading: Reading) -> Format:
     if kind == GREY:
         kind = WINDOWED_8_BITS if has_window and header_range != (0, 255) else EIGHT_BITS
     elif _is_ct(dataset):
-        kind = FILE_RANGE if reading.is_first else CT
+        kind = FILE_RANGE if reading.ct_by_header else CT
     elif kind == FILE_RANGE and not has_window:
         kind = STORED_BITS
     return Format(kind, header_range, has_window, dataset.get("PhotometricInterpretation") == "MONOCHROME1")
 
 
-def _render_frame(
-    dataset: Any, frame_index: int, frame: np.ndarray, scales: dict[str, Scale], reading: Reading
-) -> np.ndarray:
+def _render_frame(dataset: Any, frame_index: int, frame: np.ndarray, scales: dict[str, Scale]) -> np.ndarray:
     kind = _kind(dataset)
     pixels = _pydicom().pixels
     if dataset.get("PhotometricInterpretation") == "PALETTE COLOR":
@@ -365,7 +359,7 @@ def _render_frame(
     scale = scales[CT] if CT in scales and _is_ct(dataset) else scales.get(WINDOWED_8_BITS if kind == GREY else kind)
     window = _frame_attributes(dataset, frame_index, "FrameVOILUTSequence")
     if scale is None and dataset.get("VOILUTSequence") and _window(window) is None:
-        frame, scale = _apply_voi_lut(dataset, frame.round().astype(np.int64), reading)
+        frame, scale = _apply_voi_lut(dataset, frame.round().astype(np.int64))
     elif scale is None and window.get("VOILUTFunction") == "SIGMOID" and (sigmoid_window := _window(window)):
         frame = np.tanh(
             2 * (frame - (sigmoid_window.low + sigmoid_window.high) / 2) / (sigmoid_window.high - sigmoid_window.low)
@@ -375,16 +369,13 @@ def _render_frame(
     return 255 - image if dataset.get("PhotometricInterpretation") == "MONOCHROME1" else image
 
 
-def _apply_voi_lut(dataset: Any, frame: np.ndarray, reading: Reading) -> tuple[np.ndarray, Scale]:
+def _apply_voi_lut(dataset: Any, frame: np.ndarray) -> tuple[np.ndarray, Scale]:
     """Apply the first VOI LUT (PS3.3 C.11.2.1.1) to integers, and return the result and the range of the entries.
 
     pydicom indexes an 8-bit table with 8 bits, and so wraps around after 256 entries.
     """
     item = dataset.VOILUTSequence[0]
     count, first, bits = item.LUTDescriptor
-    if reading.is_first:
-        return _pydicom().pixels.apply_voi(frame, dataset), Scale(0, 2**bits - 1)
-
     count = count % 2**16 or 2**16
     if first >= 2**15 and dataset.get("PixelRepresentation"):
         first -= 2**16

@@ -38,7 +38,7 @@ class Volume(NamedTuple):
         is_series: whether the file has more volumes than this one.
         view: the plane and pixel aspect ratio of `slices`, which are already reoriented.
         image_type: as in `degan.data.folder.reading`.
-        is_revised: whether version 1 of the decoding rules gives different slices.
+        is_transformed: whether the slices differ from the plain axial ones.
         has_alpha: whether the file has a fourth colour channel, which `slices` lacks.
     """
 
@@ -47,7 +47,7 @@ class Volume(NamedTuple):
     is_series: bool
     view: SliceView
     image_type: str
-    is_revised: bool
+    is_transformed: bool
     has_alpha: bool
 
 
@@ -58,14 +58,16 @@ def read(path: Path, reading: Reading = DEFAULT) -> Volume:
         raise ValueError("it holds no volume")
     stored = np.atleast_3d(image.dataobj[(...,) + (0,) * (len(image.shape) - 3)])
 
-    v1_slices = _version_1_slices(stored, image.affine)
-    slices, view = (v1_slices, SliceView()) if reading.is_first else _slices(stored, image.affine, reading.plane)
+    plain = _axial_slices(stored, image.affine)
+    slices, view = _slices(stored, image.affine, reading.plane) if reading.applies_geometry else (plain, SliceView())
     # Both are views of one array.
-    is_revised = view.aspect != 1 or slices.__array_interface__ != v1_slices.__array_interface__
+    is_transformed = view.aspect != 1 or slices.__array_interface__ != plain.__array_interface__
     is_mask = int(image.header["intent_code"]) in _LABEL_INTENTS
     image_type = MASK if is_mask else SECTION if len(slices) > 1 else ACQUIRED
     is_series = any(length > 1 for length in image.shape[3:])
-    return Volume(*_to_finite_real(slices), is_series, view, image_type, is_revised, "A" in (stored.dtype.names or ()))
+    return Volume(
+        *_to_finite_real(slices), is_series, view, image_type, is_transformed, "A" in (stored.dtype.names or ())
+    )
 
 
 def images(
@@ -80,7 +82,7 @@ def images(
 
 
 def scan(request: ScanRequest) -> ImageMetadata:
-    slices, kind, is_series, view, image_type, is_revised, has_alpha = read(request.path, request.reading)
+    slices, kind, is_series, view, image_type, is_transformed, has_alpha = read(request.path, request.reading)
     blank = tuple(number for number, one in enumerate(slices) if one.min() == one.max())
     values = ValueRange(float(slices.min()), float(slices.max()), len(blank) == len(slices))
     size = view.size(slices.shape[2], slices.shape[1])
@@ -89,7 +91,7 @@ def scan(request: ScanRequest) -> ImageMetadata:
     pixels = "" if values.is_constant else sha256_of([slices])[:16]
     losses = (EXTRA_CHANNEL,) if has_alpha else ()
     return msgspec.structs.replace(
-        metadata, image_type=image_type, planes=planes, is_revised=is_revised, pixels=pixels, losses=losses
+        metadata, image_type=image_type, planes=planes, is_transformed=is_transformed, pixels=pixels, losses=losses
     )
 
 
@@ -128,8 +130,8 @@ def _slices(values: np.ndarray, affine: np.ndarray, plane: str | None) -> tuple[
     return slices[::-1] if is_reversed else slices, SliceView(view.plane, aspect=view.aspect)
 
 
-def _version_1_slices(values: np.ndarray, affine: np.ndarray) -> np.ndarray:
-    """Slice by version 1 of the decoding rules: axially, but a single slice as stored."""
+def _axial_slices(values: np.ndarray, affine: np.ndarray) -> np.ndarray:
+    """Slice axially in nibabel's canonical orientation; a single slice stays as it is stored."""
     if values.shape[2] > 1 or values.shape[:2] == (1, 1):
         values = _nibabel().apply_orientation(values, _nibabel().io_orientation(affine))[::-1, ::-1]
     return values.transpose(2, 1, 0)

@@ -1,4 +1,4 @@
-"""A layout with two readings names both, skipped files are counted, and a stored run keeps its reading."""
+"""A layout with two readings names both, and skipped files are counted."""
 
 from __future__ import annotations
 
@@ -8,17 +8,14 @@ import struct
 import zipfile
 import zlib
 
-import msgspec
 import pytest
 from PIL import Image
 
 from degan.data.folder import tree
 from degan.data.folder.census import census
-from degan.data.history import Rules
-from degan.datasets import dataset, load, prepare
+from degan.datasets import load
 from degan.errors import DataError
 from tests.degan.data.test_archives import pets, png, refused, samples
-from tests.degan.data.test_guesses import stored
 from tests.support.archives import write_folder, write_parquet, write_tar, write_webdataset, write_zip
 from tests.support.pictures import folder_of, found_in
 
@@ -233,22 +230,3 @@ def test_a_folder_inside_an_archive(root, name, write):
 def test_the_advice_for_a_copied_file_works(root):
     sizes(write_parquet(root / "a.parquet", pets(range(8)), compression="lz4"), "compression='none'")
     sizes(write_parquet(root / "b.parquet", pets(range(8)), compression="none"))
-
-
-@pytest.mark.parametrize(
-    ("write", "classes", "trained"),
-    [
-        (shard_folders, ("00000", "01000"), 3),
-        (partial_splits, ("cät", "dog", "eel"), 10),
-        (previews, ("all",), 1),
-        (parquet_list, ("images",), 4),
-        (heic, ("a",), 1),
-    ],
-)
-def test_a_stored_run_keeps_its_reading(root, write, classes, trained):
-    history = msgspec.to_builtins(dataset(folder_of(write(root))).history) | {"version": Rules.CHECKED, "entries": []}
-    data = stored(root, {"w0/samples.json": history, "w0/data.json": {"data": "folder"}})
-    found = prepare(data)
-    assert (found.classes, sum(found.train)) == (classes, trained)
-    assert ("before degan read HEIC" in " ".join(found.warnings)) == (write is heic)
-    assert set(load(data, 4, "train").origins) < set(census(root, (), data, data).origins)

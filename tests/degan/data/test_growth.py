@@ -14,7 +14,6 @@ from safetensors.torch import load_file
 import degan.settings
 from degan import user_code
 from degan.assemble import build_setup
-from degan.data.folder.reading import UNCHECKED
 from degan.datasets import load
 from degan.errors import UsageError
 from degan.storage.artifacts.rebuilding import load_settings
@@ -58,10 +57,10 @@ class Site:
             code = main(["0", *given, "--resume", "latest"])
         return code, self._capsys.readouterr().err
 
-    def as_earlier_release(self):
+    def as_unchecked(self):
         """Mark the run as begun before `degan.data.readiness` existed."""
         file = self.run / "w0/samples.json"
-        file.write_text(json.dumps(json.loads(file.read_text()) | {"reading": UNCHECKED}))
+        file.write_text(json.dumps(json.loads(file.read_text()) | {"is_checked": False}))
 
     def parts(self):
         return [set(labels_of(load_settings(self.run).data, part)) for part in ("train", "test")]
@@ -138,7 +137,7 @@ def test_other_data_is_refused_with_the_way_to_keep_the_weights(site, change):
 
 
 @pytest.mark.parametrize("has_grown", [False, True])
-def test_a_run_of_the_first_release_keeps_its_reading(site, has_grown):
+def test_a_run_without_a_history_keeps_its_samples(site, has_grown):
     """It took the folders for the classes, and masks for images."""
     save(site.root / "a" / "0_mask.png", noise(50))
     with pytest.MonkeyPatch.context() as patch:

@@ -13,8 +13,7 @@ import pytest
 import degan.settings
 from degan.data.folder import patterns
 from degan.data.guesses import as_yaml
-from degan.data.history import Rules
-from degan.datasets import dataset, load, prepare
+from degan.datasets import load, prepare
 from degan.errors import DataError
 from degan.features.study.site import site_check
 from degan.settings.loading import for_sites
@@ -351,16 +350,6 @@ def stored(root, files):
     for name, content in files.items():
         (run / name).write_text(json.dumps(content))
     return RunData(name="folder", root=str(root), history=str(run / "w0"))
-
-
-@pytest.mark.slow
-def test_a_stored_run_keeps_the_guesses_of_its_start(root):
-    grades(root)
-    whole = dataset(folder_of(root, label_column="none"))
-    history = {key: value for key, value in msgspec.to_builtins(whole.history).items() if key != "version"}
-    record = whole.record("folder")
-    resumed = dataset(stored(root, {"w0/samples.json": history, "w0/data.json": msgspec.to_builtins(record)}))
-    assert (resumed.record("folder").digest, resumed.history.rules) == (record.digest, Rules.GUESSED)
 
 
 @pytest.mark.slow

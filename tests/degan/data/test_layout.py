@@ -8,7 +8,7 @@ import socket
 
 import pytest
 
-from degan.data.folder.released_rules import role
+from degan.data.folder.conventions import role
 from degan.datasets import load
 from degan.errors import DataError
 from tests.support.pictures import folder_of, found_in, make

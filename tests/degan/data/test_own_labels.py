@@ -13,7 +13,6 @@ import degan
 from degan import user_code
 from degan.cli import export
 from degan.data.custom import division
-from degan.data.history import Rules
 from degan.data.train_test import Past
 from degan.datasets import dataset
 from degan.errors import UsageError
@@ -217,7 +216,7 @@ def test_a_warm_start_tests_on_nothing_that_was_trained_on(role, tmp_path):
 def test_a_stored_run_with_copies_keeps_its_parts(role, tmp_path, monkeypatch):
     data = TensorDataset(INPUTS.repeat(2, 1), LABELS.repeat(2))
     with monkeypatch.context() as earlier:
-        earlier.setattr(division, "past_of", lambda data: Past(None, None, [], Rules.GUESSED))
+        earlier.setattr(division, "past_of", lambda data: Past(None, None, [], is_unrecorded=True))
         before = trained(role, data, tmp_path)
     if role == "model":
         (tmp_path / "w0" / "samples.json").unlink()

@@ -180,7 +180,7 @@ def test_a_run_of_an_earlier_release_resumes_with_its_data(tmp_path, capsys):
     code, said = site.train(4, data=KEEP_TEXT)
     assert code == 2 and "data.part_column: none" in said
 
-    site.as_earlier_release()
+    site.as_unchecked()
     code, said = site.train(4)
     assert code == 0 and "a new run leaves them out" in said and "data.part_column: none" in said
 

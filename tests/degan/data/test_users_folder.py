@@ -13,8 +13,7 @@ from PIL import Image, ImageCms
 import degan.settings
 from degan.assemble import build_setup
 from degan.data import generated
-from degan.data.history import Rules
-from degan.datasets import dataset
+from degan.datasets import dataset, load
 from degan.errors import SettingsError
 from degan.settings.schema.data import Own, RunData
 from tests.degan.data.test_holdout import listed, parts_of
@@ -59,15 +58,6 @@ def test_no_run_trains_on_the_grids_of_a_run(root, tmp_path, images, out):
         assert (found.digest, found.classes, found.warnings) == (before.digest, before.classes, before.warnings)
 
 
-def test_a_stored_run_keeps_the_grids_of_another_that_it_has_trained_on(root):
-    make(root, *CLASSES, "a/earlier/reals.png")
-    run = root / "runs/mine"
-    before = store(run, of_run(root, run), version=Rules.WITH_HEIC)
-    (root / "a/earlier/w0/checkpoints").mkdir(parents=True)
-    (root / "a/earlier/w0/data.json").touch()
-    assert digest(of_run(root, run)) == before != found_in(root).digest
-
-
 def generate(root, data, *names):
     """Write samples as `degan generate` does, with a label list beside the last one."""
     files = [save(root / name, np.full((4, 4), number, np.uint8)) for number, name in enumerate(names)]
@@ -81,7 +71,7 @@ def generate(root, data, *names):
 def test_no_run_takes_generated_samples_for_its_data(root, tmp_path, images, names):
     data = of_run(make(root, *images), tmp_path / "run")
     before = found_in(root)
-    store(tmp_path / "run", data, version=Rules.WITH_HEIC)
+    store(tmp_path / "run", data)
     generate(root, data, *names)
     for found in (found_in(root), dataset(data).record("folder")):
         assert (found.digest, found.classes) == (before.digest, before.classes)
@@ -166,16 +156,16 @@ def test_a_colour_profile_is_applied(root, image, suffix, profile, expected):
     assert any("colour profile" in one for one in found_in(root).warnings) == (profile == b"damaged")
 
 
-def test_a_stored_run_keeps_its_colours_and_its_digest(root, tmp_path):
+def test_a_stored_run_keeps_its_colours(root, tmp_path):
     data = of_run(with_profile(root, RED, "png", swapped_profile()), tmp_path / "run")
-    converted = store(tmp_path / "run", data, reading=2)
-    assert colour_of(data) == [200, 100, 0] and digest(data) != converted
+    stored = store(tmp_path / "run", data, decoding={"applies_profiles": False})
+    assert colour_of(data) == [200, 100, 0] and digest(data) == stored
 
 
-def test_an_srgb_profile_changes_nothing(root, tmp_path):
+def test_an_srgb_profile_changes_nothing(root):
     profile = ImageCms.ImageCmsProfile(ImageCms.createProfile("sRGB")).tobytes()
-    data = of_run(with_profile(root, RED, "png", profile), tmp_path / "run")
-    assert store(tmp_path / "run", data, reading=2) == digest(data)
+    source = load(RunData("folder", str(with_profile(root, RED, "png", profile))), 4, "train")
+    assert not any(b"colour profiles" in one for one in source.content())
 
 
 def test_cmyk_loses_no_channel(root):

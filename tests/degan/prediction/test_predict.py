@@ -135,7 +135,7 @@ def test_runs_without_records_say_what_they_do_not_know(predicted, tmp_path):
     assert "clipped to 0 to 4095" in predicted(run, tmp_path / "bright.tif").said
 
     (run / "w0/samples.json").unlink()
-    assert predicted(run, tiff).rows == of_tiff and "does not record" in predicted(run, ct).refusal
+    assert predicted(run, tiff).rows == of_tiff and predicted(run, ct, "--window", -1024, 3071).rows == of_ct
 
     # The folder of a study's organiser. Without a declared window, its sites have used the whole range of CT.
     (run / "w0/data.json").unlink()

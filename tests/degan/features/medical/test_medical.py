@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import json
 import shutil
 
 import nibabel
@@ -12,7 +11,6 @@ import pytest
 from pydicom import Dataset, uid
 
 from degan.data import readiness
-from degan.data.folder import reading, source
 from degan.datasets import dataset, load
 from degan.errors import DataError
 from degan.settings.schema.data import Own
@@ -20,6 +18,7 @@ from degan.storage.artifacts.rebuilding import load_settings
 from tests.degan.data.test_check import aged
 from tests.degan.data.test_formats import NIFTI, RAMP, in_both_parts, levels
 from tests.degan.data.test_growth import Site
+from tests.degan.data.test_recorded import recorded
 from tests.support.pictures import everything, folder_of, found_in, labels_of, make, save_dicom, taken
 
 # A patient, by the voxels' distances to the right, to anterior and to superior.
@@ -352,32 +351,20 @@ def test_label_maps_are_masks_whatever_their_names_and_their_folder_is_no_class(
 # --- stored runs ----------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("has_history", [True, False])
-def test_a_stored_run_reads_its_data_as_it_did(tmp_path, capsys, monkeypatch, has_history):
-    site, prone = Site(tmp_path, capsys), {"ImageOrientationPatient": [-1, 0, 0, 0, -1, 0], "PixelSpacing": [1, 2]}
-    shutil.rmtree(site.root)
+def test_a_stored_run_keeps_its_windows_and_its_plane(root):
     for part in ("train", "test"):
-        save_dicom(site.root / part / "1.dcm", UNITS, **SLICE, **SOFT, **prone)
-        save_dicom(site.root / part / "2.dcm", UNITS, **LOCALISER, **LUNG)
-        scan("sagittal", STORAGES[0]).to_filename(site.root / part / "3.nii")
-    expected = [scaled(-160, 239), scaled(-1350, 149), *SHOWN["axial"]]
-
-    with monkeypatch.context() as patch:
-        patch.setattr(source, "Reading", lambda version, plane: reading.Reading(reading.FIRST, plane))
-        assert site.train()[0] == 0
-    file = site.run / "w0/samples.json"
-    stored = {key: value for key, value in json.loads(file.read_text()).items() if key != "reading"}
-    file.write_text(json.dumps(stored)) if has_history else file.unlink()
+        save_dicom(root / part / "1.dcm", UNITS, **SLICE, **SOFT, PatientID=part)
+        save_dicom(root / part / "2.dcm", UNITS, **LOCALISER, **LUNG, PatientID=part)
+        scan("sagittal", STORAGES[0]).to_filename(root / part / "3.nii")
+    names = {"1.dcm": 1, "2.dcm": 1, "3.nii": 4}
+    samples = [(f"{part}/{name}", "all", part == "test") for part in ("train", "test") for name in names]
+    data = recorded(root, samples, frames={path: names[path.partition("/")[2]] for path, _, _ in samples})
 
     # A new run on the same files fills the cache.
-    aged(site.root)
-    assert len(shown(site.root)) == 5 and found_in(site.root).digest != stored["digests"][-1]
-    for steps in (4, 6):
-        samples = everything(load(load_settings(site.run).data, 4, "train"))
-        np.testing.assert_allclose(levels(samples)[:, 0], expected, atol=0.51)
-        code, said = site.train(steps)
-        assert code == 0 and "1 localiser" not in said and "2 localiser" in said
+    aged(root)
+    assert len(shown(root)) == 5
+    expected = [scaled(-160, 239), scaled(-1350, 149), *SHOWN["axial"]]
+    np.testing.assert_allclose(levels(everything(load(data, 4, "train")))[:, 0], expected, atol=0.51)
 
 
 @pytest.mark.slow
@@ -391,14 +378,6 @@ def test_a_new_run_keeps_its_rules_and_its_range_of_ct(tmp_path, capsys):
     assert site.train(4)[0] == 0
     samples = levels(everything(load(load_settings(site.run).data, 4, "train")))[:, 0]
     np.testing.assert_allclose(samples, [scaled(-160, 239)[::-1, ::-1], scaled(-160, 239)], atol=0.51)
-
-
-def test_data_that_all_rules_read_alike_has_one_digest(root, monkeypatch):
-    export(root, SLICE | SOFT | {"ImageOrientationPatient": [1, 0, 0, 0, 1, 0], "PixelSpacing": [0.7, 0.7]})
-    scan("axial", STORAGES[13]).to_filename(root / "a/1.nii")
-    digest = found_in(root).digest
-    monkeypatch.setattr(source, "Reading", lambda version, plane: reading.Reading(reading.FIRST, plane))
-    assert found_in(root).digest == digest
 
 
 def test_ct_in_another_unit_does_not_get_the_hounsfield_range_silently(root):
@@ -415,18 +394,15 @@ def test_ct_in_another_unit_does_not_get_the_hounsfield_range_silently(root):
     assert found_in(root).unsettled[0].startswith("2 CT files")
 
 
-@pytest.mark.parametrize("has_history", [True, False])
 @pytest.mark.slow
-def test_a_stored_run_keeps_the_hounsfield_range_of_another_unit(tmp_path, capsys, monkeypatch, has_history):
+def test_a_stored_run_keeps_the_hounsfield_range_of_another_unit(tmp_path, capsys, monkeypatch):
     site = Site(tmp_path, capsys)
     shutil.rmtree(site.root)
     in_both_parts(site.root, lambda path: save_dicom(path, UNITS, **SLICE, RescaleType="MGML"))
     with monkeypatch.context() as patch:
         patch.setattr(readiness, "check", lambda *arguments: None)
         assert site.train()[0] == 0
-    site.as_earlier_release()
-    if not has_history:
-        (site.run / "w0/samples.json").unlink()
+    site.as_unchecked()
 
     code, said = site.train(4)
     assert code == 0 and "RescaleType is not HU" in said

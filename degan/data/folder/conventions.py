@@ -1,4 +1,4 @@
-"""The rules by which degan guesses what the settings do not say. They are frozen, because existing runs depend on them.
+"""The conventional names by which degan guesses what the settings do not say.
 
 | guess | setting that replaces it |
 | --- | --- |
@@ -7,8 +7,7 @@
 | the columns of a label list | `data.file_column`, `data.label_column`, `data.part_column`, `data.group_by` |
 | whether the folders are patients, or the classes of a list | `data.label_column` |
 
-Do not add rules or words here. The callers warn of each guess and, for a new run, drop any guess that the data
-contradicts.
+Do not add rules or words here. The callers warn of each guess, and drop any guess that the data contradicts.
 """
 
 from __future__ import annotations
