@@ -80,8 +80,12 @@ class AmbiguousList(NamedTuple):
     title: str | None = None
 
 
-class Lists:
-    """The labels, patients and splits read from the label lists below a folder. This base class reads no list.
+class LabelLists:
+    """The labels, patients and splits read from the label lists below a folder.
+
+    Args:
+        left_out: receives the labels without an image, and the unused lists.
+        folders_may_win: whether a Parquet list yields to folders that have the declared classes.
 
     Attributes:
         used: the roles of each used list, by its path: "labels", "patients" or "split".
@@ -92,9 +96,14 @@ class Lists:
         unclear: the lists whose labels are not used.
         errors: the errors of all skipped lists.
         has_columns: whether the images are rows of shards, whose paths name no folders.
+
+    Raises:
+        UsageError: a list lacks what a setting requires.
     """
 
-    def __init__(self) -> None:
+    def __init__(
+        self, tree: Folder, left_out: LeftOut, data: Data, guesses: Guesses, folders_may_win: bool = True
+    ) -> None:
         self.used: dict[str, list[str]] = {}
         self.labels: dict[str, str] = {}
         self.patients: dict[str, str] = {}
@@ -105,31 +114,6 @@ class Lists:
         self.errors: list[UsageError] = []
         self.has_columns = False
 
-    def classes(self, folder: Folder) -> list[Folder]:
-        """Group the images below `folder` into one folder per label; [] if no list labels them."""
-        classes = group_by_label(folder, self.labels)
-        return [] if conventions.repeats_folders(classes, folder) else classes
-
-    def is_used(self, root: Path, path: str) -> bool:
-        """Whether a file is a used list, however `data.label_file` spells its path."""
-        return any(os.path.abspath(root / path) == os.path.abspath(root / one) for one in self.used)
-
-
-class LabelLists(Lists):
-    """Reads the label lists below a folder.
-
-    Args:
-        left_out: receives the labels without an image, and the unused lists.
-        folders_may_win: whether a Parquet list yields to folders that have the declared classes.
-
-    Raises:
-        UsageError: a list lacks what a setting requires.
-    """
-
-    def __init__(
-        self, tree: Folder, left_out: LeftOut, data: Data, guesses: Guesses, folders_may_win: bool = True
-    ) -> None:
-        super().__init__()
         self._folders_may_win = folders_may_win
         self._data = data
         self._left_out = left_out
@@ -164,6 +148,15 @@ class LabelLists(Lists):
                     f"data.{key}: {name!r} needs a label list with this column, but {tree} has none; name the list "
                     f"labels.csv, set data.label_file to it, or set data.{key}: null"
                 )
+
+    def classes(self, folder: Folder) -> list[Folder]:
+        """Group the images below `folder` into one folder per label; [] if no list labels them."""
+        classes = group_by_label(folder, self.labels)
+        return [] if conventions.repeats_folders(classes, folder) else classes
+
+    def is_used(self, root: Path, path: str) -> bool:
+        """Whether a file is a used list, however `data.label_file` spells its path."""
+        return any(os.path.abspath(root / path) == os.path.abspath(root / one) for one in self.used)
 
     def _read_list(self, place: Folder, path: str) -> None:
         try:
@@ -535,7 +528,7 @@ class LabelLists(Lists):
 
 
 def format_use(use: str, column: ListColumn) -> str:
-    """Format an entry of `Lists.used`."""
+    """Format an entry of `LabelLists.used`."""
     return f"{use} (column {shown(column.title)})"
 
 

@@ -26,7 +26,7 @@ from degan.data.dataset_summary import OUTSIDE_CLASSES, UNLISTED, LeftOut
 from degan.data.extras import BY_CODE
 from degan.data.folder import masks, tiny_imagenet
 from degan.data.folder.conventions import LABEL_HEADERS, PART_WORDS, TEST_PATTERN, TRAIN_PATTERN, WORD_BOUNDARY, roles
-from degan.data.folder.label_lists import SINGLE_CLASS, LabelLists, Lists
+from degan.data.folder.label_lists import SINGLE_CLASS, LabelLists
 from degan.data.folder.tree import Folder, ImageFile, has_file_suffix, heic_fix
 from degan.data.guesses import Guesses, as_yaml, line
 from degan.data.names import few, normal, shown
@@ -62,7 +62,7 @@ class FolderLayout:
     classes: list[Folder]
     tested: list[Folder] | None
     origin: str
-    lists: Lists
+    lists: LabelLists
     validated: list[Folder] = field(default_factory=list)
 
     @property
@@ -187,7 +187,9 @@ def as_one_class(layout: FolderLayout, meaning: str) -> FolderLayout:
 # --- lists ----------------------------------------------------------------------------------------
 
 
-def _fall_back_from_ambiguous_list(lists: Lists, tree: Folder, train: Folder, data: Data, guesses: Guesses) -> None:
+def _fall_back_from_ambiguous_list(
+    lists: LabelLists, tree: Folder, train: Folder, data: Data, guesses: Guesses
+) -> None:
     """For an ambiguous list, fall back to the class folders, or else to its first column with a conventional title.
 
     Raises:
@@ -307,7 +309,7 @@ def _train_and_test_folders(parent: Folder, is_external: bool) -> tuple[Folder, 
     return train, parts
 
 
-def _choose_test_role(tests: dict[str, Folder], classes: list[Folder], lists: Lists) -> str:
+def _choose_test_role(tests: dict[str, Folder], classes: list[Folder], lists: LabelLists) -> str:
     """Return the role of the test set: the first split whose images are sorted into classes."""
     labelled_roles = [part_role for part_role, part in tests.items() if part.filled or lists.classes(part)]
     if [folder.name for folder in classes] == [SINGLE_CLASS]:
@@ -357,7 +359,7 @@ def _find_class_root(part: Folder, part_role: str, left_out: LeftOut) -> Folder:
 # --- classes --------------------------------------------------------------------------------------
 
 
-def _find_classes(folder: Folder, lists: Lists, left_out: LeftOut, by_names: bool) -> list[Folder]:
+def _find_classes(folder: Folder, lists: LabelLists, left_out: LeftOut, by_names: bool) -> list[Folder]:
     """Return the classes: the labels of a list, or else the sub-folders with images, or else all images as one class.
 
     Args:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 
 from degan.data.dataset_summary import LeftOut
-from degan.data.folder.label_lists import MISSING, Lists
+from degan.data.folder.label_lists import MISSING, LabelLists
 from degan.data.folder.tree import Folder, skip_reason
 from degan.data.names import shown
 from degan.errors import DataError
@@ -18,7 +18,7 @@ from degan.utils import text_files
 _ANNOTATIONS = "val/val_annotations.txt"
 
 
-def apply(tree: Folder, lists: Lists, left_out: LeftOut, data: Data) -> None:
+def apply(tree: Folder, lists: LabelLists, left_out: LeftOut, data: Data) -> None:
     """Label the validation images and remove the test images, unless the user has given either a label."""
     if lists.labels or data.label_column is not None or "images" in (*data.class_names, *data.label_map):
         return
@@ -52,7 +52,7 @@ def apply(tree: Folder, lists: Lists, left_out: LeftOut, data: Data) -> None:
         _read_annotations(parts["val"], annotations, lists, left_out)
 
 
-def _read_annotations(val: Folder, path: str, lists: Lists, left_out: LeftOut) -> None:
+def _read_annotations(val: Folder, path: str, lists: LabelLists, left_out: LeftOut) -> None:
     where = f"data.root: {shown(val.root / path)}"
     with val.on_disk(path) as file:
         text = text_files.read(file, where)
