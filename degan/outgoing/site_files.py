@@ -3,7 +3,7 @@
 | file | leaves without |
 | --- | --- |
 | logs, events, `data.json`, the reason for a missing verdict | names; see `degan.outgoing.vocabulary` |
-| `samples.json` | its samples: only the rules by which the run reads its data remain |
+| `samples.json` | its samples: only the values by which the run reads its data remain |
 | checkpoints, snapshots and other tensors | the tensors of `keep_local`, and the state that may reveal them |
 
 The site keeps the originals. A checkpoint without local tensors is complete in itself, and has `SHARED_ONLY_KEY`.
@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from degan.errors import UsageError
+from degan.migrations import histories
 from degan.outgoing.vocabulary import MASK, Vocabulary
 from degan.settings import parse
 from degan.storage.runs.folder import DATA, SHARDS, STATS, VERDICT
@@ -46,7 +47,7 @@ SUMMARY_FIELDS = (
     *("data", "root", "classes", "train", "test", "valid"),
     *("channels", "sizes", "scales", "digest", "in_folds"),
 )
-HISTORY_FIELDS = ("classes", "channels", "scales", "is_first_release", "reading", "version", "formats")
+HISTORY_FIELDS = ("classes", "channels", "scales", "formats", "decoding", "is_checked")
 # No data has this digest, so a reader divides its samples as at a first start.
 NO_SAMPLES = {"digests": [MASK], "entries": []}
 # In `optimiser.safetensors`: the state of the local tensors' optimiser, of the user's optimiser, of what a script
@@ -165,7 +166,7 @@ class SiteFiles:
         if name.name == VERDICT:
             return _as_json(json.loads(path.read_bytes(), object_hook=self._without_reasons))
         if name.name == HISTORY:
-            history = json.loads(path.read_bytes())
+            history = json.loads(histories.upgrade(path))
             return _as_json({key: history[key] for key in HISTORY_FIELDS if key in history} | NO_SAMPLES)
         if name.suffix == ".safetensors" and (patterns := self._local_patterns(name)):
             return _without_tensors(path, [*patterns, *OWN_STATE] if name.stem == "optimiser" else patterns)

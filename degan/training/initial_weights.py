@@ -21,8 +21,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 
 from degan import user_code
-from degan.compat import unrecorded_runs
-from degan.data.history import run_of
+from degan.data.history import last_digest, run_of
 from degan.data.names import few
 from degan.errors import UsageError
 from degan.settings.schema.data import RunData
@@ -204,7 +203,7 @@ def _check_by_position(
     ]
     has_moved = any(label not in (None, index) for index, label in enumerate(labels))
     # A resumed run takes its weights from its own checkpoint.
-    if has_moved and unrecorded_runs.first_release_info(settings.data) is None:
+    if has_moved and last_digest(settings.data) is None:
         order = [*old_names, *(name for name, label in zip(names, labels, strict=True) if label is None)]
         raise UsageError(
             f"init_from: that run has the classes {few(old_names)}, and this one {few(names)}; degan cannot tell which "

@@ -9,9 +9,9 @@ MUTANTS = (
     Mutant(
         "archives: a stored run is listed by new rules",
         "degan/data/folder/source.py",
-        "formats, left_out, data, rules,",
-        "formats, left_out, data, Rules.CURRENT,",
-        READINGS + "test_a_stored_run_keeps_its_reading",
+        "recorded.read if is_bound else listing.read",
+        "listing.read",
+        "tests/degan/data/test_recorded.py::test_a_run_keeps_what_it_has_recorded",
     ),
     Mutant(
         "archives: partial-test is trained on",

@@ -17,7 +17,7 @@ import re
 import unicodedata
 from collections.abc import Sequence
 
-from degan.data.folder.released_rules import role
+from degan.data.folder.conventions import role
 
 _PUNCTUATION = " _-.,+&'()"
 _MAX_BYTES = 120

@@ -25,6 +25,7 @@ from degan.data.history import read_summary
 from degan.data.preprocessing import Preprocessing
 from degan.data.units import Units
 from degan.errors import DataError, SettingsError, UsageError
+from degan.migrations import decodings
 from degan.models.custom import trial_samples
 from degan.models.endings import without_corrections
 from degan.models.evaluating import on_original_device, preserve_state
@@ -162,7 +163,7 @@ def from_metadata(metadata: Mapping[str, str], file: Path) -> Description:
         fields = msgspec.json.decode(metadata[KEY], type=dict[str, Any])
         if fields.get("format") != FORMAT:
             raise UsageError(f"{file} has a description of another version of degan; upgrade, or export it again")
-        description = msgspec.convert(fields, Description)
+        description = msgspec.convert(decodings.upgrade(fields), Description)
         description.experiment()
         return _with_formats(description) if "formats" not in fields["preprocessing"] else description
     except (msgspec.MsgspecError, RecursionError, SettingsError) as error:

@@ -13,7 +13,6 @@ from degan.data.dataset_summary import LeftOut
 from degan.data.folder import layout
 from degan.data.folder.tree import Folder, ImageFile
 from degan.data.guesses import Guesses
-from degan.data.history import Rules
 from degan.settings.schema.data import Data
 from degan.storage.artifacts.class_names import safe_folder_names
 
@@ -88,4 +87,4 @@ def test_any_names_become_distinct_folders_that_are_read_as_classes(names):
     root = Path("root")
     inner = [Folder(root, name, name, [ImageFile(f"{name}/0.png", name.encode(), 0, 0, 0, 0, 0)]) for name in folders]
     tree = Folder(root, "", "", folders=inner)
-    assert layout.find(tree, LeftOut(), Data(name="folder"), Rules.CURRENT, Guesses()).names == folders
+    assert layout.find(tree, LeftOut(), Data(name="folder"), Guesses()).names == folders
