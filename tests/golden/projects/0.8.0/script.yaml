@@ -1,0 +1,3 @@
+name: script
+peers: 2
+run: {log_every: 2}
