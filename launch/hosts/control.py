@@ -116,8 +116,7 @@ class RemoteRun:
         """After `poll`; see `launch.status.newcomers.records`."""
         for place in (place for place in self.active if place.live):
             with contextlib.suppress(ConnectionLostError, UsageError):
-                if "lists_newcomers" in place.host.ask("describe"):
-                    return list(place.ask("newcomers")["newcomers"])
+                return list(place.ask("newcomers")["newcomers"])
         return []
 
     def ask_to_stop(self) -> bool:

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from degan.errors import UsageError, is_out_of_space
+from degan.migrations.hosts import known_options
 from degan.settings import yaml_text
 from degan.storage.runs.folder import DIRECTORY, METRICS, MOVED, OUT, SETTINGS, worker_folders
 from degan.storage.runs.lines import read_object
@@ -46,9 +47,7 @@ class RunCopy:
     def poll(self, place: Place) -> dict[str, Any]:
         """Returns the result of `agent.look`. A failed write is not fatal: the hosts have the originals."""
         known = self._known.setdefault(place.folder, {})
-        request = {}
-        if place.host.gives_real_images and "withholds_names" in place.host.ask("describe"):
-            request = {"real_images": True}
+        request = known_options(place.host.ask, "look", {"real_images": True} if place.host.gives_real_images else {})
         response = place.ask("look", workers=place.workers, known=known, **request)
         for name, chunk in response["news"].items():
             data = base64.b64decode(chunk["data"])
@@ -79,10 +78,7 @@ class RunCopy:
         return not all((self.run / name).exists() for name in place.ask("newest")["checkpoints"])
 
     def fetch(self, place: Place, is_backup: bool = False) -> None:
-        request = {}
-        # A stopped run may have an older agent, which sends all files.
-        if is_backup or "resumes_anywhere" in place.host.ask("describe"):
-            request = {"known": export.stamps(self.run), "is_backup": is_backup}
+        request = known_options(place.host.ask, "pack", {"known": export.stamps(self.run), "is_backup": is_backup})
         try:
             with tempfile.TemporaryDirectory(prefix=".fetch-", dir=self.run) as folder:
                 part = Path(folder)

@@ -20,6 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from degan.errors import UsageError
+from launch import package
 from launch.hosts.reach import PORT, TIMEOUT_S, candidates, on_all
 from launch.hosts.ssh import ConnectionLostError, Host
 from peers.doctor.link import Link, measure_rate
@@ -119,8 +120,8 @@ def measure(workers: Sequence[Host]) -> tuple[dict[str, Link], list[str]]:
 
     def start(host: Host) -> dict[str, Any]:
         info = ask(host, "describe")
-        if info and "measures_links" not in info:
-            problems[host.target] = f"{host.target} has an older degan; install this one"
+        if info and info["degan"] != package.version():
+            problems[host.target] = f"{host.target} has degan {info['degan']}; install {package.version()} there"
         return info | ask(host, "listen", token=tokens[host.target], port=host.port)
 
     def round_trips(host: Host) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from degan.errors import DiskFullError, UsageError, is_out_of_space
+from degan.migrations.hosts import owner_of
 from degan.storage.runs.lines import read_object
 from degan.utils.atomic import write_atomically
 from degan.utils.command_names import program
@@ -27,7 +28,7 @@ KEYS = ("folder", "workers", "is_ended", "url", "words", "code", "resume")
 
 @dataclass(eq=False)
 class Place:
-    """A run's folder on a host. Up to degan 0.4.0 only `folder` and `workers` were recorded.
+    """A run's folder on a host.
 
     Attributes:
         workers: those whose files there belong to the run; empty once it has continued without this host.
@@ -80,20 +81,12 @@ class Owner(NamedTuple):
         status = run.stat()
         return cls(str(run.resolve()), f"{socket.gethostname()}:{status.st_dev}", status.st_ino)
 
-    @classmethod
-    def recorded(cls, record: dict[str, Any]) -> Owner:
-        """Up to degan 0.5.0, only the command that resumes the run has named it. Raises as a damaged record does."""
-        if "owner" in record:
-            return cls(*record["owner"])
-        directory, *words = record["resume"]
-        return cls(str(Path(directory, words[words.index("hosts") + 1]).resolve()))
-
 
 def original_of(run: Path) -> Path | None:
     """The run folder of which this one is a copy, if the hosts' folders belong to that one."""
     with contextlib.suppress(OSError, LookupError, TypeError, ValueError):
         records = list(read_object(run / FILE).values())
-        owner, here = Owner.recorded(records[0]), Owner.of(run)
+        owner, here = Owner(*owner_of(records[0])), Owner.of(run)
         if owner[1:] == here[1:]:
             return None
         # The original may have been renamed, and the copy may have taken its name.

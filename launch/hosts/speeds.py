@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from degan.errors import UsageError
-from launch import processes
+from launch import package, processes
 from launch.hosts.reach import on_all
 from launch.hosts.ssh import ConnectionLostError, Host
 
@@ -31,8 +31,8 @@ def measure_speeds(workers: Sequence[Host], device: str) -> list[float]:
     counts = Counter(host.target for host in workers)
 
     def step_s(host: Host) -> float:
-        if "times_steps" not in host.ask("describe"):
-            raise UsageError(f"{host.target} has an older degan; install this one")
+        if (installed := host.ask("describe")["degan"]) != package.version():
+            raise UsageError(f"{host.target} has degan {installed}; install {package.version()} there")
         try:
             return float(host.ask("time_step", device=device, workers=counts[host.target])["step_s"])
         finally:

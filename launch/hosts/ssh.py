@@ -124,7 +124,6 @@ class Host:
         problem: Exception | None = None
         try:
             with self._lock:
-                # A stopped run may have an older agent, which does not know this option.
                 request |= {"real_images": True} if self.gives_real_images else {}
                 self._send(do="pack", folder=folder, **request)
                 frames = self._frames()
@@ -291,8 +290,5 @@ class Host:
         is_ssh_error = agent.returncode == SSH_FAILED
         if not is_ssh_error and any(phrase in why for phrase in ("No module named", "not found", "No such file")):
             why = f"{self.python} has no degan there ({why}); install it, or choose another --python"
-        if "JSONDecodeError" in why:
-            # An agent that predates the framing tries to parse the shell command line as a request.
-            why = f"{self.python} has an older degan there; install {package.version()}, the version on this machine"
         fixes = [fix.format(target=self.target) for phrase, fix in FIXES.items() if is_ssh_error and phrase in why]
         return "; ".join([why, *fixes])

@@ -88,14 +88,6 @@ def test_other_packages_with_the_names_of_ours(shells):
     assert host.ask("describe")["redis"] is not None
 
 
-def test_the_agent_of_an_earlier_version(shells):
-    path = shells.folder / "old" / "launch" / "hosts" / "agent.py"
-    path.parent.mkdir(parents=True)
-    path.write_text("import json, sys\nfor line in sys.stdin:\n    json.loads(line)\n")
-    with pytest.raises(ConnectionLostError, match="older degan"):
-        shells.host(python_path=shells.folder / "old").ask("describe")
-
-
 def test_code_that_comes_along_through_a_noisy_shell(shells):
     host = shells.host(text=NOISY, python_path="/nowhere", brings_code=True)
     assert "degan" in host.ask("describe")
