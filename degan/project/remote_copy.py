@@ -21,6 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from degan.errors import UsageError
+from degan.migrations import working_folders
 from degan.parsing.syntax_trees import SUFFIX
 from degan.settings.loading import FILE
 from degan.settings.schema.experiment import Experiment
@@ -29,8 +30,6 @@ from degan.utils.import_names import importing_from
 
 # The copy's folder within that of a host, a job or a run.
 FOLDER = "project"
-# On a host, in a run that an earlier release began, files/w0 is the working directory of worker 0's script.
-EARLIER_FILES = "files"
 LAYOUT = ".degan-project.json"
 # Lists the files that `write` has written, unlike those that the script has.
 RECORD = ".degan-copy.json"
@@ -130,10 +129,9 @@ def edited(folder: Path, project: Path) -> list[str]:
 
 
 def _written(folder: Path) -> dict[str, str]:
-    """The digest of each file of a copy; "" in the record of 0.4.0."""
+    """The digest of each file of a copy; "" if it is unknown."""
     path = folder / RECORD
-    record = json.loads(path.read_bytes()) if path.is_file() else {}
-    return record if isinstance(record, dict) else dict.fromkeys(record, "")
+    return working_folders.copy_digests(json.loads(path.read_bytes())) if path.is_file() else {}
 
 
 def _digest(content: bytes) -> str:
@@ -272,7 +270,7 @@ def enter(file: str, run: Path, settings: Experiment) -> tuple[str, Experiment] 
     # A Slurm job has its copy in the run folder already, and needs the links to find its data from there.
     is_in_run = folder == copy.resolve()
     works_inside = layout.works_inside and not is_in_run
-    if not works_inside and (not layout.links_start or start.parent == folder.parent / EARLIER_FILES):
+    if not works_inside and (not layout.links_start or start in working_folders.on_host(folder.parent).values()):
         return None
     try:
         if not is_in_run:

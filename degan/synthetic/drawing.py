@@ -19,8 +19,7 @@ from degan.settings import Experiment
 from degan.storage.artifacts.class_names import safe_folder_names
 from degan.storage.artifacts.description import Description
 from degan.storage.artifacts.rebuilding import run_generator
-from degan.storage.runs import named_classes
-from degan.storage.runs.folder import METRICS
+from degan.storage.runs.folder import METRICS, recorded_classes
 from degan.storage.runs.likeness import summary
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.model_names import Name
@@ -236,7 +235,7 @@ def _units_caveat(described: Description) -> str:
 
 def _class_names(run: Path, home: Path, saved: Saved) -> tuple[str, ...]:
     """Return the class names from the run's records or an export, without reading data; else the indices."""
-    names = named_classes.from_records(run, home, saved.classes) if run.is_dir() else saved.class_names
+    names = recorded_classes(run, home, saved.classes) if run.is_dir() else saved.class_names
     return tuple(map(shown, names)) or tuple(map(str, range(saved.classes)))
 
 

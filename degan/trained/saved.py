@@ -29,10 +29,11 @@ from degan.storage.artifacts.description import Description, TrainingOrigin
 from degan.storage.artifacts.learner_state import strip_prefix
 from degan.storage.artifacts.rebuilding import load_export, load_settings, load_student, rebuild, run_generator
 from degan.storage.artifacts.steps import read_step
-from degan.storage.runs import choice, model_names, named_classes, polled, strays
-from degan.storage.runs.folder import DATA, RUINED_KEY
+from degan.storage.runs import choice, model_names, polled, strays
+from degan.storage.runs.folder import DATA, RUINED_KEY, recorded_classes
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.model_names import Name
+from degan.storage.runs.named_classes import CLASS_NAMES
 from degan.storage.runs.records import planned_steps
 from degan.trained import describing
 from degan.training import device_memory
@@ -53,7 +54,7 @@ class Saved:
         network: the generator's EMA, or the classifier; in evaluation mode, on the CPU.
         sample_shape: the shape of one sample: (C, H, W) or (2,); for ratings, (users, films).
         classes: the network's number of classes; 1 for a generator that is not conditional.
-        data_digest, data_summary: identify the training data; None in a checkpoint of an earlier version.
+        data_digest, data_summary: identify the training data; None if the checkpoint does not.
         class_names: in label order; empty for a network without classes, or if the run does not record them.
         name: the requested model name; None for the newest checkpoint.
         chosen: for a personal model, the candidate that was selected.
@@ -210,7 +211,7 @@ class Saved:
             sample_shape=mixture.sample_shape,
             classes=classes or 1,
             data_digest=read_object(worker_dir / DATA).get("digest"),
-            class_names=tuple(named_classes.from_records(run, worker_dir, classes)),
+            class_names=recorded_classes(run, worker_dir, classes),
             mixture=mixture,
         )
 
@@ -269,7 +270,7 @@ class Saved:
             classes,
             data_digest=values.get("data_digest"),
             data_summary=values.get("data_summary"),
-            class_names=named_classes.from_checkpoint(values, checkpoint.home),
+            class_names=tuple(values.get(CLASS_NAMES, ())),
         )
 
     @classmethod

@@ -77,10 +77,10 @@ MUTANTS = (
     ),
     Mutant(
         "a released checkpoint takes any rates",
-        "degan/storage/artifacts/checkpoints.py",
-        "stored_in(checkpoint.home.parent, current)",
-        "undigested(current)",
-        f"{UNDIGESTED}::test_only_a_released_checkpoint_has_the_value_of_its_folder",
+        "degan/migrations/checkpoints.py",
+        '"agreed": agreed | rates, "has_rates": True',
+        '"unrecorded": RATES',
+        "tests/degan/migrations/test_checkpoints.py::test_a_checkpoint_without_rates_has_those_of_its_folder",
     ),
     Mutant(
         "a result with other rates counts",

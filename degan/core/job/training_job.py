@@ -148,7 +148,7 @@ class TrainingJob:
 
 
 def _is_ruined(checkpoint: Checkpoint, site: Site) -> bool:
-    """Earlier releases mark no checkpoint. A buffer that the model is built with may legitimately have a NaN."""
+    """Whether it is marked as ruined, or has a NaN. A buffer that the model is built with may legitimately have one."""
     tensors = checkpoint.model.items()
     with_nan = [name for name, one in tensors if one.is_floating_point() and one.isnan().any()]
     built = site.workload.learner.live_tensors() if with_nan else {}

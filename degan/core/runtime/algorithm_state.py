@@ -1,8 +1,7 @@
 """The state of an algorithm in a checkpoint: its public arrays and numbers, restored exactly.
 
 `own.NAME` holds the values of an attribute. `own._forms` is JSON with the metadata that a tensor does not keep: whether
-the value was a Python number, a numpy scalar or an array, its dtype, shape and memory order. A checkpoint without
-`own._forms` comes from an earlier degan version; in that case a number is restored with the type that `start` gives it.
+the value was a Python number, a numpy scalar or an array, its dtype, shape and memory order.
 
 An array that `start` created and that was never replaced is filled in place, so views of it stay valid.
 """
@@ -17,6 +16,7 @@ import msgspec
 import numpy as np
 
 from degan.errors import UsageError
+from degan.migrations import algorithm_state
 
 PREFIX = "own."
 FORMS_KEY = f"{PREFIX}_forms"
@@ -119,7 +119,8 @@ class AlgorithmState:
     def restore(self, saved: Mapping[str, np.ndarray]) -> None:
         """Restore the result of `saved`, ignoring other arrays. Call it after `start` and `note_start`."""
         if FORMS_KEY not in saved:
-            return self._restore_without_forms(saved)
+            self._attributes.update(algorithm_state.attributes(saved, self._attributes))
+            return
         for name, form in msgspec.json.decode(saved[FORMS_KEY].tobytes(), type=dict[str, AttributeForm]).items():
             if form.kind == "deleted":
                 self._attributes.pop(name, None)
@@ -130,19 +131,6 @@ class AlgorithmState:
                 if MASK_PREFIX + name in saved:
                     value = np.ma.masked_array(value, saved[MASK_PREFIX + name].reshape(form.shape).copy())
                 self._attributes[name] = _restore_into(self._attributes.get(name), value, form)
-        return None
-
-    def _restore_without_forms(self, saved: Mapping[str, np.ndarray]) -> None:
-        for key, array in saved.items():
-            if key.startswith(PREFIX):
-                name = key.removeprefix(PREFIX)
-                initial: Any = self._attributes.get(name)
-                if not isinstance(initial, int | float | np.generic) or array.size != 1:
-                    self._attributes[name] = array.copy()
-                elif np.asarray(initial).dtype.kind == array.dtype.kind:
-                    self._attributes[name] = type(initial)(array.item())
-                else:
-                    self._attributes[name] = array.item()
 
 
 def encode_forms(forms: Mapping[str, AttributeForm]) -> dict[str, np.ndarray]:

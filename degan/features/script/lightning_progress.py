@@ -13,12 +13,12 @@ from typing import Any
 import torch
 
 from degan import user_code
-from degan.compat import lightning_state
 from degan.features.script.lightning_callbacks import MONITORS, SWA, Callbacks, is_a, is_overridden, shift
 from degan.features.script.live_objects import instances, loaded_class
 from degan.features.script.samplers import BatchOrder
 from degan.features.script.schedules import step_quietly
 from degan.features.script.tensors import Tensors
+from degan.migrations import lightning_state
 
 PACKAGES = "lightning.pytorch", "pytorch_lightning"
 

@@ -61,7 +61,7 @@ class StopScript(SystemExit):
 
 
 class LoopState(NamedTuple):
-    """What a checkpoint says about the script's loop. The defaults describe a checkpoint of an earlier release.
+    """What a checkpoint says about the script's loop. The defaults stand for what it does not say.
 
     Attributes:
         first, steps: as in `Iterations`.
@@ -81,7 +81,7 @@ class LoopState(NamedTuple):
 
     @classmethod
     def of_checkpoint(cls, values: dict[str, Any]) -> LoopState:
-        return cls(**values.get("loop", {"done": values.get("passes", 0)}))
+        return cls(**values.get("loop", {}))
 
 
 class ScriptSite:

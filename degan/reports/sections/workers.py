@@ -70,7 +70,7 @@ def _time(run: Run) -> Table | None:
     """How each worker's wall time divides, and its main causes of waiting."""
     labels = Labels.of(run.experiment)
     rows: list[Row] = []
-    # Up to degan 0.5.0, saving has counted as evaluation.
+    # Records without this entry may count saving as evaluation.
     has_saving = any("saving" in facts.time_shares(worker) for worker in run.workers.values())
     entries = [entry for entry in WORK if has_saving or entry != "saving"]
     for number, worker in run.workers.items():

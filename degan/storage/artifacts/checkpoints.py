@@ -23,7 +23,7 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent import futures
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -33,10 +33,10 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 
-from degan.compat.checkpoint_format_1 import OUTDATED, upgrade
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.history import History
 from degan.errors import DamagedError, UsageError
+from degan.migrations.checkpoints import FORMATS, current_tensors, upgraded
 from degan.settings.forks import may_fork_change
 from degan.settings.loading import ONLY_WHEN_SET
 from degan.settings.security import LEGACY_STUDY_PREFIX
@@ -46,7 +46,7 @@ from degan.storage.runs.disk import Disk, in_blocks
 from degan.storage.runs.folder import INTERIM_KEY, REGROUPED
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.named_classes import CLASS_NAMES, as_metadata
-from degan.storage.runs.provenance import stored_in, undigested
+from degan.storage.runs.provenance import undigested
 from degan.storage.runs.ranking import Rank
 from degan.training.frozen import digest_of, frozen_parameters
 from degan.training.names import CLASSIFIER
@@ -84,7 +84,7 @@ class Checkpoint:
         agreed: the settings of its experiment (`config.agreed`).
         frozen: the parameters that `model` omits, if they are to be saved separately; `values` has their digest.
         home: the worker's folder; set only if the checkpoint was read from disk.
-        has_rates: whether `agreed` covers `degan.storage.runs.provenance.undigested`; not up to degan 0.4.0.
+        unrecorded: the settings that `agreed` does not cover, so that a resume accepts any value.
         is_regrouped: whether workers have left the run or changed their numbers since.
     """
 
@@ -95,7 +95,7 @@ class Checkpoint:
     agreed: dict[str, Any]
     frozen: dict[str, torch.Tensor] = field(default_factory=dict)
     home: Path | None = None
-    has_rates: bool = True
+    unrecorded: Sequence[str] = ()
     is_regrouped: bool = False
 
     @property
@@ -292,7 +292,7 @@ class Checkpoints:
             "step": checkpoint.step,
             "files": {},
             "agreed": checkpoint.agreed,
-            "has_rates": checkpoint.has_rates,
+            "has_rates": True,
             "values": json.loads(json.dumps(checkpoint.values)),
         }
 
@@ -436,15 +436,15 @@ def read_manifest(folder: Path, skips_large: bool = False) -> dict[str, Any]:
     """
     try:
         manifest = json.loads((folder / MANIFEST).read_text(encoding="utf-8"))
-        if manifest["format"] not in (1, FORMAT):
-            raise DamagedError(f"{folder}: checkpoint format {manifest['format']}, this degan reads 1 and {FORMAT}")
+        if manifest["format"] not in FORMATS:
+            raise DamagedError(f"{folder}: checkpoint format {manifest['format']}, this degan reads up to {FORMAT}")
         if manifest["sum"] != _manifest_checksum(manifest):
             raise DamagedError(f"{folder / MANIFEST} is damaged: its checksum does not match")
         for name in (MODEL, OPTIMISER):
             is_checked = not skips_large or is_quick_to_hash(folder / name)
             if is_checked and sha256_of_file(folder / name) != manifest["files"][name]:
                 raise DamagedError(f"{folder / name} is damaged: its sha256 does not match the manifest")
-        return manifest if manifest["format"] == FORMAT else upgrade(manifest)
+        return upgraded(manifest, folder)
     except PermissionError as error:
         raise _unreadable_error(error) from None
     except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
@@ -458,15 +458,14 @@ def read(folder: Path) -> Checkpoint:
         model, optimiser = load_file(folder / MODEL), load_file(folder / OPTIMISER)
     except (OSError, SafetensorError) as error:
         raise DamagedError(f"{folder} is not a complete checkpoint ({error})") from None
-    optimiser = {name: tensor for name, tensor in optimiser.items() if name not in manifest.get(OUTDATED, ())}
     return Checkpoint(
         int(manifest["step"]),
         model,
-        optimiser,
+        current_tensors(manifest, optimiser),
         manifest["values"],
         manifest["agreed"],
         home=folder.parent.parent,
-        has_rates=bool(manifest.get("has_rates")),
+        unrecorded=manifest.get("unrecorded", ()),
         is_regrouped=(folder / REGROUPED).exists(),
     )
 
@@ -492,8 +491,7 @@ def check_same_experiment(checkpoint: Checkpoint, agreed: dict[str, Any], where:
     ignored += ("name",) if agreed.get("privacy.epsilon") else ()
     current = {key: value for key, value in json.loads(json.dumps(agreed)).items() if not key.startswith(ignored)}
     stored = {key: value for key, value in checkpoint.agreed.items() if not key.startswith(ignored)}
-    if not checkpoint.has_rates and checkpoint.home is not None:
-        stored |= stored_in(checkpoint.home.parent, current)
+    stored |= {key: current[key] for key in checkpoint.unrecorded if key in current}
     only_when_set = ONLY_WHEN_SET.keys() | undigested(current).keys()
     for key in sorted(current.keys() | stored.keys()):
         if current.get(key) != stored.get(key) and (key in stored or current[key] or key in only_when_set):
@@ -521,7 +519,7 @@ def check_same_data(
     """Refuse a checkpoint of other data: one curve would mix two datasets. Data that has only grown is accepted.
 
     Args:
-        log: called if the checkpoint is too old to identify its data, or if the data has grown.
+        log: called if the checkpoint does not identify its data, or if the data has grown.
         history, changes: as in `degan.data.data_set.DataSet`.
         unit: `Experiment.unit`, for messages.
 

@@ -25,11 +25,11 @@ from degan.data.history import read_summary
 from degan.data.preprocessing import Preprocessing
 from degan.data.units import Units
 from degan.errors import DataError, SettingsError, UsageError
+from degan.migrations import exports
 from degan.models.custom import trial_samples
 from degan.models.endings import without_corrections
 from degan.models.evaluating import on_original_device, preserve_state
 from degan.settings import Experiment
-from degan.settings.schema.data import Own
 from degan.settings.schema.models import AnyOwn
 from degan.storage.runs import class_gain, named_classes
 from degan.storage.runs.model_names import Name
@@ -72,7 +72,7 @@ class TrainingOrigin(msgspec.Struct, frozen=True):
         is_alone: whether the model was trained on this worker's data only.
         unseen: the classes of which no worker behind the model has training samples, as far as the run folder shows.
         untrained: the `keep_local` patterns in a study organiser's model, in which these tensors are untrained.
-        unit: the unit of `privacy.epsilon`; unset without one, and in an export of an earlier release.
+        unit: the unit of `privacy.epsilon`; unset without one, and if the export does not state it.
     """
 
     model: Name | None
@@ -162,20 +162,10 @@ def from_metadata(metadata: Mapping[str, str], file: Path) -> Description:
         fields = msgspec.json.decode(metadata[KEY], type=dict[str, Any])
         if fields.get("format") != FORMAT:
             raise UsageError(f"{file} has a description of another version of degan; upgrade, or export it again")
-        description = msgspec.convert(fields, Description)
-        description.experiment()
-        return _with_formats(description) if "formats" not in fields["preprocessing"] else description
+        msgspec.convert(fields, Description).experiment()
+        return msgspec.convert(exports.upgraded(fields), Description)
     except (msgspec.MsgspecError, RecursionError, SettingsError) as error:
         raise UsageError(f"{file} has a damaged description ({error}); export it again") from None
-
-
-def _with_formats(description: Description) -> Description:
-    """Complete the description of an earlier release, which has only one worker's summary of the scaling."""
-    steps, training = description.preprocessing, description.training
-    formats = None if steps.origin == "dataset" else preprocessing.parse_formats(description.scaling)
-    if formats and isinstance(description.experiment().data.split, Own) and training.workers > 1:
-        formats = msgspec.structs.replace(formats, has_all_sites=training.is_alone)
-    return msgspec.structs.replace(description, preprocessing=msgspec.structs.replace(steps, formats=formats))
 
 
 def no_description_error(file: Path) -> UsageError:

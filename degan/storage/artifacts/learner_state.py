@@ -63,7 +63,6 @@ def load(learner: Learner, model: State, optimiser: State, counted: Counters) ->
     if custom and state:
         custom.restore(state)
     elif custom:
-        # Earlier versions ignored the user's optimiser.
         name = "configure_optimizers" if user_code.optional_part("optimiser") is None else "function optimiser"
         user_code.warn(f"the checkpoint was trained without your {name}; its optimiser begins again")
         custom.taken = int(counted[CLASSIFIER])

@@ -89,8 +89,8 @@ def has_dynamic_membership(settings: Experiment) -> bool:
 def read(home: Path, log_every: int) -> Attendance:
     """Read the attendance record in a worker's folder.
 
-    Runs of earlier versions have no such file. For them, a stats.jsonl record counts for all of its `log_every` steps
-    if the worker has trained on samples since the previous record.
+    Without such a file, a stats.jsonl record counts for all of its `log_every` steps if the worker has trained on
+    samples since the previous record.
     """
     with contextlib.suppress(OSError, msgspec.DecodeError):
         return msgspec.json.decode((home / FILE).read_bytes(), type=Attendance)

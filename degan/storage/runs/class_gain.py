@@ -1,7 +1,6 @@
 """The `model.class_gain` of stored weights. It scales some of them, so a warm start with another gain must know it.
 
-A checkpoint's weights file has it in its metadata, and an export in its description. For checkpoints of 0.6.0 and
-earlier it comes from the manifest.
+A checkpoint's weights file has it in its metadata, and an export in its description.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from typing import Any
 
 from safetensors import safe_open
 
-from degan.storage.runs.lines import read_object
+from degan.migrations.checkpoints import settings_beside
 
 KEY = "class_gain"
 # The metadata entry of an export that holds its description.
@@ -38,7 +37,7 @@ def from_weights(file: Path) -> float | None:
             model = json.loads(metadata[DESCRIPTION])["settings"]["model"]
             metadata = as_metadata({f"model.{name}": value for name, value in model.items()})
         elif KEY not in metadata:
-            metadata = as_metadata(read_object(file.parent / "manifest.json")["agreed"])
+            metadata = as_metadata(settings_beside(file))
         if 0 < (gain := float(metadata[KEY])) < math.inf:
             return gain
     return None

@@ -19,16 +19,15 @@
 from __future__ import annotations
 
 import contextlib
-import re
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from degan.storage.runs.folder import log_tail
+from degan.migrations import logs
 from degan.storage.runs.lines import Line, Tail, read_lines
 from degan.storage.runs.records import as_count
-from degan.utils.logs import EVENTS, strip_timestamp
+from degan.utils.logs import EVENTS
 
 
 class LifecycleEvent(NamedTuple):
@@ -43,25 +42,23 @@ class LifecycleEvent(NamedTuple):
 
 def launcher_events(run: Path) -> list[LifecycleEvent]:
     """The events of the launcher since its last start."""
-    events = _read(run)
-    return _since_start(_from_launcher_log(run) if events is None else events)
+    return _since_start(_read(run, from_log=logs.launcher_events))
 
 
 def worker_end_event(folder: Path) -> LifecycleEvent | None:
     """How the worker of a folder has ended; None if it has recorded no end since its last start."""
-    events = _read(folder)
-    return next(reversed(_since_start(_from_worker_log(folder) if events is None else events)), None)
+    return next(reversed(_since_start(_read(folder))), None)
 
 
 def warnings_of(folder: Path) -> list[str]:
     """The distinct warnings that the worker of a folder has recorded since its last start."""
-    events = _since_start(_read(folder, ignored=()) or [])
+    events = _since_start(_read(folder, ignored=()))
     return list(dict.fromkeys(event.why for event in events if event.name == "warning"))
 
 
 def run_warnings(run: Path, workers: Iterable[int]) -> dict[str, list[int]]:
     """Each warning with the workers that have recorded it; the urgent ones first."""
-    events = [(one, worker) for worker in workers for one in _since_start(_read(run / f"w{worker}", ignored=()) or [])]
+    events = [(one, worker) for worker in workers for one in _since_start(_read(run / f"w{worker}", ignored=()))]
     # A worker's urgent warning lists all files so far, and so replaces its earlier ones.
     urgent = {worker: event for event, worker in events if event.is_urgent}
     events = [(one, worker) for worker, one in urgent.items()] + [pair for pair in events if not pair[0].is_urgent]
@@ -115,11 +112,15 @@ class ActivityTracker:
         self.part = str(line.get("part", ""))
 
 
-def _read(folder: Path, ignored: tuple[str, ...] = ("activity", "warning", "weights")) -> list[LifecycleEvent] | None:
+def _read(
+    folder: Path,
+    ignored: tuple[str, ...] = ("activity", "warning", "weights"),
+    from_log: Callable[[Path], list[Line]] = logs.worker_events,
+) -> list[LifecycleEvent]:
     try:
         lines = read_lines(folder / EVENTS)
     except OSError:
-        return None
+        lines = from_log(folder)
     lines = [line for line in lines if line.get("event") not in ignored]
     return [
         LifecycleEvent(
@@ -136,33 +137,3 @@ def _read(folder: Path, ignored: tuple[str, ...] = ("activity", "warning", "weig
 def _since_start(events: list[LifecycleEvent]) -> list[LifecycleEvent]:
     starts = [index for index, event in enumerate(events) if event.name == "started"]
     return events[starts[-1] + 1 :] if starts else events
-
-
-# --- stored runs without events.jsonl: the patterns match the log messages of older versions ------
-
-
-def _from_worker_log(folder: Path) -> list[LifecycleEvent]:
-    events = []
-    # Symptoms and progress may be logged after the end.
-    for line in map(strip_timestamp, log_tail(folder, lines=10)):
-        if line.startswith("degan.worker: "):
-            events.append(LifecycleEvent("failed", why=line.removeprefix("degan.worker: ")))
-        elif line.startswith("finished after "):
-            events.append(LifecycleEvent("finished"))
-        elif line.startswith("stopped ") or line.endswith("stopping, as this worker was told to"):
-            events.append(LifecycleEvent("stopped"))
-        elif line.startswith("starting"):
-            events.append(LifecycleEvent("started"))
-    return events
-
-
-def _from_launcher_log(run: Path) -> list[LifecycleEvent]:
-    events = []
-    for line in map(strip_timestamp, log_tail(run)):
-        if re.match(r"\d+ workers? (start|go on) ", line):
-            events.append(LifecycleEvent("started"))
-        elif death := re.match(r"worker (\d+) (failed \(.*?\)|had died: .*|did not end cleanly \(.*?\))", line):
-            events.append(LifecycleEvent("failed", int(death[1]), death[0]))
-        elif kill := re.match(r"worker (\d+) was (killed: |still starting)", line):
-            events.append(LifecycleEvent("stopped", int(kill[1])))
-    return events

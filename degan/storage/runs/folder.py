@@ -96,7 +96,7 @@ class Run(Records):
         absent: the workers whose folders are on other hosts, each with its Redis address, or "" if it has none.
         joined: the number of workers that were not planned.
         data: each worker's dataset summary (`degan.data.dataset_summary`).
-        contents: the digests of each worker's data by content; older runs have none.
+        contents: the digests of each worker's data by content, where it has recorded them.
         attacks: the findings of privacy attacks on the run.
         privacy: the content of privacy.json, which states what the noise guarantees.
         students: the final results of each student of a one-shot run.
@@ -343,6 +343,15 @@ def worker_folders(folder: Path) -> dict[int, Path]:
 def former_folders(folder: Path) -> list[Path]:
     """The folders of the workers that were removed from a run."""
     return [home for aside in sorted(folder.glob(f"{FORMER}/*")) for home in worker_folders(aside).values()]
+
+
+def recorded_classes(run: Path, home: Path, classes: int) -> tuple[str, ...]:
+    """The class names in the records of a run or its worker; empty unless there are exactly `classes`."""
+    for path in (home / DATA, run / SHARDS):
+        names = read_object(path).get("classes")
+        if isinstance(names, list) and len(names) == classes:
+            return tuple(map(str, names))
+    return ()
 
 
 def log_tail(folder: Path, lines: int = MAX_LOG_LINES) -> list[str]:

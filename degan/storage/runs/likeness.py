@@ -33,7 +33,7 @@ class Figure(NamedTuple):
 
 
 class Likeness(NamedTuple):
-    """The metrics in the order of `metrics.LIKENESS`. Evaluations by earlier releases have no proximity."""
+    """The metrics in the order of `metrics.LIKENESS`. An evaluation may lack the proximity."""
 
     proximity: Figure | None
     distance: Figure
@@ -114,7 +114,7 @@ def far_multiple(size: float) -> float:
 
 
 def references(real: str, noisy: str) -> str:
-    """The real values of one of `Likeness.rows`. Runs of earlier releases have none with noise."""
+    """The real values of one of `Likeness.rows`. The one with noise may be missing."""
     return real if noisy == MISSING else f"{real}, with noise {noisy}"
 
 

@@ -30,7 +30,7 @@ COPIES_SOURCE = "training"
 # The source of the metrics of `run.metrics: [dinov2]`, and their default number of samples.
 FAST, LIKENESS_SAMPLES = "dinov2_fast", 512
 # The suffix of their values for real images with Gaussian noise, and its standard deviation in grey levels of 255. It
-# ends as a floor does, so that no reader, also of an earlier release, takes it for a metric of the model.
+# ends as a floor does, so that no reader takes it for a metric of the model.
 NOISY_FLOOR, NOISE_LEVELS = f"_noisy{FLOOR}", 2.5
 # The number of samples, and of real images, behind each of their metrics; and of the images they are compared with.
 COMPARED, REFERENCE = f"compared_{FAST}", f"reference_{FAST}"

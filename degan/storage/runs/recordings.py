@@ -131,7 +131,7 @@ class Recording(NamedTuple):
     path: Path
 
     def step(self) -> int | None:
-        """The step to which the round belongs; None in a file of an earlier version. Raises as `read`."""
+        """The step to which the round belongs; None if the file does not state it. Raises as `read`."""
         try:
             with safe_open(self.path, "numpy") as file:
                 step = (file.metadata() or {}).get(STEP)

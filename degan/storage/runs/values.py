@@ -26,7 +26,7 @@ class Comparison(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         metric: the name of the custom metric; "" for the built-in accuracy.
-        patients: the number of patients that the samples come from; None in a record of an earlier version.
+        patients: the number of patients that the samples come from; None if it is not recorded.
         left_out: samples for which the metric is NaN with either model; they are not among `samples`.
         doubt: why the data cannot show a difference; the interval then includes zero.
     """

@@ -140,9 +140,5 @@ def test_a_checkpoint_names_its_classes_without_its_run(named, tmp_path):
     assert Saved.load(named, None).class_names == ("ödem", "ill")
 
 
-def test_a_stored_run_has_the_names_of_its_records(tmp_path):
-    (tmp_path / "w0").mkdir()
-    (tmp_path / "w0/data.json").write_text('{"classes": ["b", "a"]}')
-    assert named_classes.from_checkpoint({"classes": 2, "sample_shape": [2]}, tmp_path / "w0") == ("b", "a")
-    assert named_classes.from_checkpoint({"classes": 2, "sample_shape": []}, tmp_path / "w0") == ()
+def test_a_generator_without_classes_has_no_names():
     assert Saved.load(FOLDERS / "local", None).class_names == ()

@@ -1,4 +1,4 @@
-"""The settings that degan 0.4.0 did not compare: its digests, checkpoints, sites and results stay valid."""
+"""The settings that degan 0.4.0 did not compare: its digests, sites and results stay valid."""
 
 import msgspec
 import pytest
@@ -7,7 +7,6 @@ import degan.settings
 from degan.core.runtime.connect import fingerprint
 from degan.features.study.organiser import earlier
 from degan.features.study.records import sites
-from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints, check_same_experiment
 from degan.storage.runs import polled, provenance
 from tests.support.leaves import SMALLEST, TEACHER
 from tests.support.meetings import disagreement
@@ -50,24 +49,6 @@ def test_a_released_site_and_a_new_one_accept_each_other(case):
         return {key: hello[key] for key in ("agreed", "checkpoints", "peer_info")}
 
     assert disagreement(settings(case, 0.5), settings(case, 0.5), as_released) == []
-
-
-@each_case
-def test_only_a_released_checkpoint_has_the_value_of_its_folder(case, tmp_path):
-    checkpoints = Checkpoints(tmp_path / "w0" / "checkpoints", keep=2)
-    checkpoints.save(Checkpoint(1, {}, {}, {}, degan.settings.agreed(settings(case)), has_rates=False))
-    checkpoints.save(Checkpoint(2, {}, {}, {}, degan.settings.agreed(settings(case))))
-
-    def resume(step, value):
-        check_same_experiment(checkpoints.load(step), degan.settings.agreed(settings(case, value)), "here")
-
-    resume(1, 0.25)
-    (tmp_path / "experiment.yaml").write_text(degan.settings.dump(settings(case, 0.5)))
-    resume(1, 0.5)
-    resume(2, None)
-    for step, value in (1, 0.25), (1, None), (2, 0.5):
-        with pytest.raises(degan.UsageError, match=CASES[case][0]):
-            resume(step, value)
 
 
 @each_case

@@ -19,12 +19,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from degan.compat import working_folders
 from degan.features.script import environment
 from degan.features.script.files import patches, programs
 from degan.features.script.files.patches import Access
 from degan.features.script.files.view import Entry, FileView, is_file
 from degan.features.script.files.writers import PREPARATION, Writers
+from degan.migrations import working_folders
 
 Function = Callable[..., Any]
 FOLDER_ATTEMPTS = 3

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from degan.compat.checkpoint_format_1 import OUTDATED, upgrade
+from degan.migrations.checkpoint_format_1 import OUTDATED, upgrade
 from peers.types import Cursor
 
 

@@ -7,8 +7,6 @@ With alternating updates a step had two rounds, one for each network. Such a che
 of its update filter, which counted those rounds. One with `remote: hold` loses the gradients that were still held back.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from degan.compat.renamed_settings import migrate_settings

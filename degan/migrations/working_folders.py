@@ -4,11 +4,10 @@
     RUN/wN/files           then a link to that folder; otherwise the worker's own versions, as today
     RUN/published.json     the files that the launcher has put at their places, and the versions that equal them
     RUN/claims/HASH        the worker that has written a file outside the working folder in place
+    HOST/files/wN          on a host of `degan hosts`, the worker's working folder, which it keeps
 
-`adopt` brings them into the places of `degan.features.script.files.layout`.
+`adopt` brings the others into the places of `degan.features.script.files.layout`.
 """
-
-from __future__ import annotations
 
 import contextlib
 import filecmp
@@ -17,6 +16,7 @@ import os
 import shutil
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -30,6 +30,16 @@ class _Entry(msgspec.Struct):
 
 class _Published(msgspec.Struct):
     files: list[_Entry] = []
+
+
+def on_host(folder: Path) -> dict[str, Path]:
+    """The working folders in a host's folder of a run, by worker, as in `w0`."""
+    return {path.name: path for path in sorted(folder.glob("files/w*/"))}
+
+
+def copy_digests(record: Any) -> dict[str, str]:
+    """The digests in the record of a project's copy; "" for the files of 0.4.0, which listed only their names."""
+    return record if isinstance(record, dict) else dict.fromkeys(record, "")
 
 
 def adopt(home: Path, own_path: Callable[[str], str], claim: Callable[[str], None]) -> None:
