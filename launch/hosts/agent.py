@@ -33,8 +33,8 @@ from pathlib import Path
 from typing import IO, Any, cast
 
 from degan.errors import UsageError
+from degan.migrations import working_folders
 from degan.project import remote_copy
-from degan.project.remote_copy import EARLIER_FILES
 from degan.settings import load
 from degan.settings.loading import FILE as SETTINGS
 from degan.settings.security import NEWCOMER, RUN_KEY, read_secrets
@@ -77,11 +77,8 @@ def describe() -> dict[str, Any]:
         "free_bytes": _free_bytes(),
         "reached_at": server,
         "reached_from": client,
-        "measures_links": True,
-        "times_steps": True,
-        "takes_projects": True,
+        # See `degan.migrations.hosts`.
         "resumes_anywhere": True,
-        "lists_newcomers": True,
         "withholds_names": True,
     }
 
@@ -233,7 +230,7 @@ def start_worker(folder: str, number: int, words: list[str], is_script: bool = F
     (home / f"w{number}.exit").unlink(missing_ok=True)
     command = ["sh", "-c", SAVE_EXIT_CODE_SCRIPT, "sh", str(home / f"w{number}.exit")]
     command += [*(["env", "DEGAN_LAUNCHED=1"] if is_script else []), sys.executable, "-m", "degan.worker"]
-    work_dir = next(filter(Path.is_dir, [home / EARLIER_FILES / f"w{number}"]), home / remote_copy.FOLDER)
+    work_dir = working_folders.on_host(home).get(f"w{number}", home / remote_copy.FOLDER)
     log = home / "run" / f"w{number}" / LOG
     log.parent.mkdir(exist_ok=True)
     with open(log, "ab") as output:
@@ -341,7 +338,7 @@ def end(folder: str, is_done: bool, kept: Sequence[str] = ()) -> dict[str, Any]:
 def _host_only_results(home: Path, has_sent_out: bool) -> dict[str, Path]:
     """Return the folders with results that are never copied from this host, keyed by a description of their content."""
     results = {}
-    for folder in (home / remote_copy.FOLDER, *sorted(home.glob(f"{EARLIER_FILES}/w*"))):
+    for folder in (home / remote_copy.FOLDER, *working_folders.on_host(home).values()):
         whose = "your code" if folder.name == remote_copy.FOLDER else folder.name
         results[f"the files that {whose} has written"] = folder
     for name in (OUT, FILES, ELSEWHERE):
