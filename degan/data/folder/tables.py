@@ -107,13 +107,6 @@ def read(
     return LabelTable(where, titles, rows, undecoded, written, comments, marked, overlong)
 
 
-def raw_rows(text: str, path: Path, where: str) -> list[list[Any]]:
-    """Return the rows of a text file, including the header. Raises UsageError if it is damaged."""
-    if path.suffix.lower() == ".jsonl":
-        return files.json_rows(text, where)
-    return [row for _, row in text_files.rows(text, where)]
-
-
 def _split_comments(rows: list[list[str]], is_image: Callable[[str], bool]) -> tuple[list[list[str]], list[list[str]]]:
     """Return the rows without comments, and the comments that may be data.
 
