@@ -10,8 +10,6 @@ import os
 import sys
 from typing import Any
 
-from degan.compat.moved_modules import MovedModules
-from degan.utils.command_modules import CommandModules
 from degan.utils.import_names import HOME as HOME
 from degan.utils.import_names import avoid_name_clashes
 
@@ -79,8 +77,6 @@ def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
 
 
-sys.meta_path.insert(0, CommandModules())
-sys.meta_path.append(MovedModules())
 avoid_name_clashes()
 if "DEGAN_GUARD" in os.environ:
     importlib.import_module("degan.features.script.files.rerun").inherit_guard()

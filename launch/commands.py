@@ -31,8 +31,8 @@ class Command(NamedTuple):
     """A command.
 
     Attributes:
-        target: `module`, whose `main` is called with the raw arguments, as by `python -m module`. Or `module:function`,
-            which is called with the options as keywords, and with `log` and `command_line` if it has such parameters.
+        target: `module`, whose `main` is called with the raw arguments. Or `module:function`, which is called with the
+            options as keywords, and with `log` and `command_line` if it has such parameters.
         summary: its line in the list of commands.
         add_options: adds its options to a parser; None if the module parses them itself.
     """

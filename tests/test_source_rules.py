@@ -18,7 +18,7 @@ FILES = sorted(path for package in PACKAGES for path in (ROOT / package).rglob("
 @pytest.mark.slow
 def test_the_launcher_the_settings_and_the_reports_load_no_torch():
     """The import contracts do not see what a third-party package imports."""
-    modules = "launch, launch.local.run, config, peers.exchange.exchange, degan.report"
+    modules = "launch, launch.local.run, config, peers.exchange.exchange, degan.cli.report"
     code = f"import {modules}, sys; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], cwd=ROOT, timeout=100).returncode == 0
 

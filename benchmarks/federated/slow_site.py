@@ -74,7 +74,7 @@ def measure(folder: Path, share: float, is_skewed: bool, seeds: int, rounds: int
     words = [folder / "task.py", "fedavg", "fednova", "--task", folder / "task.yaml", "--trace", folder / "trace.csv"]
     words += ["--speed", STEPS_PER_S, "--steps", steps, "--seeds", seeds, "--rates", 1, "--points", rounds]
     words += ["--at-once", 1, "--out", folder / "arena"]
-    subprocess.run([sys.executable, "-m", "degan.arena", *map(str, words)], check=True, stdout=subprocess.DEVNULL)
+    subprocess.run([sys.executable, "-m", "degan", "arena", *map(str, words)], check=True, stdout=subprocess.DEVNULL)
 
     curves = defaultdict(lambda: defaultdict(list))
     with open(folder / "arena" / "arena.csv", newline="") as file:

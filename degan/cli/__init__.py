@@ -1,1 +1,1 @@
-"""The implementations of the commands; `python -m degan.generate` and the like are entry points that call them."""
+"""The commands that belong to no feature. `launch.commands` lists all commands."""

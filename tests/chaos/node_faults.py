@@ -86,11 +86,11 @@ def refused(trial: Trial, whose: str, kind: Unfit, peers: list[str]) -> None:
 
 
 def asked(trial: Trial, kind: Unfit, peers: list[str]) -> None:
-    from degan.worker import doctor
+    from launch import commands
 
     found = io.StringIO()
     with contextlib.redirect_stdout(found):
-        code = doctor.main([str(experiment(trial, peers, "doctor")), "--json"])
+        code = commands.main(["doctor", str(experiment(trial, peers, "doctor")), "--json"])
     failed = [row for row in json.loads(found.getvalue()) if row["state"] == "fail"]
     trial.expect(code == 2, f"the doctor ended with {code}")
     trial.expect(any(kind.seen in row["seen"] and kind.fix in row["fix"] for row in failed), f"doctor: {failed}")

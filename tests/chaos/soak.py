@@ -157,11 +157,11 @@ def flatness(values: list[tuple[float, float]], from_peak: bool = False) -> tupl
 def evaluate(fleet: Fleet) -> dict[int, float]:
     """The classifier distance of every worker's newest checkpoint."""
     done = subprocess.run(
-        [sys.executable, "-m", "degan.evaluate", str(fleet.out), "--samples", "1000", "--json"],
+        [sys.executable, "-m", "degan", "evaluate", str(fleet.out), "--samples", "1000", "--json"],
         cwd=ROOT, capture_output=True, text=True, timeout=600,
     )  # fmt: skip
     if done.returncode:
-        raise SystemExit(f"python -m degan.evaluate: {done.stderr[-500:]}")
+        raise SystemExit(f"degan evaluate: {done.stderr[-500:]}")
     lines = [json.loads(line) for line in done.stdout.splitlines()]
     return {
         line["worker"]: line["value"]

@@ -45,7 +45,7 @@ def test_a_recommender_learns_by_gossip_what_users_of_other_workers_like(tmp_pat
     assert measured.keys() == {0, 1, 2}
     for worker, values in measured.items():
         assert values[40] < 0.6 * values[0], worker
-    evaluated = [json.loads(line) for line in call("degan.evaluate", out, "--json").splitlines()]
+    evaluated = [json.loads(line) for line in call("degan", "evaluate", out, "--json").splitlines()]
     found = {line["worker"]: line["value"] for line in evaluated if line["metric"] == "rmse"}
     assert found == pytest.approx({worker: values[40] for worker, values in measured.items()})
     page = (out / "report.html").read_text(encoding="utf-8")

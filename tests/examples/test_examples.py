@@ -89,8 +89,8 @@ def test_a_federated_classifier_in_a_script(ran, tmp_path):
 def test_own_networks_and_data_from_the_command_line(ran, tmp_path):
     code, short = ("--code", "examples/my_gan.py"), ("--set", "run.steps=20", "--set", "run.evaluate_samples=64")
     ran("-m", "launch", "local", "demo", *code, *short, "--out", "run")
-    ran("-m", "degan.generate", "run", *code, "--out", "samples.png")
-    ran("-m", "degan.evaluate", "run", *code)
+    ran("-m", "degan", "generate", "run", *code, "--out", "samples.png")
+    ran("-m", "degan", "evaluate", "run", *code)
     assert (tmp_path / "samples.png").is_file()
 
 

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from degan.__main__ import main as degan
-from degan.utils.command_modules import TARGETS
 from degan.utils.installing import install_command
 from launch import commands
 from launch.__main__ import main as launch
@@ -38,13 +37,6 @@ def test_the_list_has_every_command_and_fits_a_terminal(main, capsys):
     for words, code in (([], 2), (["help"], 0), (["-h"], 0)):
         assert main(words) == code and capsys.readouterr().out == listed
     assert main(["--version"]) == 0 and capsys.readouterr().out.startswith("degan 0.")
-
-
-def test_every_module_that_python_runs_is_in_the_table():
-    files = [*(ROOT / "degan").glob("[a-z]*.py"), *(ROOT / "degan").glob("*/__main__.py")]
-    programs = [file for file in files if "\nif __name__ ==" in file.read_text(encoding="utf-8")]
-    modules = {".".join(file.relative_to(ROOT).with_suffix("").parts) for file in programs} | set(TARGETS.values())
-    assert len(modules) > 10 and modules <= {command.target for command in COMMANDS.values()}
 
 
 @pytest.mark.slow

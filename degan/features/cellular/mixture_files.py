@@ -6,7 +6,7 @@
     members:
       - {file: mixture/4-0-60.safetensors, weight: 0.7, cell: 4, place: 0, generation: 60}
 
-Each cell of a cellular run writes its mixture into its folder; `degan.ensemble` writes a mixture of the whole grid.
+Each cell of a cellular run writes its mixture into its folder; `degan ensemble` writes a mixture of the whole grid.
 The networks' settings are in the run's `experiment.yaml`, of which an ensemble has a copy.
 
 Invariant: `mixture.yaml` names only complete files.

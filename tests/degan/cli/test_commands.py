@@ -307,10 +307,14 @@ def test_light_imports_load_no_torch():
     assert ended.stdout == "False\n", ended.stderr
 
 
-@pytest.mark.parametrize("words", [("-m", "degan"), ("-m", "launch"), ("-m", "degan.worker"), ("-m", "degan.generate")])
+@pytest.mark.parametrize("words", ["degan", "launch", "degan.worker", "degan generate"])
 def test_help_is_there_without_torch(words):
     ended = subprocess.run(
-        [sys.executable, "-X", "importtime", *words, "--help"], capture_output=True, text=True, cwd=ROOT, timeout=60
+        [sys.executable, "-X", "importtime", "-m", *words.split(), "--help"],
+        capture_output=True,
+        text=True,
+        cwd=ROOT,
+        timeout=60,
     )
     assert ended.returncode == 0 and "usage:" in ended.stdout
     assert not any(line.split("|")[-1].strip() == "torch" for line in ended.stderr.splitlines())

@@ -347,7 +347,7 @@ def test_refused_in_one_line(two, tmp_path, call, kind):
 
 @pytest.mark.slow
 def test_it_needs_no_torch(two, tmp_path):
-    code = "import sys\nfrom degan import compare\ncode = compare.main(sys.argv[1:])\n"
+    code = "import sys\nfrom degan.cli import compare\ncode = compare.main(sys.argv[1:])\n"
     code += "assert not {'torch', 'numpy', 'peers'} & set(sys.modules)\nsys.exit(code)"
     out = tmp_path / "c.html"
     done = subprocess.run(

@@ -113,12 +113,12 @@ def shell(line: str, folder: Path) -> subprocess.CompletedProcess:
 @pytest.mark.parametrize(
     ("line", "codes", "errors"),
     [
-        ("$PYTHON -m degan.report nosuch >&-", (2,), b"degan report: no run folder nosuch\n"),
-        ("$PYTHON -m degan.report nosuch 2>&-", (2,), b""),
+        ("$PYTHON -m degan report nosuch >&-", (2,), b"degan report: no run folder nosuch\n"),
+        ("$PYTHON -m degan report nosuch 2>&-", (2,), b""),
         ("$PYTHON -m launch local nosuch --out x <&- >&- 2>&-", (2,), b""),
         ("$PYTHON -m degan --help | head -c 1 >/dev/null", (0, 141), b""),
         ("$PYTHON -m launch local --help >/dev/full", (2,), b"error: No space left on device\n"),
-        ("$PYTHON -m degan.compare $'\\xff' x", (2,), b"degan compare: no run folder \xef\xbf\xbd\n"),
+        ("$PYTHON -m degan compare $'\\xff' x", (2,), b"degan compare: no run folder \xef\xbf\xbd\n"),
     ],
 )
 def test_a_command_with_odd_streams_and_paths(tmp_path, line, codes, errors):

@@ -13,7 +13,7 @@ import torch
 
 import config
 from degan.settings.loading import EXPERIMENTS
-from degan.worker import doctor, doctor_checks
+from degan.worker import doctor_checks
 from launch.__main__ import main as launch_main
 from launch.local import servers as launch_servers
 from tests.support import servers
@@ -51,7 +51,7 @@ def call(capsys, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
     def with_peers(peers: object, *words: str) -> tuple[int, str, str]:
-        code = doctor.main([str(experiment(tmp_path, "checked", peers)), *words])
+        code = launch_main(["doctor", str(experiment(tmp_path, "checked", peers)), *words])
         return code, *capsys.readouterr()
 
     return with_peers
@@ -258,12 +258,9 @@ def test_a_name_without_an_address_is_not_of_this_host(monkeypatch):
 
 
 @pytest.mark.parametrize("words", [["--set", "mode.slak=1"], ["--set", "peers=[redis://host:port]"], ["--set", "seed"]])
-def test_a_mistyped_setting_is_one_line(call, capsys, tmp_path, words):
+def test_a_mistyped_setting_is_one_line(call, words):
     code, out, text = call(1, "--json", *words)
-    assert (code, out) == (2, "") and text.startswith("degan doctor: ") and text.count("\n") == 1
-    assert launch_main(["doctor", str(tmp_path / "checked.yaml"), *words]) == 2
-    out, text = capsys.readouterr()
-    assert out == "" and text.startswith("error: ") and text.count("\n") == 1
+    assert (code, out) == (2, "") and text.startswith("error: ") and text.count("\n") == 1
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ SOCKET, CONDITIONS = "DEGAN_TEST_COMMANDS", "DEGAN_TEST_CONDITIONS"
 # Launchers load no torch, and so run as they do for users. So does `python -c`.
 COMMANDS = ("worker", "arena", "predict", "generate", "export", "evaluate", "ensemble", "distill", "attack", "doctor")
 MODULES = (
-    *(f"degan.{command}" for command in COMMANDS),
+    "degan.worker",
     "degan.planning.reference_step",
     "degan.planning.survey",
     "degan.features.script.files.rerun",

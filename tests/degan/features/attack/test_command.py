@@ -1,4 +1,4 @@
-"""`python -m degan.attack`: its rows, the file of findings, and one line for what a person mistypes."""
+"""`degan attack`: its rows, the file of findings, and one line for what a person mistypes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`python -m degan.ensemble FOLDER --lipizzaner`: what Lipizzaner's code has written, and a person's mistakes."""
+"""`degan ensemble FOLDER --lipizzaner`: what Lipizzaner's code has written, and a person's mistakes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`python -m degan.ensemble RUN`: the generators of a whole grid, from a kept run folder."""
+"""`degan ensemble RUN`: the generators of a whole grid, from a kept run folder."""
 
 from __future__ import annotations
 

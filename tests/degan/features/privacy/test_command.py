@@ -1,4 +1,4 @@
-"""`python -m degan.privacy`: its figures as text and as JSON, the record in a run folder, and a person's mistakes."""
+"""`degan privacy`: its figures as text and as JSON, the record in a run folder, and a person's mistakes."""
 
 from __future__ import annotations
 
