@@ -40,7 +40,6 @@ from msgspec.inspect import (
 import config
 from degan.settings.loading import PRIVATE
 from docs import deployed
-from docs.renamed import RENAMED, RENAMED_VALUES
 
 PAGE = Path(__file__).parent / "settings.md"
 SCHEMA = Path(__file__).parents[1] / "degan" / "settings" / "schema"
@@ -189,7 +188,7 @@ def page() -> str:
     """The whole page as Markdown."""
     sections = [HEAD.format(private=", ".join(f"`{path}`" for path in sorted(PRIVATE)))]
     sections += [section(block) for block in settings_blocks()]
-    return "\n".join([*sections, renamed()])
+    return "\n".join(sections)
 
 
 def flat(data: dict[str, Any], path: str = "") -> Iterator[str]:
@@ -282,14 +281,6 @@ def default(path: str, field: Field) -> str:
         return "" if found is None else f"`{type_info(type(found)).tag}`"
     value = msgspec.to_builtins(found)
     return f"`{json.dumps(value).strip(chr(34))}`"
-
-
-def renamed() -> str:
-    """The table of names that settings had before."""
-    rows = [f"| `{old}` | {f'`{new}`' if new else 'removed'} |" for old, new in RENAMED.items()]
-    for path, words in RENAMED_VALUES.items():
-        rows += [f"| `{path}: {old}` | `{path}: {new}` |" for old, new in words.items()]
-    return "\n".join(["## Old names", "", "| before | today |", "| --- | --- |", *rows, ""])
 
 
 if __name__ == "__main__":

@@ -12,7 +12,6 @@ from typing import Any, Literal
 
 import msgspec
 
-from degan.compat.renamed_settings import REMOVED_KEYS, RENAMED_KEYS
 from degan.errors import SettingsError, UsageError
 from degan.parsing.class_body import Assignment, assignments_of, attributes_used
 from degan.parsing.syntax_trees import ClassSource
@@ -103,12 +102,7 @@ def _check_name(assignment: Assignment, parent: type[ModeSettings]) -> None:
     if name in field_types(parent):
         fix = f"{name} is a setting already; give it another default without a type: {name} = ..."
         raise assignment.error(fix)
-    if (
-        name in assignment.source.contract() - ADDED_ATTRIBUTES
-        or name == "name"
-        or hasattr(parent, name)
-        or f"mode.{name}" in (*RENAMED_KEYS, *REMOVED_KEYS)
-    ):
+    if name in assignment.source.contract() - ADDED_ATTRIBUTES or name == "name" or hasattr(parent, name):
         raise assignment.error("the base class already uses this name; choose another one")
 
 

@@ -11,9 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from degan.compat.earlier_experiments import SUPERSEDED
 from docs import generate
-from docs.renamed import RENAMED
 from launch.commands import COMMANDS
 
 ROOT = Path(__file__).parent.parent.parent
@@ -121,7 +119,7 @@ def test_the_page_of_commands_names_every_current_experiment():
     section = text(ROOT / "docs" / "commands.md").partition("\n## Experiments\n")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| (`.*`) \| .*\|$", section, re.MULTILINE)
     named = {name for row in rows for name in re.findall(r"`(\w[\w-]*)`", row)}
-    assert named == {path.stem for path in (ROOT / "config" / "experiments").glob("*.yaml")} - SUPERSEDED
+    assert named == {path.stem for path in (ROOT / "config" / "experiments").glob("*.yaml")}
 
 
 def test_the_manual_shows_every_command():
@@ -139,7 +137,7 @@ def test_the_options_on_the_page_of_commands_exist():
 
 def test_settings_that_are_set_exist():
     """The names in `--set mode.slack=2` and `bus.min_peers` are settings of some kind."""
-    known = {re.sub(KINDS, "", name) for name in [*generate.settings(), *RENAMED]}
+    known = {re.sub(KINDS, "", name) for name in generate.settings()}
     with_kinds = {re.sub(KINDS, "", f"{block.path}.") for block in generate.settings_blocks() if block.struct.tag}
     known |= {name[:-1] for name in with_kinds} | {f"{name}kind" for name in with_kinds if name.count(".") > 1}
     known |= {"mode.name", "model.name", "a.b", "model.safetensors"}

@@ -8,7 +8,6 @@ from msgspec.inspect import type_info
 
 import config
 from docs import generate
-from docs.renamed import RENAMED, RENAMED_VALUES
 
 EXPLANATIONS = {
     generate.join(block.path, field.name): generate.explanation(block.struct.cls, field.name)
@@ -47,15 +46,6 @@ def test_explanations_are_whole_sentences():
 def test_the_page_is_up_to_date():
     page = generate.PAGE.read_text(encoding="utf-8")
     assert page == generate.page(), "a struct or an explanation has changed: run python -m docs.generate"
-
-
-def test_no_setting_has_its_old_name_beside_the_new_one():
-    paths = {
-        generate.join(block.path, field.name) for block in generate.settings_blocks() for field in block.struct.fields
-    }
-    assert not [old for old, new in RENAMED.items() if old in paths and new in paths]
-    assert {new for new in RENAMED.values() if new} <= EXPLANATIONS.keys()
-    assert RENAMED_VALUES.keys() <= EXPLANATIONS.keys()
 
 
 class Inner(msgspec.Struct, frozen=True, tag_field="kind", tag="inner"):

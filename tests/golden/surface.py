@@ -25,7 +25,6 @@ from msgspec import inspect as kinds
 import degan
 from degan.settings.loading import EXPERIMENTS
 from docs import generate
-from docs.renamed import RENAMED, RENAMED_VALUES
 from launch import commands
 from peers.averaging import Averaging
 
@@ -196,22 +195,18 @@ def missed(kept: dict[str, Any], now: Surface) -> list[str]:
 
 
 def refused(path: str, before: dict[str, list[Any]], fields: dict, structs: dict[str, type]) -> Iterator[str]:
-    """The defect of a setting of the last release. An old name counts as the one of today."""
-    today = RENAMED.get(path, path)
-    if today is None:
-        return
-    field = fields.get(today)
+    """The defect of a setting of the last release."""
+    field = fields.get(path)
     if field is None:
         yield f"{path}: gone"
         return
     if before["default"] and default(field) != before["default"]:
         yield f"{path}: the default is {default(field)}, and was {before['default']}"
-    block, _, name = today.rpartition(".")
+    block, _, name = path.rpartition(".")
     struct = structs[block]
     for value in before["takes"]:
-        word = RENAMED_VALUES.get(path, {}).get(str(value), value)
         try:
-            msgspec.convert(word, get_type_hints(struct, include_extras=True)[name])
+            msgspec.convert(value, get_type_hints(struct, include_extras=True)[name])
         except msgspec.ValidationError as error:
             yield f"{path}: {value!r} is refused: {error}"
 

@@ -198,7 +198,7 @@ MUTANTS = (
     ),
     Mutant(
         "old run folders keep an old word",
-        "degan/compat/renamed_keys.py",
+        "degan/migrations/statistics_keys.py",
         ', "muted": "banned"}\n# Reasons',
         "}\n# Reasons",
         "tests/degan/storage/runs/test_records.py::test_a_record_knows_only_todays_words",

@@ -136,7 +136,6 @@ def test_a_name_has_many_spellings(name, settings_of):
         ("model: float = 1.0", "Mine.model: the base class already uses this name"),
         ("check: bool = True", "Mine.check: the base class already uses this name"),
         ("name: str = 'x'", "Mine.name: the base class already uses this name"),
-        ("remote: bool = True", "Mine.remote: the base class already uses this name"),
         ("slack: int = 1", "Mine.slack: slack is a setting already; give it another default without a type: slack = "),
         ("slack = -1", "Mine.slack: expected whole number >= 0, got -1"),
         ("graph = {'kind': 'rign'}", "Mine.graph.kind: unknown graph 'rign'; did you mean 'ring'"),

@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 
 import config
 from config import SettingsError, UsageError
-from degan.compat.earlier_experiments import SUPERSEDED
 from degan.settings.loading import EXPERIMENTS
 from degan.settings.yaml_text import MAX_BYTES
 from launch.local import plan
@@ -53,9 +52,7 @@ def refused(path, *overrides: str) -> str:
 @pytest.mark.parametrize("name", BUNDLED)
 def test_a_bundled_experiment_loads_and_round_trips(name, write):
     experiment = config.load(BUNDLED[name])
-    # The earlier version of an experiment keeps its name, which its stored runs have.
-    run_name = {"mnist-degan-parameters": "mnist-degan"}.get(name, name)
-    assert experiment.name == run_name.replace("/", "-"), "the file's name is the run's"
+    assert experiment.name == name.replace("/", "-"), "the file's name is the run's"
     assert config.load(name) == experiment, "found by name"
     assert config.load(write(config.dump(experiment))) == experiment
 
@@ -121,8 +118,8 @@ WRONG = {
     "peers: [localhost:6379]": "peers[0]: not a Redis URL; write redis://host:6379",
     "peers: [redis://a, 5]": "peers[1]: expected text, got whole number",
     "1: 2": "1: unknown key",
-    "mode: {name: partial_exchange, remote: late}": "mode.remote: unknown value 'late'",
-    "bus: {minority: flee}": "bus.minority: unknown value 'flee'",
+    "mode: {name: partial_exchange, remote: late}": "mode.remote: this setting no longer exists",
+    "bus: {minority: flee}": "bus.minority: this setting no longer exists",
     '"a\\nb\\e[31m": 2': "a b",
 }
 
@@ -212,7 +209,7 @@ def test_a_file_that_is_no_experiment(write, kind):
 @pytest.mark.parametrize("name", ["no-such-file.yaml", "nosuch", "a\0b", "", "x" * 5000])
 def test_a_missing_file_lists_what_is_bundled(name):
     message = refused(name)
-    current = {known for known in BUNDLED if "/" not in known} - SUPERSEDED
+    current = {known for known in BUNDLED if "/" not in known}
     assert "cannot read" in message or set(message.rpartition(": ")[2].split(", ")) == current
     assert "demo" in refused("nosuch") and "one-shot/half-small" in refused("one-shot/nosuch")
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from degan.compat import renamed_keys
+from degan.migrations import statistics_keys
 from degan.storage.runs import facts
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.lines import Tail
@@ -21,7 +21,7 @@ from launch.status.progress import ProgressBoard
 def test_old_keys_are_read_as_todays():
     line = {"step": 1, "strikes": {"2": 3}, "muted": [2], "dropped": {"muted": 4, "stale": 1}}
     before = json.dumps(line)
-    assert renamed_keys.with_current_keys(line) == {
+    assert statistics_keys.with_current_keys(line) == {
         "step": 1,
         "offences": {"2": 3},
         "banned": [2],
@@ -29,7 +29,7 @@ def test_old_keys_are_read_as_todays():
     }
     assert json.dumps(line) == before, "the line itself stays"
     # In a line with both words today's word counts.
-    assert renamed_keys.with_current_keys({"strikes": 1, "offences": 2}) == {"offences": 2}
+    assert statistics_keys.with_current_keys({"strikes": 1, "offences": 2}) == {"offences": 2}
 
 
 def test_a_record_knows_only_todays_words():
