@@ -30,7 +30,7 @@ from typing import Any
 import degan.settings
 from degan import user_code
 from degan.errors import RunError, UsageError
-from degan.parsing.helper_names import GAN_LOSSES, TASK
+from degan.parsing.hook_names import GAN_LOSSES, TASK
 from degan.parsing.unused_names import GAN_HINT
 from degan.settings.algorithms import CustomSettings, class_settings, overridden_defaults, plain
 from degan.settings.classifier_defaults import without_gan_betas
@@ -280,8 +280,6 @@ def train(
     parts = {name: part for name, part in arguments.items() if part is not None}
     algorithms = {} if algorithm is None else class_settings(algorithm)
     resumed = (lambda name: _choose_folder(out, name, resume, worker)) if resume else None
-    if not isinstance(experiment, Mapping):
-        experiment = degan.settings.version_for(experiment, [], None, resumed, parts)
     values = _with_algorithm(_with_parts(_settings_dict(experiment), parts), algorithms)
     _check_task_parts(values, parts)
     settings = degan.settings.build(resuming(values, resumed, algorithms), own=algorithms)
@@ -527,7 +525,7 @@ def _custom_data_block(data: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _check_task_parts(values: Mapping[str, Any], parts: Mapping[str, Any]) -> None:
-    """Raise UsageError for an unusable `loss`, `metrics` or the like, which the workers would ignore as a helper."""
+    """Raise UsageError for an unusable `loss`, `metrics` or the like."""
     for name in GAN_LOSSES:
         if name in parts and not callable(parts[name]):
             raise UsageError(f"{name}= is a {type(parts[name]).__name__}; give a function {name}(gan)")

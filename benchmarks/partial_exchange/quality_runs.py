@@ -32,9 +32,9 @@ from degan.metrics import feature_classifier
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.lines import read_lines
 from degan.worker.__main__ import main as work
+from tests.support.experiments import MNIST_PARAMETERS
 from tests.support.servers import redis_server
 
-EXPERIMENT = "mnist-degan-parameters"
 WORKERS = 4
 # Of an evaluation, by default.
 SAMPLES = 5000
@@ -68,7 +68,7 @@ class Setting:
     label: str
     words: tuple[str, ...]
     workers: int = WORKERS
-    base: str = EXPERIMENT
+    base: str = MNIST_PARAMETERS
 
     @classmethod
     def exchange(cls, rule: str, codec: str, parts: int | str, slack: int) -> Setting:

@@ -24,6 +24,7 @@ from pathlib import Path
 from launch import processes
 from launch.local.servers import find
 from peers.bus.redis.tls import Access
+from tests.support.experiments import MNIST_PARAMETERS
 from tests.support.servers import free_port
 
 POLL_S = 0.2
@@ -194,7 +195,7 @@ def mean(values: Sequence[float]) -> float:
 
 
 def experiment(folder: Path, peers: Sequence[str] | int, overrides: Sequence[str]) -> Path:
-    """The `mnist-degan-parameters` experiment with a line for each step and nothing else written, as a file.
+    """An exchange of weights on MNIST, with a line for each step and nothing else written, as a file.
 
     Args:
         peers: URLs, or a number for a run without an exchange.
@@ -205,7 +206,7 @@ def experiment(folder: Path, peers: Sequence[str] | int, overrides: Sequence[str
     quiet = ["run.log_every=1", "run.evaluate_every=0", "run.snapshot_every=0", "run.checkpoint_every=0"]
     more = [f"peers={json.dumps(peers)}", "run.steps=1000000", "device=cpu", "connect_timeout_s=120"]
     path = folder / "experiment.yaml"
-    path.write_text(config.dump(config.load("mnist-degan-parameters", [*quiet, *more, *overrides])), encoding="utf-8")
+    path.write_text(config.dump(config.load(MNIST_PARAMETERS, [*quiet, *more, *overrides])), encoding="utf-8")
     return path
 
 

@@ -1,5 +1,5 @@
 # The DEGAN paper's layout: even digits on workers 0 and 2, odd ones on 1 and 3.
-# Adam gets each part only in every fifth step, so the rates are twice those of mnist-degan-parameters.
+# Adam gets each part only in every fifth step, so the rates are twice those for an exchange of weights.
 name: mnist-degan
 seed: 1
 peers: 4

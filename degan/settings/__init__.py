@@ -2,7 +2,7 @@
 
 from degan.errors import SettingsError, UsageError
 from degan.settings.default_file import chosen_file, file_for
-from degan.settings.loading import agreed, between_workers, build, changed, dump, find_experiment, load, version_for
+from degan.settings.loading import agreed, between_workers, build, changed, dump, find_experiment, load
 from degan.settings.schema.experiment import Experiment
 from degan.settings.yaml_text import parse
 
@@ -20,5 +20,4 @@ __all__ = [
     "find_experiment",
     "load",
     "parse",
-    "version_for",
 ]

@@ -170,7 +170,6 @@ def load_experiment(
     """Load a run's settings; see `make` for the arguments. Raises UsageError."""
     file = degan.settings.file_for(file, os.environ, code)
     resumed = partial(run_folder, out) if resume else None
-    file = degan.settings.version_for(file, overrides, code, resumed)
     peers_override = [f"peers={workers}"] if workers is not None else []
     if resume and workers is not None and file is not None:
         overrides = [*_limits_for(workers, file), *overrides]

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from degan.storage.runs.lines import read_lines
+from tests.support.experiments import MNIST_PARAMETERS
 
 pytestmark = [pytest.mark.slow, pytest.mark.learning, pytest.mark.timeout(3000)]
 ROOT = Path(__file__).parent.parent.parent
@@ -44,7 +45,7 @@ def test_together_they_learn_the_digits_that_each_has_only_some_of(tmp_path):
 def test_even_and_odd_digits_of_mnist(tmp_path):
     small = (f"data.root={os.environ['DEGAN_TEST_DATA']}", "run.steps=2000", "model.name=dcgan", "model.width=16")
     together = train(tmp_path / "together", "mnist-degan", *small)
-    alone = train(tmp_path / "alone", "mnist-degan-parameters", *small, "mode.name=local")
+    alone = train(tmp_path / "alone", MNIST_PARAMETERS, *small, "mode.name=local")
     fid = together["fid_classifier"]
     for worker, value in fid[2000].items():
         assert value < fid[200][worker] / 3

@@ -23,10 +23,11 @@ from degan.features.arena import command as arena
 from degan.features.one_shot import distill_command
 from degan.metrics import utility
 from degan.storage.artifacts.rebuilding import STUDENT
-from degan.worker import doctor
+from launch import commands
 from tests.golden import cases, runs
 from tests.support import fake_device, people, pretrained, tasks
 from tests.support.devices import REAL, assert_same, counted, on_device
+from tests.support.experiments import SMOKE_FLGAN, SMOKE_MDGAN
 
 pytestmark = pytest.mark.slow
 
@@ -45,8 +46,8 @@ MODES = {
         "discriminator_steps=2",
         "data.flip=true",
     ),
-    "federated": ("smoke-flgan", "mode.local_steps=2", "mode.optimiser_state=average", "mode.fraction=1"),
-    "multi_discriminator": ("smoke-mdgan", "mode.state_every=2"),
+    "federated": (SMOKE_FLGAN, "mode.local_steps=2", "mode.optimiser_state=average", "mode.fraction=1"),
+    "multi_discriminator": (SMOKE_MDGAN, "mode.state_every=2"),
     "gossip": ("smoke", "mode.name=gossip", "mode.slack=0", "mode.codec=int8"),
     "cellular": ("smoke", "mode.name=cellular", "mode.slack=0", "mode.batches=1", "mode.fitness_samples=16"),
 }
@@ -114,7 +115,7 @@ def test_a_round_waits_once_in_each_step_and_for_each_vector_that_leaves(device,
 @pytest.mark.parametrize(
     ("changes", "most"),
     [
-        (("smoke-mdgan", "mode.state_every=100", "mode.swap_every=0"), (16, 30_604, 22_600)),
+        ((SMOKE_MDGAN, "mode.state_every=100", "mode.swap_every=0"), (16, 30_604, 22_600)),
         (MODES["cellular"], (76, 136_416, 46_752)),
     ],
 )
@@ -301,7 +302,7 @@ def test_the_utility_classifier_trains_on_the_device_without_a_wait_in_its_steps
 def test_the_doctor_takes_a_step_on_the_device(device, tmp_path):
     def finding(*words):
         with contextlib.redirect_stdout(io.StringIO()) as stream:
-            doctor.main(["smoke", "--json", "--out", str(tmp_path), "--set", f"device={device}", *words])
+            commands.main(["doctor", "smoke", "--json", "--out", str(tmp_path), "--set", f"device={device}", *words])
         return stream.getvalue()
 
     with counted() as counts:

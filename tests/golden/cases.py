@@ -10,6 +10,7 @@ import numpy as np
 import config
 from degan.cli import compare, generate
 from tests.golden import runs, weights
+from tests.support.experiments import SMOKE_FEGAN, SMOKE_FLGAN, SMOKE_MDGAN
 
 QUIET = ("run.evaluate_every=0", "run.snapshot_every=0", "run.log_every=100", "device=cpu", "connect_timeout_s=60")
 # Of variants the first steps are enough.
@@ -19,8 +20,8 @@ CASES = {
     "local": ("smoke", "mode.name=local", "peers=1"),
     "parameters": ("smoke", "mode.slack=0"),
     "gradients": ("smoke", "mode.slack=0", "mode.exchange=gradients"),
-    "fegan": ("smoke-fegan",),
-    "mdgan": ("smoke-mdgan",),
+    "fegan": (SMOKE_FEGAN,),
+    "mdgan": (SMOKE_MDGAN,),
     "gossip": ("smoke", "mode.name=gossip", "mode.slack=0", "mode.codec=int8", "mode.averaging_rounds=2"),
     "cellular": (
         *("smoke", "mode.name=cellular", "mode.slack=0", "mode.codec=int8", "mode.batches=3"),
@@ -29,14 +30,14 @@ CASES = {
     "local-alternating": ("smoke", "mode.name=local", "mode.updates=alternating", "peers=1", SHORT),
     "parameters-int8": ("smoke", "mode.slack=0", "mode.codec=int8", SHORT),
     "gradients-topk": ("smoke", "mode.slack=0", "mode.exchange=gradients", "mode.codec=topk", SHORT),
-    "flgan": ("smoke-flgan", "mode.optimiser_state=average", "mode.codec=bfloat16", SHORT),
+    "flgan": (SMOKE_FLGAN, "mode.optimiser_state=average", "mode.codec=bfloat16", SHORT),
 }
 # By mode: the small run folders that later code must read, made by the launcher.
 FOLDERS = {
     "local": ("smoke", "mode.name=local", "peers=2"),
     "partial_exchange": ("smoke", "mode.slack=0", "peers=2"),
-    "federated": ("smoke-fegan", "mode.local_steps=2", "peers=3", "mode.fraction=1.0"),
-    "multi_discriminator": ("smoke-mdgan", "mode.state_every=4", "peers=2"),
+    "federated": (SMOKE_FEGAN, "mode.local_steps=2", "peers=3", "mode.fraction=1.0"),
+    "multi_discriminator": (SMOKE_MDGAN, "mode.state_every=4", "peers=2"),
     # The noise of a step is taken back in the next one, also where a checkpoint lies between them.
     "gossip": (
         *("smoke", "mode.name=gossip", "mode.slack=0", "mode.codec=raw", "peers=2"),

@@ -11,6 +11,7 @@ import numpy as np
 
 import config
 from degan.storage.artifacts.image_grids import save_png
+from tests.support.experiments import MNIST_PARAMETERS
 
 
 class Page(html.parser.HTMLParser):
@@ -75,7 +76,7 @@ def metric_lines(worker, steps, **fid):
 
 
 def make_run(
-    folder: Path, *overrides: str, workers: int = 2, steps: int = 1000, experiment: str = "mnist-degan-parameters"
+    folder: Path, *overrides: str, workers: int = 2, steps: int = 1000, experiment: str = MNIST_PARAMETERS
 ) -> Path:
     """A run of workers that each measured every 250 steps, with all files complete."""
     folder.mkdir(parents=True)

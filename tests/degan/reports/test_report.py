@@ -20,6 +20,7 @@ from degan.storage.artifacts.image_grids import save_png
 from degan.storage.runs import facts
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.records import WorkerRecord
+from tests.support.experiments import MNIST_PARAMETERS
 from tests.support.run_folders import Page, metric_lines, stats_line, write_lines
 
 STEPS = range(10, 1001, 10)
@@ -30,7 +31,7 @@ def run(tmp_path):
     """A finished run of two workers."""
     folder = tmp_path / "run"
     folder.mkdir()
-    experiment = config.load("mnist-degan-parameters", ["peers=2", "run.steps=1000", "name=two-of-us"])
+    experiment = config.load(MNIST_PARAMETERS, ["peers=2", "run.steps=1000", "name=two-of-us"])
     (folder / "experiment.yaml").write_text(config.dump(experiment))
     (folder / "environment.json").write_text(json.dumps({"torch": "2.15.0", "devices": ["cpu", "cpu"]}))
     (folder / "shards.json").write_text(json.dumps({"classes": ["cat", "dog"], "counts": [[1234, 0], [0, 77]]}))
@@ -312,7 +313,7 @@ def test_a_folder_that_cannot_be_written_is_one_line_and_code_2(run, capsys):
 
 @pytest.mark.slow
 def test_the_command_prints_the_path_and_needs_no_torch(run):
-    code = "import sys\nfrom degan import report\ncode = report.main(sys.argv[1:])\n"
+    code = "import sys\nfrom degan.cli import report\ncode = report.main(sys.argv[1:])\n"
     code += "assert not {'torch', 'numpy', 'peers'} & set(sys.modules)\nsys.exit(code)"
     done = subprocess.run(
         [sys.executable, "-c", code, str(run)],

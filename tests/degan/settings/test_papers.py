@@ -11,6 +11,7 @@ from degan.settings.papers import PAPERS
 from degan.storage.runs import events, facts
 from degan.storage.runs.folder import read_run
 from launch.__main__ import main
+from tests.support.experiments import SMOKE_FEGAN, SMOKE_FLGAN
 from tests.support.plans import text_of
 
 
@@ -19,7 +20,7 @@ from tests.support.plans import text_of
 def test_every_way_to_give_the_name_has_the_papers_values(name):
     assert msgspec.to_builtins(config.load(f"digits-{name}").mode)["name"] == PAPERS[name]["name"]
     for settings in (
-        config.load("smoke-flgan", [f"mode.name={name.upper()}"]),
+        config.load(SMOKE_FLGAN, [f"mode.name={name.upper()}"]),
         config.load("smoke", [f"mode={{name: {name}}}", "mode.codec=raw"]),
         config.build(config.parse(text_of("a", "folder", "r", name, 4, "photos"))),
     ):
@@ -44,7 +45,7 @@ def test_a_custom_algorithm_keeps_its_name(tmp_path):
 @pytest.mark.parametrize(("sampling", "idle"), [("balanced", 2), ("uniform", 0)])
 def test_exactly_the_workers_that_were_never_asked_are_named(tmp_path, sampling, idle):
     overrides = ["run.evaluate_every=0", "run.steps=12", "mode.local_steps=1", f"mode.sampling={sampling}"]
-    degan.train(config.parse(degan.settings.dump(config.load("smoke-fegan", overrides))), out=tmp_path, processes=False)
+    degan.train(config.parse(degan.settings.dump(config.load(SMOKE_FEGAN, overrides))), out=tmp_path, processes=False)
     untrained = [number for number, worker in read_run(tmp_path).workers.items() if not worker.last("images")]
     named = [one for text, some in events.run_warnings(tmp_path, range(4)).items() if "never" in text for one in some]
     assert named == untrained and len(named) == idle

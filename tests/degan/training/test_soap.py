@@ -17,6 +17,7 @@ from degan.training.preconditioner import COVARIANCE_DECAY, MAX_SIDE
 from launch.__main__ import main
 from tests.golden import cases, runs
 from tests.support.devices import counted, on_device
+from tests.support.experiments import SMOKE_FLGAN
 
 SHAPES = [(5,), (4, 3, 2, 3), (3, 1, 1), (2, MAX_SIDE + 1), (1, 4, 3, 3), ()]
 SIZE = sum(map(math.prod, SHAPES))
@@ -201,7 +202,7 @@ def test_a_state_moves_between_the_cpu_and_a_device_that_stacks_its_tensors(devi
 
 def test_bases_are_not_averaged():
     with pytest.raises(SettingsError, match="mode.optimiser_state.*soap"):
-        config.load("smoke-flgan", ["optimiser.algorithm=soap", "mode.optimiser_state=average", "mode.codec=raw"])
+        config.load(SMOKE_FLGAN, ["optimiser.algorithm=soap", "mode.optimiser_state=average", "mode.codec=raw"])
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-# The earlier mnist-degan, which averages the weights. It keeps that name, so that its runs resume.
+# The layout of mnist-degan, with an exchange of weights.
 name: mnist-degan
 seed: 1
 peers: 4
