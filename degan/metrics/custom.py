@@ -113,11 +113,10 @@ class CustomMetrics:
         return results | {LOSS if has_primary_metric else custom_name(LOSS, "lower", ranks=True): loss}
 
     def _skip_metrics(self, error: UsageError) -> None:
-        """Continue with a classifier's built-in metrics. Re-raises if the user passed the function explicitly."""
-        if user_code.optional_part("metrics") is None:
-            user_code.warn(f"{str(error).splitlines()[0]}. Your classifier is evaluated without it")
-        else:
-            user_code.warn_or_raise("metrics", error)
+        """Continue with a classifier's built-in metrics. Re-raises if the user has defined `metrics`."""
+        if user_code.optional_part("metrics") is not None:
+            raise error
+        user_code.warn(f"{str(error).splitlines()[0]}. Your classifier is evaluated without it")
         self._skips_metrics = True
 
     def _name_statistics(

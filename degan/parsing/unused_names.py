@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Set
 from pathlib import Path
 
 from degan.parsing import syntax_trees
-from degan.parsing.helper_names import GAN_LOSSES, TASK
+from degan.parsing.hook_names import GAN_LOSSES, TASK
 
 # The names that each hook has in tutorials and other frameworks.
 SYNONYMS = {
@@ -30,19 +30,14 @@ GAN_HINT = (
 )
 
 
-def warnings(
-    file: str, hooks: Mapping[str, str], algorithms: Iterable[str], left_out: Mapping[str, str], is_listed: bool
-) -> Iterator[str]:
+def warnings(file: str, hooks: Mapping[str, str], algorithms: Iterable[str], is_listed: bool) -> Iterator[str]:
     """Yield a warning for each unused name that looks like a hook.
 
     Args:
         hooks: the hooks that the file provides, each mapped to its name there.
         algorithms: the names of its algorithms' classes.
-        left_out: hook names that the file binds to something else, each mapped to its fix or to "".
         is_listed: whether the hooks were named in a PART=NAME list, or the file is a script.
     """
-    yield from (f"{Path(file).name}: {name} is not used; {fix}" for name, fix in left_out.items() if fix)
-
     is_gan = "generator" in hooks
     roots = {name for hook, name in hooks.items() if not (is_gan and hook in TASK)}
     roots.update(algorithms)
@@ -50,18 +45,18 @@ def warnings(
         hook = _intended_hook(name)
         if name in SCHEDULERS:
             fix = "set optimiser.schedule and optimiser.warm_up instead"
-        elif name in GAN_LOSSES and name not in left_out:
-            fix = f"give it as {name}={name}" if is_listed else f"write {name}(gan)"
-        elif hook is None or left_out.get(name):
+        elif name in GAN_LOSSES:
+            fix = f"give it as {name}={name}"
+        elif hook is None:
             continue
         elif is_gan and hook in TASK:
             fix = GAN_HINT
         elif hook in hooks:
             fix = f"your {hook} is {hooks[hook]}"
-        elif is_listed and name not in left_out:
+        elif is_listed:
             fix = f"give it as {hook}={name}"
         else:
-            fix = "make it a function" if name == hook else f"name it {hook}"
+            fix = f"name it {hook}"
         yield f"{Path(file).name}: {name} is not used; {fix}"
 
 

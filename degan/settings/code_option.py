@@ -12,8 +12,7 @@
 | `loss`, `metrics`, `optimiser`, `collate_fn`, `at_sync` | unchanged |
 
 A function may have another name: `--code my.py:generator=G,discriminator=D,algorithm=Mine`. Only the listed names are
-then used. The names are read without running the file; `degan.user_code` runs it. `degan.parsing.helper_names`
-distinguishes a task's hooks from helpers of the same names.
+then used. The names are read without running the file; `degan.user_code` runs it.
 
 `--script FILE` is passed on as the value `FILE:script`. A script has no hooks; only its algorithm classes are used.
 """
@@ -26,9 +25,7 @@ from collections.abc import Collection, Sequence
 from typing import Any
 
 from degan.errors import UsageError
-from degan.parsing import helper_names
-from degan.parsing.helper_names import GAN_LOSSES, TASK
-from degan.parsing.hook_names import GAN, HOOKS, bound_in
+from degan.parsing.hook_names import GAN, GAN_LOSSES, HOOKS, bound_in, ordinary_names
 from degan.parsing.syntax_trees import SUFFIX
 from degan.settings import algorithms
 from degan.settings.schema.experiment import Experiment
@@ -128,7 +125,7 @@ def overrides(given: str | None) -> list[str]:
 
 def is_task(names: Collection[str]) -> bool:
     """Whether `model` is the network to train. Beside a generator or a classifier it is an ordinary variable."""
-    return "model" in names and not any(name in names for name in helper_names.NETWORKS)
+    return "model" in names and "model" not in ordinary_names(names)
 
 
 def is_paired(names: Collection[str]) -> bool:
@@ -198,10 +195,4 @@ def hooks_in(given: str) -> set[str]:
     bound = bound_in(file)
     if file != given:
         return set(names)
-    if not bound.isdisjoint(GAN_LOSSES):
-        bound = bound - set(GAN_LOSSES) | helper_names.gan_losses_in(file)
-    if bound.isdisjoint(TASK):
-        return bound
-    return bound - helper_names.helpers(
-        file, bound, [one.__name__ for one in algorithms.settings_in_file(file).values()]
-    )
+    return bound - ordinary_names(bound)

@@ -29,11 +29,11 @@ MUTANTS = (
         f"{LIGHTNING}::test_a_scheduler_runs_as_in_the_plain_loop_also_after_a_checkpoint_or_a_join",
     ),
     Mutant(
-        "a function's local variable makes the loss a helper",
-        "degan/parsing/helper_names.py",
+        "a function's local variable counts as a use of the loss",
+        "degan/parsing/hook_names.py",
         "one.is_global() and one.is_referenced()",
         "one.is_referenced()",
-        "tests/degan/parsing/test_helper_names.py::test_a_model_with_its_loss_is_a_task",
+        "tests/degan/parsing/test_hook_names.py::test_a_name_that_is_no_hook_changes_nothing",
     ),
     Mutant(
         "a criterion that the loss calls counts as unused",

@@ -32,7 +32,7 @@ from degan.features.arena.standings import Standing, tuning_cost
 from degan.features.arena.tuning import Search, TrialSettings
 from degan.features.arena.world.custom_state import CustomState, modules_of
 from degan.metrics import feature_classifier, held_out
-from degan.parsing import helper_names
+from degan.parsing import hook_names
 from degan.settings.graph import graph_of
 from degan.settings.schema.modes.optional import optional_settings
 from degan.storage.runs.metrics import UTILITY, kind_of
@@ -141,7 +141,7 @@ class Contest:
             del sys.modules[name]
         with provenance.recording(files):
             user_code.use(code)
-        hooks = [name for name in helper_names.TASK if callable(user_code.optional_part(name))]
+        hooks = [name for name in hook_names.TASK if callable(user_code.optional_part(name))]
         if hooks and len(self._files.keys() - {None}) > 1:
             raise UsageError(f"{code} has its own {hooks[0]}, which all must share; put all algorithms into this file")
         files |= provenance.with_imports(files)

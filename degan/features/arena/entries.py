@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import degan.settings
 from degan.errors import UsageError
-from degan.parsing import helper_names
+from degan.parsing import hook_names
 from degan.settings import Experiment, algorithms, code_option
 from degan.settings.loading import EXPERIMENTS
 from degan.settings.schema.modes.cellular import Cellular
@@ -103,7 +103,7 @@ def _has_networks_or_data(file: str) -> bool:
 
 
 def _has_task(file: str) -> bool:
-    return any(name in helper_names.TASK for name in code_option.hooks_in(file))
+    return any(name in hook_names.TASK for name in code_option.hooks_in(file))
 
 
 def _mode_key(override: str) -> str | None:

@@ -33,7 +33,6 @@ def warnings(tmp_path, caplog, monkeypatch):
         (CLASSIFIER + "from math import fabs as loss_fn\ndef train(): loss_fn()", "loss_fn", "name it loss"),
         (CLASSIFIER + "def metrcis(a, b): ...", "metrcis", "name it metrics"),
         (CLASSIFIER + "def at_snyc(point): ...", "at_snyc", "name it at_sync"),
-        (CLASSIFIER + "metrics = {'dice': abs}", "metrics", "make it a function"),
         (CLASSIFIER + "scheduler = 1", "scheduler", "optimiser.schedule"),
         (GAN + "def loss(a, b): ...", "loss", "from the settings"),
         (GAN + "def optimiser(parameters): ...", "optimiser", "from the settings"),

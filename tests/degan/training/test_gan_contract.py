@@ -20,7 +20,7 @@ from degan.core.runtime.split_step import SplitStep
 from degan.core.runtime.training import Training
 from degan.data.base import Batch
 from degan.errors import SettingsError, UsageError
-from degan.parsing import helper_names
+from degan.parsing import hook_names
 from degan.storage.artifacts import learner_state
 from degan.training import build, losses
 from degan.utils.seeds import spawn_seed
@@ -82,7 +82,7 @@ def from_docs(*blocks):
     names = {}
     for block in blocks:
         exec(BLOCKS[block], names)
-    return {name: names[name] for name in helper_names.GAN_LOSSES}
+    return {name: names[name] for name in hook_names.GAN_LOSSES}
 
 
 def with_features():
@@ -396,7 +396,6 @@ def test_an_algorithm_of_single_gradients_refuses_several_discriminator_steps(st
     ("functions", "loss", "is_paired"),
     [
         ("generator() discriminator() generator_loss(gan) discriminator_loss(gan)", "own", False),
-        ("generator() discriminator() generator_loss(logits) discriminator_loss(real,fake)", "non_saturating", False),
         ("model() discriminator() loss(outputs,targets)", "non_saturating", True),
         ("model() discriminator() loss(outputs,targets) generator_loss(gan) discriminator_loss(gan)", "own", True),
     ],

@@ -1,4 +1,4 @@
-"""A file of `--code` that has the name of a task's part by chance runs as it did in 0.1.0, with a warning."""
+"""In a file of `--code`, a hook's name is that hook; a definition that may have it by chance is refused."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ LOSS = "def loss(outputs, targets): return nn.functional.cross_entropy(outputs, 
 LOOP = "model = nn.Linear(4, 4)\nfor _ in range(2):\n    loss = model(X).sum()\n    loss.backward()\n"
 STEP = "class Net(nn.Linear):\n    def training_step(self, batch): return self(batch[0]).sum()\n"
 SETTINGS = "name: a\npeers: 1\nmode: {name: local}\ndata: {name: own, batch_size: 8}\nclassifier: {name: logistic}"
+GAN_SETTINGS = SETTINGS.replace("classifier: {name: logistic}", "model: {name: mlp}")
 
 
 @pytest.fixture
@@ -50,38 +51,56 @@ def trained(settings):
     return tasks.weights(setup).tolist(), [one.name for one in setup.learner.measure(setup.evaluator.evaluate)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("plain", "more", "named"),
+    ("plain", "more"),
     [
-        (DATA, MODEL, "model"),
-        (DATA, "model = nn.Linear(4, 4)", "model"),
-        (DATA, "model, loss = 'resnet', 'mse'", "model"),
-        (DATA, LOOP, "model"),
-        (DATA, "model = nn.Linear(4, 4)\nloss = model(X).sum()\nloss.backward()", "model"),
-        (DATA, MODEL + LOSS + "def at_sync(point): loss(model()(X), 0)", "model"),
-        (DATA, STEP + "model = Net(4, 4)\nread = dataset\ndef dataset(): return model and read()", "model"),
-        (DATA + ALGORITHM, MODEL, "model"),
-        (DATA, "from torch import nn as metrics, optim as optimiser, utils as model", ""),
-        (CLASSIFIER, LOOP, ""),
-        (CLASSIFIER, "model = classifier()\noptimiser = torch.optim.SGD(model.parameters())", "optimiser"),
-        (CLASSIFIER, "optimizer = torch.optim.SGD(classifier().parameters())", "optimizer"),
-        (CLASSIFIER, "def optimiser(net, rate): ...", "optimiser"),
-        (CLASSIFIER, "loss = nn.CrossEntropyLoss", "loss"),
-        (CLASSIFIER, "def loss(a, b, c): ...", "loss"),
-        (CLASSIFIER, "def loss(y_true, y_pred): ...", "loss"),
-        (CLASSIFIER, "def loss(a, b): return 1.0\ndef at_sync(point): loss(1, 2)", "loss"),
-        (CLASSIFIER, "def metrics(model, loader): ...", "metrics"),
-        (CLASSIFIER, "def metrics(outputs, targets): return 0.5, 0.5", "metrics"),
-        (CLASSIFIER, "def metrics(outputs, targets): raise ValueError('expected labels')", "metrics"),
-        (CLASSIFIER, "def metrics(folder): ...\ndef at_sync(point): metrics(point.folder)", ""),
-        (CLASSIFIER, "def collate_fn(items): ...", "collate_fn"),
+        (DATA, "from torch import nn as metrics, optim as optimiser"),
+        (CLASSIFIER, "model = nn.Linear(4, 4)"),
+        (CLASSIFIER + LOSS, "def at_sync(point):\n    loss = 1\n    print(loss)"),
     ],
 )
-def test_a_helper_changes_nothing_and_is_named_once(plain, more, named, use, caplog):
+def test_a_name_that_is_no_hook_changes_nothing(plain, more, use, caplog):
     expected = trained(use(plain))
-    assert trained(use(plain + more)) == expected
-    assert [line.split()[1] for line in caplog.messages if " is not used" in line] == named.split()
+    assert trained(use(plain + more)) == expected and "is not used" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("more", "name"),
+    [
+        (LOOP, "loss"),
+        ("model = classifier()\noptimiser = torch.optim.SGD(model.parameters())", "optimiser"),
+        ("def optimiser(net, rate): ...", "optimiser"),
+        ("loss = nn.CrossEntropyLoss", "loss"),
+        ("def loss(a, b, c): ...", "loss"),
+        ("def loss(y_true, y_pred): ...", "loss"),
+        ("def loss(a, b): return 1.0\ndef at_sync(point): loss(1, 2)", "loss"),
+        ("globals()['loss'] = nn.CrossEntropyLoss()", "loss"),
+        ("def metrics(model, loader): ...", "metrics"),
+        ("metrics = {'dice': abs}", "metrics"),
+        ("def collate_fn(items): ...", "collate_fn"),
+        ("loss = metrics = 1", "loss"),
+    ],
+)
+def test_a_helper_with_a_hooks_name_is_refused_with_the_list_that_leaves_it_out(more, name, use):
+    with pytest.raises(UsageError, match=f"^--code my.py: {name} ") as refusal:
+        use(CLASSIFIER + more)
+    listed = str(refusal.value).rpartition("--code my.py")[2]
+    assert trained(use(CLASSIFIER + more, listed)) == trained(use(CLASSIFIER))
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (DATA + MODEL, "model has no loss"),
+        (DATA + "model, loss = 'resnet', 'mse'", "model cannot be used"),
+        (CLASSIFIER + "def metrics(outputs, targets): return 0.5", "numbers by name"),
+        (DATA + "def generator_loss(logits): ...\ndef discriminator_loss(real, fake): ...", r"generator_loss\(gan\)"),
+    ],
+)
+def test_a_definition_that_cannot_be_its_hook_is_refused(text, message, use):
+    settings = GAN_SETTINGS if "generator_loss" in text else SETTINGS
+    with pytest.raises(UsageError, match=message):
+        trained(use(text, settings=settings))
 
 
 @pytest.mark.slow
@@ -103,55 +122,34 @@ def test_a_model_with_its_loss_is_a_task(text, use, tmp_path, caplog):
     assert len(trained(use(DATA + text))[1]) == 1 and "is not used" not in caplog.text
 
 
-@pytest.mark.parametrize("text", [DATA + MODEL, CLASSIFIER])
-def test_the_list_in_the_warning_makes_the_helper_count(text, use, caplog):
-    text += LOSS + "def at_sync(point): loss(model()(X), 0)"
-    use(text)
-    assert user_code.optional_part("loss") is None
-    settings = use(text, caplog.messages[-1].partition("--code my.py")[2])
-    assert build_setup(settings, 0).learner.losses == ("train_loss",)
-
-
-def test_a_part_that_other_code_uses_too_is_named_with_the_list_that_decides(use, caplog):
-    use(CLASSIFIER + LOSS)
-    assert not caplog.text
+def test_a_hook_that_other_code_uses_too_is_confirmed_by_the_list(use):
     text = CLASSIFIER + LOSS + "if __name__ == '__main__':\n    loss(classifier()(X), 0)"
-    use(text)
-    (line,) = caplog.messages
-    listed = line.partition("--code my.py")[2].partition(", ")[0]
-    use(text, listed)
-    assert user_code.optional_part("loss") is not None and len(caplog.messages) == 1
-    use(text, listed.replace("loss=loss,", ""))
-    assert user_code.optional_part("loss") is None
+    with pytest.raises(UsageError, match="to confirm it") as refusal:
+        use(text)
+    use(text, str(refusal.value).partition("pass --code my.py")[2].partition(";")[0])
+    assert user_code.optional_part("loss") is not None
 
 
-def test_variables_stay_variables_for_the_workers_of_another_mode(use):
-    text = CLASSIFIER + ALGORITHM + "from torch import nn as metrics\nloss = float(1)"
+def test_a_module_stays_a_module_for_the_workers_of_another_mode(use):
+    text = CLASSIFIER + ALGORITHM + "from torch import nn as metrics"
     use(text)
     listed = code_option.for_workers("my.py", degan.settings.load("a.yaml"))
     assert trained(use(text, listed.removeprefix("my.py"))) == trained(use(CLASSIFIER))
 
 
 def test_a_loss_beside_a_built_in_gan_is_named(use, caplog, tmp_path):
-    use(DATA + LOSS, settings=SETTINGS.replace("classifier: {name: logistic}", "model: {name: mlp}"))
+    use(DATA + LOSS, settings=GAN_SETTINGS)
     assert "my.py: loss is not used; a GAN" in caplog.text
     with pytest.raises(UsageError, match="loss= is for a model or a classifier"):
         degan.train("smoke", loss=tasks.loss, out=tmp_path / "run")
 
 
-def test_what_the_user_has_named_is_refused_instead(use, tmp_path):
-    settings = use(
-        CLASSIFIER + "def metrics(outputs, targets): return 0.5",
-        ":classifier=classifier,dataset=dataset,metrics=metrics",
-    )
-    with pytest.raises(UsageError, match="numbers by name"):
-        trained(settings)
+def test_an_unusable_argument_of_train_is_refused(use, tmp_path):
+    use(CLASSIFIER)
     with pytest.raises(UsageError, match="optimiser= cannot be used"):
         degan.train("a.yaml", optimiser=torch.optim.SGD(tasks.model().parameters()), out=tmp_path / "run")
     with pytest.raises(degan.UsageError, match="metrics= is a dict"):
         degan.train("a.yaml", model=tasks.model, loss=tasks.loss, metrics={"mae": abs}, out=tmp_path / "run")
-    with pytest.raises(UsageError, match="model and loss"):
-        trained(use(DATA + MODEL, settings=SETTINGS.replace("logistic", "task")))
 
 
 def test_a_run_that_has_passed_over_the_optimiser_resumes_with_it(use, tmp_path, caplog):
@@ -166,11 +164,10 @@ def test_the_only_required_parameter_gets_the_part_beside_a_root_with_a_default(
     assert user_code.DatasetFactory(lambda which, root="mine": (which, root))() == [("train", "mine"), ("test", "mine")]
 
 
-def test_a_required_root_that_is_not_set_gets_the_parts():
-    assert user_code.DatasetFactory(lambda root: root)() == ["train", "test"]
-    for function in (lambda root: {}[root], lambda root, part: root):
-        with pytest.raises(UsageError, match="needs its root"):
-            user_code.DatasetFactory(function)()
+@pytest.mark.parametrize("function", [lambda root: root, lambda root, part: root])
+def test_a_required_root_that_is_not_set_is_refused(function):
+    with pytest.raises(UsageError, match="needs its root"):
+        user_code.DatasetFactory(function)()
 
 
 def test_a_classifier_whose_validation_step_needs_a_trainer_keeps_the_built_in_metrics(use, caplog):
