@@ -30,8 +30,8 @@ from degan.settings.schema.experiment import Kind
 from degan.settings.security import SECRET_FILE, new_secret
 from degan.storage.runs.folder import SETTINGS
 from degan.utils.atomic import PRIVATE, write_atomically
-from degan.utils.ignored_options import DefaultInt, warn_ignored
 from degan.utils.logs import Log
+from degan.utils.option_checks import DefaultInt, no_effect
 from degan.utils.paths import expand, outer_path
 from launch import new_from, processes
 from launch.hosts.links import measure
@@ -77,7 +77,7 @@ class Arguments(NamedTuple):
     @property
     def for_links(self) -> dict[str, bool]:
         """Whether each option for the measurement of the links is given."""
-        return {"--python": self.python != "python3", "--ssh": self.ssh != "ssh", "--no-measure": self.no_measure}
+        return {"--python": self.python != "python3", "--ssh": self.ssh != "ssh"}
 
 
 def run(log: Log, **parsed: Any) -> int:
@@ -88,10 +88,10 @@ def run(log: Log, **parsed: Any) -> int:
     """
     arguments = Arguments(**parsed)
     if arguments.is_algorithm:
-        _warn_of(_experiment_options(arguments), "--algorithm writes no experiment", log)
+        _refuse_given(_experiment_options(arguments), "--algorithm writes no experiment")
         return write_algorithm(log)
 
-    options = _options_of(arguments, log)
+    options = _options_of(arguments)
     unplanned = _check(options, int(arguments.workers))
     has_data = _has_data(options, log)
     links: list[Link] = []
@@ -106,12 +106,6 @@ def run(log: Log, **parsed: Any) -> int:
         links = _measure_links(workers, log)
         if links and not options.classify and (options.is_folder or options.kind):
             speeds = _measure_speeds(workers, options.device or "auto", log)
-    else:
-        _warn_of(
-            arguments.for_links | {"--no-measure": arguments.no_measure and not options.hosts},
-            "no links are measured",
-            log,
-        )
 
     if has_data and options.is_folder:
         log.show(f"inspecting the images in {options.data['root']}, and timing this machine; this can take a minute")
@@ -128,15 +122,21 @@ def run(log: Log, **parsed: Any) -> int:
     return 0
 
 
-def _options_of(arguments: Arguments, log: Log) -> Options:
+def _options_of(arguments: Arguments) -> Options:
     """What the user has chosen, without the parser's defaults. Raises UsageError."""
     hosts = tuple(_url(host) for host in split_hosts(arguments.hosts))
     workers = None if isinstance(arguments.workers, DefaultInt) else arguments.workers
-    _warn_of({"--workers": bool(hosts) and workers not in (None, len(hosts))}, "--hosts overrides it", log)
+    if hosts and workers not in (None, len(hosts)):
+        raise no_effect("--workers", "--hosts overrides it")
+    if not hosts:
+        _refuse_given(arguments.for_links | {"--no-measure": arguments.no_measure}, "there are no --hosts")
+    elif arguments.no_measure:
+        _refuse_given(arguments.for_links, "no links are measured")
+
     is_default = isinstance(arguments.data, DefaultValue)
     data = "folder" if is_default and arguments.root is not None else str(arguments.data)
     if arguments.root is not None and data in BUILT_IN:
-        warn_ignored("--root", f"the dataset {data} is built in", "for your images, leave out --data", log)
+        raise no_effect("--root", f"the dataset {data} is built in", "for your images, leave out --data")
 
     is_gan = not arguments.classify and arguments.epsilon is None
     if arguments.kind and not (is_gan and data in ("folder", *KINDS)):
@@ -295,6 +295,7 @@ def _experiment_options(arguments: Arguments) -> dict[str, bool]:
         "--minutes": arguments.minutes is not None,
         "--epsilon": arguments.epsilon is not None,
         **arguments.for_links,
+        "--no-measure": arguments.no_measure,
         "--data": not isinstance(arguments.data, DefaultValue),
         "--mode": not isinstance(arguments.mode, DefaultValue),
         "--hosts": bool(arguments.hosts),
@@ -307,11 +308,11 @@ def _experiment_options(arguments: Arguments) -> dict[str, bool]:
     }
 
 
-def _warn_of(options: Mapping[str, bool], why: str, log: Log) -> None:
-    """Warn that the options which are given have no effect."""
+def _refuse_given(options: Mapping[str, bool], why: str) -> None:
+    """Raise UsageError if one of these options is given, since it would have no effect."""
     for option, is_given in options.items():
         if is_given:
-            warn_ignored(option, why, log=log)
+            raise no_effect(option, why)
 
 
 def parse_data_overrides(overrides: Sequence[str]) -> dict[str, Any]:

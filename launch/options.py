@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, ArgumentTypeError
 
 from degan.settings import code_option
-from degan.utils.ignored_options import DefaultInt
+from degan.utils.option_checks import DefaultInt
 from launch.local.servers import KINDS
 
 

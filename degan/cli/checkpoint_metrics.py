@@ -64,12 +64,12 @@ from degan.storage.runs.model_names import Name
 from degan.synthetic.drawing import StoredGenerator
 from degan.trained.saved import Saved
 from degan.training.device import pick_for_command
-from degan.utils.ignored_options import DefaultInt, warn_ignored
+from degan.utils.option_checks import DefaultInt, no_effect
 
 
 @reading_once()
 def evaluate(arguments: argparse.Namespace) -> int:
-    """Measure and print what the arguments of `degan.evaluate` ask for; returns the exit code."""
+    """Measure and print what the arguments of `degan evaluate` ask for; returns the exit code."""
 
     run = Path(arguments.run)
     overrides = list(arguments.set)
@@ -92,7 +92,7 @@ def evaluate(arguments: argparse.Namespace) -> int:
     settings = degan.settings.load(run / FILE, overrides, is_start=False)
     if arguments.part == "valid" and settings.classifier is None:
         raise UsageError("--part valid applies only to classifiers and custom models; leave it out")
-    _warn_of_ignored_seed(settings, arguments.seed)
+    _check_seed(settings, arguments.seed)
 
     setups: dict[tuple[str | None, str], _EvaluationSetup] = {}
     all_saved = []
@@ -121,9 +121,9 @@ def evaluate(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _warn_of_ignored_seed(settings: degan.settings.Experiment, seed: int) -> None:
+def _check_seed(settings: degan.settings.Experiment, seed: int) -> None:
     if settings.classifier is not None and not isinstance(seed, DefaultInt):
-        warn_ignored("--seed", "only a generator draws latents")
+        raise no_effect("--seed", "only a generator draws latents")
 
 
 def _evaluate_export(file: Path, overrides: list[str], arguments: argparse.Namespace) -> int:
@@ -134,7 +134,7 @@ def _evaluate_export(file: Path, overrides: list[str], arguments: argparse.Names
     settings = _export_settings(file, saved, overrides)
     if arguments.part == "valid" or "utility" in settings.run.metrics:
         raise UsageError(f"--part valid and the utility need the run's data split; name its folder, not {file}")
-    _warn_of_ignored_seed(settings, arguments.seed)
+    _check_seed(settings, arguments.seed)
 
     setup = _EvaluationSetup(file, settings, saved, arguments)
     setup.check(saved)

@@ -9,7 +9,7 @@ from degan.errors import UsageError
 from degan.storage.runs import model_names
 from degan.utils import console, device_option
 from degan.utils.advancing import shown_by
-from degan.utils.ignored_options import DefaultInt, warn_overridden
+from degan.utils.option_checks import DefaultInt, check_not_overridden
 
 PROGRESS_S = 10.0
 
@@ -54,8 +54,8 @@ def main(argv: list[str]) -> int:
         raise UsageError("--full-fid needs the weights of the 2015 Inception network; add --inception FILE")
     if arguments.full_fid and (arguments.baseline or arguments.mean or arguments.part):
         raise UsageError("--full-fid measures one generator on the training set; leave out --baseline, --mean, --part")
-    warn_overridden(arguments.set, "device", "--device", arguments.device)
-    warn_overridden(arguments.set, "run.evaluate_samples", "--samples", arguments.samples)
+    check_not_overridden(arguments.set, "device", "--device", arguments.device)
+    check_not_overridden(arguments.set, "run.evaluate_samples", "--samples", arguments.samples)
     # Torch takes seconds to load; a mistyped option is reported before that.
     from degan.cli.checkpoint_metrics import evaluate
 

@@ -21,7 +21,7 @@ from degan.storage.runs import model_names, symptoms
 from degan.storage.runs.folder import read_run
 from degan.synthetic.options import COUNT, PATH_COUNT, DrawOptions
 from degan.utils import console, device_option
-from degan.utils.ignored_options import DefaultInt, warn_ignored
+from degan.utils.option_checks import DefaultInt, no_effect
 
 
 def _parser() -> console.Parser:
@@ -84,7 +84,7 @@ def main(argv: list[str]) -> int:
     worker = arguments.worker if arguments.cell is None else arguments.cell
     sampler = StoredGenerator.load(run, worker, arguments.model, arguments.device, arguments.step)
     if options.as_8_bits and len(sampler.sample_shape) != 3:
-        warn_ignored("--8-bit", "the samples are not images")
+        raise no_effect("--8-bit", "the samples are not images")
     sampler = sampler.with_options(options)
     request = SampleRequest(
         run=run,

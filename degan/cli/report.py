@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 from degan.errors import UsageError
 from degan.reports.pages.run_page import write_report
 from degan.storage.runs.folder import read_run
 from degan.utils import console
-from degan.utils.ignored_options import warn_ignored
 from launch import options
 
 
@@ -37,7 +37,5 @@ def main(argv: list[str]) -> int:
     if arguments.real_images:
         run = read_run(arguments.run)
         if not run.nearest and not any(image.is_reals for image in run.sample_grids):
-            warn_ignored(
-                "--real-images", "this folder has no real images", "use the run folder of a host with the data"
-            )
+            print("warning: this folder has no real images; they are on the hosts with the data", file=sys.stderr)
     return 0

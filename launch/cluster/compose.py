@@ -24,7 +24,7 @@ import degan.settings
 from degan.errors import UsageError
 from degan.project import packing, remote_copy
 from degan.settings.security import new_secret
-from degan.utils.ignored_options import warn_overridden
+from degan.utils.option_checks import check_not_overridden
 from launch import package
 from launch.cluster import manifests
 from launch.local.plan import needs_of
@@ -58,7 +58,7 @@ def run(
     manifests.check_gpus(gpus)
     stored = Path(file or ".") if resume else None
     experiment = manifests.load(file, workers, overrides, code, stored)
-    warn_overridden(overrides, "peers", "--workers", workers)
+    check_not_overridden(overrides, "peers", "--workers", workers)
     if invalid := [mount for mount in mounts if [part[:1] for part in mount.split(":")] != ["/", "/"]]:
         raise UsageError(f"--mount {invalid[0]}: expected /HOST/PATH:/PATH")
     target = Path(out or f"{experiment.name}-compose")

@@ -17,7 +17,7 @@ import degan.settings
 from degan.errors import UsageError
 from degan.project import packing
 from degan.settings import code_option
-from degan.utils.ignored_options import warn_overridden
+from degan.utils.option_checks import check_not_overridden
 from launch.cluster import manifests
 
 # Seconds before the end of the reservation at which the workers save, and their folders are copied.
@@ -47,7 +47,7 @@ def run(
     file = degan.settings.file_for(file, os.environ, code)
     stored = Path(file or ".") if resume else None
     experiment = manifests.load(file, workers, overrides, code, stored)
-    warn_overridden(overrides, "peers", "--workers", workers)
+    check_not_overridden(overrides, "peers", "--workers", workers)
     packed = packing.pack(code, experiment)
     if not re.fullmatch(r"[a-z0-9-]+", cluster):
         raise UsageError(f"--cluster {cluster}: expected the name of a cluster, such as paravance")

@@ -20,7 +20,7 @@ from degan.errors import UsageError
 from degan.project import packing, remote_copy
 from degan.settings.security import new_secret
 from degan.utils.atomic import PRIVATE, write_atomically
-from degan.utils.ignored_options import warn_overridden
+from degan.utils.option_checks import check_not_overridden
 from launch.cluster import manifests
 from launch.local.plan import needs_of
 
@@ -97,7 +97,7 @@ def run(
     resources = Resources.of(cpus, memory)
     stored = Path(file or ".") if resume else None
     experiment = manifests.load(file, workers, overrides, code, stored)
-    warn_overridden(overrides, "peers", "--workers", workers)
+    check_not_overridden(overrides, "peers", "--workers", workers)
     name = experiment.name
     if not re.fullmatch(r"[a-z]([a-z0-9-]{0,40}[a-z0-9])?", name):
         raise UsageError(f"name: {name} cannot name a Job; use lowercase letters, digits and dashes: --set name=my-run")

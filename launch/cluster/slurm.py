@@ -11,12 +11,13 @@ from pathlib import Path
 
 import degan.settings
 from degan.errors import UsageError
+from degan.migrations.job_scripts import migrate_job_script
 from degan.project import packing, remote_copy
 from degan.settings import code_option
 from degan.storage.runs.folder import SETTINGS, read_latest
 from degan.utils.atomic import write_atomically
-from degan.utils.ignored_options import warn_ignored, warn_overridden
 from degan.utils.logs import Log
+from degan.utils.option_checks import check_not_overridden, no_effect
 from degan.utils.paths import run_folder
 from launch import processes
 from launch.cluster import manifests, slurm_queue
@@ -55,14 +56,14 @@ def run(
     experiment = load_experiment(file, workers, overrides, code, resume, out)
     folder = run_folder(out, experiment.name).absolute()
     script = folder / SCRIPT
-    warn_overridden(overrides, "peers", "--workers", workers, log)
+    check_not_overridden(overrides, "peers", "--workers", workers)
     is_submitted = is_submitted or is_awaited or resume
     if is_submitted and shutil.which("sbatch") is None:
         raise UsageError("sbatch is not on PATH; --submit, --wait and --resume must run where Slurm is")
     if resume and (job := slurm_queue.queued_job(folder)):
         if not is_awaited:
             raise UsageError(f"job {job} of {folder} is still in the queue; wait for its end, or scancel {job}")
-        _warn_of_changes(folder, workers, overrides, sbatch, code, log)
+        _check_unchanged(folder, workers, overrides, sbatch, code)
         log.show(f"job {job} is still in the queue; its output is {folder / OUTPUT}")
         return _wait(job, folder, log)
     if resume and (folder / SETTINGS).exists():
@@ -71,16 +72,14 @@ def run(
         limits = (experiment if overrides or _has_finished(folder) else stored).run.limits
         if before and (before.places, before.run.limits) == (workers or stored.places, limits):
             log.show(f"the job is submitted as it was written; delete {script} to change its code, settings or options")
-            # The job may run an earlier degan, which would refuse this version's file.
-            if (prepared := manifests.prepare(folder, before)) != before:
-                _write_settings(folder, prepared)
+            _write_settings(folder, manifests.prepare(folder, before))
             return _submit(script, folder, is_awaited, log)
         experiment = manifests.load(file, workers or stored.places, overrides, code, folder)
         log.show(f"the job is written again, with --workers {experiment.places} and run.steps={experiment.run.steps}")
     elif resume:
         if not script.exists():
             raise UsageError(f"{folder} holds no job to submit again (no {SCRIPT}); leave out --resume")
-        _warn_of_changes(folder, workers, overrides, sbatch, code, log)
+        _check_unchanged(folder, workers, overrides, sbatch, code)
         return _submit(script, folder, is_awaited, log)
     elif folder.exists() and any(folder.iterdir()):
         resume_hint = ", or resume its job: --resume" if script.exists() else ""
@@ -107,10 +106,10 @@ def run(
     return _submit(script, folder, is_awaited, log)
 
 
-def _warn_of_changes(
-    folder: Path, workers: int | None, overrides: Sequence[str], sbatch: str, code: str | None, log: Log
+def _check_unchanged(
+    folder: Path, workers: int | None, overrides: Sequence[str], sbatch: str, code: str | None
 ) -> None:
-    """Warn about the options that differ from a job that stays as written. A sweep repeats the original ones."""
+    """Raise UsageError for options that differ from a job that stays as written. A sweep repeats the original ones."""
     script = folder / SCRIPT
     changed = []
     # The job does not depend on this comparison.
@@ -124,8 +123,8 @@ def _warn_of_changes(
             changed.append("--workers")
         if degan.settings.dump(degan.settings.load(folder / JOB, overrides, code=code)) != degan.settings.dump(job):
             changed.append("--set")
-    for option in changed:
-        warn_ignored(option, "--resume keeps this job as it was written", "write a new job into another --out", log)
+    if changed:
+        raise no_effect(changed[0], "--resume keeps this job as it was written", "write a new job into another --out")
 
 
 def _write_settings(folder: Path, experiment: degan.settings.Experiment) -> None:
@@ -168,6 +167,7 @@ def _filename_pattern(path: Path) -> str:
 
 def _submit(script: Path, folder: Path, is_awaited: bool, log: Log) -> int:
     """Submit a job, and wait for it if asked. Raises UsageError."""
+    migrate_job_script(script)
     result = processes.run(["sbatch", "--parsable", str(script)])
     if result.code:
         raise UsageError(f"sbatch refuses {script}: {' '.join(result.errors.split()) or result.code}")

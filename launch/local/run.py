@@ -22,8 +22,8 @@ from degan.storage.runs import environment, events, extension, final_weights, lo
 from degan.storage.runs.absence import sites_in_a_round
 from degan.storage.runs.folder import DATA, ENVIRONMENT, read_shards
 from degan.utils.console import ISOLATED, USAGE_ERROR
-from degan.utils.ignored_options import warn_ignored, warn_overridden
 from degan.utils.logs import EVENTS, LOG, WARNING_PREFIX, Log, strip_timestamp
+from degan.utils.option_checks import check_not_overridden, no_effect
 from launch import processes
 from launch.hosts.control import resume_here
 from launch.interrupts import Interrupted, Interrupts
@@ -46,11 +46,11 @@ def command(
 ) -> int:
     """The `local` command. The remaining options are passed to `launch.local.plan.make`."""
     plan = make(one_server=servers == "one", resume=resume is not None, **options)
-    warn_overridden(options["overrides"], "peers", "--workers", options["workers"], log)
+    check_not_overridden(options["overrides"], "peers", "--workers", options["workers"])
     for key, _, value in (override.partition("=") for override in options["overrides"]):
         if key.strip().startswith("security") or (key.strip() == "peers" and "://" in value):
             what = "a URL in --set peers" if key.strip() == "peers" else f"--set {key}"
-            warn_ignored(what, "degan local starts its own Redis servers", "use degan worker for yours", log)
+            raise no_effect(what, "degan local starts its own Redis servers", "use degan worker for yours")
     if is_dry:
         plan = dataclasses.replace(plan, experiment=extension.extend(plan.out, plan.experiment, plan.minutes, log.show))
         warn_of_length(log, plan.experiment)

@@ -28,6 +28,7 @@ from typing import Any, NamedTuple
 
 import degan.settings
 from degan.errors import UsageError, os_errors
+from degan.migrations import sweeps
 from degan.reports.pages import compare_data, cross_validation
 from degan.reports.text import byte_size, or_dash, word
 from degan.settings import code_option, yaml_text
@@ -42,8 +43,8 @@ from degan.storage.runs.folder import read_run
 from degan.storage.runs.lines import read_lines
 from degan.utils.atomic import write_atomically
 from degan.utils.durations import duration
-from degan.utils.ignored_options import values_of, warn_ignored, warn_swept
 from degan.utils.logs import LOG, Log
+from degan.utils.option_checks import check_not_swept, no_effect, values_of
 from degan.utils.pacing import Pacer
 from degan.utils.paths import run_folder
 from launch import processes
@@ -122,17 +123,17 @@ class Sweep:
 def command(on: str, hosts: str | None, options: str, is_dry: bool, log: Log, **others: Any) -> int:
     """The `sweep` command. The remaining options are passed to `make`."""
     sweep = make(way=make_launcher(on, hosts, options), **others)
-    _warn_of_ignored_options(sweep, others["grids"], log)
+    _check_options(sweep, others["grids"])
     return dry(sweep, log) if is_dry else run(sweep, log)
 
 
-def _warn_of_ignored_options(sweep: Sweep, grids: Sequence[str], log: Log) -> None:
-    warn_swept(sweep.overrides, grids, log)
+def _check_options(sweep: Sweep, grids: Sequence[str]) -> None:
+    check_not_swept(sweep.overrides, grids)
     passed = {argument.partition("=")[0] for argument in sweep.way.options}
     for winner in passed & {"--hosts", "--workers"}:
         for option, settings in (("--set", sweep.overrides), ("--grid", grids)):
             if values_of(settings, "peers"):
-                warn_ignored(f"{option} peers", f"{winner} sets the number of workers of every run", log=log)
+                raise no_effect(f"{option} peers", f"{winner} sets the number of workers of every run")
 
 
 def make(
@@ -161,8 +162,6 @@ def make(
     def folder_of(name: str) -> Path:
         return run_folder(out, f"{name}-sweep")
 
-    for point in points:
-        file = degan.settings.version_for(file, [*overrides, *point.settings], code, folder_of if resume else None)
     runs = [degan.settings.load(file, [*overrides, *point.settings], code=code) for point in points]
     # If the grid sets the mode, the base settings are never trained, so they skip the checks for starting a run.
     has_modes = any(setting.startswith("mode.name=") for setting in points[0].settings)
@@ -301,34 +300,20 @@ def _outdated_settings(sweep: Sweep, point: GridPoint) -> list[str]:
     return []
 
 
-def _inherited_defaults(sweep: Sweep, point: GridPoint) -> list[str]:
-    """The settings in which a stored run differs because it began from the resolved `base`, as up to degan 0.4.0."""
-    with contextlib.suppress(UsageError):
-        if stored := _stored_settings(sweep.folder(point)):
-            old, new = (
-                degan.settings.agreed(
-                    degan.settings.load(sweep.out / name, [*shared, *point.settings], code=sweep.code)
-                )
-                for name, shared in ((SETTINGS, ()), (SOURCE, sweep.overrides))
-            )
-            return [key for key in old | new if stored.get(key) == old.get(key) != new.get(key)]
-    return []
-
-
 def _start(sweep: Sweep, point: GridPoint) -> _RunningProcess:
     folder = sweep.folder(point)
-    name, shared = (SETTINGS, ()) if _inherited_defaults(sweep, point) else (SOURCE, sweep.overrides)
+    file, shared = sweeps.origin_of_run(folder, sweep.out / SOURCE, sweep.overrides, point.settings, sweep.code)
     overrides = [part for setting in (*shared, *point.settings) for part in ("--set", setting)]
     launcher = sweep.way
     resume = launcher.resume if (folder / launcher.mark).exists() else ()
     output = sweep.out / f"{point.name}.log"
     code = code_option.to_args(sweep.code)
-    args = [str(sweep.out / name), "--out", str(folder), *overrides, *code, *launcher.options, *resume]
+    args = [str(file), "--out", str(folder), *overrides, *code, *launcher.options, *resume]
     # Each of these runs would take all cores, and threads without a core stall their step.
     shares_machine = launcher.command == "local" and sweep.at_once > 1 and not code_option.is_script(sweep.code)
     environment = processes.environment_for_degan(one_thread=shares_machine)
-    with open(output, "wb") as file:
-        process = processes.start([*sweep.commands.launch, launcher.command, *args], file, environment=environment)
+    with open(output, "wb") as stream:
+        process = processes.start([*sweep.commands.launch, launcher.command, *args], stream, environment=environment)
     return _RunningProcess(point, process, output, time.monotonic())
 
 

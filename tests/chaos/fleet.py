@@ -26,6 +26,7 @@ from degan.storage.runs.lines import read_lines
 from peers.chaos.faults import ENV_VARIABLE, Fault, FaultPlan, Faults
 from tests.chaos.nodes import Node
 from tests.support import commands
+from tests.support.options import with_defaults
 from tests.support.proxy import Link, Network
 from tests.support.workers import Worker, read_text, wait_for
 
@@ -194,7 +195,10 @@ class Fleet:
         overrides = [word for setting in (*self._settings, *settings) for word in ("--set", setting)]
         # A worker that joins is given its number by the run.
         own = [] if "--join" in words else [number]
-        line = [*own, "--config", self._file(number), "--out", self.out, *overrides, *self._code, *words]
+        line = [
+            *own,
+            *with_defaults(["--config", self._file(number), "--out", self.out, *overrides, *self._code], words),
+        ]
         mine = [fault for fault in self.faults.faults if not fault.is_redis and fault.number == number]
         kept = [str(fault) for fault in mine if has_faults or fault.step is None]
         if self._pace > 1 and not any(fault.action == "slow" and fault.step is None for fault in mine):

@@ -254,21 +254,24 @@ def test_a_root_alone_names_a_folder_of_images(here):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("words", "ignored"),
+    ("words", "refused"),
     [
         ("--workers 3", []),
         ("--algorithm", []),
         ("--hosts a,b --no-measure", []),
         ("--data digits --root .", ["--root"]),
         ("--hosts a,b --workers 3", ["--workers"]),
-        ("--ssh mosh --no-measure", ["--ssh", "--no-measure"]),
+        ("--ssh mosh", ["--ssh"]),
+        ("--no-measure", ["--no-measure"]),
         ("--hosts a,b --no-measure --python py", ["--python"]),
-        ("mine --algorithm --mode gossip --minutes 1", ["NAME", "--minutes", "--mode"]),
+        ("mine --algorithm", ["NAME"]),
+        ("--algorithm --mode gossip", ["--mode"]),
     ],
 )
-def test_each_option_without_effect_is_named(here, capsys, words, ignored):
-    assert main(["new", *words.split()]) == 0
-    assert re.findall(r"warning: (\S+) has no effect", capsys.readouterr().err) == ignored
+def test_an_option_without_effect_is_refused(here, capsys, words, refused):
+    assert main(["new", *words.split()]) == (2 if refused else 0)
+    assert re.findall(r"error: (\S+) has no effect", capsys.readouterr().err) == refused
+    assert any(here.iterdir()) != bool(refused)
 
 
 @pytest.mark.parametrize(

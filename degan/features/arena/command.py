@@ -21,7 +21,7 @@ from degan.features.arena.standings import Standings
 from degan.settings.loading import read_blocks
 from degan.storage.runs import lock
 from degan.utils import console
-from degan.utils.ignored_options import values_of, warn_ignored
+from degan.utils.option_checks import no_effect, values_of
 from degan.utils.paths import expand, run_folder
 
 CELLS = "cells"
@@ -143,7 +143,7 @@ def main(argv: list[str]) -> int:
         raise UsageError(
             f"--trials {trials}: fewer than the {len(arguments.rates)} rates; raise it, or give fewer --rates"
         )
-    _warn_of_ignored_options(arguments, conditions, contestants)
+    _check_options(arguments, conditions, contestants)
     measure = arguments.by or (MEAN if is_gan else AVERAGED)
     folder = run_folder(arguments.out, f"arena-{contestants[0].settings.name.removeprefix('arena-')}")
 
@@ -169,24 +169,22 @@ def main(argv: list[str]) -> int:
     return 0
 
 
-def _warn_of_ignored_options(
-    arguments: argparse.Namespace, conditions: Conditions, contestants: list[Contestant]
-) -> None:
+def _check_options(arguments: argparse.Namespace, conditions: Conditions, contestants: list[Contestant]) -> None:
     for name, key in SHORTCUTS.items():
         value = vars(arguments)[name]
         values = values_of(arguments.set, key)
         if value is not None and values and values[-1] != str(value):
-            warn_ignored(f"--{name}", f"--set {key} overrides it")
+            raise no_effect(f"--{name}", f"--set {key} overrides it")
     if arguments.graph and not any("graph.kind" in contestant.given for contestant in contestants):
-        warn_ignored("--graph", "none of these algorithms takes a graph")
+        raise no_effect("--graph", "none of these algorithms takes a graph")
 
     workers = contestants[0].settings.workers
     if conditions.deaths and not conditions.death_count(workers):
-        warn_ignored("--deaths", "the only worker never dies", "raise --workers")
+        raise no_effect("--deaths", "the only worker never dies", "raise --workers")
     for name in ("speed", "bandwidth", "delay"):
         traced = {change.worker for change in conditions.trace if change.time_s == 0 and name in change.values}
         if len(traced) == workers and vars(arguments)[name] != parser().get_default(name):
-            warn_ignored(f"--{name}", f"--trace sets every worker's {name} from the start")
+            raise no_effect(f"--{name}", f"--trace sets every worker's {name} from the start")
 
 
 def _conditions(arguments: argparse.Namespace, workers: int) -> Conditions:

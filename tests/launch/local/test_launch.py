@@ -19,6 +19,7 @@ import redis
 import config
 from launch.output import Output
 from tests.support.node_urls import split_socket
+from tests.support.options import with_defaults
 from tests.support.pidfds import pidfd_open
 from tests.support.servers import free_port
 from tests.support.wheels import CHECKOUT_PATH
@@ -163,7 +164,8 @@ def launch(tmp_path, way):
     started = []
 
     def start(*words: str, todo: dict[str, str] | None = None, **options) -> Launch:
-        words = ("local", "smoke", "--out", "run", "--workers", "2", "--set", "run.steps=20", *way, *words)
+        defaults = ["--out", "run", "--workers", "2", "--set", "run.steps=20"]
+        words = ("local", "smoke", *way, *with_defaults(defaults, words))
         started.append(Launch(tmp_path, list(words), todo or {}, **options))
         return started[-1]
 

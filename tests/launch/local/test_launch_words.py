@@ -132,10 +132,10 @@ def test_the_record_of_the_command_line_has_no_password(monkeypatch):
     ran = []
     monkeypatch.setattr(local, "make", lambda *words, **more: more["overrides"])
     monkeypatch.setattr(local, "run", lambda found, log, line: ran.append((found, line)) or 0)
-    urls = "peers=[redis://me:sEc#ret@a:1, UNIX://:sEcret@/run/x]"
+    urls = "script.arguments=[redis://me:sEc#ret@a:1, UNIX://:sEcret@/run/x]"
     call("local", "a.yaml", "--out", "o", "--set", urls, f"--set={urls}")
     ((overrides, line),) = ran
-    hidden = "peers=[redis://me:***@a:1, UNIX://:***@/run/x]"
+    hidden = "script.arguments=[redis://me:***@a:1, UNIX://:***@/run/x]"
     assert overrides == [urls, urls] and line[-2:] == [hidden, f"--set={hidden}"]
 
 

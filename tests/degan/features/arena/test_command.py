@@ -9,6 +9,7 @@ import pytest
 from degan.errors import UsageError
 from degan.features.arena.command import main
 from degan.features.arena.conditions import TraceChange, read_trace
+from tests.support.options import with_defaults
 from tests.support.workers import wait_for
 
 MINE = """
@@ -48,8 +49,8 @@ def test_equal_work_the_best_rate_and_only_changed_runs_again(folder, capsys):
 
 @pytest.mark.release
 def test_a_killed_comparison_goes_on_to_the_same_figures(folder):
-    words = [*SMALL, "--steps", "60", "dpsgd", "fedavg"]
-    command = [sys.executable, "-m", "degan", "arena", *words, "--at-once", "2"]
+    words = with_defaults(SMALL, ["--steps", "60", "--at-once", "2", "dpsgd", "fedavg"])
+    command = [sys.executable, "-m", "degan", "arena", *words]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as child:
         wait_for(lambda: list(folder.glob("out/cells/*.json")), "a finished run", 90)
         child.kill()
@@ -57,13 +58,13 @@ def test_a_killed_comparison_goes_on_to_the_same_figures(folder):
     again = subprocess.run(command, capture_output=True, text=True, check=True)
     first_trials = next(line for line in again.stdout.splitlines() if line.startswith("trials:"))
     assert first_trials.startswith("trials: 4 runs, ") and ", 0 of" not in first_trials
-    assert main([*words, "--out", "whole"]) == 0
+    assert main(with_defaults(SMALL, ["--steps", "60", "--out", "whole", "dpsgd", "fedavg"])) == 0
     assert (folder / "out/arena.csv").read_text() == (folder / "whole/arena.csv").read_text()
 
 
 @pytest.mark.slow
 def test_a_run_that_diverges_is_a_result(capsys):
-    assert main(["local", *SMALL, "--steps", "300", "--rates", "1e9"]) == 0
+    assert main(["local", *with_defaults(SMALL, ["--steps", "300", "--rates", "1e9"])]) == 0
     assert "local has diverged (seed 1, 2)" in capsys.readouterr().out
 
 

@@ -9,6 +9,7 @@ import pytest
 from degan.features.arena import provenance
 from degan.features.arena.command import main
 from tests.degan.features.arena.commands import TINY, arena, ends
+from tests.support.options import with_defaults
 
 pytestmark = pytest.mark.usefixtures("folder")
 
@@ -138,7 +139,7 @@ def test_each_worker_has_its_own_state_or_the_arena_names_it(folder, capsys):
     (folder / "mine.py").write_text(SHARING)
     (folder / "arena_helper.py").write_text("STEPS = []")
     words = TINY.partition(" --set")[0].split()
-    assert main(["mine.py", "local", *words, "--steps", "6", "--seeds", "2"]) == 0
+    assert main(["mine.py", "local", *with_defaults(words, ["--steps", "6", "--seeds", "2"])]) == 0
     rows = [
         row for row in csv.DictReader((folder / "out/arena.csv").read_text().splitlines()) if row["algorithm"] == "mine"
     ]

@@ -12,6 +12,7 @@ import torch
 from safetensors.torch import load_file
 
 from tests.support.forks import Fork
+from tests.support.options import with_defaults
 from tests.support.workers import Worker
 
 DEADLINE_S = 90.0
@@ -84,7 +85,7 @@ class Sites:
     def start(self, worker: int | None, *words: str) -> Worker:
         number = [] if worker is None else [worker]
         log = self.folder / f"log-{worker}-{len(self.started)}"
-        self.started.append(Worker([*number, *self._words, *words], log, HERE=str(self.folder)))
+        self.started.append(Worker([*number, *with_defaults(self._words, words)], log, HERE=str(self.folder)))
         return self.started[-1]
 
     def train(self, *words: str) -> list[int]:
