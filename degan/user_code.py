@@ -18,7 +18,7 @@
 Each function may also be a class. A network that is given as an instance starts from its current weights.
 
 Terms: each of these definitions is a "part" of the user's code, except that the `part` argument of `dataset` is the
-split. A "task" is a `model` with its `loss`. A "helper" is a function that has a part's name only by chance.
+split. A "task" is a `model` with its `loss`.
 
 Invariants:
 
@@ -51,9 +51,8 @@ from typing import Any, NamedTuple
 
 from degan import HOME
 from degan.errors import UsageError, os_errors
-from degan.parsing import helper_names, unused_names
-from degan.parsing.helper_names import GAN_LOSSES, TASK
-from degan.parsing.hook_names import HOOKS, bound_in
+from degan.parsing import unused_names
+from degan.parsing.hook_names import GAN_LOSSES, HOOKS, TASK, also_used, ordinary_names
 from degan.parsing.siblings import files_of
 from degan.parsing.syntax_trees import locate_class
 from degan.settings.algorithms import plain
@@ -97,7 +96,6 @@ class LoadedCode(NamedTuple):
         digest: the hash of the file, on which all workers must agree; "" if the parts were passed as objects.
         unread: the parts that are defined only at run time. The settings miss them, since they only parse the file.
         classes: all classes of the file by name; its algorithms are among them.
-        is_listed: whether the user listed the parts explicitly. If not, a function may have a part's name by chance.
     """
 
     name: str = ""
@@ -105,7 +103,6 @@ class LoadedCode(NamedTuple):
     digest: str = ""
     unread: Set[str] = frozenset()
     classes: Mapping[str, type] = MappingProxyType({})
-    is_listed: bool = True
 
 
 class SyncPoint(NamedTuple):
@@ -178,13 +175,14 @@ def use(given: str | None) -> None:
     defined = {name: getattr(module, attribute) for name, attribute in names.items() if hasattr(module, attribute)}
     parts = {name: one for name, one in defined.items() if not isinstance(one, ModuleType)}
     declared = hooks_in(given)
-    helpers = [name for name in GAN_LOSSES if name in parts and name not in declared and not _takes_gan(parts[name])]
-    parts = {name: one for name, one in parts.items() if name not in helpers}
-    # These part names are also common names for variables, modules and helpers.
-    common_names = [name for name in TASK if names.get(name) == name and (given == file or name in defined)]
-    left_out = _unusable_parts(file, common_names, parts, declared)
-    parts = {name: one for name, one in parts.items() if name not in left_out}
-    declared -= left_out.keys()
+    if given == file:
+        parts = {name: one for name, one in parts.items() if name not in ordinary_names(declared)}
+        if misnamed := dict(_misnamed_parts(file, parts, declared)):
+            name, problem = next(iter(misnamed.items()))
+            listing = _code_option(file, parts.keys() - misnamed.keys())
+            raise UsageError(f"--code {file}: {name} {problem}; if it is not for degan, rename it or pass {listing}")
+    # A module of such a name, as in `from sklearn import metrics`, cannot be meant as a part.
+    declared -= {name for name in TASK if name in defined.keys() - parts.keys() and name != "model"}
     for name in declared - parts.keys():
         if name in defined:
             raise UsageError(
@@ -195,17 +193,10 @@ def use(given: str | None) -> None:
             raise UsageError(f"--code {given}: the file has no {names[name]}")
     classes = {name: one for name, one in vars(module).items() if isinstance(one, type)}
     give(parts, file, hashlib.sha256(content).hexdigest()[:16], parts.keys() - declared, classes)
-    _Process.code = _Process.code._replace(is_listed=given != file)
     hooks = {hook: names[hook] for hook in parts}
     algorithms = [one.__name__ for one in algorithms_in(given).values()]
-    for line in unused_names.warnings(file, hooks, algorithms, left_out, is_listed=file != given):
+    for line in unused_names.warnings(file, hooks, algorithms, is_listed=file != given):
         warn(line)
-    if given == file and not is_task(parts):
-        for name in helper_names.also_used(file, [name for name in TASK if name in parts]):
-            warn(
-                f"{path.name}: {name} trains or evaluates your classifier, although other code uses it too; to confirm "
-                f"that, pass {_code_option(file, parts.keys())}, and leave out {name}={name} if it is a helper"
-            )
 
 
 def _takes_gan(function: Any) -> bool:
@@ -213,38 +204,31 @@ def _takes_gan(function: Any) -> bool:
         parameters = inspect.signature(getattr(function, "forward", function)).parameters
     except TypeError, ValueError:
         return False
-    return list(parameters)[:1] == [helper_names.GAN_PARAMETER]
+    return list(parameters)[:1] == ["gan"]
 
 
-def _unusable_parts(file: str, usual: list[str], parts: Mapping[str, Any], declared: Set[str]) -> dict[str, str]:
-    """Return the names in `usual` that cannot serve as parts, each with its fix, or "" if no warning is needed."""
-    has_task, has_network = "model" in declared and is_task(parts), "generator" in parts or "classifier" in parts
-    fixes = {}
-    for name in usual:
-        candidate = parts.get(name)
-        if not (callable(candidate) or hasattr(candidate, "step")):
-            is_lone_model = name == "model" and name in parts and not has_network
-            fixes[name] = "make it a function, and add loss(model, batch)" if is_lone_model else ""
-        elif (name == "model" and has_network) or "generator" in parts:
-            fixes[name] = ""
-        elif has_task:
-            # Mistakes in a task's parts are reported later.
-            if name not in declared and name in bound_in(file):
-                fixes[name] = (
-                    f"your other code uses it; to make it the {name}, pass {_code_option(file, declared | {name})}"
-                )
-        elif name == "model":
-            listing = _code_option(file, declared | (parts.keys() & set(TASK)))
-            add = "" if callable(parts.get("loss")) else "add a function loss(model, batch); for a LightningModule, "
-            fixes[name] = f"to train it, {add}pass {listing}"
-        elif fixes.get("model") and name not in declared:
-            fixes[name] = ""  # The warning about `model` covers this part.
+def _misnamed_parts(file: str, parts: Mapping[str, Any], declared: Set[str]) -> Iterator[tuple[str, str]]:
+    """Yield each name that is unfit for its part or may have it by chance, and why."""
+    for name in GAN_LOSSES:
+        if name in parts and not _takes_gan(parts[name]):
+            yield name, f"cannot be used; write {name}(gan)"
+
+    names = [name for name in TASK if name in parts]
+    if is_task(declared):
+        # A task's functions are test-called later, and errors then point to the user's source line.
+        for name in names:
+            if not callable(parts[name]) and not hasattr(parts[name], "step"):
+                yield name, "cannot be used; make it a function"
+        return
+
+    shared = also_used(file, names)
+    for name in names:
+        if name not in declared:
+            yield name, f"is defined only at run time; to use it, pass {_code_option(file, parts.keys())}"
         elif fix := signature_problem(name, parts):
-            is_helper = name not in declared and not hasattr(candidate, "step")
-            fixes[name] = "" if is_helper else fix
-        elif name not in declared:
-            fixes[name] = f"it counts as a helper; to make it the {name}, pass {_code_option(file, declared | {name})}"
-    return fixes
+            yield name, f"cannot be used; {fix}"
+        elif name in shared:
+            yield name, f"is also used by your other code; to confirm it, pass {_code_option(file, parts.keys())}"
 
 
 def _code_option(file: str, names: Set[str]) -> str:
@@ -380,14 +364,6 @@ def check_used(settings: Experiment) -> None:
     if settings.classifier is None and (unused := [name for name in TASK if name in code.parts]):
         fix = f"{unused_names.GAN_HINT}; add a model or a classifier"
         warn(f"{Path(code.name).name}: {' and '.join(unused)} {'are' if unused[1:] else 'is'} not used; {fix}")
-
-
-def warn_or_raise(name: str, error: UsageError) -> None:
-    """Raise `error` for a failed part, or only warn if it may be a helper that happens to have a part's name."""
-    code = _Process.code
-    if code.is_listed or is_task(code.parts) or name not in code.parts:
-        raise error
-    warn(f"{Path(code.name).name}: {name} is not used; {str(error).splitlines()[0]}")
 
 
 def code_metadata() -> dict[str, Any]:
@@ -526,7 +502,7 @@ class DatasetFactory:
         if self._is_instance:
             return [self._source]
         if root is None and self.root is not None and self.root.default is self.root.empty:
-            return self._without_root(self.root.name)
+            raise UsageError(f"your dataset needs its {self.root.name}; set data.root, or give a site's --root")
 
         function = self._bind_root(root)
         if _split_loader(function) is None:
@@ -542,24 +518,6 @@ class DatasetFactory:
                 warn(f"your dataset has no part {name}: {error.__context__}")
                 dataset = []
             parts.append([] if dataset is None and name == "test" else dataset)
-        return parts
-
-    def _without_root(self, name: str) -> list[Any]:
-        """Pass the split as the root, as version 0.1.0 did for any single required parameter. Raises UsageError."""
-        fix = "set data.root, or give a site's --root"
-        others = [one for one in inspect.signature(self._source).parameters.values() if one.name != name]
-        if any(
-            one.name == "part" or (one.name in (*SPLIT_PARAMS, *BOOLEAN_SPLIT_PARAMS) and one.default is one.empty)
-            for one in others
-        ):
-            raise UsageError(f"your dataset needs its {name}; {fix}")
-        try:
-            parts = [self.part(part) for part in ("train", "test")]
-        except UsageError as error:
-            raise UsageError(
-                f"your dataset needs its {name}; {fix}. When called with 'train' and 'test' instead, {error}"
-            ) from None
-        warn(f'your dataset gets "train" and "test" as its {name}; call it part, or {fix}')
         return parts
 
     def part(self, name: str, root: str | None = None) -> Any:

@@ -33,6 +33,7 @@ from degan.training import names
 from degan.training.codecs import build_codec
 from peers.codecs.feedback import ErrorFeedback
 from peers.vectors.partition import Schedule
+from tests.support.experiments import MNIST_PARAMETERS
 
 PARTS = 5
 Way = tuple[Callable[[bytes], bytes], Callable[[bytes], bytes]]
@@ -47,9 +48,7 @@ def huffman(payload: bytes) -> bytes:
 def payloads(data: str | None, steps: int) -> list[bytes]:
     """What a worker sends in the second half of so many steps."""
     words = ["model.name=dcgan", "model.width=16", "mode.name=local", f"run.steps={steps}"]
-    settings = config.load(
-        "mnist-degan-parameters" if data else "demo", [*words, *([f"data.root={data}"] if data else [])]
-    )
+    settings = config.load(MNIST_PARAMETERS if data else "demo", [*words, *([f"data.root={data}"] if data else [])])
     setup = build_setup(settings, 0)
     learner = setup.learner
     mode = assemble.build(

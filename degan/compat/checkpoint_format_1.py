@@ -1,6 +1,6 @@
 """Reads checkpoints of format 1, which degan 0.1 wrote, as format 2.
 
-The files are the same. Settings have other names (`degan.compat.renamed_settings`), and so have the values that the
+The files are the same. Settings have other names (`degan.migrations.setting_names`), and so have the values that the
 exchange keeps beside its arrays. A cursor is now a round and a number; in format 1 a cursor was a list of each.
 
 With alternating updates a step had two rounds, one for each network. Such a checkpoint loses its cursors and the norms
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from degan.compat.renamed_settings import migrate_settings
+from degan.migrations.setting_names import migrate_settings
 
 # The key of an upgraded manifest that names the tensors which no longer apply.
 OUTDATED = "outdated"
@@ -23,7 +23,7 @@ def upgrade(manifest: dict[str, Any]) -> dict[str, Any]:
     Raises:
         KeyError, TypeError, ValueError: not a manifest of format 1.
     """
-    agreed = migrate_settings(manifest["agreed"], is_start=False)
+    agreed = migrate_settings(manifest["agreed"])
     values = dict(manifest["values"])
     outdated = []
     mode = dict(values.get("mode", {}))

@@ -5,16 +5,15 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
 import msgspec
 
-from degan.compat import earlier_experiments
-from degan.compat.renamed_settings import migrate_blocks, migrate_override
 from degan.errors import SettingsError, UsageError
+from degan.migrations import setting_names
 from degan.settings import (
     across_sites,
     algorithms,
@@ -75,9 +74,9 @@ GAN_SETTINGS = ("model", "loss", "discriminator_steps", "regularisation", "condi
 
 
 def current_experiments() -> list[str]:
-    """The sorted names of the built-in experiments, without the superseded ones."""
+    """The sorted names of the built-in experiments."""
     names = {path.relative_to(EXPERIMENTS).with_suffix("").as_posix() for path in EXPERIMENTS.rglob("*.yaml")}
-    return sorted(names - earlier_experiments.SUPERSEDED)
+    return sorted(names)
 
 
 def find_experiment(name: str | Path) -> Path:
@@ -96,7 +95,7 @@ def find_experiment(name: str | Path) -> Path:
         raise UsageError(f"cannot read {path}: {getattr(error, 'strerror', None) or error}") from None
     wanted = path.as_posix().removeprefix("config/experiments/").removesuffix(".yaml")
     current = current_experiments()
-    if wanted in current or wanted in earlier_experiments.SUPERSEDED:
+    if wanted in current:
         return EXPERIMENTS / f"{wanted}.yaml"
     # The experiments of a subfolder are listed only if the name is in that subfolder.
     folder = wanted.rpartition("/")[0]
@@ -104,28 +103,6 @@ def find_experiment(name: str | Path) -> Path:
     known = ", ".join(in_folder or [one for one in current if "/" not in one])
     what = f" (a folder without {FILE})" if path.is_dir() else ""
     raise UsageError(f"no experiment file {path}{what}; built-in experiments: {known}")
-
-
-def version_for[Name: str | Path | None](
-    name: Name,
-    overrides: Sequence[str],
-    code: str | None,
-    resumed: Callable[[str], Path] | None = None,
-    parts: Collection[str] = (),
-) -> Name | str:
-    """The experiment `name`, or what `degan.compat.earlier_experiments` says. `load` knows of no run to resume."""
-    if name is None or find_experiment(name).resolve() != earlier_experiments.CHANGED:
-        return name
-
-    def read(path: Path) -> dict[str, Any]:
-        with contextlib.suppress(UsageError):
-            return agreed(_load_file(path, overrides, True, code) if path.is_file() else load(path, is_start=False))
-        return {}
-
-    keys = {item.partition("=")[0].strip() for item in overrides}
-    if code:
-        parts = code_option.hooks_in(code) | {code_option.ALGORITHM for _ in code_option.algorithms_in(code)}
-    return str(earlier_experiments.version(read, keys, set(parts), resumed))
 
 
 def load(
@@ -152,7 +129,7 @@ def load(
         SettingsError: an unknown key, a wrong type or range; the message names the path of the key.
         UsageError: the file is missing or cannot be read.
     """
-    file = None if path is None else find_experiment(version_for(path, overrides, code))
+    file = None if path is None else find_experiment(path)
     experiment = _load_file(file, overrides, is_start, code, resumed)
     if is_start:
         _warn_of_ignored_options(experiment, overrides)
@@ -165,7 +142,10 @@ def read_blocks(file: Path, is_start: bool = True) -> dict[str, Any]:
     if not isinstance(data, dict):
         found = "nothing" if data is None else format_value(data)
         raise SettingsError(f"{file}: expected a block of settings, which begins with name: NAME, found {found}")
-    blocks = relative_paths.with_secret_in(file.parent, migrate_blocks(data, is_start))
+    if not is_start or (file.name == FILE and any(file.parent.glob("w[0-9]*"))):
+        data = setting_names.migrate_blocks(data, is_resumed=is_start)
+    setting_names.refuse_old_names(data)
+    blocks = relative_paths.with_secret_in(file.parent, data)
     return relative_paths.rebased(blocks, file.parent, is_start) if file.name == FILE else blocks
 
 
@@ -204,7 +184,7 @@ def _load_file(
     ):
         # A recipe's metrics are for a GAN's samples.
         data["run"] = block | {"metrics": []}
-    assignments = [setting for item in [*code_option.overrides(code), *overrides] for setting in _parse_override(item)]
+    assignments = [_parse_override(item) for item in [*code_option.overrides(code), *overrides]]
     overridden = {key for keys, value in assignments for key in _flatten(value, ".".join(keys))}
     had_tables = _has_tables(data)
     for keys, value in sorted(assignments, key=_override_order):
@@ -296,14 +276,13 @@ def resuming(
     return extending.keep_extension(data, stored, build_own)
 
 
-def _parse_override(item: str) -> Iterator[tuple[list[str], Any]]:
-    """Parse one `--set` into pairs of key path and value. Raises SettingsError."""
+def _parse_override(item: str) -> tuple[list[str], Any]:
+    """Parse one `--set` into its key path and value. Raises SettingsError."""
     key, equals, value = item.partition("=")
     if not equals or not key.strip():
         # The item may be a URL with a password.
         raise SettingsError("--set ...: expected a.b=value")
-    for name, setting in migrate_override(key.strip(), parse(value, f"--set {key}")).items():
-        yield name.split("."), setting
+    return key.strip().split("."), parse(value, f"--set {key}")
 
 
 def _override_order(override: tuple[list[str], Any]) -> tuple[bool, int]:
@@ -322,6 +301,9 @@ def build(data: dict[str, Any], is_start: bool = True, own: algorithms.CustomSet
     Raises:
         SettingsError: as `load`.
     """
+    if not is_start:
+        data = setting_names.migrate_blocks(data)
+    setting_names.refuse_old_names(data)
     own = own or algorithms.from_stored_mode(data.get("mode"))
     data = _with_canonical_mode(data, own)
     if data.get("recipe") and data.get("fitted") is None:
@@ -330,7 +312,7 @@ def build(data: dict[str, Any], is_start: bool = True, own: algorithms.CustomSet
 
         data = fitting.fit(data, functools.partial(build, own=own), is_start)
     data = budget.with_defaults(data)
-    data = private_defaults.with_defaults(pretrained_defaults.with_defaults(migrate_blocks(data, is_start)))
+    data = private_defaults.with_defaults(pretrained_defaults.with_defaults(data))
     data |= {"peers": seats.expand_relay(data["peers"])} if "peers" in data else {}
     experiment = Experiment(**msgspec.structs.asdict(to_struct(data, algorithms.experiment(_mode_name(data), own))))
     if experiment.data.site_roots and "baseline" not in data.get("run", {}):

@@ -11,8 +11,7 @@ from collections.abc import Callable
 from typing import Any, NoReturn
 
 from degan.errors import UsageError, without_passwords
-from degan.utils.ignored_options import StoreLast, warn_ignored
-from degan.utils.logs import JsonLines, Log, TerminalHandler, redirect_to_devnull
+from degan.utils.logs import redirect_to_devnull
 from degan.utils.spelling import closest_match
 
 USAGE_ERROR = 2
@@ -22,24 +21,26 @@ ISOLATED = 3
 INTERRUPTED, BROKEN_PIPE = 130, 141
 
 
+class _StoreOnce(argparse.Action):
+    """Like argparse's `store`, but refuses a second value that differs from the first."""
+
+    # The arguments to which it has stored last; a parser may parse several command lines.
+    _namespace: argparse.Namespace | None = None
+
+    def __call__(self, parser: Any, namespace: Any, values: Any, option_string: str | None = None) -> None:
+        # None cannot be compared: it comes from a `type` that consumes the value, as that of `--code` does.
+        if namespace is self._namespace and (values is None or values != getattr(namespace, self.dest)):
+            raise argparse.ArgumentError(self, "takes one value; give it once")
+        self._namespace = namespace
+        setattr(namespace, self.dest, values)
+
+
 class Parser(argparse.ArgumentParser):
     """A parser whose errors are one line, with passwords removed."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        self.register("action", None, StoreLast)
-
-    def parse_args(self, args: Any = None, namespace: Any = None) -> Any:
-        """Parse, and warn about each option that takes one value and has got several."""
-        stores = [action for action in self._actions if isinstance(action, StoreLast)]
-        for action in stores:
-            action.given = ()
-        arguments = super().parse_args(args, namespace)
-
-        for action in stores:
-            if action.has_lost_value:
-                _warn_repeated(action.option_strings[-1], vars(arguments).get("log_json", False))
-        return arguments
+        self.register("action", None, _StoreOnce)
 
     def format_help(self) -> str:
         """The help, which ends with an example of the command."""
@@ -62,13 +63,6 @@ class Parser(argparse.ArgumentParser):
                 hint = f"did you mean {suggestion}?"
         print(f"{self.prog}: {without_passwords(message)}; {hint}", file=sys.stderr)
         raise SystemExit(USAGE_ERROR)
-
-
-def _warn_repeated(option: str, is_json: bool) -> None:
-    screen = TerminalHandler()
-    if is_json:
-        screen.setFormatter(JsonLines())
-    warn_ignored(f"an earlier {option}", "only the last one counts", "give it once", Log(screen))
 
 
 def run(name: str, command: Callable[[], int]) -> int:

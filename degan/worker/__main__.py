@@ -30,7 +30,7 @@ from degan.settings.peers_wording import degan_wording
 from degan.settings.schema.modes.local import Local
 from degan.storage.runs import events, extension, next_command
 from degan.utils.console import ISOLATED, USAGE_ERROR, Parser, open_streams
-from degan.utils.ignored_options import values_of
+from degan.utils.option_checks import values_of
 from degan.utils.paths import expand, run_folder
 from degan.utils.rank import IN_TASK, Rank, launched_as, launcher_variables, size_warnings, worker_number
 
@@ -106,8 +106,7 @@ def main(argv: list[str], origin: ProcessContext = OWN_PROCESS) -> int:
 
 def _load_settings(file: str | None, arguments: argparse.Namespace, more: Sequence[str] = ()) -> Experiment:
     resumed = partial(run_folder, arguments.out) if arguments.resume else None
-    version = degan.settings.version_for(file, arguments.set, arguments.code, resumed)
-    return degan.settings.load(version, [*arguments.set, *more], code=arguments.code, resumed=resumed)
+    return degan.settings.load(file, [*arguments.set, *more], code=arguments.code, resumed=resumed)
 
 
 def _run(

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from degan.errors import UsageError
 from degan.settings import code_option, script
 from degan.storage.runs.folder import SETTINGS
-from degan.utils.ignored_options import warn_ignored, warn_overridden
 from degan.utils.logs import Log
+from degan.utils.option_checks import check_not_overridden, no_effect
 from degan.utils.paths import run_folder
 from degan.utils.rank import Rank, launcher_variables
 from launch.cluster import rendezvous, slurm_queue
@@ -61,8 +61,8 @@ def run(rank: Rank, arguments: argparse.Namespace, log: Log) -> int:
     if arguments.minutes is not None:
         raise UsageError("--minutes: not for a launcher's ranks; give the total instead, as --set run.minutes=N")
     if arguments.takeover:
-        warn_ignored("--takeover", f"{rank.launcher} starts all workers together", log=log)
-    warn_overridden(arguments.set, "peers", rank.launcher, rank.size, log)
+        raise no_effect("--takeover", f"{rank.launcher} starts all workers together")
+    check_not_overridden(arguments.set, "peers", rank.launcher, rank.size)
     overrides = [
         *arguments.set,
         *([script.arguments_override(arguments.script_words)] if arguments.script_words else []),

@@ -46,8 +46,8 @@ from degan.storage.runs.model_names import PER_WORKER
 from degan.storage.runs.records import as_count
 from degan.utils.atomic import atomic_folder
 from degan.utils.console import format_os_error
-from degan.utils.ignored_options import warn_ignored
 from degan.utils.logs import EVENTS, LOG, Log, add_timestamps
+from degan.utils.option_checks import no_effect
 from degan.utils.paths import expand
 from degan.utils.pid_files import holder
 from launch.hosts import control, places
@@ -76,7 +76,7 @@ def command(runs: Sequence[str], out: str | None, no_checkpoints: bool, log: Log
     if out is None:
         lock.check_free(Path(runs[0]))
     if real_images and not any(places.read(Path(one)) for one in runs):
-        warn_ignored("--real-images", "these runs have no folders on hosts to fetch from", log=log)
+        raise no_effect("--real-images", "these runs have no folders on hosts to fetch from")
     with contextlib.ExitStack() as stack:
         folders = [str(stack.enter_context(control.fetched(Path(one), real_images, log))) for one in runs]
         if out is None:

@@ -11,8 +11,7 @@ from degan.errors import UsageError
 from degan.settings import redis_urls
 from degan.settings.schema.bus import MAX_SEATS
 from degan.utils import text_files as text
-from degan.utils.ignored_options import warn_ignored, warn_overridden
-from degan.utils.logs import Log
+from degan.utils.option_checks import check_not_overridden, no_effect
 from launch import processes
 from launch.hosts import inventory
 from launch.hosts.ssh import Host
@@ -80,14 +79,12 @@ def _take_slots(words: dict[str, str], where: str) -> int:
     return int(given[0]) if given else 1
 
 
-def warn_of_ignored_options(
-    hosts: Sequence[Host], python: str, overrides: Sequence[str], log: Log | None = None
-) -> None:
-    """Warn about the options that `--hosts` overrides."""
-    warn_overridden(overrides, "peers", "--hosts", len(hosts), log)
+def check_options(hosts: Sequence[Host], python: str, overrides: Sequence[str]) -> None:
+    """Raise UsageError for an option that `--hosts` overrides."""
+    check_not_overridden(overrides, "peers", "--hosts", len(hosts))
     # The command that resumes a run spells the default out.
     if python != "python3" and all(host.python != python for host in hosts):
-        warn_ignored("--python", "every host has its own python=", log=log)
+        raise no_effect("--python", "every host has its own python=")
 
 
 def check_redis_host(host: str, redis_host: str, with_redis: Sequence[str]) -> None:

@@ -35,7 +35,7 @@ from launch.hosts import adding, encryption, places, starting
 from launch.hosts.control import RemoteRun
 from launch.hosts.copies import RunCopy
 from launch.hosts.fleet import HostFleet
-from launch.hosts.listing import parse_hosts, warn_of_ignored_options
+from launch.hosts.listing import check_options, parse_hosts
 from launch.hosts.plan import HostsPlan, make
 from launch.hosts.reach import on_all
 from launch.hosts.ssh import ConnectionLostError, Host
@@ -88,7 +88,7 @@ def command(
     options += ["--encryption", encryption] if encryption != "auto" else []
     planned = partial(make, file, parsed_hosts, out, overrides, resume, code, options, encryption, minutes)
     folder = run_folder(out, load_experiment(file, len(parsed_hosts), overrides, code, resume, out).name)
-    warn_of_ignored_options(parsed_hosts, python, overrides, log)
+    check_options(parsed_hosts, python, overrides)
     if is_dry:
         if not resume:
             lock.check_free(folder)

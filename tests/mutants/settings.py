@@ -98,9 +98,9 @@ MUTANTS = (
     ),
     Mutant(
         "a begun run of a released sweep gets new defaults",
-        "launch/sweep/run.py",
-        "if _inherited_defaults(sweep, point) else",
-        "if False else",
+        "degan/migrations/sweeps.py",
+        "return resolved, ()",
+        "return source, shared",
         f"{SWEEP}::test_in_a_released_sweep_only_a_begun_run_keeps_inherited_defaults",
     ),
     Mutant(

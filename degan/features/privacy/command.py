@@ -23,7 +23,7 @@ from degan.storage.runs.lines import read_object
 from degan.storage.runs.noised_steps import repeated_steps
 from degan.utils import console
 from degan.utils.atomic import write_atomically
-from degan.utils.ignored_options import warn_ignored
+from degan.utils.option_checks import no_effect
 
 
 def _parser() -> console.Parser:
@@ -80,7 +80,7 @@ def main(argv: list[str]) -> int:
             f"--coalition {arguments.coalition}: no worker has that many neighbours; give a smaller number"
         )
     if arguments.coalition and accounting.pairs is None:
-        warn_ignored("--coalition", "this experiment has no results for single workers")
+        raise no_effect("--coalition", "this experiment has no results for single workers")
     record = json.dumps(accounting.as_record())
     print(record if arguments.json else "\n".join(tables(accounting)))
     if Path(file).is_dir() and (arguments.delta, arguments.every, arguments.set) == (DELTA, 1, []):

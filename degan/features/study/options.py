@@ -7,7 +7,7 @@ import json
 from argparse import ArgumentParser
 
 from degan.settings import code_option
-from degan.utils.ignored_options import DefaultInt
+from degan.utils.option_checks import DefaultInt
 from launch import options
 
 

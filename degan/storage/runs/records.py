@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from operator import itemgetter
 from typing import NamedTuple
 
-from degan.compat.renamed_keys import with_current_keys
+from degan.migrations.statistics_keys import with_current_keys
 from degan.storage.runs import metrics, thinning
 from degan.storage.runs.lines import Line
 

@@ -28,8 +28,8 @@ from degan.settings import Experiment
 from degan.settings.peers_wording import degan_wording
 from degan.storage.runs.provenance import seats_of
 from degan.utils.atomic import write_atomically
-from degan.utils.ignored_options import DefaultInt, warn_ignored, warn_swept
 from degan.utils.logs import Log
+from degan.utils.option_checks import DefaultInt, check_not_swept, no_effect
 from degan.utils.structs import read_json_or_none
 from launch.sweep.grid import GridPoint, cells
 
@@ -90,13 +90,13 @@ def submit_command(
 ) -> int:
     """`degan submit`. Raises as `submit`."""
     if resume is None:
-        warn_swept(overrides, grids, log)
+        check_not_swept(overrides, grids)
         submit(file, log, overrides, grids, code, script_words, days)
     elif overrides or grids or code:
         raise UsageError("--resume: an experiment resumes as it was submitted; leave out the other options")
     else:
         if not isinstance(days, DefaultInt):
-            warn_ignored("--days", "an experiment resumes as it was submitted", log=log)
+            raise no_effect("--days", "an experiment resumes as it was submitted")
         _resume(file, resume)
         log.log(f"experiment {resume} resumes from its sites' checkpoints")
     log.log(f"follow the queue with: degan status {file}")

@@ -26,8 +26,8 @@ from degan.storage.runs import absence, initial_weights
 from degan.storage.runs.provenance import seats_of
 from degan.utils import text_files
 from degan.utils.atomic import PRIVATE, write_atomically
-from degan.utils.ignored_options import DefaultInt, warn_ignored
 from degan.utils.logs import Log
+from degan.utils.option_checks import DefaultInt, no_effect
 from launch.hosts.nodes import new_password
 
 
@@ -62,9 +62,9 @@ def invite(
     if not is_withdrawn and not 1 <= days <= VALIDITY_DAYS:
         raise UsageError(f"--days {days}: expected 1 to {VALIDITY_DAYS}")
     if is_withdrawn and out is not None:
-        warn_ignored("--out", "--withdraw writes no invitation", log=log)
+        raise no_effect("--out", "--withdraw writes no invitation")
     if is_withdrawn and not isinstance(days, DefaultInt):
-        warn_ignored("--days", "--withdraw locks the site out at once", log=log)
+        raise no_effect("--days", "--withdraw locks the site out at once")
     if not is_withdrawn:
         relay.wait_for_start(file, study_folder.folder_of(file, study), log)
     organiser = Organiser(file, study, study_folder.attach(file, code, script_words, log) if code else None)

@@ -37,8 +37,8 @@ from degan.features.study.relay import finish_marks
 from degan.settings import code_option
 from degan.settings.security import RUN_KEY
 from degan.storage.runs.absence import others_without, sites_in_a_round
-from degan.utils.ignored_options import warn_ignored
 from degan.utils.logs import Log
+from degan.utils.option_checks import no_effect
 from launch import processes
 from launch.hosts import nodes
 from launch.interrupts import handle_signals
@@ -83,7 +83,7 @@ def relay(
         if code is not None:
             raise UsageError(f"{code_option.to_args(code)[0]}: a copied folder `relay` needs no code; leave it out")
         if out is not None:
-            warn_ignored("--out", "a copied folder `relay` has its own secrets", log=log)
+            raise no_effect("--out", "a copied folder `relay` has its own secrets")
         return _serve(Path(file), memory, port, log, lambda: None)
     if (Path(file) / RELAY / nodes.CONF).is_file():
         raise UsageError(f"{file} is the folder of a study; name the study's file, or {Path(file) / RELAY}")

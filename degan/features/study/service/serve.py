@@ -79,7 +79,7 @@ def serve(
         )
     folder = ServiceFolder.of(invited, out)
     with open_site(invited, file, folder, root, [*overrides, *seat.label_overrides(labels)]) as site:
-        seat.warn_of_ignored_options(root, overrides, labels, log)
+        seat.check_options(root, overrides, labels)
         if is_unit:
             arguments = list(command_line[command_line.index("serve") :])
             arguments.remove("--systemd")

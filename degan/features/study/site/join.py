@@ -32,8 +32,8 @@ from degan.storage.runs import events, next_command
 from degan.storage.runs.provenance import seats_of
 from degan.utils.atomic import write_atomically
 from degan.utils.command_names import INVITED
-from degan.utils.ignored_options import warn_ignored, warn_overridden
 from degan.utils.logs import Log
+from degan.utils.option_checks import check_not_overridden
 from degan.utils.paths import run_folder
 from degan.utils.pid_files import holder
 from degan.utils.service_terms import APPROVED, UNITS_FOLDER
@@ -116,10 +116,10 @@ def run(
         _check_inputs(folder, invited, experiment, log)
         if not (root or review_hint):
             seat.check_root(experiment)
-        seat.warn_of_ignored_options(root, overrides, labels, log)
-        warn_overridden(overrides, "init_from", "--init-from", init_from, log)
+        seat.check_options(root, overrides, labels)
+        check_not_overridden(overrides, "init_from", "--init-from", init_from)
         if root and experiment.data.name in ("digits", *POINT_DATASETS):
-            warn_ignored("--root", f"the study's dataset, {experiment.data.name}, is built in", log=log)
+            log.warn(f"warning: this experiment does not use --root; its dataset, {experiment.data.name}, is built in")
 
         verb = "is invited to" if is_check or review_hint else "takes part in"
         log.log(f"{invited.site} {verb} the study {invited.study}.")

@@ -11,8 +11,7 @@ from degan.errors import UsageError
 from degan.features.study.invitation import Invitation
 from degan.features.study.options import override
 from degan.settings import Experiment, code_option
-from degan.utils.ignored_options import values_of, warn_ignored, warn_overridden
-from degan.utils.logs import Log
+from degan.utils.option_checks import check_not_overridden, no_effect, values_of
 from degan.utils.paths import expand, outer_path
 from degan.utils.service_terms import OWN_KEYS
 from launch.hosts import nodes
@@ -63,12 +62,12 @@ def _keys_of(overrides: Sequence[str]) -> list[str]:
     return [one.partition("=")[0].strip() for one in overrides]
 
 
-def warn_of_ignored_options(root: str | None, overrides: Sequence[str], labels: Sequence[str], log: Log) -> None:
-    """Warn about the data options of `degan join` and `degan serve` that have no effect."""
+def check_options(root: str | None, overrides: Sequence[str], labels: Sequence[str]) -> None:
+    """Raise UsageError for a data option of `degan join` or `degan serve` that has no effect."""
     roots = values_of(overrides, "data.root")
     if root and roots and roots[-1] != root:
-        warn_ignored("--root", "--set data.root overrides it", log=log)
-    warn_overridden(overrides, "data.label_map", "--label", labels or None, log)
+        raise no_effect("--root", "--set data.root overrides it")
+    check_not_overridden(overrides, "data.label_map", "--label", labels or None)
 
 
 def check_root(experiment: Experiment) -> None:

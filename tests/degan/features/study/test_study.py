@@ -23,6 +23,7 @@ from degan.storage.runs.lines import read_lines
 from launch.__main__ import main
 from tests.support import commands, sockets
 from tests.support.http_proxy import VARIABLES
+from tests.support.options import with_defaults
 from tests.support.secured import tls_server
 from tests.support.servers import free_port
 from tests.support.workers import DEADLINE_S, read_text, wait_for
@@ -69,7 +70,8 @@ class Study:
         return child
 
     def invite(self, site, *words):
-        assert main(["invite", str(self.file), "--site", site, "--out", str(self.folder / site), *words]) == 0
+        options = with_defaults(["--out", str(self.folder / site)], words)
+        assert main(["invite", str(self.file), "--site", site, *options]) == 0
         return self.folder / site
 
     def join(self, site, *words, name=None):
