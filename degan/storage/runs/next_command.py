@@ -67,7 +67,7 @@ def fork_command(folder: Path, step: int | None = None) -> str:
 def after_stop(command_line: Sequence[str]) -> str:
     """The hint on how to resume a worker that was started with `command_line` and stopped early."""
     if _has_password(command_line):
-        is_extension = _without_minutes(command_line) != list(command_line)
+        is_extension = _without("--minutes", command_line) != list(command_line)
         return f"to resume, run the same command {'without --minutes' if is_extension else 'with --resume latest'}"
     return f"to resume: {worker_resume_command(command_line)}"
 
@@ -76,21 +76,22 @@ def worker_resume_command(command_line: Sequence[str]) -> str:
     """The command that resumes a worker, without extending the run again."""
     if _has_password(command_line):
         return "the same command with --resume latest"
-    words, resume = _without_minutes(command_line), ["--resume", "latest"]
-    return shlex.join(words if words[-2:] == resume else [*words, *resume])
+    words = _without("--resume", _without("--minutes", command_line))
+    end = words.index("--") if "--" in words else len(words)
+    return shlex.join([*words[:end], "--resume", "latest", *words[end:]])
 
 
 def _has_password(command_line: Sequence[str]) -> bool:
     return any("://" in argument and "@" in argument for argument in command_line)
 
 
-def _without_minutes(command_line: Sequence[str]) -> list[str]:
+def _without(option: str, command_line: Sequence[str]) -> list[str]:
     """The words after `--` belong to a script."""
     words = list(command_line)
     for index, word in enumerate(itertools.takewhile(lambda word: word != "--", words)):
-        if word == "--minutes":
+        if word == option:
             return words[:index] + words[index + 2 :]
-        if word.startswith("--minutes="):
+        if word.startswith(f"{option}="):
             return words[:index] + words[index + 1 :]
     return words
 

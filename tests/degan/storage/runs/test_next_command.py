@@ -26,6 +26,7 @@ def test_the_command_after_a_finished_run_parses(tmp_path, monkeypatch, name, ex
 
 def test_the_command_after_a_stop_resumes_once_and_shows_no_password():
     started = ["python", "-m", "degan.worker", "0", "--out", "a b"]
-    for words in (started, [*started, "--resume", "latest"]):
+    for words in (started, [*started, "--resume", "latest"], [*started[:4], "--resume", "w0/4", *started[4:]]):
         assert shlex.split(next_command.after_stop(words).partition(": ")[2]) == [*started, "--resume", "latest"]
+    assert next_command.after_stop(["degan", "--", "--resume"]).endswith("degan --resume latest -- --resume")
     assert "secret" not in next_command.after_stop([*started, "--set", "peers=[redis://:secret@host]"])
