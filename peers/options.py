@@ -21,7 +21,7 @@ class Options:
             `timeout_s`. Until there are that many, a worker waits indefinitely. None requires all workers within
             `timeout_s`.
         checkpoint_lag: by how many steps the newest checkpoints of workers that were killed together may differ.
-            Only for a resume from a common step, as with a peer of degan 0.6.0.
+            Only for a resume from a common step.
         stall_timeout_s: how long a live peer may block a wait while nothing is transferred. A worker that makes no
             progress for so long leaves the others (`peers.membership.hangs`), and their waits get the time for that.
         follows_pace: whether the limit for a hang follows the pace of the run instead.

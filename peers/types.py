@@ -77,6 +77,8 @@ class Side(msgspec.Struct, frozen=True, omit_defaults=True):
 class Lease(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A live worker's record, which expires when the worker stops renewing it.
 
+    A reader rejects a lease with an unknown field, so a new one locks out every site that has not upgraded.
+
     Attributes:
         incarnation: one lifetime of a worker process.
         host, pid, birth: the process that wrote the lease; birth is its start time, which detects pid reuse.
@@ -86,14 +88,14 @@ class Lease(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             has heard of.
         since: the step at which the worker started or joined its current training history.
         beat: changes with each renewal. If it has changed between two polls, the worker is alive. Its upper bits are
-            `transfers`, `is_blocked` and `is_ruined`, which cannot have a field: earlier releases reject a new one.
+            `transfers`, `is_blocked` and `is_ruined`.
         seen: worker -> incarnation of the peers with which the worker started.
         term: the highest term in which the worker has followed a leader, or led; 0 in modes without a leader.
         heard: for each worker, the time of its latest known renewal, in seconds on its own clock. It may have been
             relayed by others; 0 if there is none.
         common: during the rendezvous, the checkpoint steps that all known workers have; 0 is a fresh start.
         helper: the peer whose state the worker asks for, while it is joining.
-        side: None if the worker keeps no history. Redis has it under a key of its own, for the same earlier releases.
+        side: None if the worker keeps no history.
     """
 
     worker: Count

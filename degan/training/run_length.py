@@ -42,7 +42,7 @@ class Spent(msgspec.Struct, frozen=True, array_like=True):
     """A worker's clock since the run began, the samples that it has drawn since the last estimate, and all it has.
 
     Attributes:
-        may_lag: whether it knows `RunLength.lag`. Workers of earlier releases do not, so then no peer uses one.
+        may_lag: whether it can train on while a poll is open. Otherwise no peer uses a `RunLength.lag`.
     """
 
     worker: Natural

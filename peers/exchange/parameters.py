@@ -583,10 +583,8 @@ class ParameterRule(ExchangeRule):
         self.begin(round)
         self._applied = applied
         self._joined_after = round
-        # A helper of release 0.6.0 does not name its rounds in flight.
-        earlier = range(max(applied, self._schedule.since) + 1, round + 1)
-        self._load_rounds_in_flight({"away": [[one, *self._schedule.slice(one)] for one in earlier]} | values)
-        for one in values.get("shifted", ()):
+        self._load_rounds_in_flight(values)
+        for one in values["shifted"]:
             part = self._in_flight_slices[one]
             shift = np.zeros_like(self.weights.shared_in(part))
             if self._shift_rows:

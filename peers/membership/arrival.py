@@ -5,18 +5,18 @@ from __future__ import annotations
 import hashlib
 import math
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 
 from msgspec.structs import replace
 
 from peers.errors import DisagreementError
-from peers.membership.sides import NO_HISTORY, YOUNG_S, Arbiter, History, are_foreign, foreign_error
+from peers.membership.sides import YOUNG_S, Arbiter, History, are_foreign, foreign_error
 from peers.membership.state import Membership
 from peers.types import Lease, Side
 
 
 class Arrival:
-    """Chooses the side of one incarnation. It decides nothing unless this worker and its peers keep a history.
+    """Chooses the side of one incarnation. It decides nothing unless the workers keep a history.
 
     Attributes:
         silent: the peers whose node has not answered the latest poll.
@@ -30,7 +30,7 @@ class Arrival:
         self.broken_link = ""
         self.replays_until = math.inf if may_replay else -math.inf
         self._chosen: Side | None = None
-        # The sides at the latest poll, this worker's included; empty unless all have one.
+        # The sides at the latest poll, this worker's included; empty without a history.
         self._sides: dict[int, Side] = {}
         self._ruined: set[int] = set()
         self._before: tuple[str, float, float] | None = None
@@ -44,8 +44,9 @@ class Arrival:
         return Side(members, history.identity, history.work, is_young=is_young, may_replay=may_replay)
 
     def note(self, leases: Mapping[int, Lease]) -> None:
-        shown = {peer: lease.side for peer, lease in leases.items()} | {self._worker: self.side()}
-        self._sides = {worker: side for worker, side in shown.items() if side} if all(shown.values()) else {}
+        """Take the leases of the peers with the same experiment. Raises DisagreementError: one shows no side."""
+        if (own := self.side()) is not None:
+            self._sides = {peer: _side_of(lease) for peer, lease in leases.items()} | {self._worker: own}
         self._ruined = {peer for peer, lease in leases.items() if lease.is_ruined}
         if self._history is not None and self._history.health.is_ruined:
             self._ruined.add(self._worker)
@@ -138,10 +139,14 @@ class Arrival:
         if self._history is not None and self._before is not None:
             self._history.identity, self._history.work, self._history.young_until = self._before
 
-    def arbiter(self, table: Membership, slack: int, lease_s: float, log: Callable[[str], None]) -> Arbiter | None:
+    def arbiter(self, table: Membership, slack: int, lease_s: float) -> Arbiter | None:
         """Who decides from the start on."""
         if self._history is not None and self._chosen is not None:
             return Arbiter(self._worker, table, self._history, self._chosen, slack, lease_s, time.monotonic)
-        if self._history is not None:
-            log(NO_HISTORY)
         return None
+
+
+def _side_of(lease: Lease) -> Side:
+    if lease.side is None:
+        raise DisagreementError(f"worker {lease.worker} has another version of degan; install the same on every host")
+    return lease.side

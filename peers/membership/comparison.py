@@ -107,7 +107,7 @@ class Comparison:
         """
         own = self._own
         try:
-            theirs = {**own.implied, **hello["agreed"], **hello.get("also_agreed", own.also_agreed or {})}
+            theirs = {**own.implied, **hello["agreed"], **hello.get("also_agreed", {})}
         except KeyError, TypeError:
             return False
         if not all(isinstance(key, str) for key in theirs):

@@ -28,7 +28,7 @@ class Mark(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @classmethod
     def of(cls, incarnation: str, side: Side, round: int, digest: bytes, is_ruined: bool) -> Mark:
-        """Ruined weights claim no work, which is all that 0.5.0 and the reports compare."""
+        """Ruined weights claim no work, which is all that the reports compare."""
         return cls(incarnation, side.history, round, 0.0 if is_ruined else side.work, digest, is_ruined)
 
 

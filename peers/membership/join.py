@@ -43,8 +43,6 @@ LEASE_POLL_S = 1.0
 MAX_UNSERVED_STEPS = 3
 # The number of the second state on a joiner's board.
 SECOND = 1
-# A helper of release 0.6.0 may lack these. A rule that cannot do without one refuses the state when it loads it.
-OPTIONAL_VECTORS = "rule.reference", "rule.shifts"
 
 # What a helper adds to the small dict of its state, and what a joiner does with that.
 Give = Callable[[], dict[str, Any]]
@@ -76,8 +74,7 @@ class Joiner:
         follow: in a stream, passes the rounds during the download; else None.
         delay: how many further steps a helper takes before it serves a request.
         may_ask_others: whether nobody waits for this incarnation once it has asked; see `await_state`.
-        unwanted: the vectors of `sizes` that `ask` declines. `load` never gets them, although a helper of an earlier
-            release sends them.
+        unwanted: the vectors of `sizes` that `ask` declines. `load` never gets them.
     """
 
     sizes: Mapping[str, int]
@@ -153,7 +150,7 @@ class Handshake:
     def give(self, peer: int, incarnation: str, vectors: Vectors, facts: Give, number: int = 0) -> None:
         """Post a state for an incarnation of a peer, after all earlier messages. The sender thread calls `facts`."""
         if self._divergence.health.is_ruined:
-            # The members may already wait for the joiner. Every release rejects an empty state at once.
+            # The members may already wait for the joiner. It rejects an empty state at once.
             vectors, facts = {}, dict
         unwanted = self._unwanted_by(peer, incarnation)
         self._submit(lambda: self._states.put(self._fingerprint, peer, incarnation, vectors, facts(), number, unwanted))
@@ -221,7 +218,7 @@ def _download(
     """Read a state of one helper's incarnation, for as long as it arrives or the helper can still post it."""
     helper, incarnation = source
     query = RoundQuery(incarnation, number, number, bus.incarnation)
-    download = Download(bus, layout, helper, query, is_awaited=True, optional=(*OPTIONAL_VECTORS, *unwanted))
+    download = Download(bus, layout, helper, query, is_awaited=True, optional=unwanted)
     timer = roster.start_timer(lambda: f"the state of worker {helper} ({download.share:.0%} has arrived)")
     hopeful_at = time.monotonic()
 

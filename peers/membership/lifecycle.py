@@ -128,7 +128,6 @@ class Lifecycle[Pattern: HasRoster]:
         divergence.health = self.history.health
         if roster.arbiter is not None:
             divergence.growth = self.history.growth.begin()
-            roster.on_arbitration_end = divergence.stop_measuring
 
     def await_joiners(self, is_stopped: Callable[[], bool], serve: Callable[[], object] | None = None) -> bool:
         """Before the first round, wait until the peers with an older checkpoint have asked; False without any.

@@ -26,7 +26,7 @@ from typing import Any
 from peers import activity
 from peers.bus.busy import BusyTimer
 from peers.errors import PeersError, StalledError
-from peers.membership.sides import NO_HISTORY, Arbiter
+from peers.membership.sides import Arbiter
 from peers.membership.state import RETURNING, Event, Membership, State
 from peers.options import Options
 from peers.timesheet import LINK, OTHER, QUORUM
@@ -99,7 +99,6 @@ class Roster:
         stop_at: the step after which the run stops; None to run to the end.
         moved_bytes: returns the bytes that this worker has read and written; the session sets it.
         on_leases: called with each poll of the peers' leases, and with the lock.
-        on_arbitration_end: called with the lock, when a peer turns out to keep no history.
     """
 
     def __init__(
@@ -119,7 +118,6 @@ class Roster:
         self.stop_at: int | None = None
         self.moved_bytes: Callable[[], int] = lambda: 0
         self.on_leases: Callable[[Mapping[int, Lease | None]], None] = lambda leases: None
-        self.on_arbitration_end: Callable[[], None] = lambda: None
         self._options = options
         self._log = log
         self._now = now
@@ -207,13 +205,9 @@ class Roster:
                     self._transfers[number] = shown
 
     def judge(self, leases: Mapping[int, Lease | None]) -> None:
-        """Let the arbiter act on a poll. A peer of an earlier release shows no side, and ends the arbitration."""
+        """Let the arbiter act on a poll."""
         with self.lock:
             self.on_leases(leases)
-            if self.arbiter and any(lease is not None and lease.side is None for lease in leases.values()):
-                self._log(NO_HISTORY)
-                self.arbiter = None
-                self.on_arbitration_end()
             if self.arbiter is None:
                 return
             self.arbiter.silent -= leases.keys()

@@ -40,10 +40,6 @@ SETTLE_S, SETTLE_BEATS = 5.0, 2
 MAX_SETTLES = 4
 # How many incarnations a history remembers.
 MAX_INCARNATIONS = 1024
-NO_HISTORY = (
-    "a peer keeps no history, so work does not decide a partition, and a diverging worker is not reset; "
-    "upgrade all workers, and start them again"
-)
 
 
 @dataclass
@@ -51,7 +47,7 @@ class History:
     """What a worker knows of its model. It outlives the incarnations.
 
     Attributes:
-        identity: empty before the first start, and for a run that an earlier release has begun.
+        identity: empty before the first start, and after a checkpoint without one.
         work: the sum over all rounds and workers: of their steps in a stream, else of 1.
         young_until: on the monotonic clock.
         is_left_out: whether the worker's latest attempt to join has failed for a broken link.

@@ -11,7 +11,7 @@ growth beyond it only for an update that is far larger than the weights themselv
 
 The sender measures itself, so this is no defence against a compromised worker; see `peers.vectors.update_filter`.
 
-Invariant: the verdict is a function of one round's measures, so all workers that have them agree, also those of 0.5.0.
+Invariant: the verdict is a function of one round's measures, so all workers that have them agree.
 """
 
 from __future__ import annotations
@@ -347,10 +347,6 @@ class DivergenceWatch:
         self.health = Health()
         self.counts = Counter[str]()
         self._log = log
-
-    def stop_measuring(self) -> None:
-        """For a run with a peer that cannot judge the measures, and would average what the others leave out."""
-        self.growth = Growth()
 
     def leave_out(self, worker: int, round: int, measures: Mapping[int, Measure]) -> list[int]:
         """Return the peers that have diverged in a round. Raises PeersError if `worker`, which is this one, has."""

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any
 
-import msgpack
 import pytest
 
 from degan.core.runtime.connect import agreed_values
@@ -23,10 +20,8 @@ from tests.support.memory_bus import MemoryHub
 LEARNER = SimpleNamespace(facts={}, starts_alike=True, size=1, summed=None, own_pass=None)
 
 
-def disagreement(
-    ours: Experiment, theirs: Experiment, edit: Callable[[dict[str, Any]], dict[str, Any]] = dict
-) -> list[str]:
-    """The keys for which a worker refuses its peer, whose hello has passed through `edit`."""
+def disagreement(ours: Experiment, theirs: Experiment) -> list[str]:
+    """The keys for which a worker refuses its peer."""
     hub = MemoryHub()
     with contextlib.ExitStack() as stack:
         stack.enter_context(pytest.MonkeyPatch.context()).setattr(rendezvous, "SEEN_S", 0.0)
@@ -39,8 +34,6 @@ def disagreement(
             sides.append(stack.enter_context(contextlib.closing(meeting.rendezvous)))
             meeting.rendezvous.claim([])
 
-        hello = msgpack.unpackb(buses[0].get_state(1, "life-1", ["hello"])["hello"])
-        buses[1].put_state({"hello": msgpack.packb(edit(hello))})
         # The peer never polls, so a worker that accepts it times out.
         with pytest.raises((AbsentError, DisagreementError)) as caught:
             sides[0].meet([], {})

@@ -113,6 +113,7 @@ class Meeting[Pattern: HasRoster](Lifecycle[Pattern]):
             keeper = keeper_of(directory, context.home, bus, settings.bus.lease_s, context.log)
         if INFERRED in context.peer_info:
             peer_info = (peer_info or {}) | {INFERRED: context.peer_info[INFERRED]}
+        is_site = bool(settings.seats) or settings.security.study is not None
         policy = Policy(
             peer_info=peer_info,
             may_replay=may_replay,
@@ -126,7 +127,7 @@ class Meeting[Pattern: HasRoster](Lifecycle[Pattern]):
             newcomers=keeper,
             also_agreed=undigested(agreed),
             history=context.history or History(),
-            slack=None if settings.seats or context.history is None else slack,
+            slack=None if is_site or context.history is None else slack,
             leaders=sole_leaders(settings),
             samples=context.samples if context.samples and context.outgoing.sends("digest") else None,
             open_keys=open_keys(settings, context.is_resumed),

@@ -35,20 +35,11 @@ class Authenticator:
     def __init__(self, run_key: bytes | None, keys: Keys, log: Callable[[str], None]):
         self._run_key = run_key
         self._keys = keys
-        self._macs: dict[str, Macs] = {}
         self._cipher: dict[str, Cipher] = {}
         self.refusals = RejectionCounter(log)
         self.strangers: dict[int, str] = {}
         # The latest raw and decoded lease of each worker: most polls read the same value again.
         self._lease_cache: dict[int, tuple[Any, Lease]] = {}
-
-    def macs(self, key: str) -> Macs | None:
-        """The MACs for one Redis key; None without a run key."""
-        if self._run_key is None:
-            return None
-        if key not in self._macs:
-            self._macs[key] = Macs(self._run_key, key)
-        return self._macs[key]
 
     def cipher(self, key: str) -> Cipher | None:
         """The cipher for one Redis key; None without a run key."""
@@ -60,7 +51,7 @@ class Authenticator:
 
     def seal_lease(self, lease: Lease) -> bytes:
         """Serialise a lease. With a run key it is encrypted, because it contains the host name."""
-        value = _encode_lease(msgspec.structs.replace(lease, side=msgspec.UNSET))
+        value = _encode_lease(msgspec.structs.replace(lease, side=lease.side or msgspec.UNSET))
         cipher = self.cipher(self._keys.lease(lease.worker))
         return value if cipher is None else MAC_PREFIX + cipher.field("", value)
 
@@ -82,19 +73,16 @@ class Authenticator:
 
     def _decrypt_lease(self, worker: int, value: bytes) -> bytes | None:
         """Decrypt a lease; None if its writer has a different run key, or only one side has a key."""
-        key = self._keys.lease(worker)
-        cipher, macs = self.cipher(key), self.macs(key)
-        if cipher is None or macs is None:
+        cipher = self.cipher(self._keys.lease(worker))
+        if cipher is None:
             return None if value.startswith(MAC_PREFIX) else value
         if not value.startswith(MAC_PREFIX):
             return None
-        # Earlier versions wrote a MAC only. After an upgrade a worker must be able to replace its own dead lease.
-        return cipher.open_field("", value[len(MAC_PREFIX) :]) or macs.verify_and_strip(value)
+        return cipher.open_field("", value[len(MAC_PREFIX) :])
 
     def mac_value(self, key: str, value: bytes) -> bytes:
         """Add a MAC to a value that is not secret."""
-        macs = self.macs(key)
-        return value if macs is None else macs.with_mac(value)
+        return value if self._run_key is None else Macs(self._run_key, key).with_mac(value)
 
     def encrypt_field(self, key: str, name: str, value: Buffer) -> Buffer:
         """Encrypt a field of a state hash; without a run key it is unchanged."""

@@ -25,7 +25,6 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-import msgspec
 import redis
 
 from peers.bus.busy import BusyTimer
@@ -55,7 +54,7 @@ from peers.bus.redis.url import RedisUrl
 from peers.bus.redis.writer import Writer
 from peers.bus.traffic import state_bytes
 from peers.errors import BusError
-from peers.types import Buffer, ChunkQuery, Lease, PostedRound, RoundEntry, RoundQuery, Side, StreamEntry, decode_record
+from peers.types import Buffer, ChunkQuery, Lease, PostedRound, RoundEntry, RoundQuery, StreamEntry
 
 # A repeated claim lasts for a few polls of the member, so that a later run of the same name does not read it.
 REPEATED_CLAIM_TTL_S = 20
@@ -411,15 +410,13 @@ class RedisBus:
         if self.unlocated_peers.intersection(group):
             return dict.fromkeys(group)
         reader = self._readers[server]
-        keys = [
-            key for peer in group for key in (self._keys.lease(peer), self._keys.side(peer), self._keys.notice(peer))
-        ]
+        keys = [key for peer in group for key in (self._keys.lease(peer), self._keys.notice(peer))]
         with as_bus_errors(reader.client, reader.name, lambda: self._live.difference_update(group)):
             values = dict(zip(keys, reader.client.mget(keys), strict=True))
         if self._may_inspect and self._lease.host is not None and server not in self._polled:
             self._polled.add(server)
             set_client_name(reader.client, client_name(self._keys.run, self.worker, has_claimed=True))
-        leases = {peer: self._open_lease(peer, values) for peer in group}
+        leases = {peer: self._authenticator.open_lease(peer, values[self._keys.lease(peer)]) for peer in group}
         for peer, lease in leases.items():
             self._notices.note_refusal(peer, self._keys.notice(peer), values[self._keys.notice(peer)])
             if lease is None:
@@ -429,13 +426,6 @@ class RedisBus:
                 self._hosts[peer] = lease.host
                 self._notices.note_clock(lease)
         return leases
-
-    def _open_lease(self, peer: int, values: Mapping[str, Any]) -> Lease | None:
-        lease, key = self._authenticator.open_lease(peer, values[self._keys.lease(peer)]), self._keys.side(peer)
-        side = decode_record(self._authenticator.open_value(key, values[key]), Side)
-        if lease is not None and side is not None and side.members.get(peer) == lease.incarnation:
-            return msgspec.structs.replace(lease, side=side)
-        return lease
 
     def ping(self, peer: int, size_bytes: int) -> None:
         reader = self._reader_of[peer]

@@ -3,7 +3,6 @@
 | key                        | type   | writer           | readers    | content and lifetime                       |
 | -------------------------- | ------ | ---------------- | ---------- | ------------------------------------------ |
 | lease                      | string | the worker       | all        | PX lease, renewed by the heartbeat         |
-| side                       | string | the worker       | all        | written with the lease; lasts two leases   |
 | <incarnation>:out          | stream | the worker       | all        | exact MAXLEN; EXPIRE, renewed              |
 | <incarnation>:to:<peer>    | stream | the worker       | the peer   | exact MAXLEN; EXPIRE, renewed              |
 | <incarnation>:board[:name] | stream | the worker       | all or one | exact MAXLEN; EXPIRE, renewed              |
@@ -34,9 +33,6 @@ class Keys:
 
     def lease(self, worker: int) -> str:
         return f"degan:{self.run}:{worker}:lease"
-
-    def side(self, worker: int) -> str:
-        return f"degan:{self.run}:{worker}:side"
 
     def out(self, worker: int, incarnation: str) -> str:
         return f"degan:{self.run}:{worker}:{incarnation}:out"

@@ -21,7 +21,7 @@ _SIZE = struct.Struct(">Q")
 
 
 class Macs:
-    """Computes and verifies the MACs under one Redis key. Thread-safe.
+    """Computes the MACs under one Redis key. Thread-safe.
 
     Args:
         run_key: 32 bytes that only the run's workers know.
@@ -34,14 +34,6 @@ class Macs:
 
     def with_mac(self, value: Buffer) -> bytes:
         return b"".join((MAC_PREFIX, self._compute_mac(value), value))
-
-    def verify_and_strip(self, value: bytes) -> bytes | None:
-        """Verify and strip the MAC; None if it is invalid."""
-        mac = value[len(MAC_PREFIX) : len(MAC_PREFIX) + MAC_BYTES]
-        inner = memoryview(value)[len(MAC_PREFIX) + MAC_BYTES :]
-        if not value.startswith(MAC_PREFIX) or not hmac.compare_digest(self._compute_mac(inner), mac):
-            return None
-        return bytes(inner)
 
     def _compute_mac(self, value: Buffer) -> bytes:
         mac = self._base_hmac.copy()

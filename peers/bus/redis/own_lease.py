@@ -6,7 +6,6 @@ import contextlib
 from collections.abc import Callable, Collection
 from typing import Any
 
-import msgspec
 import redis
 
 from peers.bus.redis.authenticate import Authenticator
@@ -72,7 +71,6 @@ class OwnLease:
             if old is not None and old.incarnation != self._incarnation and not may_replace(old):
                 raise DuplicateError(self._worker, old.host, old.pid)
             pipeline.multi()
-            self._set_side(pipeline, lease, ttl_s)
             pipeline.set(key, value, px=ttl_ms)
             return old
 
@@ -87,12 +85,6 @@ class OwnLease:
         self.host = lease.host
         self._node.with_retries(lambda: self._expire_previous_incarnation(ttl_s), "claim its number")
         return old
-
-    def _set_side(self, pipeline: redis.client.Pipeline, lease: Lease, ttl_s: float) -> None:
-        if lease.side is not None:
-            key = self._keys.side(self._worker)
-            value = self._authenticator.encrypt_field(key, "", msgspec.msgpack.encode(lease.side))
-            pipeline.set(key, value, px=int(2 * ttl_s * 1000))
 
     def _expire_previous_incarnation(self, ttl_s: float) -> None:
         """Shorten the TTL of the previous incarnation's keys: peers replay and join only from the current one."""
@@ -127,7 +119,6 @@ class OwnLease:
                     return "expired"
                 self._writer.check_all_retained()
             pipeline = self._node.client.pipeline(transaction=False)
-            self._set_side(pipeline, lease, ttl_s)
             pipeline.set(key, self._authenticator.seal_lease(lease), px=int(ttl_s * 1000))
             if self._status:
                 pipeline.set(status_key, self._authenticator.encrypt_field(status_key, "", self._status), ex=KEY_TTL_S)

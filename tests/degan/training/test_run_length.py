@@ -94,7 +94,7 @@ def test_a_resume_keeps_the_length_unless_a_limit_changes():
     assert length.resumed(settings_with("run.steps=99"), 60).last == 99
 
 
-def test_no_estimate_lags_beside_a_worker_of_an_earlier_release():
+def test_no_estimate_lags_beside_a_worker_without_a_poll():
     length, *_ = play(settings_with("run.minutes=10"), lambda step: 0.2, stop=100)
     lags = [length.after(length.due, [Spent(0, 50, 9, 9, True), Spent(1, 50, 9, 9, may)], 0).lag for may in (1, 0)]
     assert lags[0] > 0 == lags[1]

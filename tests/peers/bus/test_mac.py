@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.cipher import Cipher
-from peers.bus.redis.mac import KEY_BYTES, MAC_PREFIX, Macs
+from peers.bus.redis.mac import KEY_BYTES, MAC_BYTES, MAC_PREFIX, Macs
 from peers.errors import DisagreementError, MessageError
 from peers.membership.rendezvous import Rendezvous
 from peers.options import Options
@@ -24,18 +24,11 @@ KEY, OTHER = bytes(range(KEY_BYTES)), bytes(KEY_BYTES)
 values = st.binary(max_size=40)
 
 
-@given(values, st.data())
-def test_a_value_opens_only_whole_and_under_its_own_name(value, data):
-    macs = Macs(KEY, "degan:r:0:lease")
-    with_mac = macs.with_mac(value)
-    assert with_mac.startswith(MAC_PREFIX) and macs.verify_and_strip(with_mac) == value
-    assert Macs(KEY, "degan:r:1:lease").verify_and_strip(with_mac) is None
-    assert Macs(OTHER, "degan:r:0:lease").verify_and_strip(with_mac) is None
-    at, bit = data.draw(st.integers(0, len(with_mac) - 1)), data.draw(st.integers(0, 7))
-    changed = bytearray(with_mac)
-    changed[at] ^= 1 << bit
-    assert macs.verify_and_strip(bytes(changed)) is None
-    assert macs.verify_and_strip(with_mac[: data.draw(st.integers(0, len(with_mac) - 1))]) is None
+@given(values)
+def test_a_mac_depends_on_the_key_the_name_and_the_value(value):
+    cases = [(KEY, "0", value), (OTHER, "0", value), (KEY, "1", value), (KEY, "0", value + b"x")]
+    signed = [Macs(key, f"degan:r:{worker}:stop").with_mac(one) for key, worker, one in cases]
+    assert len({one[: len(MAC_PREFIX) + MAC_BYTES] for one in signed}) == len(cases)
 
 
 def test_a_key_of_another_length_is_refused():

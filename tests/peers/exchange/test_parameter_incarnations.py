@@ -165,7 +165,7 @@ def test_without_a_bound_outgoing_bytes_are_not_changed_by_a_correction():
 def test_a_worker_that_took_over_a_state_reports_its_applied_round(applied):
     """A joiner may ask the worker for its own state at once."""
     rule = ParameterRule(2, make_layout(SIZE), np.zeros(SIZE, np.float32), 1)
-    rule.load_shared({}, {}, 0, 10, applied)
+    rule.load_shared(*rule.shared(), 0, 10, applied)
     assert rule.applied(10) == applied
 
 

@@ -5,6 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from peers.errors import DisagreementError
+from peers.membership.arrival import Arrival
 from peers.membership.lifecycle import Lifecycle
 from peers.membership.rendezvous import Policy
 from peers.membership.roster import Roster
@@ -17,7 +19,7 @@ from tests.support.fleets import memory_buses
 
 
 @pytest.mark.parametrize(("slack", "norm"), [(1, 3.0), (None, 0.0)])
-def test_updates_are_measured_only_while_all_peers_can_judge_them(slack, norm):
+def test_updates_are_measured_only_with_a_history(slack, norm):
     history, roster, watch = History(growth=Growth(5.0)), Roster([1], Options()), DivergenceWatch(print)
     policy = Policy(history=history, slack=slack)
     with contextlib.closing(Lifecycle(memory_buses(1)[0], {}, Options(), print, policy)) as life:
@@ -25,12 +27,14 @@ def test_updates_are_measured_only_while_all_peers_can_judge_them(slack, norm):
         life.pattern = SimpleNamespace(roster=roster, divergence=watch, close=lambda: None)
         life.attach()
         assert watch.growth.measure(Slice(0, 9), 3.0).norm == norm
-
-        # The lease of an early release shows no side.
-        roster.judge({1: Lease(1, "old", "elsewhere", 1, 0)})
-        assert watch.growth.measure(Slice(0, 9), 3.0).norm == 0
         history.health.condemn()
         assert watch.health.is_ruined
+
+
+def test_a_peer_that_shows_no_side_is_refused():
+    arrival = Arrival(0, "a", History(), may_replay=False)
+    with pytest.raises(DisagreementError, match="worker 1 has another version"):
+        arrival.note({1: Lease(1, "b", "elsewhere", 1, "")})
 
 
 def test_an_incarnation_that_is_closed_during_its_rendezvous_leaves_no_hang_watch():

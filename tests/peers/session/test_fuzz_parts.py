@@ -17,6 +17,7 @@ from peers.bus.busy import BusyTimer
 from peers.bus.redis import client
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.keys import Keys
+from peers.bus.redis.mac import MAC_PREFIX
 from peers.bus.states import post_state, read_state, state_layout
 from peers.errors import AbsentError, BusError, DisagreementError, MessageError
 from peers.membership import processes, rendezvous
@@ -93,8 +94,7 @@ def test_a_lease_is_one_that_can_be_used_or_none(blob, has_mac):
     guard = Authenticator(bytes(32) if has_mac else None, Keys("fuzz"), quiet)
     if has_mac:
         assert guard.open_lease(1, blob) is None and 1 in guard.strangers
-        blob = guard.macs(guard_key := "degan:fuzz:1:lease").with_mac(blob)
-        assert guard_key == Keys("fuzz").lease(1)
+        blob = MAC_PREFIX + guard.cipher(Keys("fuzz").lease(1)).field("", blob)
     found = guard.open_lease(1, blob)
     if found is not None:
         assert found.worker == 1 and processes.is_dead(found) in (False, True)

@@ -119,7 +119,7 @@ class Replicas:
         own = np.concatenate([sketch_of(values) for _, values in self._layers()])
         board = self._board("sketch", step, {VALUES: own.size})
         board.post({"digest": digest}, {VALUES: own}, POST_TTL_S)
-        # The flush was a barrier. A peer of an earlier release never posts.
+        # The flush was a barrier, so only a lost peer is late.
         posts, late = gather(self._bus, board, peers, limits.lease_s)
         if late:
             user_code.announce(f"the final weights could not be compared with those of worker {names(late)}")
