@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from degan.data.fingerprints import Fingerprint
+from degan.data.fingerprints import Aliases, Fingerprint
 from degan.settings.schema.data import FILE_SETTINGS, Data
 
 # The settings that say which files are samples, and which folders or columns name their patients.
@@ -25,13 +25,12 @@ class Census(NamedTuple):
         origins: a key for each, as in `degan.data.base.Source.origins`.
         namings: for each way in which the data names patients, its `data.group_by` and the patient of each image;
             "" if that is unknown.
-        fingerprints: decodes those at the given indices; an unreadable one has no digests. The flag asks for
-            `Fingerprint.released` of other containers too.
+        fingerprints: decodes those at the given indices; an unreadable one has no digests.
     """
 
     origins: Sequence[str]
     namings: Sequence[tuple[str | None, Sequence[str]]]
-    fingerprints: Callable[[Sequence[int], bool], list[Fingerprint]]
+    fingerprints: Callable[[Sequence[int], Aliases | None], list[Fingerprint]]
 
 
 def own_settings(data: Data, own_keys: Collection[str]) -> Data:

@@ -7,8 +7,7 @@ each of its three planes, so it matches its slices in other files, and itself un
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
 import numpy as np
@@ -19,9 +18,8 @@ from degan.data.pixels import to_pixels
 
 # The orientation is chosen by a grid of about this many pixels a side.
 _GRID = 8
-# `released_names` tries other orientations only for images of up to this many values.
-_MAX_TURNED_VALUES = 2**20
-_RELEASED_DIGITS = 16
+# Gives further content digests of (slices, height, width, 1 or 3), which was decoded with that dtype.
+Aliases = Callable[[np.ndarray, np.dtype], Iterable[str]]
 
 
 class Fingerprint(msgspec.Struct, array_like=True):
@@ -30,14 +28,14 @@ class Fingerprint(msgspec.Struct, array_like=True):
     Attributes:
         pixels: the digests that its copies share.
         blank: the digests of constant images and two-valued slices, which unrelated patients share too.
-        released: the digests by which a ledger of degan 0.3.0 may know it; see `released_names`.
+        names: the digests of its file's content, and of its `Aliases`.
     """
 
     pixels: set[int] = set()
     blank: set[int] = set()
-    released: set[int] = set()
+    names: set[int] = set()
 
-    def add(self, volume: np.ndarray, with_released: bool) -> None:
+    def add(self, volume: np.ndarray, aliases: Aliases | None) -> None:
         """Add the digests of (slices, height, width), or of (slices, height, width, channels)."""
         for values in _as_planar(volume):
             is_volume = 1 not in values.shape[:3]
@@ -47,45 +45,17 @@ class Fingerprint(msgspec.Struct, array_like=True):
                 # The edge of a scanner's field of view has two values, and is the same in all its scans.
                 is_blank = not ((low < image) & (image < high)).any() if is_volume else (image == image[0, 0]).all()
                 (self.blank if is_blank else self.pixels).add(_digest(image))
-            if with_released:
-                self.add_names(released_names(values, volume.dtype))
+            if aliases is not None:
+                self.add_names(aliases(values, volume.dtype))
 
     def add_names(self, names: Iterable[str]) -> None:
         """Add content digests in the format of `degan.data.history`."""
-        self.released.update(map(digest_of_name, names))
+        self.names.update(map(digest_of_name, names))
 
 
 def digest_of_name(name: str) -> int:
     """Return the ledger's digest of a content digest of `degan.data.history`."""
     return xxhash.xxh3_64_intdigest(name.encode())
-
-
-def released_names(volume: np.ndarray, dtype: np.dtype) -> Iterator[str]:
-    """Yield the content digests that these values would have in a small image, medical or .npz file.
-
-    Args:
-        volume: (slices, height, width, 1 or 3).
-    """
-    if len(volume) > 1:
-        for name in _hashes(volume, dtype):
-            yield from (name, *(f"{name}.{frame}" for frame in range(len(volume))))
-    for image in volume:
-        for turned in _orientations(image) if len(volume) == 1 and image.size <= _MAX_TURNED_VALUES else [image]:
-            for name in _hashes(turned, dtype):
-                yield from (name, f"{name}.0")
-
-
-def _hashes(values: np.ndarray, dtype: np.dtype) -> Iterator[str]:
-    """Yield the hashes of the usual memory layouts of (..., 1 or 3), without and with the shape."""
-    types = {dtype, values.dtype, *([np.dtype("<u2")] if values.dtype.kind in "ui" else [])}
-    layouts = [values.astype(one).squeeze(-1) if values.shape[-1] == 1 else values.astype(one) for one in types]
-    if values.dtype == np.uint8:
-        colour = np.broadcast_to(values, (*values.shape[:-1], 3))
-        layouts += [colour, np.concatenate([colour, np.full_like(values[..., :1], 255)], axis=-1)]
-    for layout in layouts:
-        content = layout.tobytes()
-        for prefix in (b"", repr(layout.shape).encode()):
-            yield hashlib.sha256(prefix + content).hexdigest()[:_RELEASED_DIGITS]
 
 
 def _as_planar(volume: np.ndarray) -> Iterator[np.ndarray]:
@@ -116,7 +86,7 @@ def _reduced(values: np.ndarray) -> np.ndarray:
 
 def _digest(image: np.ndarray) -> int:
     """Hash (height, width, channels) in the orientation that comes first by its shape and a grid of its pixels."""
-    views = _orientations(_reduced(image))
+    views = orientations(_reduced(image))
     step = max(1, min(image.shape[:2]) // _GRID)
     keys = [(view.shape, view[::step, ::step].tobytes()) for view in views]
     first = min(keys)
@@ -127,6 +97,7 @@ def _digest(image: np.ndarray) -> int:
     )
 
 
-def _orientations(image: np.ndarray) -> list[np.ndarray]:
+def orientations(image: np.ndarray) -> list[np.ndarray]:
+    """The eight flips and quarter turns of (height, width, channels)."""
     steps = (1, -1)
     return [view[::rows, ::columns] for view in (image, image.swapaxes(0, 1)) for rows in steps for columns in steps]

@@ -155,7 +155,7 @@ MUTANTS = (
     Mutant(
         "the ledger forgets data that has grown",
         "degan/features/privacy/ledger.py",
-        "np.isin(own, patient_of[np.isin(digests, _read_digests(path))])",
+        "np.isin(own, patient_of[np.isin(digests, read_digests(path))])",
         "np.isin(own, patient_of) & (path.read_bytes() == self._content)",
         "tests/degan/features/privacy/test_ledger.py::"
         "test_data_that_has_grown_shrunk_or_been_saved_again_keeps_its_charges",

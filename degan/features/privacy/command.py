@@ -14,8 +14,8 @@ from degan.features.privacy import protection, run_units
 from degan.features.privacy.gaussian import mu_of
 from degan.features.privacy.gossip.accountant import DELTA, account
 from degan.features.privacy.gossip.releases import GOSSIP_RELEASES, Releases, is_gossip, noise_of
-from degan.features.privacy.gossip.resumes import with_resumes
 from degan.features.privacy.gossip.text import tables
+from degan.migrations.privacy_reports import keeping_resumes
 from degan.settings import Experiment, code_option
 from degan.settings.default_file import chosen_file
 from degan.storage.runs.folder import PRIVACY
@@ -86,7 +86,7 @@ def main(argv: list[str]) -> int:
     if Path(file).is_dir() and (arguments.delta, arguments.every, arguments.set) == (DELTA, 1, []):
         # For the report: the run may have started before all results were computed.
         path = Path(file) / PRIVACY
-        write_atomically(path, json.dumps(with_resumes(accounting.as_record(), read_object(path))))
+        write_atomically(path, json.dumps(keeping_resumes(accounting.as_record(), read_object(path))))
     return 0
 
 

@@ -6,7 +6,7 @@ It belongs to the data, so it is stored outside the run folders. An image is ide
     ACCOUNT.images   the digests of a dataset, as one run has divided it among its workers; never changed
     ACCOUNT.json     by worker, the mu^2 that it has spent on its share of these images; it only grows.
                      The proof of each paid answer (`paid_answers`) is a further key, with 0
-    NAME.links       pairs of digests that belong to one image or patient; an account of an earlier release has none
+    NAME.links       pairs of digests that belong to one image or patient
     NAME.receipt     the mu^2 that one worker of one run has been charged, by which a resume recognises its ledger
     STUDY-SEAT.seen  the charges of all sites of a study; see `lost_charges`
     STUDY-SEAT.gaps  what a site's service knows to be missing from these
@@ -64,13 +64,6 @@ class _Reservation(msgspec.Struct):
     amount: Amount
 
 
-def released_digests() -> set[int]:
-    """The digests in the accounts that earlier releases have written. Raises UsageError."""
-    with locked(ledger_folder()) as folder:
-        paths = [path for path in folder.glob("[0-9a-f]*.images") if not path.with_suffix(".links").exists()]
-        return {digest for path in paths for digest in _read_digests(path).tolist()}
-
-
 def charged(receipt: str) -> float:
     """The total mu^2 of the charges with this receipt. Raises UsageError."""
     with locked(ledger_folder()) as folder:
@@ -96,8 +89,7 @@ class Ledger:
     ):
         self.folder = ledger_folder()
         self.budget, self._delta = budget, delta
-        self._digests = digests
-        self._links = _links(digests, patients)
+        self._links = links_of(digests, patients)
         self._content = np.unique(digests).astype("<u8").tobytes()
         self._account = hashlib.sha256(self._content + self._links.tobytes() + division.encode()).hexdigest()[:32]
         self._worker = str(worker if division else 0)
@@ -121,17 +113,6 @@ class Ledger:
     def budget_for(self, more: float) -> float:
         """The least budget, in hundredths, that allows a further charge of `more` (in mu^2)."""
         return _round_up(self.epsilon(more))
-
-    def remember_images(self, images: np.ndarray) -> None:
-        """Link the digests of each image, so that an earlier release's accounts survive a later conversion.
-
-        Args:
-            images: int (rows,), equal for the rows of one image.
-        """
-        content = _links(self._digests, images).tobytes()
-        with locked(self.folder):
-            if not (path := self.folder / f"{hashlib.sha256(content).hexdigest()[:32]}.links").exists():
-                write_durably(path, content)
 
     def check(self, amount: float, lost: float = 0.0) -> None:
         """Raise BudgetError if `reserve` would, once the mu^2 `lost` is restored."""
@@ -281,13 +262,13 @@ class Ledger:
         if (files := {*links, *images.values()}) == self._files:
             return self._members
 
-        pairs = np.concatenate([self._links, *(_read_digests(path).reshape(-1, 2) for path in links)])
+        pairs = np.concatenate([self._links, *(read_digests(path).reshape(-1, 2) for path in links)])
         digests, nodes = np.unique(pairs.ravel(), return_inverse=True)
         graph = coo_matrix((np.ones(len(pairs), bool), nodes.reshape(-1, 2).T), shape=(len(digests),) * 2)
         patient_of = connected_components(graph, directed=False)[1]
         own = np.unique(patient_of[nodes[: self._links.size]])
         self._members = {
-            account: np.isin(own, patient_of[np.isin(digests, _read_digests(path))]) for account, path in images.items()
+            account: np.isin(own, patient_of[np.isin(digests, read_digests(path))]) for account, path in images.items()
         }
         self._files = files
         return self._members
@@ -300,7 +281,7 @@ def _round_up(epsilon: float) -> float:
     return math.ceil(100 * epsilon - 1e-6) / 100
 
 
-def _links(digests: np.ndarray, groups: np.ndarray) -> np.ndarray:
+def links_of(digests: np.ndarray, groups: np.ndarray) -> np.ndarray:
     """Pair each digest with the smallest of its row's group: sorted little-endian uint64 (pairs, 2)."""
     groups = np.repeat(groups, digests.shape[1])
     digests = digests.ravel()
@@ -315,7 +296,7 @@ def _read_receipt(folder: Path, receipt: str) -> float:
     return float(msgspec.json.decode(path.read_bytes(), type=Amount)) if path.exists() else 0.0
 
 
-def _read_digests(path: Path) -> np.ndarray:
+def read_digests(path: Path) -> np.ndarray:
     digests = np.frombuffer(path.read_bytes(), "<u8")
     if not digests.size:
         raise ValueError(f"{path.name} is empty")

@@ -34,7 +34,7 @@ from peers.bus.interface import Bus
 MARK = "charges"
 # A finish mark has a rounded epsilon.
 ROUNDING = 1e-3
-# By seat and receipt, the mu^2 of each run; and under `SEAT/RECEIPT`, that of each start. degan 0.5.0 passes both on.
+# By seat and receipt, the mu^2 of each run; and under `SEAT/RECEIPT`, that of each start.
 Charges = dict[str, dict[privacy_record.Receipt, Amount]]
 
 
@@ -143,7 +143,7 @@ class Witness:
         self._add_up_starts()
 
     def read_finished(self, bus: Bus, spent: float) -> None:
-        """Add the runs of which only the end is known, as in earlier releases; the ledger has the mu^2 `spent`."""
+        """Add the runs of which only the end is known; the ledger has the mu^2 `spent`."""
         finished = dict(self.gaps.finished)
         for (run, slot), raw in bus.get_marks("", of_all_runs=True).items():
             for _, one, _ in read_marks(self._settings, {slot: raw}).values():

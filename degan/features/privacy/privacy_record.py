@@ -61,13 +61,13 @@ class PrivacyRecord(msgspec.Struct, frozen=True):
         receipt: the name under which the ledger records this worker's charges.
         charged: their total, in mu^2.
         units: those of each version of the data on which a sum was released.
-        has_released_units: whether an earlier release began the run, which therefore keeps that release's units.
+        is_estimated: whether the run began without a record, so that `charged` partly follows from its checkpoints.
     """
 
     receipt: Receipt
     charged: Annotated[float, msgspec.Meta(ge=0)] = 0.0
     units: tuple[UnitCounts, ...] = ()
-    has_released_units: bool = False
+    is_estimated: bool = msgspec.field(default=False, name="has_released_units")
 
     @property
     def kind(self) -> Unit | None:
@@ -75,10 +75,10 @@ class PrivacyRecord(msgspec.Struct, frozen=True):
         return min((one.kind for one in self.units), key="patient".__eq__, default=None)
 
     def epsilon(self, delta: float) -> float | None:
-        """What the charges amount to; None if an earlier release has begun the run, whose charges are not recorded."""
+        """What the charges amount to; None if they are only estimated."""
         from degan.features.privacy.gaussian import epsilon_of
 
-        return None if self.has_released_units else round(float(epsilon_of(self.charged**0.5, delta)), 4)
+        return None if self.is_estimated else round(float(epsilon_of(self.charged**0.5, delta)), 4)
 
 
 def write(home: Path, record: PrivacyRecord) -> None:

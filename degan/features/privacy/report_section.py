@@ -7,8 +7,9 @@ from collections.abc import Callable, Iterator, Mapping
 
 from degan.errors import UsageError
 from degan.features.privacy import protection, run_units
-from degan.features.privacy.gossip.resumes import RESUMES, is_outdated
+from degan.features.privacy.gossip.resumes import is_outdated
 from degan.features.secure_sum import identities
+from degan.migrations import privacy_reports
 from degan.outgoing.policy import Outgoing
 from degan.reports.blocks import Alert, Block, Cell, Grid, Heading, Row, Table
 from degan.reports.labels import Labels
@@ -32,7 +33,7 @@ def section(run: Run, outgoing_of: Callable[[Experiment], Outgoing]) -> list[Blo
     if reason := _why_unknown(run):
         return [Heading("Privacy"), Alert([f"Epsilon is unknown: {reason}."])]
     gaps = [str(gap) for gap in as_list(record.get("gaps"))]
-    resumes = [str(step) for step in map(as_count, as_list(record.get(RESUMES))) if step is not None]
+    resumes = [str(step) for step in privacy_reports.uncounted_resumes(record)]
     lower_bound = _proven_epsilon(run)
     epsilon = as_finite(record.get("epsilon"))
     is_defect = lower_bound is not None and epsilon is not None and lower_bound[0] > epsilon and not resumes

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from degan.errors import UsageError
 from degan.features.privacy import privacy_record
 from degan.features.privacy.privacy_record import PrivacyRecord
-from degan.settings.schema.data import NONE
+from degan.migrations import privacy_reports
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import contributors, polled
 from degan.storage.runs.provenance import EMPTY, RunUnit, Unit, training_seats
@@ -91,7 +91,6 @@ def read(folder: Path, settings: Experiment) -> RunUnits:
             if (record := privacy_record.read(home)) is not None:
                 kinds[name], records[name] = record.kind, record
                 spent[name] = record.epsilon(settings.privacy.delta)
-            elif remote is None and any(home.glob("checkpoints/[0-9]*")) and settings.data.group_by == NONE:
-                # An earlier release has obeyed this setting.
-                kinds[name] = "image"
+            elif remote is None:
+                kinds[name] = privacy_reports.unrecorded_unit(home, settings.data)
     return RunUnits(kinds, records, spent)

@@ -23,12 +23,12 @@ from degan.errors import SettingsError, UsageError
 from degan.features.privacy import privacy_record, units
 from degan.features.privacy.earlier_runs import EarlierRun, EarlierRuns
 from degan.features.privacy.gaussian import epsilon_of, mu_of
-from degan.features.privacy.ledger import BUDGET_TOLERANCE, BudgetError, Ledger, charged, released_digests
+from degan.features.privacy.ledger import BUDGET_TOLERANCE, BudgetError, Ledger, charged
 from degan.features.privacy.lost_charges import Witness, lost_charges, receipt_of
 from degan.features.privacy.noisy_sum import NoisySum, noise_std, patient_weights
 from degan.features.privacy.paid_answers import PaidAnswer, PaidAnswers
-from degan.features.privacy.privacy_record import PrivacyRecord
 from degan.features.privacy.recipe import PrivateRecipe, State, SumSpec
+from degan.migrations import ledgers
 from degan.settings import agreed, parse
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.privacy import Epsilon
@@ -110,12 +110,12 @@ class PrivateSite:
         receipt = secrets.token_hex(16)
         if may_resume and settings.security.study is not None:
             receipt = receipt_of(settings, seats_of(settings)[worker])
-        self._record = stored or PrivacyRecord(receipt, has_released_units=bool(self._step))
+        self._record = stored or ledgers.first_record(receipt, self._step)
         self._earlier = EarlierRuns(settings, self._record.receipt)
 
-        released = released_digests()
+        lookup = ledgers.unlinked_accounts()
         own = settings.data if settings.security.study is None else own_settings(settings.data, own_keys())
-        found_units = units.find(settings.data, own, source, history, released)
+        found_units = units.find(settings.data, own, source, history, lookup)
         images = found_units.images
         split = [settings.data.split, settings.workers, settings.seed, found.digest]
         division = msgspec.json.encode(split).decode() if settings.splits_one_dataset else ""
@@ -127,8 +127,11 @@ class PrivateSite:
             privacy.budget or privacy.epsilon,
             privacy.delta,
         )
-        if not released.isdisjoint(images.digests.ravel().tolist()):
-            self.ledger.remember_images(images.images)
+        ledgers.link_images(self.ledger, images, lookup)
+        found_units = ledgers.units_of(self._record, found_units, source)
+        if self._step and self._has_contributed():
+            costs = [self._share([stage]) * self._mu**2 for stage in recipe.stages]
+            self._record = ledgers.with_charges(self._record, self.ledger, found_units.counts, costs, self._step)
 
         terms = {key: value for key, value in agreed(settings).items() if key.startswith(ANSWER_SETTINGS)}
         run = digest_of([self._record.receipt, terms, recipe.digest, self.noise_sites, division])
@@ -138,9 +141,6 @@ class PrivateSite:
             counts = self._record.units or (found_units.counts,)
             self._record = msgspec.structs.replace(self._record, charged=known, units=counts)
 
-        if self._record.has_released_units:
-            # Later stages divide by the counts of the first, so the weights must stay as they were.
-            found_units = units.as_released(found_units, source)
         self._patients, self.counts = found_units.of_sample, found_units.counts
         # If the workers divide one dataset, a patient's weights add up to 1 over all of them.
         self._weights = patient_weights(self._patients)[shard.indices]
@@ -220,8 +220,6 @@ class PrivateSite:
         """A context that holds the budget for the rest of the run. Raises UsageError: too little is left."""
         self._enter_lost_charges()
         self.ledger.complete_receipt(self._record.receipt, self._record.charged)
-        if self._record.has_released_units and not self._record.units and self._has_contributed():
-            self._record = msgspec.structs.replace(self._record, units=(self.counts,))
         with contextlib.closing(self.ledger):
             if needed := self.needed():
                 self._check_earlier_runs(needed)
@@ -260,8 +258,7 @@ class PrivateSite:
         if self._relay is None:
             return
         self._witness.read(self._relay)
-        if not self._record.has_released_units:
-            self._witness.note(self._record.receipt, self._share(self.recipe.stages[:stage]) * self._mu**2)
+        self._witness.note(self._record.receipt, self._share(self.recipe.stages[:stage]) * self._mu**2)
         if lost := self._enter_lost_charges():
             self.write_record()
             self.check_budget()
@@ -307,8 +304,7 @@ class PrivateSite:
         """The mu^2 of the rounds after the newest paid answer, or else after the newest checkpoint."""
         if self._answers.paid:
             return self._share(self.recipe.stages[max(self._answers.paid)[0] + 1 :]) * self._mu**2
-        # An earlier release has no record of whether it had answered the round after its checkpoint.
-        return self._share(self.recipe.stages[(self._step or 0) + self._record.has_released_units :]) * self._mu**2
+        return self._share(self.recipe.stages[self._step or 0 :]) * self._mu**2
 
     def _known_charges(self) -> float:
         """The mu^2 that the ledger has of this worker's run. After a crash its receipt may lack the newest answer."""
@@ -325,10 +321,7 @@ class PrivateSite:
 
     def _unknown_charges(self) -> float:
         """The mu^2 that this worker has spent in this run, and that the ledger lacks."""
-        record, spent = self._record, self.ledger.spent()
-        unknown = record.charged - self._known_charges()
-        if record.has_released_units and not spent and self._has_contributed():
-            unknown = max(unknown, self._share(self.recipe.stages[: self._step]) * self._mu**2)
+        unknown = self._record.charged - self._known_charges()
         return unknown if unknown > BUDGET_TOLERANCE * self._mu**2 else 0.0
 
     def _has_contributed(self) -> bool:

@@ -12,7 +12,7 @@ patient who has no other image.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Sequence
+from collections.abc import Hashable, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -24,7 +24,7 @@ from degan.data import npz, npz_census
 from degan.data.base import Source
 from degan.data.census import Census
 from degan.data.data_set import root_of
-from degan.data.fingerprints import Fingerprint, digest_of_name
+from degan.data.fingerprints import Aliases, Fingerprint, digest_of_name
 from degan.data.folder import census as folder_census
 from degan.data.history import History
 from degan.datasets import dataset
@@ -55,12 +55,18 @@ class Units(NamedTuple):
     counts: UnitCounts
 
 
-def find(data: Data, own: Data, source: Source, history: History | None, released: Collection[int]) -> Units:
+class Lookup(NamedTuple):
+    """The digests of accounts that may know an image only by one of its `aliases`."""
+
+    digests: set[int]
+    aliases: Aliases
+
+
+def find(data: Data, own: Data, source: Source, history: History | None, lookup: Lookup | None) -> Units:
     """Determine the units of a training set. Raises DataError: an image is unreadable, or the layout unclear.
 
     Args:
         own: `data` without the settings of an invitation.
-        released: the digests in the ledger's accounts from earlier releases.
     """
     census, item_of = _census(data, own, source)
     size = len(census.origins)
@@ -77,7 +83,7 @@ def find(data: Data, own: Data, source: Source, history: History | None, release
     patient_of = _components(size, [*names, *(zip(item_of.tolist(), groups, strict=True) if is_grouped else ())])
 
     items = np.flatnonzero(np.isin(patient_of, patient_of[item_of])).tolist()
-    found = dict(zip(items, census.fingerprints(items, bool(released)), strict=True))
+    found = dict(zip(items, census.fingerprints(items, lookup.aliases if lookup else None), strict=True))
     if unreadable := [item for item in sorted(trained) if not (found[item].pixels or found[item].blank)]:
         raise DataError(f"data.root: {census.origins[unreadable[0]]} cannot be decoded; replace or remove it")
     has_pixels = {patient_of[item] for item in trained if found[item].pixels}
@@ -102,27 +108,14 @@ def find(data: Data, own: Data, source: Source, history: History | None, release
         invited_by="" if is_patient or is_own_grouping or data.group_by == NONE else data.group_by or "",
     )
 
-    # Earlier releases, which may share the ledger, know an image by the digests of its history.
-    known = {item: own | found[item].released.intersection(released) for item, own in digests.items() if own}
-    for item, digest in _released_digests(history, item_of):
+    wanted = lookup.digests if lookup else set()
+    known = {item: own | (found[item].names & wanted) for item, own in digests.items() if own}
+    # These identify a file also if another decoder gives other pixels.
+    for item, digest in _content_digests(history, item_of):
         if item in known:
             known[item].add(digest)
     rows = np.array([(digest, item, int(unit_of[item])) for item, own in known.items() for digest in own], np.uint64)
     return Units(unit_of[item_of], Images(rows[:, :1], rows[:, 1], rows[:, 2]), counts)
-
-
-def as_released(found: Units, source: Source) -> Units:
-    """Return the units with which earlier releases weighted the samples: the groups of `data.group_by` alone."""
-    groups = np.arange(len(source)) if source.groups is None else source.groups
-    count = len(np.unique(groups))
-    if count == found.counts.units:
-        return found
-    # Copies are apart; if the groups are more than that explains, they divide patients.
-    is_patient = found.counts.is_patient and count == found.counts.units + found.counts.joined
-    unnamed = found.counts.unnamed
-    return Units(
-        groups, found.images, UnitCounts(is_patient=is_patient, units=count, images=len(source), unnamed=unnamed)
-    )
 
 
 def _census(data: Data, own: Data, source: Source) -> tuple[Census, np.ndarray]:
@@ -142,20 +135,20 @@ def _census(data: Data, own: Data, source: Source) -> tuple[Census, np.ndarray]:
 
 
 def _built_in_census(source: Source) -> Census:
-    def fingerprint(index: int, with_released: bool) -> Fingerprint:
+    def fingerprint(index: int, aliases: Aliases | None) -> Fingerprint:
         image = source.take([index]).numpy()
         found = Fingerprint()
-        found.add(((image + 1) * 127.5).round().astype(np.uint8).transpose(0, 2, 3, 1), with_released)
-        # This is the digest of earlier releases, which may share the ledger.
+        found.add(((image + 1) * 127.5).round().astype(np.uint8).transpose(0, 2, 3, 1), aliases)
+        # A built-in image has no file, so this stands for the digest of its content.
         (found.pixels or found.blank).add(xxhash.xxh3_64_intdigest(image.tobytes()))
         return found
 
     origins = [f"sample {index}" for index in range(len(source))]
-    return Census(origins, [], lambda indices, with_released: [fingerprint(one, with_released) for one in indices])
+    return Census(origins, [], lambda indices, aliases: [fingerprint(one, aliases) for one in indices])
 
 
-def _released_digests(history: History | None, item_of: np.ndarray) -> list[tuple[int, int]]:
-    """Return each training sample's index in the census with the digests that earlier releases compute for it."""
+def _content_digests(history: History | None, item_of: np.ndarray) -> list[tuple[int, int]]:
+    """Return each training sample's index in the census with the digests of its content in the history."""
     if history is None:
         return []
     contents = zip(item_of.tolist(), history.training_contents(len(item_of)), strict=True)

@@ -10,8 +10,9 @@ from typing import Any
 from degan.core.job.hooks import Site, WorkerHook
 from degan.core.runtime.program import Program
 from degan.features.privacy.gossip.guarantee import count_releases
-from degan.features.privacy.gossip.resumes import is_outdated, with_resumes
+from degan.features.privacy.gossip.resumes import is_outdated
 from degan.features.privacy.gossip.start import log_guarantee
+from degan.migrations.privacy_reports import keeping_resumes
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.folder import PRIVACY
 from degan.storage.runs.lines import read_object
@@ -41,7 +42,7 @@ class GuaranteeHook(WorkerHook):
         if is_outdated(record or read_object(site.run / PRIVACY), site.run):
             record = self._log_guarantee(site)
         if record is not None:
-            write_atomically(site.run / PRIVACY, json.dumps(with_resumes(record, read_object(site.run / PRIVACY))))
+            write_atomically(site.run / PRIVACY, json.dumps(keeping_resumes(record, read_object(site.run / PRIVACY))))
 
     def _log_guarantee(self, site: Site) -> dict[str, Any] | None:
         settings = site.workload.settings

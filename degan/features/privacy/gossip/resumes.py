@@ -9,16 +9,7 @@ from typing import Any
 from degan.storage.runs.noised_steps import repeated_steps
 from degan.storage.runs.records import as_count
 
-# In a record of degan 0.7.0 or earlier: the steps from which the run was resumed without a count of repeated steps.
-RESUMES = "resumes"
-
 
 def is_outdated(record: Mapping[str, Any], run: Path) -> bool:
     """Whether a worker of the run folder has repeated more steps than the record counts. Raises UsageError."""
     return repeated_steps(run) > (as_count(record.get("repeated")) or 0)
-
-
-def with_resumes(record: dict[str, Any], earlier: Mapping[str, Any]) -> dict[str, Any]:
-    """A record with the uncounted resumes of an earlier one."""
-    steps = earlier.get(RESUMES)
-    return record | {RESUMES: steps} if isinstance(steps, list) else record

@@ -267,8 +267,8 @@ def test_a_patient_is_charged_for_experiments_on_different_classes(tmp_path):
         train(site_of(root, label_map={"a": None}))
 
 
-def charge_as_released(ledger, root):
-    """Spend epsilon 3 in the format of degan 0.3.0."""
+def charge_as_released(ledger, root, share=1.0):
+    """Spend a share of epsilon 3 in the format of degan 0.3.0."""
     history = dataset(folder_of(root)).history
     contents = [entry.content for entry in history.entries if not entry.is_test]
     names = [name for one in contents for name in (one, history.pixels.get(one, one))]
@@ -276,7 +276,7 @@ def charge_as_released(ledger, root):
     ledger.mkdir()
     account = hashlib.sha256(content).hexdigest()[:32]
     (ledger / f"{account}.images").write_bytes(content)
-    (ledger / f"{account}.json").write_text(json.dumps({"0": squared(3)}))
+    (ledger / f"{account}.json").write_text(json.dumps({"0": share * squared(3)}))
 
 
 @pytest.mark.slow
@@ -432,6 +432,23 @@ def test_a_run_of_an_earlier_release_keeps_its_weights_and_says_so(tmp_path):
     with running(site):
         assert site.release(1, {}).tolist() == [1] * 6
     assert site.ledger.epsilon() == pytest.approx(3)
+
+
+@pytest.mark.parametrize("answered", [1, 2])
+def test_a_run_without_a_record_is_charged_once_for_the_stages_in_its_ledger(tmp_path, ledger, answered):
+    root, home = folder(tmp_path / "data"), tmp_path / "w0"
+    charge_as_released(ledger, root, sum(SHARES[:answered]))
+    (home / "checkpoints/000001").mkdir(parents=True)
+    for _ in range(2):
+        with running(site_of(root, home)) as site:
+            site.write_record()
+        assert site.ledger.spent() == pytest.approx(sum(SHARES[:answered]) * squared(3))
+        assert site.needed() == pytest.approx(sum(SHARES[answered:]) * squared(3))
+    assert privacy_record.read(home).epsilon(1e-5) is None
+
+    shutil.rmtree(ledger)
+    with running(site_of(root, home)) as site:
+        assert site.ledger.spent() == pytest.approx(sum(SHARES[:answered]) * squared(3))
 
 
 def test_a_lowered_budget_in_the_policy_stops_a_running_site(tmp_path, monkeypatch):
