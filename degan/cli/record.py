@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 from degan.assemble_outgoing import message_kinds, outgoing_of
-from degan.compat import undescribed_messages
 from degan.errors import UsageError
 from degan.features.privacy import protection, run_units
 from degan.features.secure_sum import identities
 from degan.features.study.outgoing import STATISTICS
+from degan.migrations import audit_logs
 from degan.outgoing.kinds import BY_NAME
 from degan.storage.runs.folder import SENT, SETTINGS, read_run
 from degan.storage.runs.lines import read_lines
@@ -56,9 +56,8 @@ def main(argv: list[str]) -> int:
 def _row(line: dict[str, Any], names: dict[str, str]) -> tuple[str, ...]:
     counts = (f"{as_count(line.get(name)) or 0:,}" for name in ("messages", "bytes"))
     receiver = str(line.get("to", ""))
-    kind = str(line.get("kind"))
-    what = line["what"] if "what" in line else undescribed_messages.describe(kind, message_kinds())
-    return str(line.get("day", "")), names.get(receiver, receiver), *counts, f"{kind}: {what}"
+    what = audit_logs.description(line, message_kinds())
+    return str(line.get("day", "")), names.get(receiver, receiver), *counts, f"{line.get('kind')}: {what}"
 
 
 def _describe_guarantee(folder: Path) -> str:

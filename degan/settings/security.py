@@ -29,8 +29,6 @@ USER = "user"
 # The folder of secrets, and the Redis user, of all workers that were not planned.
 NEWCOMER = "newcomer"
 SECRETS = (KEY, PASSWORD, RUN_KEY)
-# Prefix of the identity given to a study that predates study identities; its older checkpoints name no study.
-LEGACY_STUDY_PREFIX = "stored-"
 MAX_FILE_BYTES = 64 * 1024
 # The name that degan gives the file of `security.secret`, and the value of that setting for a run without one.
 SECRET_FILE, NO_SECRET = "experiment.secret", "none"

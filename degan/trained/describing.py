@@ -18,10 +18,10 @@ from degan.data.pixels import WIDE_KINDS
 from degan.data.units import units_of
 from degan.errors import DataError
 from degan.features.privacy import run_units
+from degan.migrations import studies
 from degan.settings import Experiment
 from degan.settings.schema.data import Own
 from degan.settings.schema.models import MatrixFactorisation
-from degan.settings.security import LEGACY_STUDY_PREFIX
 from degan.storage.artifacts.description import (
     Description,
     Kind,
@@ -53,7 +53,7 @@ def from_checkpoint(
     summary = read_summary(home)
     study = settings.security.study
     is_organiser = polled.read(home.parent) is not None
-    is_current = is_organiser and study is not None and not study.startswith(LEGACY_STUDY_PREFIX)
+    is_current = is_organiser and study is not None and not studies.predates_identities(study)
 
     kind: Kind = "classifier" if has_classes(settings, sample_shape) else "model"
     if settings.classifier is None or isinstance(settings.classifier, MatrixFactorisation):

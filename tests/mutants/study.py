@@ -62,11 +62,11 @@ MUTANTS = (
         "tests/degan/modes/test_on_end.py::test_a_site_that_is_stopped_before_the_bundles_come_has_not_finished",
     ),
     Mutant(
-        "a new study takes an unmarked model",
-        "degan/compat/unmarked_result.py",
-        '(workload.settings.security.study or "").startswith(LEGACY_STUDY_PREFIX)',
-        "workload.settings.security.study",
-        "tests/degan/compat/test_unmarked_result.py::test_only_a_stored_study_with_the_same_settings_takes_it",
+        "a new study takes a run that names no study",
+        "degan/migrations/studies.py",
+        "stored is None and predates_identities(invited)",
+        "stored is None",
+        "tests/degan/migrations/test_studies.py::test_only_a_study_without_an_identity_takes_a_run_that_names_none",
     ),
     Mutant(
         "every Redis is sought through the proxy",

@@ -207,7 +207,7 @@ class RealStudy(Study):
         assert main(["invite", self.file, "--site", site, "--out", str(path)]) == 0
         invited = invitation.read(path)
         nodes.write_secrets(secrets, invited.files)
-        security = {"folder": str(secrets), "study": invited.study_identity, "inputs": invited.inputs}
+        security = {"folder": str(secrets), "study": invited.identity, "inputs": invited.inputs}
         return config.build(config.parse(invited.settings) | {"security": security})
 
     def bus(self, settings, worker: int):

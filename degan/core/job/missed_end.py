@@ -72,8 +72,6 @@ def follow(site: Site, bus: Bus, newest: int, is_continued: Callable[[], object]
 
 def _last_step(mark: FinishMark, settings: Experiment) -> int:
     """0 if the mark does not tell."""
-    if mark.provenance is None:
-        return 0
     if model := mark.provenance.models.get(RESULT):
         return model.step
     return settings.run.steps if mark.fits else int(mark.provenance.resumed.get("run.steps", 0))
@@ -83,9 +81,7 @@ def _latest(site: Site, marks: Mapping[int, FinishMark], newest: int) -> Finishe
     """The furthest end with other settings, unless this worker has it, or has gone back from it."""
     settings = site.workload.settings
     found = [
-        Finished(_last_step(mark, settings), worker, mark.provenance)
-        for worker, mark in marks.items()
-        if mark.provenance is not None and not mark.fits
+        Finished(_last_step(mark, settings), worker, mark.provenance) for worker, mark in marks.items() if not mark.fits
     ]
     given_up = set_aside.steps_of(site.home)
     later = [one for one in found if one.step > newest and one.step not in given_up]

@@ -127,16 +127,14 @@ def _matching_marks(bus: Bus, settings: Experiment) -> dict[int, FinishMark]:
 
 def _marks_by_worker(settings: Experiment, slot_marks: Mapping[int, FinishMark]) -> dict[int, FinishMark]:
     """Key the marks by their seats' current worker numbers, dropping removed seats."""
-    slots = provenance.slots_by_seat(
-        settings, {slot: one.provenance for slot, one in slot_marks.items() if one.provenance}
-    )
+    slots = provenance.slots_by_seat(settings, {slot: one.provenance for slot, one in slot_marks.items()})
     return {
         number: slot_marks[slots[seat]] for number, seat in enumerate(provenance.seats_of(settings)) if seat in slots
     }
 
 
 def _provenances(all_marks: Iterable[FinishMark]) -> list[Provenance]:
-    return [one.provenance for one in all_marks if one.provenance is not None]
+    return [one.provenance for one in all_marks]
 
 
 def marks(bus: Bus, settings: Experiment) -> dict[int, str]:
@@ -185,7 +183,7 @@ def history_of(bus: Bus, settings: Experiment, slot: int) -> list[str]:
 def of_other_histories(bus: Bus, settings: Experiment) -> set[int]:
     """For a worker that has finished: the peers whose newest result is certainly that of another run."""
     marks_by_slot = _matching_marks(bus, settings).items()
-    named = {slot: one.names for slot, one in marks_by_slot if one.provenance and one.provenance.history}
+    named = {slot: one.names for slot, one in marks_by_slot if one.provenance.history}
     # Distant workers of a graph have met nobody in common.
     if bus.worker not in named or settings.mode.traits.gossips:
         return set()
@@ -199,7 +197,7 @@ def leader_records(bus: Bus, settings: Experiment) -> list[str]:
 
 def final_marks(bus: Bus, settings: Experiment) -> dict[int, bytes]:
     """The `Provenance.final` of each finished worker."""
-    return {slot: one.provenance.final for slot, one in _matching_marks(bus, settings).items() if one.provenance}
+    return {slot: one.provenance.final for slot, one in _matching_marks(bus, settings).items()}
 
 
 def take_from_worker(bus: Bus, settings: Experiment, learner: Learner, facts: dict[str, Any], worker: int) -> None:
@@ -305,7 +303,7 @@ def reoffer(
     same_model = {
         slot: one.incarnation
         for slot, one in sorted(by_slot.items(), key=lambda item: item[0] != bus.worker)
-        if one.provenance is not None and one.provenance.models.get(BOARD, own_model) == own_model
+        if one.provenance.models.get(BOARD, own_model) == own_model
     }
     offers = _fetch_offers(bus, settings, same_model, layout, BOARD)
     holder = next((offer.worker for offer in offers if offer.weights == own_model.weights), None)
@@ -427,16 +425,16 @@ def choose_offer(
         read: returns the model of a slot, if it has one.
     """
     sketches: dict[int, np.ndarray] = {}
-    # Marks from degan 0.2.0 have no weights digest. Their models are accepted unless a majority reports other weights.
-    accepts_legacy = votes.agreed is None and not (votes.seats and provenance.has_one_model(settings))
+    # A model whose mark has no digest of it is accepted, unless a majority reports other weights.
+    accepts_undeclared = votes.agreed is None and not (votes.seats and provenance.has_one_model(settings))
     offer = None
     for slot, entry in slot_marks.items():
-        declared = entry.provenance.models.get(board) if entry.provenance else None
+        declared = entry.provenance.models.get(board)
         if (declared is not None and not votes.accepts(settings, declared.weights)) or len(sketches) == MAX_OFFERS:
             continue
         candidate = read(slot)
         if candidate is None or not (
-            (declared is None and accepts_legacy) or votes.accepts(settings, candidate.weights)
+            (declared is None and accepts_undeclared) or votes.accepts(settings, candidate.weights)
         ):
             continue
         if votes.agreed is not None:

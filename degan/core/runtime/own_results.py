@@ -37,8 +37,7 @@ class OwnResults:
     def _is_own(self, mark: FinishMark, earlier: FinishMark | None) -> bool:
         """`earlier` is the mark under this worker's number."""
         history = self._history
-        # Up to degan 0.6.0, a mark has no history, and a checkpoint has no incarnations.
-        is_named = bool(mark.provenance and mark.provenance.history)
+        is_named = bool(mark.provenance.history)
         if history.incarnations or (history.identity and is_named):
             return not mark.names.isdisjoint(history.names)
         return earlier is None or not earlier.fits or (is_named and mark.names.isdisjoint(earlier.names))

@@ -204,7 +204,7 @@ class _Reruns:
         return msgspec.json.decode(path.read_bytes(), type=RerunProgress) if path.exists() else RerunProgress()
 
     def _loop_began_s(self) -> float:
-        """When this worker's loop began, before any resume. A run of an earlier release knows only its start."""
+        """When this worker's loop began, before any resume. Without a note of that, the run's start."""
         if began := notes(self._site.home, "began"):
             return began[-1].time_s
         events = self._site.home / EVENTS

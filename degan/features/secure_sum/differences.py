@@ -98,7 +98,7 @@ class Contribution(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def count(self) -> int:
-        """The number of samples that the others can read, or 0. An earlier release has recorded it as a weight."""
+        """The number of samples that the others can read, or 0. A weight above 1 is that number too."""
         if self.shows_count and self.samples is not None:
             return sum(map(len, self.samples.values()))
         weight = self.weights.get(self.seat, 1)

@@ -25,7 +25,7 @@ class SharedNoise(Protocol):
 
     Such an answer may be sent again only into the same sum: in other sums, the sites' noise would average out.
     So a site has one answer for each stage and list of all sites' identities. That list enters the masks, and the sum
-    is over all sites with equal weights. A site of an earlier release has no identity, and all then draw new noise.
+    is over all sites with equal weights. If a site shows no identity, all draw new noise.
     """
 
     def noise_identity(self) -> str:

@@ -21,9 +21,10 @@ import msgspec
 
 from degan.errors import UsageError
 from degan.features.study.study_code import StudyCode
+from degan.migrations import studies
 from degan.settings import parse
 from degan.settings.loading import ONLY_WHEN_SET, PRIVATE
-from degan.settings.security import CA, LEGACY_STUDY_PREFIX
+from degan.settings.security import CA
 from degan.storage.runs import initial_weights, provenance
 from degan.storage.runs.environment import version_of
 from degan.utils import text_files as text
@@ -36,7 +37,7 @@ DIGEST_BYTES = 32
 VERSION = f"{version_of('degan')}+{provenance.digest_of([*ONLY_WHEN_SET, *PRIVATE])[:6]}"
 # As a submission names it. A service declines a version whose first two numbers are above its own, so these are of
 # the oldest release that can run a submission. Such a service still refuses a setting that it does not know.
-SUBMITTED_VERSION = f"0.3-compatible {VERSION}"
+SUBMITTED_VERSION = f"0.8-compatible {VERSION}"
 
 
 class Invitation(msgspec.Struct, frozen=True):
@@ -49,10 +50,10 @@ class Invitation(msgspec.Struct, frozen=True):
         settings: the experiment as YAML.
         files: by name, the secrets of `degan.settings.security`.
         version: the degan version that wrote it.
-        identity: the study's identity; empty for a study that predates identities.
+        identity: the value of `security.study`; the same in all invitations of a study, and in no other.
         code: the study's custom code; None if it has none, or the organiser has not attached it.
         weights_sha256: the digest of the `init_from` file, which is sent separately; empty for none.
-        organiser_key: the public key that verifies submitted experiments; empty in older invitations.
+        organiser_key: the public key that verifies submitted experiments; without one, no service can run.
     """
 
     study: str
@@ -66,11 +67,6 @@ class Invitation(msgspec.Struct, frozen=True):
     code: StudyCode | None = None
     weights_sha256: str = ""
     organiser_key: str = ""
-
-    @property
-    def study_identity(self) -> str:
-        """The value of `security.study`; the same in all invitations of a study, and in no other."""
-        return self.identity or legacy_identity(self.files.get(CA, ""))
 
     def collects(self, key: str) -> bool:
         """Whether the study's file enables this setting of the `run` block, such as `share_verdict`."""
@@ -103,11 +99,6 @@ def inputs_digest(code: StudyCode | None, weights: str, batch_size: int | None) 
     return provenance.digest_of(
         [list(code.digests.values()) if code else [], code.names if code else "", weights, batch_size]
     )
-
-
-def legacy_identity(ca: str) -> str:
-    """The identity of a study that predates identities, derived from its CA certificate."""
-    return LEGACY_STUDY_PREFIX + hashlib.sha256(ca.encode()).hexdigest()[:16]
 
 
 def weights_sha256(init_from: str) -> str:
@@ -154,6 +145,8 @@ def read(path: Path) -> Invitation:
     if not has_valid_code or any(not name or Path(name).name != name or not name.isprintable() for name in names):
         raise UsageError(f"{path}: this invitation has an invalid file name; ask the organiser for it again")
     check_not_expired(invitation, path)
+    if not invitation.identity:
+        return msgspec.structs.replace(invitation, identity=studies.derived_identity(invitation.files.get(CA, "")))
     return invitation
 
 

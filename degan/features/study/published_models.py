@@ -49,7 +49,7 @@ def experiment_marks(bus: Bus, settings: Experiment) -> dict[int, FinishMark]:
     """The marks of this experiment by slot, including marks from before a change of the seats."""
     current = provenance.of(settings, 0)
     by_slot = provenance.read_marks(settings, bus.get_finish_marks())
-    return {slot: one for slot, one in by_slot.items() if one.provenance and one.provenance.is_of(current)}
+    return {slot: one for slot, one in by_slot.items() if one.provenance.is_of(current)}
 
 
 def rebuild(
@@ -59,8 +59,7 @@ def rebuild(
 
     Raises:
         BusError: the relay does not answer.
-        MessageError: every model is damaged, has a different architecture, or is from an earlier version that sent no
-            `NetworkShape`.
+        MessageError: every model is damaged, or has a different architecture.
     """
     by_slot = experiment_marks(bus, settings)
     errors = list[Exception]()
@@ -109,8 +108,6 @@ def fetch_published(bus: Bus, slot: int, incarnation: str, board: str) -> Publis
     _, values = read_state(
         state_layout(site_fingerprint, {}), PostedRound(posted.round, posted.entries[:1]), (), BufferPool()
     )
-    if "sample_shape" not in values:
-        raise MessageError("layout", "the sites have an earlier degan; ask one of them for its run folder")
     return PublishedState(
         slot,
         site_fingerprint,

@@ -120,7 +120,7 @@ def _own_data_advice(choices: dict[str, Personal]) -> str:
         )
     if by_default := [name for name, one in choices.items() if one.is_lone_by_default]:
         sentences.append(
-            f"{on_data(by_default)} the choice is undecided: an earlier version kept the lone model, even without "
+            f"{on_data(by_default)} the choice is undecided: the lone model was kept without "
             "evidence for it. To choose again, run `degan evaluate RUN --baseline --set run.personal=true`, or resume "
             "a script's run."
         )

@@ -50,8 +50,7 @@ class Personal(msgspec.Struct, frozen=True, omit_defaults=True):
         why_not: why the choice is undecided.
         gain: this model compared with the lone model, on test samples like the worker's data; None if there are none.
         joint, of_joint: the joint model's score on the same samples, and its comparison with the lone one.
-        decision: whether the data has shown which model is better; None in a verdict of an earlier version, which
-            kept the lone model unless another was ahead.
+        decision: whether the data has shown which model is better; None if no evidence was asked for.
         cross_validated: the number of training patients that the choice has read as well.
         cross_validation: each candidate's score on these patients, like `validation`. The joint model and those made
             from it have trained on them, unless they are pretrained classifiers; the choice discounts their scores.
@@ -70,7 +69,7 @@ class Personal(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def is_lone_by_default(self) -> bool:
-        """Whether an earlier version has kept the lone model, for which it needed no evidence."""
+        """Whether the lone model was kept only because no other was ahead."""
         return self.decision is None and self.chosen == ALONE
 
     @property

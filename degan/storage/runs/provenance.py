@@ -5,9 +5,6 @@ stores there (its report, its newest metrics, and the mark that says it has fini
 reader trusts a slot's number:
 
     slots -> `slots_by_seat` -> `select_current` -> `agreed_model`
-
-A mark from degan 0.2.0 has only the fingerprint of the settings. If that matches, the mark counts for its slot's seat,
-but has no vote on the weights.
 """
 
 from __future__ import annotations
@@ -76,13 +73,13 @@ class Provenance(msgspec.Struct, frozen=True, omit_defaults=True):
         classes: the digest of the class names; "" if it is unknown.
         models: by board, the models with which the site has finished.
         is_taken: whether it downloaded these models from another site.
-        unit: the unit of the sums that it has released under `privacy.epsilon`; None in a mark of degan 0.3.0.
-        epsilon: what its ledger has charged for these sums; None in the mark of an earlier release.
+        unit: the unit of the sums that it has released under `privacy.epsilon`; None if it is unknown.
+        epsilon: what its ledger has charged for these sums; None if it is unknown.
         attendance: the packed `degan.storage.runs.leader_record.LeaderRecord`; "" if it has none.
-        rates: the digest of the settings that the other digests omit; "" in a record of degan 0.4.0 or earlier.
+        rates: the digest of the settings that the other digests omit; "" if it is unknown.
         final: the packed `peers.membership.digests.Mark`; empty in a run without a history, such as a study.
-        history: `peers.membership.sides.History.names`; empty in a study, and in a mark of degan 0.6.0 or earlier.
-        resumed: the values of `RESUMED` that are set; empty in a study, and in a mark of an earlier release.
+        history: `peers.membership.sides.History.names`; empty in a study.
+        resumed: the values of `RESUMED` that are set; empty in a study.
         extended_from: `run.extended_from`; as empty.
     """
 
@@ -111,18 +108,17 @@ class FinishMark(NamedTuple):
 
     Attributes:
         incarnation: the incarnation that wrote the mark and the worker's boards.
-        provenance: None for a mark of degan 0.2.0 that has other settings or seats.
         fits: whether its writer had the same settings, and so could have trained with this worker.
     """
 
     incarnation: str
-    provenance: Provenance | None
+    provenance: Provenance
     fits: bool
 
     @property
     def names(self) -> set[str]:
         """The names of its writer's history."""
-        return {self.incarnation, *(self.provenance.history if self.provenance else ())}
+        return {self.incarnation, *self.provenance.history}
 
 
 def seats_of(settings: Experiment) -> list[str]:
@@ -143,9 +139,8 @@ def training_seats(settings: Experiment) -> list[str]:
 def undigested(agreed: Mapping[str, Any]) -> dict[str, Any]:
     """The agreed values that digests omit; empty at their defaults.
 
-    degan 0.4.0 and earlier did not compare a GAN's `lr_scale`, or the rates of one_shot's GANs. They enter no digest,
-    so stored results stay valid, and the sites of a study can upgrade one by one. Hellos and provenances carry them
-    in a separate field, which is compared only if both sides have it.
+    These are a GAN's `lr_scale`, and the rates of one_shot's GANs. Digests are stored, so their inputs cannot change.
+    Hellos and provenances carry these values in a separate field.
     """
     if "model.name" in agreed:
         keys = ["optimiser.lr_scale"]
@@ -228,14 +223,11 @@ def read_marks(settings: Experiment, raw_marks: Mapping[int, bytes]) -> dict[int
     marks = {}
     for slot, raw in sorted(raw_marks.items()):
         incarnation, _, text = raw[FINGERPRINT_BYTES:].partition(b"\n")
-        fits = raw.startswith(ours)
-        provenance = msgspec.structs.replace(expected, seat=seat_of(settings, slot)) if fits else None
-        if text:
-            try:
-                provenance = msgspec.json.decode(text, type=Provenance)
-            except msgspec.DecodeError, ValueError:
-                continue
-            fits = fits and provenance.is_of(expected)
+        try:
+            provenance = msgspec.json.decode(text, type=Provenance)
+        except msgspec.DecodeError, ValueError:
+            continue
+        fits = raw.startswith(ours) and provenance.is_of(expected)
         marks[slot] = FinishMark(incarnation.decode(errors="replace"), provenance, fits)
     return marks
 

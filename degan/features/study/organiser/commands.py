@@ -294,9 +294,9 @@ def overview(file: str) -> Overview:
     with folder_errors(study.folder):
         index = study.queue.index()
     for of_seat in states.values():
-        # A site resumes once it reads the index. One of an earlier release has no serial, and needs its operator.
+        # A site resumes once it reads the index.
         for number, site in of_seat.items():
-            if index.is_resumed(number) and site.reason == BY_ORGANISER and site.serial:
+            if index.is_resumed(number) and site.reason == BY_ORGANISER:
                 of_seat[number] = SiteState("accepted", has_begun=site.has_begun)
     experiments = [progress(one, states, online, one.number in index.stopped, time.time()) for one in submitted]
     plan = schedule.plan(submitted, states, online)
@@ -395,7 +395,7 @@ class Organiser:
             try:
                 relay.index()
             except redis.exceptions.NoPermissionError:
-                # The relay's users date from a degan without a queue.
+                # The relay's users are out of date.
                 self._update_users(relay, Log())
             yield relay
         except redis.RedisError as error:

@@ -6,18 +6,18 @@ Nothing is deleted, because the relay may no longer have these results.
 from __future__ import annotations
 
 import itertools
-import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import degan.settings
 from degan.features.study.records import sites
+from degan.migrations import studies
 from degan.settings import Experiment
 from degan.storage.runs import polled, provenance
 from degan.storage.runs.folder import SETTINGS, read_run
 from degan.storage.runs.lines import read_object
-from degan.storage.runs.provenance import digested, stored_in, undigested
+from degan.storage.runs.provenance import stored_in, undigested
 
 FOLDER = "earlier"
 
@@ -38,16 +38,11 @@ def has_other_experiment(folder: Path, settings: Experiment, digests: Mapping[st
     if study.experiment:
         return study.experiment != provenance.experiment_digest(settings)
 
-    # degan 0.2.0 kept the first model next to the settings of later experiments, so check the model's own settings too.
     stored = read_run(folder).experiment
     agreed = [manifest_of(model).get("agreed", {}) for model in models]
     agreed += [degan.settings.agreed(stored)] if stored else []
-    current = _result_settings(ours)
-    return study.digests != digests or any(_result_settings(one) != current for one in agreed)
-
-
-def _result_settings(agreed: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: value for key, value in json.loads(json.dumps(digested(agreed))).items() if key not in provenance.FREE}
+    ignored = [*provenance.FREE, *undigested(ours)]
+    return study.digests != digests or studies.has_other_settings(agreed, ours, ignored)
 
 
 def models_in(folder: Path) -> list[Path]:

@@ -15,7 +15,7 @@ from degan.features.study.invitation import MAX_BYTES, Invitation, check_weights
 from degan.features.study.organiser import study_folder
 from degan.features.study.organiser.commands import Organiser
 from degan.features.study.organiser.private_runs import PrivateRuns
-from degan.features.study.organiser.study_folder import IDENTITY, MARKS_ENTRY, ORGANISER_ENTRY, VALIDITY_DAYS
+from degan.features.study.organiser.study_folder import MARKS_ENTRY, ORGANISER_ENTRY, VALIDITY_DAYS
 from degan.features.study.relay import server as relay
 from degan.settings import Experiment, code_option, yaml_text
 from degan.settings.across_sites import check_model_given
@@ -96,10 +96,10 @@ def _write_invitation(organiser: Organiser, site: str, path: Path, days: int, lo
     with study_folder.folder_errors(folder):
         run_key = secrets.token_hex(32) if has_new_key else (folder / RUN_KEY).read_text()
         authority = study_folder.load_authority(folder, days)
-        identity = (folder / IDENTITY).read_text().strip() if (folder / IDENTITY).exists() else ""
         organiser_key = organiser.queue.public_key()
     inputs = inputs_digest(custom, weights, experiment.data.batch_size)
-    security = {"study": study_folder.identity_of(folder), "inputs": inputs}
+    identity = study_folder.identity_of(folder)
+    security = {"study": identity, "inputs": inputs}
     private_runs = PrivateRuns(organiser, degan.settings.changed(experiment, security=security), seat)
     certificate, key = authority.issue(user_of(worker), hosts=[])
     invitation = Invitation(
@@ -107,9 +107,7 @@ def _write_invitation(organiser: Organiser, site: str, path: Path, days: int, lo
         site=site,
         worker=worker,
         until=authority.until.timestamp(),
-        settings=yaml_text.dump(
-            dump_for_sites(degan.settings.changed(for_sites(experiment), security={}, init_from=None))
-        ),
+        settings=_settings_for_sites(experiment),
         files={
             CA: authority.certificate.decode(),
             CERTIFICATE: certificate.decode(),
@@ -150,6 +148,14 @@ def _write_invitation(organiser: Organiser, site: str, path: Path, days: int, lo
         log.log(f"send the initial weights too: {initial_weights.locate(experiment.init_from)} (sha256 {weights})")
     log.log(f"there: degan join {path.name} --root THEIR-DATA{' --init-from FILE' if weights else ''}")
     log.log(f"or, for all experiments that you submit: degan serve {path.name} --root THEIR-DATA")
+
+
+def _settings_for_sites(experiment: Experiment) -> str:
+    shared = degan.settings.changed(for_sites(experiment), security={}, init_from=None)
+    values = dump_for_sites(shared)
+    # A site with an unsupported version lacks this key, so it stops with a line that names both versions.
+    values.setdefault("run", {})["keep_snapshots_mb"] = shared.run.keep_snapshots_mb
+    return yaml_text.dump(values)
 
 
 def _check_split(organiser: Organiser) -> None:

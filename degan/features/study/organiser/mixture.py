@@ -91,7 +91,7 @@ def _cell_generator(published: published_models.PublishedState, fingerprint: byt
 
 def _published_by_seat(bus: Bus, settings: Experiment, board: str) -> dict[str, published_models.PublishedState]:
     marks = published_models.experiment_marks(bus, settings)
-    known = {slot: one.provenance for slot, one in marks.items() if one.provenance}
+    known = {slot: one.provenance for slot, one in marks.items()}
     slots = provenance.slots_by_seat(settings, known)
     seats = provenance.select_current(settings, {seat: known[slot] for seat, slot in slots.items()})
     published = {

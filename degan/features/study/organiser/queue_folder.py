@@ -4,7 +4,7 @@
 | --- | --- |
 | organiser.key | the private signing key |
 | queue/index | the signed `QueueIndex`; an experiment exists once the index counts it |
-| queue/NUMBER | a signed `Submission`; missing if only a site of an earlier release has it |
+| queue/NUMBER | a signed `Submission`; missing while a restored folder has not got it back |
 | queue/DIGEST.finished | marks that an experiment has been shown as finished |
 | queue/files/SHA256 | attached code and weights |
 | queue/published | the serial of the last index that the relay has accepted |

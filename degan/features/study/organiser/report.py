@@ -312,7 +312,7 @@ def _show_models(folder: Path, settings: Experiment, study: sites.Study, outcome
 
 
 def _weights_digest(model: Path) -> str:
-    """The digest of a fetched model; "" for a mixture, and for a model that degan 0.2.0 has fetched."""
+    """The digest of a fetched model; "" if its manifest has none, as for a mixture."""
     return str(earlier.manifest_of(model).get("values", {}).get(provenance.WEIGHTS_KEY, ""))
 
 

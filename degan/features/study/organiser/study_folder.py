@@ -10,7 +10,7 @@
 | organiser.key, queue/ | the submitted experiments; see `degan.features.study.organiser.queue_folder` |
 | private.json | the private experiments to which each seat was invited |
 | rules | the digest of the relay's ACL, which names it in a rule |
-| identity | distinguishes this study from another of the same name; older studies have none |
+| identity | distinguishes this study from another of the same name |
 
 The relay has no run key, so the owner of its machine sees only key names, sizes and times.
 """
@@ -33,12 +33,12 @@ import msgspec
 
 import degan.settings
 from degan.errors import UsageError, os_errors
-from degan.features.study.invitation import MAX_BYTES, inputs_digest, legacy_identity
+from degan.features.study.invitation import MAX_BYTES, inputs_digest
 from degan.features.study.organiser.queue_folder import QueueFolder
 from degan.features.study.records.sites import INITIAL_WEIGHTS
 from degan.features.study.relay import finish_marks, relay_queue
 from degan.features.study.study_code import StudyCode
-from degan.parsing import siblings
+from degan.migrations import studies
 from degan.project import packing
 from degan.settings import Experiment, code_option, script
 from degan.settings.redis_urls import parse
@@ -99,12 +99,11 @@ def _newest_inputs(folder: Path) -> ExperimentInputs:
 
 
 def _inputs_by_name(folder: Path) -> dict[str, ExperimentInputs]:
-    """The inputs of each name that the relay serves. An older folder has its one name only in the relay's ACL."""
+    """The inputs of each name that the relay serves."""
     with folder_errors(folder):
         if (folder / INPUTS).exists():
             return msgspec.json.decode((folder / INPUTS).read_bytes(), type=dict[str, ExperimentInputs])
-        users = folder / RELAY / nodes.USERS
-        names = re.findall(r"%R~degan:([^:\s]+):\*", users.read_text()) if users.exists() else []
+        names = studies.served_names(folder / RELAY / nodes.USERS)
     return dict.fromkeys(names, _newest_inputs(folder))
 
 
@@ -151,7 +150,7 @@ def identity_of(folder: Path) -> str:
     with folder_errors(folder):
         if (folder / IDENTITY).exists():
             return (folder / IDENTITY).read_text().strip()
-        return legacy_identity((folder / CA).read_text())
+        return studies.derived_identity((folder / CA).read_text())
 
 
 def attach(
@@ -171,8 +170,6 @@ def attach(
     packed = packing.collect(given, experiment, [*(arguments or experiment.script.arguments), *varied])
     if log is not None:
         log.log("\n".join(packed.plan))
-        if packed.files.keys() - siblings.files_of(main).keys():
-            log.log(f"the sites need this version of degan: earlier ones take only the modules beside {main}")
     return StudyCode(packed.files, given[len(main) :], tuple(arguments))
 
 
@@ -372,7 +369,7 @@ def note_withdrawals(folder: Path, withdrawn: set[str]) -> frozenset[str]:
 
 
 def has_rules(folder: Path, acl: str) -> bool:
-    """Whether an ACL is the one that `save` has made last. An earlier release has no `RULES`. Raises UsageError."""
+    """Whether an ACL is the one that `save` has made last. Raises UsageError."""
     with folder_errors(folder):
         digest = (folder / RULES).read_text() if (folder / RULES).exists() else ""
     return digest in acl and {*re.findall(r"#\w+", acl)} == {*map(_password_rule, read_passwords(folder, "").values())}

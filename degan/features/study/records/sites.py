@@ -41,7 +41,7 @@ class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
         samples: its number of training samples; None if the mode does not send this number.
         metrics: its newest metrics.jsonl record for each scalar metric, and the record of the best round.
         verdict: its verdict without per-class rows; None unless the study has `run.share_verdict`.
-        provenance: None in a report of degan 0.2.0.
+        provenance: None if it is unknown.
         has_failed: whether the site ended with an error. The message is not sent, because it may quote the data.
         tests: its results for models that it did not train and, for comparison, for its own models.
         data: the tags of its data (`degan.features.study.site.data_tags`); None if they are unknown or withheld.
@@ -82,7 +82,7 @@ class Study(msgspec.Struct, frozen=True):
 
     Attributes:
         digests: the SHA-256 of each file of the study's code, and of its initial weights.
-        experiment: as in `Provenance`; "" in a folder of degan 0.2.0.
+        experiment: as in `Provenance`; "" if it is unknown.
     """
 
     sites: list[SiteRecord]

@@ -135,7 +135,7 @@ def main() -> None:
     while True:
         try:
             mark_saver.poll_once()
-            # The users of an older study have no rights to a queue until the organiser submits one.
+            # An ACL that is out of date lacks the queue, until the organiser's next command updates it.
             with contextlib.suppress(redis.exceptions.NoPermissionError):
                 queue_saver.poll_once()
             last_success_s = time.monotonic()

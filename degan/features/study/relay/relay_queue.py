@@ -72,12 +72,12 @@ class SiteState(msgspec.Struct, frozen=True, omit_defaults=True):
         contributors: the seats that its sums are over, if these may omit seats.
         exposed: the seats whose part a difference from the site's earlier sums would give away.
         is_sum_held: whether it waits for an approval of the sum itself, which the other sites then do not begin.
-        digest: that of the `Submission` which this state is about; an earlier release names none.
+        digest: that of the `Submission` which this state is about; "" if that is unknown.
         is_lost: whether it has finished, and has lost its run folder since.
         awaited: the seats that its running worker waits for.
         serial, seen: how often the site has begun, ended or declined it; and by seat, the other sites' highest serials.
         witnessed: the index's serial when the relay was found to have all privacy charges that the site knows; 0 while
-            it lacks some. The same in all states of a site; None up to degan 0.5.0.
+            it lacks some. The same in all states that a site publishes.
     """
 
     state: State = "unseen"
@@ -247,7 +247,7 @@ class RelayQueue:
         self._set(_site_key(seat, "states"), zlib.compress(msgspec.json.encode(states)))
 
     def put_copy(self, seat: str, copy: QueueCopy | None) -> None:
-        # The organiser of an earlier release has not allowed this key, and a full relay refuses it.
+        # A full relay refuses this key, and so does one whose ACL is out of date.
         with contextlib.suppress(redis.ResponseError):
             if copy is None:
                 self.client.delete(_site_key(seat, "copy"))

@@ -226,7 +226,7 @@ def _cautions(study: Study) -> list[str]:
         "The final model of {} differs from that of most sites, or has other classes; its results are left out.": (
             lambda site: site.state == OTHER_MODEL
         ),
-        "The report of {} comes from an earlier degan, and names neither its settings nor its seat.": (
+        "The report of {} names neither its settings nor its seat.": (
             lambda site: site.report is not None and site.provenance is None and site.report.provenance is None
         ),
     }

@@ -116,15 +116,9 @@ class ChargeKeeper:
             answers = [schedule.state_of(states, seat, one.number) for one in doubted if seat in one.seats]
             if not answers or any(one.state == "unseen" for one in answers):
                 continue
-            if (witnessed := answers[0].witnessed) is None:
-                # An earlier release returns no charges, but its states would reveal a loss.
-                is_heard = seat in online and not doubt.is_certain
-            else:
-                # The states of an absent site may come from a restore of the relay that nobody has noticed.
-                is_heard = witnessed > self._state.relay_loss and (
-                    seat in online or not (doubt.is_certain or doubt.is_copy)
-                )
-            if is_heard:
+            # The states of an absent site may come from a restore of the relay that nobody has noticed.
+            is_current = seat in online or not (doubt.is_certain or doubt.is_copy)
+            if is_current and (answers[0].witnessed or 0) > self._state.relay_loss:
                 doubt.heard.append(seat)
 
         # After an approval the site may run an experiment again, whose partners know nothing of the first time.

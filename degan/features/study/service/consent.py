@@ -121,7 +121,7 @@ class Review(NamedTuple):
         data, listed = self.experiment.data, self.policy.classes
         if data.name not in SITE_DATASETS or self.experiment.is_script or listed == ALL:
             return ""
-        # A policy of degan 0.3.0 lists no classes, and the experiments that it has admitted stay admitted.
+        # If the policy lists no classes, the experiments that it has admitted stay admitted.
         if listed is None and (not self.invited.data.classes or self.folder.run(self.submission.number).exists()):
             return ""
         if not data.classes:

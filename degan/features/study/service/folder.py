@@ -12,7 +12,7 @@
 | queue/copy | the signed index and experiments, as a `QueueCopy` |
 | queue/NUMBER.yaml, queue/NUMBER.txt | its submitted settings, and its worker's output |
 | queue/NUMBER.retry | the operator's request to run it again; it holds the `hold` that this approves |
-| queue/sums-recorded | marks that the sums of degan 0.3.0 in this folder are in the record of exact sums |
+| queue/sums-recorded | marks that the sums in this folder are in the record of exact sums |
 | files/ | attached code and weights |
 """
 
@@ -209,11 +209,11 @@ class ServiceFolder:
                 if self.path.exists() and {*self.path.iterdir()} - {self.policy, self._queue}:
                     raise UsageError(f"{other}; choose another --out")
                 self._queue.mkdir(parents=True, exist_ok=True)
-                self.save(ServiceState(invited.study_identity, invited.site, new_id, {}))
+                self.save(ServiceState(invited.identity, invited.site, new_id, {}))
             for path in (self.keys, self.files):
                 path.mkdir(exist_ok=True)
         stored = self.read()
-        if (stored.study, stored.site) != (invited.study_identity, invited.site):
+        if (stored.study, stored.site) != (invited.identity, invited.site):
             raise UsageError(f"{other}; choose another --out")
         return stored.service
 

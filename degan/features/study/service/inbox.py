@@ -304,7 +304,7 @@ class QueueInbox:
         record = self.records.get(submission.number)
         if record is None or record.digest:
             return record is not None and record.digest != submission.digest
-        # An earlier release has kept only the settings.
+        # Without a digest, the stored settings identify it.
         with contextlib.suppress(OSError):
             return self._site.folder.settings(submission.number).read_bytes() != submission.settings.encode()
         return False

@@ -19,14 +19,15 @@ from collections.abc import Mapping
 
 import msgspec
 
-from degan.compat import service_folder
 from degan.errors import UsageError
 from degan.features.privacy.lost_charges import lost_charges, recorded_charges
 from degan.features.secure_sum.differences import Contribution
 from degan.features.secure_sum.sum_record import SumRecord
 from degan.features.study.relay.relay_queue import DROPPED_OUT, SiteState, States
+from degan.features.study.service import folder_sums
 from degan.features.study.service.admission import ServiceSite
 from degan.features.study.service.folder import Doubt, ExperimentRecord, ServiceState
+from degan.migrations import services
 from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.logs import Log
 from degan.utils.paths import ledger_folder
@@ -114,14 +115,14 @@ class Memory:
         if len(sums) < state.sums or lacking > state.lacking:
             self._lose(f"the ledger {ledger_folder()} lacks charges or sums of this site's experiments")
         if len(sums) < state.sums:
-            service_folder.record_earlier_sums(self._site, log, is_again=True)
+            folder_sums.record(self._site, services.statistics_sums(self._site), log)
             sums = SumRecord().of_seat(state.study, state.site)
         state.lacking = lacking
         state.sums = len(sums)
         return sums
 
     def _adopt(self, answers: Mapping[int, SiteState], cause: str) -> None:
-        """Take over the answers that are newer than the records. An earlier release's have no serial."""
+        """Take over the answers that are newer than the records."""
         records = self.state.records
         is_new = not (records or self.state.policy)
         for number, known in answers.items():

@@ -35,10 +35,10 @@ class QueueReader:
 
     def __init__(self, invited: Invitation, folder: ServiceFolder, warn: Callable[[str, str], object]):
         self._seat = invited.site
-        self._signer = invited.organiser_key, invited.study_identity
+        self._signer = invited.organiser_key, invited.identity
         self._folder = folder
         self._warn = warn
-        self.index = QueueIndex(invited.study_identity)
+        self.index = QueueIndex(invited.identity)
         # The relay's index and copies at the last complete reading, and whether it then had all that this site has.
         self._last_read: tuple[bytes, list[bytes]] | None = None
         self._is_cached = False
@@ -122,7 +122,7 @@ class WithdrawalWatch:
         self._relay = RelayQueue(
             relay_of(settings), dataclasses.replace(access, user=user_of(invited.site)), key or b""
         )
-        folder = ServiceFolder(runs / f".{invited.study_identity}-{invited.site}")
+        folder = ServiceFolder(runs / f".{invited.identity}-{invited.site}")
         self._reader = QueueReader(invited, folder, lambda topic, text: None)
         self._log = log
         self._next_s = 0.0

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import degan.settings
 from degan.assemble_outgoing import outgoing_of
-from degan.compat import service_folder
 from degan.errors import UsageError, os_errors
 from degan.features.privacy import protection
 from degan.features.study import invitation
@@ -28,6 +27,7 @@ from degan.features.study.service.loop import Service
 from degan.features.study.service.memory import Memory
 from degan.features.study.service.starter import WorkerStarter
 from degan.features.study.site import allowed, join_check, policy, seat
+from degan.migrations import services
 from degan.settings.credentials import access_of
 from degan.settings.loading import FILE, PRIVATE
 from degan.settings.peers_wording import degan_wording
@@ -163,8 +163,7 @@ def init_policy(site: ServiceSite, is_check: bool, log: Log) -> None:
             *protection.statement(outgoing_of(settings), is_group_by_own=seat.sets_group_by(site.own)),
         ]:
             log.log(line)
-    service_folder.restore_all_in_policy(site, log)
-    service_folder.record_earlier_sums(site, log)
+    services.upgrade(site, log)
     own = policy.read(path)
     stats = {"site": "for this site", "sum": "only as a sum over the sites", "none": "not at all"}[own.stats_shared]
     log.log(f"This site {'can serve' if is_check else 'serves'} the study {site.invited.study}.")

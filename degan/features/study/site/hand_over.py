@@ -1,10 +1,9 @@
-"""The hand-over of a study, whose sites may return in another folder, or with a later release."""
+"""The hand-over of a study, whose sites may return in another folder."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from degan.compat import unmarked_result
 from degan.core.job.hand_over import HandOver
 from degan.core.runtime import final_model
 from degan.features.privacy import privacy_record
@@ -17,12 +16,6 @@ class SiteHandOver(HandOver):
     def _take_final(self, bus: Bus, restore: Callable[[], object] | None) -> tuple[final_model.ModelOrigin | None, int]:
         settings = self._settings
         origin, steps = super()._take_final(bus, restore)
-        if origin is None:
-            origin = unmarked_result.take(bus, self._workload, restore)
-            if origin is not None and not settings.has_noise:
-                # The organiser can read only the current format.
-                self._publish_final(steps, {}, is_needed=True, is_taken=True)
-
         if origin is None and restore is None and (seats := final_model.finished_with_other_settings(bus, settings)):
             self._log(
                 f"{', '.join(seats)} completed the study before its seats or timeouts changed; this site gets the "

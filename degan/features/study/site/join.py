@@ -24,6 +24,7 @@ from degan.features.study.disclosure import approver_page, disclosure
 from degan.features.study.options import override
 from degan.features.study.service.queue_reader import WithdrawalWatch
 from degan.features.study.site import join_check, seat
+from degan.migrations import studies
 from degan.settings import Experiment, code_option, script
 from degan.settings.loading import FILE
 from degan.settings.schema.bus import Bus
@@ -141,7 +142,7 @@ def run(
 
         def keep_identities() -> None:
             if experiment.privacy.has_secure_sum:
-                carry_over(folder, invited.study_identity, seats_of(experiment)[invited.worker])
+                carry_over(folder, invited.identity, seats_of(experiment)[invited.worker])
 
         keep_identities()
         if is_check and experiment.privacy.has_secure_sum:
@@ -274,7 +275,7 @@ def _check_site_settings(experiment: Experiment, invited: invitation.Invitation)
     Raises:
         UsageError: names the setting.
     """
-    if (experiment.security.study, experiment.security.inputs) != (invited.study_identity, invited.inputs):
+    if (experiment.security.study, experiment.security.inputs) != (invited.identity, invited.inputs):
         raise UsageError("security: the invitation decides security.study and security.inputs; leave them out")
 
     if experiment.seats and experiment.seats[invited.worker] != invited.site:
@@ -333,10 +334,8 @@ def _check_inputs(folder: Path, invited: invitation.Invitation, experiment: Expe
 
 def _check_folder(folder: Path, invited: invitation.Invitation) -> None:
     """Refuse the run folder of another study. Raises UsageError."""
-    identity = invitation.study_of(folder / FILE)
-    # A folder from before study identities existed stores no identity.
-    is_older = identity is None and not invited.identity
-    if (folder / FILE).exists() and identity != invited.study_identity and not is_older:
+    identity = studies.study_of_run(invitation.study_of(folder / FILE), invited.identity)
+    if (folder / FILE).exists() and identity != invited.identity:
         raise UsageError(f"{folder} holds a run of a different study; choose another --out")
 
 

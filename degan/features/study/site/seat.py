@@ -27,7 +27,7 @@ def study_overrides(invited: Invitation, secrets: Path, root: str | None) -> lis
     """
     return [
         override("security.folder", str(secrets)),
-        f"security.study={invited.study_identity}",
+        f"security.study={invited.identity}",
         override("security.inputs", invited.inputs),
         "run.record=true",
         *(["run.baseline=true"] if invited.collects("share_verdict") else []),

@@ -80,7 +80,7 @@ class SiteDetails(Status):
             name = metric + metrics.BY_CLASS
             line = self._records.details.get(name, {}).get(self._worker, {})
             measured_step = as_count(line.get("step"))
-            # Step 0 is the untrained model. Records from earlier releases have no counts.
+            # Step 0 is the untrained model. Without counts, small classes cannot be left out.
             if measured_step and measured_step <= step and line.get("counts") and line.get("classes"):
                 values = self._records.lists[name][self._worker][measured_step]
                 results = [ClassResult(*row) for row in zip(line["classes"], line["counts"], values, strict=True)]

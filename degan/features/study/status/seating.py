@@ -1,8 +1,7 @@
 """Assigns the records in the slots of a study's relay to the seat and the experiment that they belong to.
 
 A slot is keyed by worker number. That number passes to another site when the seats change, and the records remain when
-the settings change. Reports and statistics of degan 0.2.0 name neither their seat nor their experiment, so they are
-attributed by the finish mark in their slot: the record that a site publishes when it finishes a run.
+the settings change. So only a record's provenance says whose it is, and one without a provenance is ignored.
 """
 
 from __future__ import annotations
@@ -11,6 +10,7 @@ import dataclasses
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from degan.migrations import relay_records
 from degan.settings import Experiment
 from degan.storage.runs import provenance
 from degan.storage.runs.provenance import Provenance
@@ -31,7 +31,7 @@ class SeatRecords(NamedTuple):
 
 def by_seat(settings: Experiment, statuses: Sequence[NodeStatus]) -> list[SeatRecords]:
     """The records of each current seat, given one `NodeStatus` for each slot."""
-    relay = _Relay(settings, statuses)
+    relay = _Relay(settings, [relay_records.upgraded(settings, slot, one) for slot, one in enumerate(statuses)])
     return [relay.records_of(number, seat) for number, seat in enumerate(provenance.seats_of(settings))]
 
 
@@ -44,9 +44,7 @@ class _Relay:
         self._current = provenance.of(settings, 0)
 
         marks = provenance.read_marks(settings, {slot: one.mark for slot, one in enumerate(statuses) if one.mark})
-        self._marks = {slot: mark.provenance for slot, mark in marks.items() if mark.provenance}
-        # A mismatching mark of degan 0.2.0 shows that the study has changed since the records were written.
-        self._has_changed = len(self._marks) < len(marks)
+        self._marks = {slot: mark.provenance for slot, mark in marks.items()}
         self._reports = self._provenances(status.report for status in statuses)
         self._news = self._provenances(status.news for status in statuses)
 
@@ -64,14 +62,8 @@ class _Relay:
             records = NodeStatus(news=slot.news if holder else {})
             origin = holder
 
-        # A record without a provenance belongs to the seat of its slot, unless a mark casts doubt on that.
-        trusts_slot = number not in self._marks and not self._has_changed
-        report, news = records.report, records.news
-        if trusts_slot and origin is None and number not in self._reports:
-            report = slot.report
-        if (trusts_slot or lease is not None) and number not in self._news:
-            news = news or slot.news
-        return SeatRecords(dataclasses.replace(slot, lease=lease, news=news, report=report, mark=records.mark), origin)
+        status = dataclasses.replace(slot, lease=lease, news=records.news, report=records.report, mark=records.mark)
+        return SeatRecords(status, origin)
 
     def _closest_records(self, seat: str) -> SeatRecords:
         """The seat's records, from any slots, of the experiment that is closest to the current one."""
@@ -91,7 +83,7 @@ class _Relay:
         return {
             slot: origin
             for slot, record in enumerate(records)
-            if record and (origin := convert_or_none(record.get("provenance"), Provenance) or self._marks.get(slot))
+            if (origin := convert_or_none(record.get("provenance"), Provenance))
         }
 
     def _rank(self, origin: Provenance) -> tuple[bool, bool]:

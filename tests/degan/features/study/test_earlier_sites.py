@@ -1,6 +1,6 @@
 """Invitations and requests have only the settings that were set, or that the oldest supported site knows.
 
-`oldest_settings.json` has the keys of each block in that release, and never changes.
+`oldest_settings.json` has the keys of each block in that release, 0.8.0.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import degan.settings
+from degan.features.study.organiser import invite
 from degan.settings import code_option, yaml_text
 from degan.settings.loading import dump_for_sites, for_sites
 
@@ -58,6 +59,12 @@ def test_a_site_gets_no_setting_that_the_oldest_release_lacks(tmp_path, case):
     assert [*unknown_keys(sent(tmp_path, CASES[case], code))] == []
 
 
-def test_a_new_setting_is_sent_once_it_is_set(tmp_path):
-    values = sent(tmp_path, [GAN, "discriminator_steps=2", "mode={name: gossip, local_time_s: 9}"])
-    assert sorted(unknown_keys(values)) == [".discriminator_steps", "mode[gossip].local_time_s"]
+def test_an_added_setting_is_sent_once_it_is_set(tmp_path):
+    assert "discriminator_steps" not in sent(tmp_path, [GAN])
+    assert sent(tmp_path, [GAN, "discriminator_steps=2"])["discriminator_steps"] == 2
+
+
+def test_an_invitation_has_a_key_that_unsupported_releases_refuse(tmp_path):
+    (file := tmp_path / "study.yaml").write_text(STUDY)
+    values = yaml_text.parse(invite._settings_for_sites(degan.settings.load(file, [GAN])))
+    assert "keep_snapshots_mb" in values["run"] and [*unknown_keys(values)] == []

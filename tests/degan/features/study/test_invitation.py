@@ -14,7 +14,9 @@ from degan.features.study.site.join import _run_worker
 from launch.__main__ import main
 from tests.support.leaves import plain
 
-INVITED = Invitation("lungs", "hamburg", 3, time.time() + 86_400, "name: lungs\n" * 50, {"run.key": "ab" * 32})
+INVITED = Invitation(
+    "lungs", "hamburg", 3, time.time() + 86_400, "name: lungs\n" * 50, {"run.key": "ab" * 32}, identity="study-1"
+)
 
 
 def saved(tmp_path, text, mode=0o600):

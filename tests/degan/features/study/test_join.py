@@ -203,7 +203,7 @@ def test_a_result_of_other_code_is_not_offered_as_that_of_the_new_code(study, st
     first = invitation.read(study.invite("berlin", "--code", "leader/train.py"))
     assert first.inputs == study_folder.organiser_settings("study.yaml").security.inputs
     Path(f"run/w0/checkpoints/{step:06d}").mkdir(parents=True)
-    stored = [f"security.study={first.study_identity}", f"security.inputs='{first.inputs}'"]
+    stored = [f"security.study={first.identity}", f"security.inputs='{first.inputs}'"]
     Path("run/experiment.yaml").write_text(config.dump(config.load(study.file, stored)))
 
     Path("leader/helper.py").write_text("SIZE = 2\n")

@@ -19,6 +19,7 @@ import config
 import degan
 from degan import user_code
 from degan.cli import export
+from degan.features.study.organiser import study_folder
 from degan.features.study.organiser.study_follower import StudyFollower
 from degan.features.study.records import sites
 from degan.features.study.records.sites import SiteRecord, SiteReport
@@ -27,6 +28,7 @@ from degan.features.study.reports import study_table
 from degan.features.verdict import records as verdict
 from degan.features.verdict.records import Verdict
 from degan.reports.pages.run_page import render_sections
+from degan.storage.runs import provenance
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.records import Records
@@ -240,12 +242,12 @@ def test_the_leader_sees_a_verdict_only_where_the_study_collects_them(make, stac
     study = make()
     edit(study, "log_every: 1", f"log_every: 1, share_verdict: {str(is_shared).lower()}")
     study.relay()
-    bus_of(stack, invite(study, "berlin")).put_report(
-        msgspec.json.encode(SiteReport(step=100, took_part=90, verdict=GAIN)), 60
-    )
-    paris = bus_of(stack, invite(study, "paris"))
+    berlin, paris = (bus_of(stack, invite(study, site)) for site in ("berlin", "paris"))
+    origins = [provenance.of(study_folder.organiser_settings("study.yaml"), worker) for worker in range(3)]
+    berlin.put_report(msgspec.json.encode(SiteReport(step=100, took_part=90, verdict=GAIN, provenance=origins[1])), 60)
     for step in (7, 8):
-        paris.put_report(msgspec.json.encode(SiteReport(step=step, took_part=7)), 60, may_replace=False)
+        left = SiteReport(step=step, took_part=7, provenance=origins[2])
+        paris.put_report(msgspec.json.encode(left), 60, may_replace=False)
     capsys.readouterr()
     assert main(["status", "study.yaml"]) == 0
     text = capsys.readouterr().out

@@ -123,7 +123,7 @@ def test_a_new_key_voids_all_invitations_and_keeps_the_identity(study, stack):
     assert not is_in(berlin)
 
     after = invite(study, "berlin")
-    assert is_in(connected(stack, after)) and after.study_identity == before.study_identity
+    assert is_in(connected(stack, after)) and after.identity == before.identity
     assert before.files["run.key"] != after.files["run.key"] == invite(study, "hamburg").files["run.key"]
 
 
@@ -218,7 +218,7 @@ def test_each_study_has_its_own_identity_and_so_has_a_stored_one(study, capsys):
         studies.create_folder(config.load(study.file), study.folder / name, NOW)
         if is_stored:
             (study.folder / name / studies.IDENTITY).unlink()
-        (identity,) = {invite(study, site, "--study", name).study_identity for site in ("hamburg", "berlin")}
+        (identity,) = {invite(study, site, "--study", name).identity for site in ("hamburg", "berlin")}
         found.append(identity)
     assert len(set(found)) == 4
 

@@ -9,11 +9,10 @@ import pytest
 
 import degan.settings
 from degan.core.runtime import final_model
-from degan.core.runtime.connect import fingerprint
 from degan.features.study.records import sites
 from degan.features.study.site import site_report
 from degan.features.study.status import snapshots
-from degan.storage.runs import attendance, polled, provenance
+from degan.storage.runs import attendance, polled
 from degan.storage.runs.journal import Journal
 from peers.bus.redis.observer import NodeStatus
 from peers.types import Lease
@@ -228,56 +227,55 @@ def test_a_repeated_command_leaves_no_further_copy(study):
 # --- what degan 0.2.0 has left ---------------------------------------------------------------------------
 
 
-def as_released(study, settings):
-    """Take the provenance out of all that is at the relay."""
-    prefix = fingerprint(degan.settings.between_workers(settings))
-    for slot, mark in provenance.read_marks(settings, study.hub.marks).items():
-        study.hub.marks[slot] = prefix + mark.incarnation.encode()
+def remove_provenance_at_relay(study):
+    for slot, mark in study.hub.marks.items():
+        study.hub.marks[slot] = mark.rpartition(b"\n")[0]
     for record in (*study.hub.reports.values(), *study.hub.news.values()):
-        for key in ("provenance", "incarnation", "has_failed"):
-            record.pop(key, None)
+        record.pop("provenance")
 
 
 @pytest.fixture
-def released(study):
+def ended(study):
     first, second, third, _ = invited(study)
     first.finish(1), second.finish(1, gives=False), third.stop(1)
-    as_released(study, study.settings)
     return study
 
 
 @pytest.mark.slow
-def test_released_marks_and_reports_open(released):
-    assert (released.report(), released.model()) == (0, 1)
-    assert states(released) == ["finished", "finished", "gone", "missing"]
-    assert figures(released) == [("berlin", 1), ("hamburg", 1), ("oslo", 1)]
-    assert Site(released, "paris").take() == 1
-    assert not Site(released, "berlin").repeat(1) and (released.report(), released.model()) == (0, 1)
+def test_saved_marks_and_reports_of_0_2_0_open(ended):
+    remove_provenance_at_relay(ended)
+    ended.restart()
+    ended.report()
+    assert states(ended) == ["finished", "finished", "missing", "missing"]
+    assert figures(ended) == [("berlin", 1), ("hamburg", 1)]
+    assert not Site(ended, "berlin").repeat(1) and (ended.report(), ended.model()) == (0, 1)
 
 
 @pytest.mark.parametrize("change", ["settings", "seats"])
-def test_released_results_do_not_pass_for_those_of_a_changed_study(released, change):
+def test_results_of_0_2_0_do_not_pass_for_those_of_a_changed_study(ended, change):
+    remove_provenance_at_relay(ended)
     if change == "seats":
-        released.seats = ["lyon", *FOUR]
+        ended.seats = ["lyon", *FOUR]
     else:
-        released.edit(optimiser={"lr": 0.01})
-    assert (released.report(), released.model()) == (0, None) and set(states(released)) == {"missing"}
+        ended.edit(optimiser={"lr": 0.01})
+    assert (ended.report(), ended.model()) == (0, None) and set(states(ended)) == {"missing"}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_changed", [False, True])
-def test_a_released_folder_keeps_its_model_only_for_its_own_settings(released, is_changed):
-    released.report()
-    released.restart()
-    stored = json.loads((released.out / polled.FILE).read_text())
+def test_a_folder_of_0_2_0_keeps_its_results_only_for_its_own_settings(ended, is_changed):
+    ended.report()
+    remove_provenance_at_relay(ended)
+    stored = json.loads((ended.out / polled.FILE).read_text())
     for site in stored["sites"]:
         del site["provenance"]
-    (released.out / polled.FILE).write_text(json.dumps({"sites": stored["sites"], "digests": {}}))
+    (ended.out / polled.FILE).write_text(json.dumps({"sites": stored["sites"], "digests": {}}))
     if is_changed:
         # That release wrote the new settings beside the first model.
-        released.edit(optimiser={"lr": 0.01})
-        (released.out / "experiment.yaml").write_text(degan.settings.dump(released.settings))
-    assert (released.report(), released.model()) == (0, None if is_changed else 1)
+        ended.edit(optimiser={"lr": 0.01})
+        (ended.out / "experiment.yaml").write_text(degan.settings.dump(ended.settings))
+    assert (ended.report(), ended.model()) == (0, None if is_changed else 1)
+    assert figures(ended) == ([] if is_changed else [("berlin", 1), ("hamburg", 1), ("oslo", 1)])
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ from degan.features.study.reports import card
 from degan.features.study.status import snapshots
 from degan.features.verdict.records import Verdict
 from degan.reports.pages.run_page import render_sections, write_report
-from degan.storage.runs import leader_record
+from degan.storage.runs import leader_record, provenance
 from degan.storage.runs.folder import SETTINGS, read_run
 from degan.storage.runs.provenance import Model, Provenance
 from degan.storage.runs.values import Comparison
@@ -233,8 +233,8 @@ def test_the_live_page_has_the_sections_of_the_report(tmp_path):
 
 @pytest.mark.parametrize(("live", "expected"), [({"step": 7}, 7), ({"step": 2}, 5), ({"step": "x"}, 5), (None, 5)])
 def test_the_newer_of_a_sites_report_and_news_counts(tmp_path, live, expected):
-    left = msgspec.to_builtins(SiteReport(step=5, took_part=5, history=History(step=5)))
-    look = snapshots.seen(
-        studies.Study(tmp_path, ["a", "b"]).settings, [NodeStatus(news={"history": live}, report=left), NodeStatus()]
-    )
+    settings = studies.Study(tmp_path, ["a", "b"]).settings
+    left = SiteReport(step=5, took_part=5, history=History(step=5), provenance=provenance.of(settings, 0))
+    news = {"history": live, "provenance": msgspec.to_builtins(left.provenance)}
+    look = snapshots.seen(settings, [NodeStatus(news=news, report=msgspec.to_builtins(left)), NodeStatus()])
     assert snapshots.sites_of(look)[0].history.step == expected

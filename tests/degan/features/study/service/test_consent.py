@@ -10,13 +10,13 @@ import pytest
 
 import degan.settings
 from degan.assemble import build_setup
-from degan.compat import service_folder
 from degan.features.secure_sum import sum_guard
 from degan.features.secure_sum.identities import Identities, UntrustedError, fingerprint
 from degan.features.secure_sum.sum_record import HeldError, SumRecord
 from degan.features.study.organiser import commands as organiser
 from degan.features.study.service import loop
 from degan.features.study.site import policy
+from degan.migrations import services
 from degan.utils import service_terms
 from degan.utils.logs import Log
 from launch.__main__ import main
@@ -178,8 +178,8 @@ def test_a_service_of_the_release_keeps_all_and_remembers_its_sums(secure):
     secure.submit()
     secure.services.clear()
     folder = Path("runs/s-a-service")
-    (folder / service_folder.RECORDED).unlink()
-    (folder / "policy.yaml").write_text(f"{service_folder.OLD_COMMENT}\nsecure_sum: 3\n")
+    (folder / services.RECORDED).unlink()
+    (folder / "policy.yaml").write_text(f"{services.OLD_COMMENT}\nsecure_sum: 3\n")
     (folder / "summed-with.json").write_text(json.dumps(["a", "b", "c"]))
     (home := folder / "0001" / "w0").mkdir(parents=True)
     shutil.copy(folder / "queue" / "0001.yaml", home.parent / "experiment.yaml")

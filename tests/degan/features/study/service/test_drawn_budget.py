@@ -309,20 +309,6 @@ def test_a_partner_returns_the_charges_without_running_a_worker(world):
     assert sum(known.values()) == pytest.approx(sum(SHARES[:2]) * squared(EPSILON))
 
 
-@pytest.mark.release
-def test_a_partner_of_an_earlier_release_shows_only_that_the_site_has_finished(world):
-    a, b, c = spend_and_restore(world)
-    world.submit(a)
-    a.boot()
-    a.service.inbox.charges = mock.Mock(witnessed=None)
-    world.poll()
-    world.poll(b, c)
-    assert (b.state(2), c.state(2)) == ("waiting", "accepted")
-    world.run()
-    assert b.state(2) == "declined" and "at least epsilon 3.00" in b.statements[-1][0]
-    world.check_ledgers()
-
-
 @pytest.mark.parametrize("event", ["power failure", at_release("restored relay"), at_release("slow relay")])
 def test_sites_that_have_lost_nothing_wait_for_no_absent_partner(world, event):
     a, b, _ = world.sites

@@ -26,7 +26,7 @@ class Site:
 
     def __init__(self, path, draws, study="study", seat="a"):
         self.folder, self.draws = ServiceFolder(path), draws
-        self.invited = SimpleNamespace(study_identity=study, site=seat)
+        self.invited = SimpleNamespace(identity=study, site=seat)
         self.start()
         assert not self.state.lost
         self.state.policy = self.edit_policy()

@@ -98,7 +98,7 @@ def test_an_experiment_that_has_begun_keeps_a_used_number_and_the_earlier_run_is
     assert len([*Path("runs/s-a-service").glob("0001.*/model")]) == 1
 
 
-def test_numbers_that_only_a_site_of_an_earlier_release_or_the_relays_marks_know_are_skipped(study):
+def test_numbers_that_only_a_sites_states_or_the_relays_marks_know_are_skipped(study):
     study.serve("a")
     study.relays["a"].put_states("a", dict.fromkeys((1, 2, 10**6), SiteState("finished")))
     study.organiser.client.set("degan:s-0003:0:finished", "mark")
@@ -120,7 +120,7 @@ def test_without_the_organiser_a_site_gets_the_request_and_its_code_from_another
     assert study.running() == {"a": 1, "b": 1} and study.organiser.index() is None
 
 
-def test_a_site_works_under_the_access_rules_of_an_earlier_organiser(study):
+def test_a_site_works_under_access_rules_that_lack_its_copy(study):
     study.serve(*"ab")
     study.submit()
     rules = next(line for line in study.organiser.client.acl_list() if "user site-a " in line).split()[2:]
@@ -130,15 +130,16 @@ def test_a_site_works_under_the_access_rules_of_an_earlier_organiser(study):
     assert len(study.organiser.copies()) == 1 and study.states(1) == "finished finished unseen"
 
 
-@pytest.mark.parametrize(("installed", "is_declined"), [("0.3.0", False), ("0.2.0", True)])
-def test_a_service_of_the_previous_release_takes_a_submission(study, monkeypatch, installed, is_declined):
-    """That release compares the versions by the same function."""
+@pytest.mark.parametrize(("installed", "is_declined"), [("0.8.0", False), ("0.7.0", True)])
+def test_only_a_service_of_a_supported_version_takes_a_submission(study, monkeypatch, installed, is_declined):
+    """Those releases compare the versions by the same function."""
     monkeypatch.setattr(admission, "version_of", lambda name: installed)
     study.submit()
     assert organiser.submission(FILE, 1).version.endswith(invitation.VERSION)
     study.serve(*"ab")
     study.poll_once()
     assert study.running() == ({} if is_declined else {"a": 1, "b": 1})
+    assert not is_declined or "needs degan 0.8" in study.reason(1)
 
 
 @pytest.mark.parametrize("block", ["mode", "bus"])

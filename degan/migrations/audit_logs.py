@@ -1,14 +1,17 @@
-"""The audit logs of earlier versions stored no description, and used the algorithm's names for vectors."""
-
-from __future__ import annotations
+"""Audit logs whose lines have no description, and use the algorithm's names for vectors."""
 
 from collections.abc import Mapping
+from typing import Any
 
 from degan.outgoing.policy import MessageKind
 
 
-def describe(name: str, kinds: Mapping[str, MessageKind]) -> str:
-    """Describe such an entry, given today's kinds by name."""
+def description(line: Mapping[str, Any], kinds: Mapping[str, MessageKind]) -> str:
+    """The field `what` of a line, given today's kinds by name."""
+    if "what" in line:
+        return str(line["what"])
+
+    name = str(line.get("kind"))
     if name == "hello":
         return f"{kinds[name].what}; in rounds also how many samples it has, in all and of each class"
     if name == "facts":
