@@ -524,7 +524,7 @@ class ParameterRule(ExchangeRule):
         is_relative = self._reference is not None and not values.get("is_solo")
         self.weights.load(arrays, is_relative)
         if self._origin is not None:
-            # An earlier release has sent the weights themselves.
+            # Without an origin in the state, its messages hold the weights themselves.
             self._origin[:] = arrays.get("origin", 0.0)
         self.screen.load_state(self._schedule, arrays, values.get("offences", []))
         self._diverged = {Slice(*part) for part in values.get("broken", ())}
@@ -553,9 +553,6 @@ class ParameterRule(ExchangeRule):
     def load_in_flight(self, arrays: State, values: dict[str, Any]) -> None:
         super().load_in_flight(arrays, values)
         self._joined_after = values.get("joined_after", 0)
-        if values.get("origin"):
-            # Up to 0.6.0, `origin` had the helper and the round of a join.
-            self._joined_after = values["origin"][1]
         self._load_rounds_in_flight(values)
         for round in values["shifted"]:
             weight_shift, reference_shift = arrays[f"shift.{round}"].copy()

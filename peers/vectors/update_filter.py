@@ -280,7 +280,6 @@ class UpdateFilter:
                 part: deque((float(norm) for norm in row if norm > 0), maxlen=WINDOW)
                 for row, part in zip(arrays["norms"].reshape(-1, WINDOW), schedule.slices, strict=False)
             }
-        # States from earlier releases have no ratios.
         self._ratios = deque((float(ratio) for ratio in arrays.get("norm_ratios", ()) if ratio), maxlen=WINDOW)
         by_sender = {
             int(sender): (str(incarnation), round(count * FORGIVING))

@@ -34,6 +34,7 @@ from degan.core.runtime.trained_averages import BarrierAverages, keep_trained, u
 from degan.core.runtime.training import Training
 from degan.data.base import Batch
 from degan.errors import UsageError
+from degan.migrations import exchanges
 from degan.outgoing.fields import UNTRAINED
 from degan.settings.loading import default_lease_s
 from degan.settings.schema.experiment import Experiment
@@ -200,7 +201,7 @@ class ExchangeRunner(PeerRunner["Exchange | ReducedExchange"]):
                 arrays, values = load(start.step)
                 if start.is_interim:
                     values = values | {"drops_in_flight": True}
-                self._exchange.load_state(arrays, values)
+                self._exchange.load_state(arrays, exchanges.upgraded(values))
                 if self._mode.exchange == "parameters":
                     with self._training.weights_in_place() as weights:
                         self._exchange.note_loaded(weights)
