@@ -10,7 +10,7 @@ import numpy as np
 
 from degan.data import npz_arrays
 from degan.data.census import Census
-from degan.data.fingerprints import Fingerprint
+from degan.data.fingerprints import Aliases, Fingerprint
 from degan.data.history import short_hash
 from degan.errors import DataError
 
@@ -30,10 +30,10 @@ def census(file: Path, group_bys: Sequence[str | None]) -> Census:
                 for naming, group_by in zip(namings, group_bys, strict=True):
                     naming += npz_arrays.patients_of(archive, key, len(images), group_by)
 
-    def fingerprints(indices: Sequence[int], with_released: bool) -> list[Fingerprint]:
+    def fingerprints(indices: Sequence[int], aliases: Aliases | None) -> list[Fingerprint]:
         found = [Fingerprint() for _ in indices]
         for fingerprint, index in zip(found, indices, strict=True):
-            fingerprint.add(volumes[index], with_released)
+            fingerprint.add(volumes[index], aliases)
             fingerprint.add_names([short_hash(volumes[index].tobytes())])
         return found
 

@@ -113,7 +113,7 @@ class Policy:
             they end the wait.
         newcomers: in a run that takes workers which were not planned; it needs `begin_with`. They are not awaited.
         implied: the values of keys that `agreed` may omit. Other keys depend on them, so an error names only these.
-        also_agreed: like `agreed`, but not compared with a peer of an earlier release, which does not publish them.
+        also_agreed: like `agreed`, for the values that the fingerprint of a message omits.
         history: what this worker knows of its model.
         slack: for workers that follow all others and share one model, their staleness bound. Only they compare their
             histories.
@@ -243,7 +243,7 @@ class Rendezvous:
 
     def attach(self, roster: Roster) -> None:
         """After `meet`: let work decide who yields, if this worker and its peers keep a history."""
-        roster.arbiter = self._arrival.arbiter(roster.table, self._policy.slack or 0, self._lease_s, self._log)
+        roster.arbiter = self._arrival.arbiter(roster.table, self._policy.slack or 0, self._lease_s)
         if roster.arbiter is not None:
             roster.publish_side = self.lease.show_side
         self.lease.side = roster.side

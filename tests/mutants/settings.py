@@ -62,13 +62,6 @@ MUTANTS = (
         AGREED,
     ),
     Mutant(
-        "a released site is taken to have the default rates",
-        "peers/membership/comparison.py",
-        'hello.get("also_agreed", own.also_agreed or {})',
-        'hello.get("also_agreed", {})',
-        f"{UNDIGESTED}::test_a_released_site_and_a_new_one_accept_each_other",
-    ),
-    Mutant(
         "a GAN's lr_scale changes stored digests",
         "degan/storage/runs/provenance.py",
         "agreed = digested(",

@@ -20,7 +20,7 @@ from degan.data import history
 from degan.data.archives.member import on_disk, open_file
 from degan.data.census import Census
 from degan.data.dataset_summary import LeftOut
-from degan.data.fingerprints import Fingerprint
+from degan.data.fingerprints import Aliases, Fingerprint
 from degan.data.folder import layout, packed
 from degan.data.folder.check import ImageScanner, cache_file, cache_lock, read_cache, sampled_digest, write_cache
 from degan.data.folder.image_format import ImageFormat, ImageMetadata
@@ -172,10 +172,10 @@ def _headers(root: Path, files: Sequence[ImageFile]) -> Mapping[ImageFile, Image
 
 
 def _fingerprints(
-    root: Path, files: Sequence[ImageFile], indices: Sequence[int], with_released: bool
+    root: Path, files: Sequence[ImageFile], indices: Sequence[int], aliases: Aliases | None
 ) -> list[Fingerprint]:
     """As `Census.fingerprints`."""
-    cache = cache_file(root, f"fingerprints:{VERSION}:{PIL.__version__}:{with_released}:")
+    cache = cache_file(root, f"fingerprints:{VERSION}:{PIL.__version__}:{aliases is not None}:")
     chosen = [files[index] for index in indices]
     with cache_lock(cache):
         cached = read_cache(cache, _Cached)
@@ -185,18 +185,18 @@ def _fingerprints(
         if new := sorted((file for file in chosen if file not in known), key=lambda file: file.position):
             log.info("identifying the pixels of %s images in %s", f"{len(new):,}", shown(root))
             with ThreadPoolExecutor(_THREADS, thread_name_prefix="images") as pool:
-                found = pool.map(lambda file: _fingerprint(root / file.path, file, with_released), new)
+                found = pool.map(lambda file: _fingerprint(root / file.path, file, aliases), new)
                 known |= dict(zip(new, found, strict=True))
-            write_cache(cache, {file: (file.marks, one) for file, one in known.items() if one.released})
+            write_cache(cache, {file: (file.marks, one) for file, one in known.items() if one.names})
     return [known[file] for file in chosen]
 
 
-def _fingerprint(path: Path, file: ImageFile, with_released: bool) -> Fingerprint:
+def _fingerprint(path: Path, file: ImageFile, aliases: Aliases | None) -> Fingerprint:
     found = Fingerprint()
     frames = 1
     try:
         for volume in _decode(path, file):
-            found.add(volume, with_released)
+            found.add(volume, aliases)
             frames = max(volume.shape[:3]) if file.reader and file.reader.is_volume else len(volume)
         with open_file(path, file.member) as stream:
             content = sampled_digest(stream)[0]

@@ -37,9 +37,9 @@ from degan.compat.checkpoint_format_1 import OUTDATED, upgrade
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.history import History
 from degan.errors import DamagedError, UsageError
+from degan.migrations import studies
 from degan.settings.forks import may_fork_change
 from degan.settings.loading import ONLY_WHEN_SET
-from degan.settings.security import LEGACY_STUDY_PREFIX
 from degan.storage.artifacts.tensor_file import file_size, write_tensors
 from degan.storage.runs import choice, class_gain, ranking
 from degan.storage.runs.disk import Disk, in_blocks
@@ -480,8 +480,7 @@ def check_same_experiment(checkpoint: Checkpoint, agreed: dict[str, Any], where:
         UsageError: names the key that differs.
     """
     study = agreed.get(STUDY)
-    is_older = STUDY not in checkpoint.agreed and str(study).startswith(LEGACY_STUDY_PREFIX)
-    if checkpoint.agreed.get(STUDY) != study and not is_older:
+    if studies.study_of_run(checkpoint.agreed.get(STUDY), study) != study:
         raise UsageError(
             f"{where} belongs to another experiment: {STUDY} is {checkpoint.agreed.get(STUDY)!r} there and "
             f"{study!r} here; it belongs to another study, so choose another --out"

@@ -10,7 +10,6 @@ from degan.features.study.records import sites
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints, check_same_experiment
 from degan.storage.runs import polled, provenance
 from tests.support.leaves import SMALLEST, TEACHER
-from tests.support.meetings import disagreement
 
 CLASSIFIER = {"model": None, "classifier": TEACHER}
 CASES = {
@@ -41,15 +40,6 @@ def test_the_digests_are_the_released_ones(case):
     found = fingerprint(degan.settings.between_workers(one))
     assert (found.hex(), origin.experiment, origin.terms) == RELEASED[case]
     assert provenance.encode_mark(one, "a", origin).startswith(found)
-
-
-@each_case
-def test_a_released_site_and_a_new_one_accept_each_other(case):
-    def as_released(hello):
-        assert f"optimiser.{CASES[case][0]}" not in hello["agreed"]
-        return {key: hello[key] for key in ("agreed", "checkpoints", "peer_info")}
-
-    assert disagreement(settings(case, 0.5), settings(case, 0.5), as_released) == []
 
 
 @each_case

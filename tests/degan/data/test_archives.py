@@ -216,7 +216,7 @@ def test_patients_span_shards_that_an_invitation_excludes(tmp_path):
     found = census(root, (), invited, folder_of(root))
     assert set(load(invited, 4, "train").origins) < set(found.origins)
     assert found.namings == [(None, columns["patient_id"] * 2)]
-    assert len({min(one.pixels) for one in found.fingerprints(range(40), False)}) == 40
+    assert len({min(one.pixels) for one in found.fingerprints(range(40), None)}) == 40
 
 
 @pytest.mark.parametrize("suffix", WRITERS)
