@@ -36,10 +36,10 @@ from safetensors.torch import load_file
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.history import History
 from degan.errors import DamagedError, UsageError
+from degan.migrations import studies
 from degan.migrations.checkpoints import FORMATS, current_tensors, upgraded
 from degan.settings.forks import may_fork_change
 from degan.settings.loading import ONLY_WHEN_SET
-from degan.settings.security import LEGACY_STUDY_PREFIX
 from degan.storage.artifacts.tensor_file import file_size, write_tensors
 from degan.storage.runs import choice, class_gain, ranking
 from degan.storage.runs.disk import Disk, in_blocks
@@ -479,8 +479,7 @@ def check_same_experiment(checkpoint: Checkpoint, agreed: dict[str, Any], where:
         UsageError: names the key that differs.
     """
     study = agreed.get(STUDY)
-    is_older = STUDY not in checkpoint.agreed and str(study).startswith(LEGACY_STUDY_PREFIX)
-    if checkpoint.agreed.get(STUDY) != study and not is_older:
+    if studies.study_of_run(checkpoint.agreed.get(STUDY), study) != study:
         raise UsageError(
             f"{where} belongs to another experiment: {STUDY} is {checkpoint.agreed.get(STUDY)!r} there and "
             f"{study!r} here; it belongs to another study, so choose another --out"
