@@ -34,7 +34,6 @@ WORKERS, SPEED_UP = 4, 3
 PLAN: Values = {
     "name": "passes",
     "recipe": "photos",
-    "recipe_version": 4,
     "recipe_exchange": "shared_update_parts",
     "data": {"name": "folder", "label_column": "none", "batch_size": 4},
     "model": {"name": "projected", "image_size": 32, "width": 16},

@@ -61,8 +61,7 @@ def main() -> None:
 
     data = {"name": "folder" if options.kind == "photos" else "mnist", "root": str(options.data), "validation": 0}
     blocks = plan(Options(name="exchanges", data=data, kind=options.kind), None, Machine(WORKERS)).blocks
-    # That of the README's table.
-    blocks = with_values(blocks | {"recipe_version": 3}, values_of(options.set))
+    blocks = with_values(blocks, values_of(options.set))
     settings = degan.settings.build(blocks)
     train, judge = load(settings.data, settings.image_size, "train"), judge_of(settings, options.samples)
     for seed in options.seeds:

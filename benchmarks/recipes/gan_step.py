@@ -35,7 +35,6 @@ IMAGES, CLASSES, WARM_UP_STEPS = 64, 10, 8
 PLAN: Values = {
     "name": "step",
     "recipe": "photos",
-    "recipe_version": 4,
     "conditional": True,
     "mode.name": "local",
     "data": {"name": "digits", "batch_size": 16},

@@ -8,7 +8,7 @@ from degan.settings import algorithms, recipes
 from degan.settings.dotted import Blocks, Values, with_values
 from degan.settings.pretrained_defaults import CONNECT_TIMEOUT_S, FINE_TUNING_LR, VALIDATION_FRACTION
 from degan.settings.schema.data import POINT_DATASETS
-from degan.settings.schema.experiment import RECIPE_VERSION, Exchange, Kind
+from degan.settings.schema.experiment import Exchange, Kind
 
 FIRST_STEPS = 2000
 GAN_VALIDATION = 0.1
@@ -56,7 +56,7 @@ def _gan(options: Options, mode: str, kind: Kind | None) -> Values:
         raise UsageError(
             f"--size {options.size}: the recipe for {kind} makes {sizes} pixels; take one, or another --kind"
         )
-    values |= {"recipe": kind, "recipe_version": RECIPE_VERSION, "model.name": recipes.MODELS[kind]}
+    values |= {"recipe": kind, "model.name": recipes.MODELS[kind]}
     values |= options.fixed
     if algorithms.mode_values(mode, {})["name"] == "partial_exchange":
         # A paper has its own exchange.

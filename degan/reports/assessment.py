@@ -70,7 +70,7 @@ def assess_run(run: Run) -> Assessment:
         return Assessment("the workers' final weights differ", "bad")
     for symptom in symptoms.detect(run, run.experiment):
         # A leak is a fault of the data, not of the training. Beyond its plan, a run may still improve.
-        if symptom.what not in (symptoms.LEAK, symptoms.OUTLASTED):
+        if symptom.what != symptoms.LEAK:
             return Assessment(symptom.what[:1].lower() + symptom.what[1:], "bad")
     if run.polled is not None:
         # The organiser polls the sites at different steps, so there is no curve of the worst site.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from degan.settings.dotted import MISSING, Blocks, Values, value_of, with_values
-from degan.settings.schema.experiment import FIRST_TABLE_VERSION, Experiment
+from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
 from degan.settings.schema.modes.partial_exchange import DIFFERENCE_CODECS, PartialExchange
 
@@ -65,10 +65,9 @@ def _needed_exchange(settings: Experiment, mode: PartialExchange, given: Blocks)
     if _rules_out_gradients(settings, mode, given):
         return {"mode.exchange": "parameters"}
 
-    # An exchange of weights ignores these options. Files of version 3 have run with an ignored sum, and keep doing so.
+    # An exchange of weights ignores these options.
     is_delayed = value_of(given, "mode.own") in DELAYED_RULES
-    is_summed = mode.reduce == "sum" and settings.recipe_version > FIRST_TABLE_VERSION
-    if settings.max_workers > 1 and (is_delayed or is_summed):
+    if settings.max_workers > 1 and (is_delayed or mode.reduce == "sum"):
         return {"mode.exchange": "gradients"}
     return {}
 

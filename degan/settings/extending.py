@@ -220,7 +220,7 @@ def follow_edit(data: Blocks, stored: Experiment, file: Path, build: Build) -> t
 def _trained_plan(stored: Experiment, run: Path) -> Values:
     """The planned lengths with which the run has last trained, as far as they are known."""
     plan: Values = {}
-    # A checkpoint of an earlier release has no minutes, but the limit that they gave is at least as long.
+    # A checkpoint may lack the minutes, but the limit that they gave is at least as long.
     with contextlib.suppress(ValueError):
         limit = float(file_limits(stored).removeprefix("run.minutes="))
         if stored.recipe_minutes and "run.minutes" in (stored.fitted or ()):

@@ -1,4 +1,4 @@
-"""Applies a file's `recipe`, of any version, and keeps its values apart from the user's.
+"""Applies a file's `recipe`, and keeps its values apart from the user's.
 
 The resolved settings hold the values themselves, and `fitted` lists the settings that were left to the recipe. So
 workers, sites and checkpoints compare plain values, and a stored run keeps its own.
@@ -10,52 +10,47 @@ import contextlib
 import logging
 from collections.abc import Iterable
 
-from degan.compat import recipe_lengths, recipe_search
 from degan.errors import SettingsError
 from degan.settings import recipes
-from degan.settings.dotted import MISSING, Blocks, Build, Values, assignments, blocks_of, value_of, with_values
+from degan.settings.dotted import (
+    MISSING,
+    Blocks,
+    Build,
+    Values,
+    assignments,
+    blocks_of,
+    value_of,
+    with_defaults,
+    with_values,
+)
 from degan.settings.schema.base import kind_of
-from degan.settings.schema.experiment import RECIPE_VERSION, Experiment
+from degan.settings.schema.experiment import Experiment
 
 log = logging.getLogger(__name__)
 
 
-def _has_tables(data: Blocks) -> bool:
-    return data.get("recipe_version") in (recipe_lengths.VERSION, RECIPE_VERSION)
-
-
-def _values_for(settings: Experiment, given: Blocks) -> Values:
-    if settings.recipe_version == recipe_lengths.VERSION:
-        return recipe_lengths.values_for(settings, given)
-    return recipes.values_for(settings, given)
-
-
-def _left_to_recipe(data: Blocks) -> list[str]:
-    """The settings that the recipe may fit in any mode, and that the file does not give."""
-    if data.get("recipe_version") == RECIPE_VERSION:
-        keys = recipes.KEYS
-    elif _has_tables(data):
-        keys = recipes.INITIAL_KEYS
-    else:
-        keys = recipe_search.all_keys(data)
-    return [key for key in keys if value_of(data, key) is MISSING]
+def _left_open(data: Blocks, keys: Iterable[str]) -> list[str]:
+    return [key for key in sorted(keys) if value_of(data, key) is MISSING]
 
 
 def fit(data: Blocks, build: Build, is_start: bool) -> Blocks:
     """The blocks of a file that has a `recipe`, with the fitted values. Raises SettingsError."""
-    data = {"mode": {"name": "partial_exchange"}} | data | {"fitted": _left_to_recipe(data)}
-    if _has_tables(data):
-        return recipes.merge(data, build, is_start, _values_for)
-    return recipe_search.fit(data, build, is_start)
+    data = {"mode": {"name": "partial_exchange"}} | data | {"fitted": _left_open(data, recipes.KEYS)}
+    return recipes.merge(data, build, is_start)
 
 
 def unfitted(data: Blocks, build: Build) -> Blocks:
     """Resolved settings without their fitted values, to be fitted again.
 
-    A value stays if the recipe would not give it again: it was edited, or another release has fitted it.
+    A value stays if the recipe would not give it again: it was edited, or the tables have changed since. A setting that
+    the blocks omit keeps its default.
     """
     with contextlib.suppress(SettingsError):
-        left = list(build(data, False).fitted or ())
+        stored = build(data, False)
+        values = blocks_of(stored)
+        keys = [key for key in recipes.KEYS if key.rpartition(".")[0] in ("", *data)]
+        data = with_defaults(data, {key: value_of(values, key) for key in keys})
+        left = list(stored.fitted or ())
         while True:
             bare = with_values(data, dict.fromkeys([*left, "fitted"], MISSING))
             again = blocks_of(build(bare, False))
@@ -67,7 +62,7 @@ def unfitted(data: Blocks, build: Build) -> Blocks:
 
 
 def as_stored(data: Blocks, stored: Experiment, build: Build) -> Blocks:
-    """The blocks that resume a run: it keeps its fitted values, also with other workers or another release.
+    """The blocks that resume a run: it keeps its fitted values, also with other workers or other tables.
 
     Only the length comes from the file, so that a run can be extended.
     """
@@ -77,14 +72,9 @@ def as_stored(data: Blocks, stored: Experiment, build: Build) -> Blocks:
         return data
 
     values = blocks_of(stored)
-    if _has_tables(data) and _has_tables(values):
-        data = data | {"recipe_version": stored.recipe_version}
-    left = _left_to_recipe(data)
+    left = _left_open(data, {*recipes.KEYS, *(stored.fitted or ())})
     kept = {key: value_of(values, key) for key in ("mode.name", *left) if key not in recipes.LENGTH_KEYS}
     data = with_values(data, kept | {"fitted": left})
-    if not _has_tables(data):
-        return data
-
     data = recipes.with_length(data, build)
     if stored.max_workers == 1 and "mode.exchange" in left and recipes.has_exchange(build(data, False)):
         log.warning(
@@ -98,11 +88,7 @@ def as_stored(data: Blocks, stored: Experiment, build: Build) -> Blocks:
 def fitted_values(settings: Experiment) -> Values:
     """The values that the recipe has chosen for a run."""
     blocks = blocks_of(settings)
-    keys: Iterable[str]
-    if _has_tables(blocks):
-        keys = _values_for(settings, with_values(blocks, dict.fromkeys(settings.fitted or (), MISSING)))
-    else:
-        keys = recipe_search.keys_for(settings)
+    keys = recipes.values_for(settings, with_values(blocks, dict.fromkeys(settings.fitted or (), MISSING)))
     left = {key: value_of(blocks, key) for key in keys if key in (settings.fitted or ())}
     # Not every mode or model has each setting.
     return {key: value for key, value in left.items() if value is not MISSING}

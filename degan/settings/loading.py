@@ -15,6 +15,7 @@ import msgspec
 from degan.compat import earlier_experiments
 from degan.compat.renamed_settings import migrate_blocks, migrate_override
 from degan.errors import SettingsError, UsageError
+from degan.migrations import settings as stored_settings
 from degan.settings import (
     across_sites,
     algorithms,
@@ -25,6 +26,7 @@ from degan.settings import (
     newcomers,
     pretrained_defaults,
     private_defaults,
+    recipes,
     redis_urls,
     relative_paths,
     script,
@@ -32,12 +34,12 @@ from degan.settings import (
     secure_sum,
     yaml_text,
 )
-from degan.settings.dotted import value_of, with_values
+from degan.settings.dotted import MISSING, value_of, with_values
 from degan.settings.forks import fork_name
 from degan.settings.schema.base import Added, Private
 from degan.settings.schema.bus import STREAM_LEASE_S, Bus
 from degan.settings.schema.data import SITE_DATASETS, Data, Own
-from degan.settings.schema.experiment import FIRST_TABLE_VERSION, Experiment
+from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Optimiser
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.settings.schema.modes.partial_exchange import PartialExchange
@@ -66,7 +68,8 @@ PRIVATE = tuple(_PRIVATE_DEFAULTS)
 ONLY_WHEN_SET = marked_settings(Added)
 # The private settings whose defaults depend on other settings, so that omitting one could change it.
 ALWAYS_SENT = ("connect_timeout_s", "bus.on_isolation", "run.log_every", "run.baseline")
-RECIPE_SETTINGS = ("recipe", "recipe_version", "recipe_exchange", "recipe_minutes", "recipe_steps", "fitted")
+PLAN_SETTINGS = ("recipe_exchange", "recipe_minutes", "recipe_steps")
+RECIPE_SETTINGS = ("recipe", *PLAN_SETTINGS, "fitted")
 
 # Settings that only classifiers, or only GANs, read. Workers that train the other kind need not agree on them.
 CLASSIFIER_SETTINGS = ("classifier", "optimiser.lr")
@@ -166,6 +169,7 @@ def read_blocks(file: Path, is_start: bool = True) -> dict[str, Any]:
         found = "nothing" if data is None else format_value(data)
         raise SettingsError(f"{file}: expected a block of settings, which begins with name: NAME, found {found}")
     blocks = relative_paths.with_secret_in(file.parent, migrate_blocks(data, is_start))
+    blocks = stored_settings.migrate(blocks, is_start)
     return relative_paths.rebased(blocks, file.parent, is_start) if file.name == FILE else blocks
 
 
@@ -206,13 +210,13 @@ def _load_file(
         data["run"] = block | {"metrics": []}
     assignments = [setting for item in [*code_option.overrides(code), *overrides] for setting in _parse_override(item)]
     overridden = {key for keys, value in assignments for key in _flatten(value, ".".join(keys))}
-    had_tables = _has_tables(data)
+    had_recipe = bool(data.get("recipe"))
     for keys, value in sorted(assignments, key=_override_order):
         _apply_override(data, keys, value, custom)
-    if had_tables and not _has_tables(data):
-        from degan.compat import recipe_overrides
-
-        data = recipe_overrides.without_tables(data, overridden, functools.partial(build, own=custom))
+    if had_recipe and not data.get("recipe"):
+        # Without its recipe, a file keeps only the planned length.
+        data = recipes.with_length(data, functools.partial(build, own=custom))
+        data = with_values(data, {key: MISSING for key in PLAN_SETTINGS if key not in overridden})
     if code_option.is_script(code):
         script.complete(data, algorithms.settings_of(_mode_name(data), custom), overridden)
     experiment = build(resuming(data, resumed, custom), is_start, custom)
@@ -223,13 +227,8 @@ def _load_file(
     return experiment.of_run(file.parent) if is_stored else experiment
 
 
-def _has_tables(data: dict[str, Any]) -> bool:
-    version = data.get("recipe_version")
-    return bool(data.get("recipe")) and isinstance(version, int) and version >= FIRST_TABLE_VERSION
-
-
 def _warn_of_ignored_options(experiment: Experiment, overrides: Sequence[str]) -> None:
-    """Name the options for gradients in an exchange of weights. Earlier releases accepted them."""
+    """Name the options for gradients in an exchange of weights."""
     mode = experiment.mode
     if type(mode) is not PartialExchange or mode.exchange == "gradients" or experiment.max_workers == 1:
         return
@@ -241,7 +240,7 @@ def _warn_of_ignored_options(experiment: Experiment, overrides: Sequence[str]) -
     if mode.own != "immediate" and "mode.own" not in (experiment.fitted or ()):
         ignored["mode.own"] = mode.own
     elif experiment.recipe and "mode.own" in overridden and "mode.exchange" not in overridden:
-        # Every stored run lists the default. An override with it expects gradients, which earlier plans exchanged.
+        # Every stored run lists the default. An override with it expects gradients.
         ignored["mode.own"] = mode.own
 
     for key, value in ignored.items():
@@ -274,6 +273,8 @@ def resuming(
             has_trained = any(resumed(name).glob("w[0-9]*/checkpoints/[0-9]*"))
             if has_trained and stored_blocks.get("init_from") and not data.get("init_from"):
                 data = data | {"init_from": stored_blocks["init_from"]}
+            if retired := stored_blocks.get("retired_settings"):
+                data = data | {"retired_settings": retired}
             stored_name = str(stored_blocks.get("name"))
             if stored_name == fork_name(name, stored_name) and resumed(stored_name) == resumed(name):
                 data = data | {"name": stored_name}
@@ -323,7 +324,7 @@ def build(data: dict[str, Any], is_start: bool = True, own: algorithms.CustomSet
         SettingsError: as `load`.
     """
     own = own or algorithms.from_stored_mode(data.get("mode"))
-    data = _with_canonical_mode(data, own)
+    data = _with_canonical_mode(stored_settings.migrate(data, is_start), own)
     if data.get("recipe") and data.get("fitted") is None:
         # Imported only here, so that other workers start sooner.
         from degan.settings import fitting
@@ -369,11 +370,9 @@ def dump(experiment: Experiment) -> str:
     absent = "model" if experiment.model is None else "classifier"
     data = {key: value for key, value in _to_dict(experiment).items() if key != absent}
     if experiment.recipe is None:
-        del data["recipe"], data["fitted"]
-    if experiment.recipe_version == 1:
-        del data["recipe_version"]
-    if experiment.recipe_version < FIRST_TABLE_VERSION:
-        del data["recipe_exchange"], data["recipe_minutes"], data["recipe_steps"]
+        data = {key: value for key, value in data.items() if key not in RECIPE_SETTINGS}
+    if not experiment.retired_settings:
+        del data["retired_settings"]
     if experiment.run.extended_from is None:
         del data["run"]["extended_from"]
     if experiment.security.secret is None:
@@ -395,7 +394,7 @@ def dump(experiment: Experiment) -> str:
 def dump_for_sites(experiment: Experiment) -> dict[str, Any]:
     """The values of `dump`, without `Added` and `Private` settings at their defaults.
 
-    Every new setting has one of these markers, so a site with an earlier release meets one only if it has been set.
+    Every new setting has one of these markers, so a site that does not know it meets it only if it has been set.
     """
     values: dict[str, Any] = yaml_text.parse(dump(experiment))
     for key, default in (_added_defaults(type(experiment.mode)) | _PRIVATE_DEFAULTS).items():
@@ -403,7 +402,7 @@ def dump_for_sites(experiment: Experiment) -> dict[str, Any]:
         block = functools.reduce(lambda outer, name: outer.get(name) or {}, path, values)
         if last in block and block[last] == default and key not in ALWAYS_SENT:
             del block[last]
-    return {key: value for key, value in values.items() if value != {}}
+    return stored_settings.as_sent({key: value for key, value in values.items() if value != {}})
 
 
 @functools.cache
@@ -454,7 +453,12 @@ def for_sites(experiment: Experiment) -> Experiment:
 
 
 def agreed(experiment: Experiment) -> dict[str, Any]:
-    """The settings on which all workers must agree: `{"mode.slack": 2, ...}`."""
+    """The settings on which all workers must agree, as they are compared and stored: `{"mode.slack": 2, ...}`."""
+    return stored_settings.as_digested(agreed_to_show(experiment))
+
+
+def agreed_to_show(experiment: Experiment) -> dict[str, Any]:
+    """The same settings, with the values that a user would write."""
     flat = _flatten(_to_dict(experiment))
     unused = set(CLASSIFIER_SETTINGS if experiment.classifier is None else GAN_SETTINGS)
     if experiment.is_paired:

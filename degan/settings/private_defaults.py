@@ -21,8 +21,8 @@ from degan.settings.schema.privacy import Privacy
 # The number of rounds in which each recipe releases sums, and the spare rounds that make up for void rounds.
 ROUNDS = {"classifier": 61, "model": 5}
 SPARE_ROUNDS = 4
-# No deadline, as without privacy. The floor is in the digests of stored runs.
-DEADLINE_S = 300.0
+# It applies only if an override adds a deadline.
+DEADLINE_FLOOR_S = 300.0
 REQUIRED_MODE_SETTINGS: dict[str, Any] = {
     "fraction": 1.0,
     "weighting": "uniform",
@@ -47,7 +47,7 @@ def with_defaults(data: dict[str, Any]) -> dict[str, Any]:
         defaults["mode"] = {
             "name": "federated",
             **REQUIRED_MODE_SETTINGS,
-            "deadline": {"floor_s": DEADLINE_S, "ceiling_s": DEADLINE_S},
+            "deadline": {"floor_s": DEADLINE_FLOOR_S},
         }
     top: dict[str, Any] = {"connect_timeout_s": CONNECT_TIMEOUT_S}
     if names[0] == "model":

@@ -1,9 +1,9 @@
-"""The GAN recipes, version 4: flat tables of settings, which are merged once, in this order:
+"""The GAN recipes: flat tables of settings, which are merged once, in this order:
 
     networks[kind, size]  +  what the mode needs  +  exchange[name]  +  the number of workers  +  the user's values
 
 No value follows the run's length. The values suit the first steps, and the training itself lowers them with the steps
-so far (`BY_STEP`). Version 3 shares `initial_values`, so a change of those belongs into a table of its own.
+so far (`BY_STEP`). A run stores the values that it gets, so a change of a table needs no new version.
 
 `degan new` chooses the names. Loading tries no alternatives: `concessions` says what gives way to the user's options.
 docs/recipes.md lists the values that follow another setting, and benchmarks/recipes/README.md has the measurements.
@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Callable
 
 from degan.settings import budget
 from degan.settings.concessions import concessions
@@ -182,22 +181,19 @@ FADING_RECONSTRUCTION: Values = {"regularisation.reconstruction_fades_after": 40
 # For unequal sites, or the user's gain. A high one speeds up the first steps, but collapses the classes later.
 FADING_CLASS_GAIN: Values = {"model.class_gain_fades_after": 300}
 # Only for the recipe's networks for photos. It helps within 600 steps, before the discriminator memorises much.
-# The target is listed so that a resume keeps the one that a stored run was fitted with.
-AUGMENTATION: Values = {"regularisation.augment": ["shift"], "regularisation.augment_target": 0.0}
+AUGMENTATION: Values = {"regularisation.augment": ["shift"]}
 
 LENGTH_KEYS = ("run.minutes", "run.steps")
 _FAMILIES = TRAINING, NETWORKS, WITH_CLASSES, ONE_STAGE, UNTUNED, UNTUNED_WITH_CLASSES, EXCHANGES, SEVERAL_WORKERS
 _TABLES = [table for family in _FAMILIES for table in family.values()]
 _TABLES += [SOAP, UNEQUAL_SITES, TWO_STAGES, ALTERNATING, ROUNDS_WITH_CLASSES, MD_GAN_WITH_CLASSES]
-_TABLES_BY_STEP = [*BY_STEP.values(), LATE_REFRESH, RAMPED_EMA, FADING_RECONSTRUCTION, FADING_CLASS_GAIN]
-_TABLES_BY_STEP += [AUGMENTATION]
-# Every setting that `initial_values`, or the whole recipe, gives to some run.
-INITIAL_KEYS = sorted({"mode.lookahead_scale", "mode.batches", *LENGTH_KEYS}.union(*_TABLES))
-KEYS = sorted(set(INITIAL_KEYS).union(*_TABLES_BY_STEP))
+_TABLES += [*BY_STEP.values(), LATE_REFRESH, RAMPED_EMA, FADING_RECONSTRUCTION, FADING_CLASS_GAIN, AUGMENTATION]
+# Every setting that the recipe gives to some run.
+KEYS = sorted({"mode.lookahead_scale", "mode.batches", *LENGTH_KEYS}.union(*_TABLES))
 
 
-def merge(data: Blocks, build: Build, is_start: bool, values_for: Callable[[Experiment, Blocks], Values]) -> Blocks:
-    """A file's blocks with the values of its recipe's version. Raises SettingsError."""
+def merge(data: Blocks, build: Build, is_start: bool) -> Blocks:
+    """A file's blocks with the values of its recipe. Raises SettingsError."""
     settings = _without_length(data, build)
     merged = with_defaults(data, values_for(settings, data))
     if is_start:
@@ -207,16 +203,11 @@ def merge(data: Blocks, build: Build, is_start: bool, values_for: Callable[[Expe
 
 def values_for(settings: Experiment, given: Blocks) -> Values:
     """The merged tables for a file's settings. `given` has the values that the file itself sets."""
-    values = initial_values(settings, given)
-    if settings.recipe is None or not values:
-        return {}
-    return values | _by_step(settings.recipe, settings, given, values)
-
-
-def initial_values(settings: Experiment, given: Blocks) -> Values:
-    """The values of a run's first steps."""
     conceded = _conceded(settings, given)
-    return _of_tables(settings, with_values(given, conceded)) | conceded
+    initial = _of_tables(settings, with_values(given, conceded)) | conceded
+    if settings.recipe is None or not initial:
+        return {}
+    return initial | _by_step(settings.recipe, settings, given, initial)
 
 
 def _conceded(settings: Experiment, given: Blocks) -> Values:

@@ -106,7 +106,7 @@ def complete(data: dict[str, Any], mode: type[ModeSettings] | None, overridden: 
         _set_defaults(_ensure_block(data, "mode"), {"fraction": 1.0})
         deadline = _ensure_block(_ensure_block(data, "mode"), "deadline")
         deadline.setdefault("ceiling_s", MAX_PASS_S)
-        deadline.setdefault("floor_s", deadline["ceiling_s"])
+        deadline.setdefault("floor_s", deadline["ceiling_s"] or MAX_PASS_S)
 
 
 def overrides_of_choices(stored: Experiment, overridden: Collection[str]) -> list[str]:

@@ -7,14 +7,12 @@ import shlex
 from collections.abc import Mapping, Sequence
 
 import degan.settings
-from degan.compat import recipe_search
 from degan.core.job.waiting import by_the_clock
 from degan.errors import SettingsError, UsageError
 from degan.planning import template
 from degan.planning.links import Advice, recommend, useful_share
 from degan.settings import Experiment, recipes
 from degan.settings.dotted import Values, assignments, with_values
-from degan.settings.schema.experiment import FIRST_TABLE_VERSION
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.worker.doctor_report import SETTINGS_CHECK, Section
 from launch.hosts.links import measure
@@ -61,23 +59,17 @@ def _is_partitioned(settings: Experiment) -> bool:
 
 def partitioned_values(settings: Experiment) -> Values:
     """The changes by which a recipe's GAN takes its usual exchange in parts; none if it has one."""
-    if _is_partitioned(settings):
+    if settings.recipe is None or _is_partitioned(settings):
         return {}
-    if settings.recipe and settings.recipe_version >= FIRST_TABLE_VERSION:
-        is_shared = settings.recipe_exchange == "weight_parts" and not settings.has_local_discriminator
-        name = "shared_gradient_parts" if is_shared else template.EXCHANGES[settings.recipe]
-        plain = {"recipe_exchange": name, "mode.local_time_s": None, "mode.own": "immediate"}
-        return plain | recipes.EXCHANGES[name]
-    batch = recipe_search.divided_batch(settings.data.batch_size, settings.workers)
-    return recipe_search.partitioned_gradients(settings.workers) | {"data.batch_size": batch, "mode.local_time_s": None}
+    is_shared = settings.recipe_exchange == "weight_parts" and not settings.has_local_discriminator
+    name = "shared_gradient_parts" if is_shared else template.EXCHANGES[settings.recipe]
+    plain = {"recipe_exchange": name, "mode.local_time_s": None, "mode.own": "immediate"}
+    return plain | recipes.EXCHANGES[name]
 
 
 def partitioned(settings: Experiment) -> Experiment | None:
     """The experiment with `partitioned_values`; None if they do not apply to it."""
-    is_current = (
-        settings.recipe_version >= FIRST_TABLE_VERSION and settings.has_discriminator and recipes.has_exchange(settings)
-    )
-    if type(settings.mode) is PartialExchange and (is_current or recipe_search.has_fine_head(settings)):
+    if settings.recipe and settings.has_discriminator and recipes.has_exchange(settings):
         blocks = degan.settings.parse(degan.settings.dump(settings))
         # It changes neither the time of a step nor its bytes, but does not fit every exchange.
         blocks = with_values(blocks, {"mode.lookahead_scale": 1})

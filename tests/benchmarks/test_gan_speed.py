@@ -9,7 +9,6 @@ import degan
 from benchmarks import ROOT
 from benchmarks.more_workers.gan_speed import results, runs, timeline
 from benchmarks.more_workers.gan_speed.team import Team
-from degan.compat import recipe_search
 from degan.datasets import load
 from degan.settings import dotted, recipes
 from degan.storage.artifacts.checkpoints import Checkpoints
@@ -24,7 +23,7 @@ UPDATES = recipes.EXCHANGES["update_parts"] | recipes.SOAP | recipes.ALTERNATING
 @pytest.mark.parametrize(
     "exchange",
     [
-        recipe_search.partitioned_gradients(3),
+        recipes.EXCHANGES["gradient_parts"] | recipes.ALTERNATING | {"mode.lookahead_scale": 0.58},
         UPDATES,
         # Each of these passes has one step.
         UPDATES | {"mode.parts": 2, "mode.slack": 1, "mode.local_time_s": 1e-6},

@@ -118,7 +118,7 @@ MUTANTS = (
     Mutant(
         "a round has a deadline by default",
         "degan/core/runtime/rounds/link.py",
-        "deadline.ceiling_s + training_s if deadline.is_set else math.inf",
+        "deadline.limit_s + training_s if deadline.is_set else math.inf",
         "deadline.floor_s + training_s",
         "tests/simulator/test_workers.py::test_rounds_wait_for_a_slow_worker_by_default",
     ),

@@ -4,23 +4,22 @@ from tests.mutants.mutant import Mutant
 
 PLAN = "tests/degan/planning/test_plan.py::"
 TABLES = "tests/degan/settings/test_recipes.py::"
-LENGTHS = "tests/degan/compat/test_recipe_lengths.py::"
 BY_STEP = "tests/degan/training/test_by_step.py::"
-SEARCH = "tests/degan/compat/test_recipe_search.py::"
+STORED = "tests/degan/migrations/test_settings.py::"
 
 MUTANTS = (
     Mutant(
-        "a value that waits for a later bundle drops the earlier ones",
-        "degan/compat/recipe_search.py",
-        "if tried_error and not error:",
-        "if tried_error:",
-        SEARCH + "test_a_released_file_keeps_its_right_values_and_names_each_displaced_one",
+        "a stored run gets today's values for the settings that it lacks",
+        "degan/settings/fitting.py",
+        "for key in keys})",
+        "for key in ()})",
+        STORED + "test_a_stored_run_keeps_its_values_and_digests",
     ),
     Mutant(
         "a model flag selects the stages",
         "degan/settings/recipes.py",
         "not settings.mode.traits.uses_peer_discriminators)",
-        'value_of(given, "model.lean"))',
+        'value_of(given, "model.noise", True))',
         TABLES + "test_each_setting_changes_only_itself_and_its_documented_followers",
     ),
     Mutant(
@@ -37,20 +36,6 @@ MUTANTS = (
         "pass_s / draft.step.batch_s if pass_s else batches_per_step(draft.settings)",
         "batches_per_step(draft.settings)",
         PLAN + "test_photos_on_a_home_link_train_by_the_clock_if_the_hosts_are_unequal_or_fast",
-    ),
-    Mutant(
-        "a long plan keeps the rates of a short one",
-        "degan/compat/recipe_lengths.py",
-        "factor * values[key]",
-        "values[key]",
-        LENGTHS + "test_a_longer_plan_lowers_the_rates_of_soap_but_not_the_users",
-    ),
-    Mutant(
-        "a long plan keeps the class gain of a short one",
-        "degan/compat/recipe_lengths.py",
-        'values["model.class_gain"] = 1',
-        "pass",
-        LENGTHS + "test_only_a_short_plan_speeds_up_the_class_gains",
     ),
     Mutant(
         "the optimisers never hear of their decay",

@@ -20,7 +20,7 @@ GAN = {"model": {"name": "mlp", "latent": 2, "hidden": 2}, "mode.name": "partial
 
 
 def of_recipe(kind: str, exchange: str, workers: int, more: dict):
-    values = {"recipe": kind, "recipe_version": 4, "recipe_exchange": exchange, "recipe_steps": 100, "peers": workers}
+    values = {"recipe": kind, "recipe_exchange": exchange, "recipe_steps": 100, "peers": workers}
     values |= {"model.name": recipes.MODELS[kind], "mode.name": "partial_exchange"}
     return degan.settings.build(dotted.with_values({"name": "a", "data": {"name": "digits"}}, values | more))
 
@@ -29,12 +29,10 @@ def for_workers(tables: dict, workers: int) -> dict:
     return [table for count, table in sorted(tables.items()) if count <= workers][-1]
 
 
-@pytest.mark.parametrize("version", [3, 4])
 @pytest.mark.parametrize("kind", recipes.MODELS)
-def test_room_changes_no_value_of_a_recipe(kind, version):
+def test_room_changes_no_value_of_a_recipe(kind):
     for exchange in recipes.EXCHANGES:
-        more = {"recipe_version": version}
-        fixed, with_room = (of_recipe(kind, exchange, 2, more | room) for room in ({}, ROOM))
+        fixed, with_room = (of_recipe(kind, exchange, 2, room) for room in ({}, ROOM))
         assert fitting.fitted_values(with_room) == fitting.fitted_values(fixed), exchange
 
 

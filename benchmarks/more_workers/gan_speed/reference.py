@@ -35,9 +35,10 @@ TIMINGS = 5
 def _fixed_blocks(data: Path) -> Blocks:
     source = {"name": "folder", "root": str(data)}
     options = Options(name="fixed", data=source, kind="photos", size=PIXELS, workers=4, minutes=2)
-    # Version 3 no longer changes, and these values replace the choices that follow the machine's speed.
-    fixed: Values = {"recipe_version": 3, "recipe_steps": 350, "recipe_exchange": "update_parts"}
-    fixed |= {"model.width": 16, "data.batch_size": 4}
+    # These values replace the choices that follow the machine's speed.
+    fixed: Values = {"recipe_steps": 350, "recipe_exchange": "update_parts", "model.width": 16, "data.batch_size": 4}
+    # `STEP_S` was timed with these.
+    fixed |= {"optimiser.refresh_delay": 0, "regularisation.augment": []}
     return with_values(survey(options, has_data=True).blocks, fixed)
 
 

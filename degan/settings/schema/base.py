@@ -16,7 +16,7 @@ T = TypeVar("T")
 Private = Annotated[T, msgspec.Meta(title="private")]
 """A setting that may differ between workers. It is part of no digest."""
 Added = Annotated[T, msgspec.Meta(title="added")]
-"""An agreed setting that enters digests only if it differs from its default, so stored runs keep theirs."""
+"""An agreed setting that enters digests only if it differs from its default, so that adding it changes none."""
 
 # The upper bounds exclude infinity, and values that MessagePack, Redis or an allocation cannot hold.
 Natural = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]

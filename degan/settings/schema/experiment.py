@@ -54,9 +54,6 @@ Exchange = Literal[
     "whole_gradients",
     "none",
 ]
-RECIPE_VERSION = 4
-# From this version on, a recipe is a set of flat tables, and the file names its exchange and its length.
-FIRST_TABLE_VERSION = 3
 
 Device = Annotated[
     str,
@@ -90,17 +87,19 @@ class Experiment(Settings, frozen=True, kw_only=True):
     code. See [the captured step](gpu.md#the-captured-step)."""
     recipe: Private[Kind | None] = None
     """Gives a GAN [tuned settings](recipes.md) for this kind of images. A value that you give always wins."""
-    recipe_version: Private[Literal[1, 2, 3, 4]] = 1
-    """`degan new` writes 4. Files with [1 to 3](recipes.md#earlier-versions) keep the values of their release."""
     recipe_exchange: Private[Exchange] = "gradient_parts"
-    """From `recipe_version: 3`, [what several workers send](recipes.md#exchanges) in `partial_exchange`."""
+    """With a `recipe`, [what several workers send](recipes.md#exchanges) in `partial_exchange`."""
     recipe_minutes: Private[Rate | None] = None
-    """From `recipe_version: 3`, [the length](recipes.md#the-length) of a run that has no `run.steps`, `run.minutes` or
+    """With a `recipe`, [the length](recipes.md#the-length) of a run without `run.steps`, `run.minutes` or
     `run.epochs`."""
     recipe_steps: Private[Positive | None] = None
     """A worker's local steps. They replace `recipe_minutes` where the clock cannot end the run."""
     fitted: Private[tuple[str, ...] | None] = None
     """The settings whose values came from `recipe`. degan writes this list into a run's settings."""
+    settings_format: Private[Literal[2]] = 2
+    """The format of a run's stored settings. degan writes it."""
+    retired_settings: Added[tuple[Literal["model.lean"], ...]] = ()
+    """Removed settings that a stored run's checkpoints and digests still name. degan writes this list."""
     data: Data
     model: AnyModel | None = None
     """The networks of a GAN. Give either this or `classifier`."""
@@ -425,8 +424,8 @@ class Experiment(Settings, frozen=True, kw_only=True):
             "recipe_steps": self.recipe_steps,
         }
         keys = ", ".join(key for key, value in values.items() if value)
-        if keys and (self.recipe is None or self.recipe_version < FIRST_TABLE_VERSION):
-            raise SettingsError(f"{keys}: only for a recipe with recipe_version: 3 or 4; set both, or remove them")
+        if keys and self.recipe is None:
+            raise SettingsError(f"{keys}: only for a recipe; set recipe: photos or drawings, or remove them")
 
     def _check_train_on_all(self) -> None:
         needs_held_out = {

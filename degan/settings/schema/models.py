@@ -101,8 +101,6 @@ class Projected(Settings, frozen=True, tag_field="name", tag="projected"):
     """The generator's convolutions at each resolution."""
     scales: Added[Literal[3, 4, 5]] = 3
     """The discriminator's heads: on the stem of the ResNet and on its first stages. Later stages see larger shapes."""
-    lean: Added[bool] = False
-    """Changes no network. With `recipe_version` 1 or 2, it selects two stages for large images."""
     two_stages: Added[bool] = False
     """For 128 or 256 pixels: the first 60% of the run trains a generator of 64 pixels, and the rest an upsampler,
     on crops. See [large images](gans.md#large-images)."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from degan.compat import recipe_lengths
 from degan.settings.schema.data import POINT_DATASETS
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Projected
@@ -30,12 +29,9 @@ MAX_COPY_RATIO = 2
 MAX_HELD_OUT = 300
 # A variety score below this indicates mode collapse.
 MIN_VARIETY = 0.5
-# A plan only estimates its steps, so a run may take this many times as many as its values are meant for.
-PLAN_MARGIN = 2
 # A test set leaks if at least this fraction of it nearly duplicates training images. Public sets have up to 3%.
 MIN_LEAK = 0.05
 LEAK = "The test set leaks"
-OUTLASTED = "The run has outlasted its plan"
 
 
 class Symptom(NamedTuple):
@@ -110,10 +106,6 @@ def _detect(records: Records, settings: Experiment | None) -> list[Symptom]:
             changes.insert(0, "set model.class_gain: 1")
         advice = _join_with_or([*changes, "lower optimiser.generator_lr", "raise data.batch_size"])
         symptoms.append(_symptom("Classes have collapsed", evidence, advice))
-
-    if evidence := _outlasts_plan(records, settings):
-        advice = f"the samples may get worse from now on; {recipe_lengths.PLAN_AGAIN}"
-        symptoms.append(_symptom(OUTLASTED, evidence, advice))
     return symptoms
 
 
@@ -213,16 +205,6 @@ def _low_variety(records: Records, settings: Experiment) -> dict[int, str]:
         is_trained = _is_past_warmup(records.workers[index], step, settings)
         if is_trained and variety is not None and variety < MIN_VARIETY:
             evidence[index] = f"the samples repeat a few images, variety {variety:.2f}"
-    return evidence
-
-
-def _outlasts_plan(records: Records, settings: Experiment) -> dict[int, str]:
-    """Unlike the warning at the start, this holds for every kind of limit, and for any speed of the machine."""
-    evidence = {}
-    for index, worker in records.workers.items():
-        batches = _batch_count(worker.step or 0, worker.newest("images"), settings)
-        if unfit := recipe_lengths.unfit_values(settings, batches / PLAN_MARGIN):
-            evidence[index] = f"after {batches:,.0f} batches, {unfit}"
     return evidence
 
 

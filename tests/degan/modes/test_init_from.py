@@ -53,11 +53,10 @@ def test_local_tensors_come_from_the_same_worker(tmp_path):
     assert all(distance(old, new) < 0.01 for old, new in zip(before, after, strict=True))
 
 
-@pytest.mark.parametrize("version", [1, 2, 3])
-def test_only_a_value_beside_a_recipe_gives_a_second_warm_start(version, tmp_path):
+def test_only_a_value_beside_a_recipe_gives_a_second_warm_start(tmp_path):
     plain = {"name": "init", "device": "cpu", "data": {"name": "digits", "batch_size": 4}, "conditional": True}
     plain |= {"model": {"name": "dcgan", "width": 4}, "run": {"steps": 1, "evaluate_every": 0, "snapshot_every": 0}}
-    recipe = {"recipe": "drawings", "recipe_version": version}
+    recipe = {"recipe": "drawings"}
     given = {"regularisation": {"reconstruction": 1, "warm_start": 5}}
     earlier = {"init_from": str(tmp_path)}
     live(degan.settings.build(plain | recipe), tmp_path)

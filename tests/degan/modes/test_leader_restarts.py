@@ -65,7 +65,7 @@ def test_a_joiner_in_the_very_last_round_ends_with_its_model(is_told_to_stop):
 
 def test_a_lone_leader_that_dies_before_it_ends_a_round_leads_it_once_more():
     """The answers to the leader's former incarnation are gone: the members answer again before the deadline."""
-    settings = experiment(3, local_steps=1, leaders=1, deadline={"floor_s": 300, "ceiling_s": 300})
+    settings = experiment(3, local_steps=1, leaders=1, deadline={"floor_s": 300})
     fleet = Fleet(settings, memory_buses(3), sync_points=(2,))
 
     def live(worker, steps):
@@ -91,7 +91,7 @@ def test_a_lone_leader_that_dies_before_it_ends_a_round_leads_it_once_more():
 
 def test_the_swap_of_a_repeated_round_is_not_repeated():
     """The members answer again, but the swap of that round is done."""
-    settings = multi_discriminators.experiment(3, leaders=1, swap_every=1, deadline={"floor_s": 300, "ceiling_s": 300})
+    settings = multi_discriminators.experiment(3, leaders=1, swap_every=1, deadline={"floor_s": 300})
     fleet = multi_discriminators.Fleet(settings, memory_buses(3))
 
     def live(worker):

@@ -106,13 +106,13 @@ def test_a_mixture_takes_samples_that_are_no_images(tmp_path):
 
 @pytest.mark.release
 def test_the_default_deadline_waits_for_a_worker_that_still_trains(tmp_path, monkeypatch):
-    monkeypatch.setattr("degan.core.runtime.final_exchange.bundles.DEFAULT_DEADLINE_S", 4.0)
+    monkeypatch.setattr("degan.core.runtime.final_exchange.bundles.STALL_TIMEOUT_S", 4.0)
 
     def slow_down(worker, runner):
         step = runner.step
         runner.step = lambda *arguments: time.sleep(worker) or step(*arguments)
 
-    modes = live(experiment(2, {"name": "parallel_sgd", "deadline_s": 4.0}), tmp_path, change=slow_down)
+    modes = live(experiment(2, {"name": "parallel_sgd", "deadline_s": None}), tmp_path, change=slow_down)
     assert modes[0].bundles.workers == [0, 1]
 
 

@@ -179,11 +179,7 @@ def doctored(source, overrides, steps_s):
     return changed
 
 
-def test_the_doctors_options_make_an_older_file_partition_its_gradients():
-    changed = doctored("detail", ["peers=4"], [0.08] * 4)
-    assert changed.mode.looks_ahead and changed.has_local_discriminator
-    assert (changed.data.batch_size, changed.mode.slack) == (4, 2)
-    assert doctored("detail", ["peers=4"], UNEQUAL).mode.local_time_s == 0.36
+def test_only_partial_exchange_is_partitioned():
     assert doctor_links.partitioned(degan.settings.load("detail", ["peers=4", "mode.name=federated"])) is None
 
 

@@ -5,7 +5,7 @@ import pytest
 import config
 import degan.settings
 from degan.settings import dotted, fitting
-from tests.degan.compat.test_recipe_search import RELEASED, store
+from tests.degan.settings.test_recipes import store
 from tests.golden.overrides import accepted, new_file, refusal
 from tests.support.tiers import release_except
 
@@ -67,22 +67,8 @@ def test_a_concession_is_announced_and_equals_giving_its_values(tmp_path, caplog
         (["mode.own=immediate", "mode.updates=simultaneous"], "mode.own"),
         (["mode.local_time_s=2", "mode.reduce=sum"], "mode.reduce"),
         (["recipe=null", "mode.reduce=sum"], "mode.reduce"),
-        (["recipe_version=3", "mode.reduce=sum"], "mode.reduce"),
     ],
 )
 def test_an_option_for_gradients_in_an_exchange_of_weights_is_named(tmp_path, caplog, overrides, key):
     assert config.load(new_file(tmp_path, "photos", "short"), overrides).mode.exchange == "parameters"
     assert key in caplog.text and "mode.exchange" in caplog.text
-
-
-@pytest.mark.parametrize(
-    ("kind", "version", "released"), [("photos", 1, "photos_1"), ("photos", 2, "photos_2"), ("drawings", 1, "drawings")]
-)
-def test_an_earlier_version_trains_like_its_releases_file_for_the_planned_time(tmp_path, kind, version, released):
-    file = new_file(tmp_path, kind, "short")
-    expected = config.load(RELEASED / f"{released}.yaml", ["regularisation.augment=[translation]"])
-    lean = ["model.lean=true"] if kind == "photos" else []
-    settings = config.load(file, [f"recipe_version={version}", f"data.batch_size={expected.data.batch_size}", *lean])
-    for name in ("model", "regularisation", "optimiser", "mode", "loss", "keep_local"):
-        assert getattr(settings, name) == getattr(expected, name)
-    assert settings.run.limits == config.load(file).run.limits == config.load(file, ["recipe=null"]).run.limits

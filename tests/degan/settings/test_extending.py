@@ -7,7 +7,6 @@ import json
 import pytest
 
 import degan.settings
-from degan.compat import recipe_lengths
 from degan.errors import UsageError
 from degan.settings import yaml_text
 from degan.settings.dotted import with_values
@@ -18,7 +17,7 @@ from launch.hosts.listing import parse_hosts
 from launch.local import plan, servers
 
 PLAIN = {"name": "mine", "peers": 2, "data": {"name": "digits"}, "model": {"name": "projected"}}
-RECIPE = PLAIN | {"recipe": "photos", "recipe_version": 3, "recipe_exchange": "update_parts"}
+RECIPE = PLAIN | {"recipe": "photos", "recipe_exchange": "update_parts"}
 RECIPE |= {"recipe_minutes": 10, "recipe_steps": 2000}
 FILES = {
     "recipe": RECIPE,
@@ -106,7 +105,7 @@ def test_either_length_of_a_plan_raises_the_limit_by_its_factor(raised, given, l
     run.edit(raised)
     for _ in range(2):
         settings = run.resume()
-        assert settings.run.limits == limits and "6,000" in recipe_lengths.length_warning(settings)
+        assert settings.run.limits == limits
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Version 4 of the recipes: an override changes only itself and its documented followers, or is refused."""
+"""The recipes: an override changes only itself and its documented followers, or is refused."""
 
 import fnmatch
 import json
@@ -10,15 +10,13 @@ import pytest
 import config
 import degan.settings
 from benchmarks import ROOT
-from degan.compat import recipe_lengths
 from degan.errors import SettingsError
 from degan.settings import algorithms, dotted, fitting, recipes
-from degan.settings.loading import _flatten, dump_for_sites, for_sites
+from degan.settings.loading import FILE, _flatten, dump_for_sites, for_sites
 from degan.settings.papers import PAPERS
 from degan.settings.schema.run import UNLIMITED_STEPS
 from launch.local.plan import check_same_settings, load_experiment
 from launch.local.run import log_start
-from tests.degan.compat.test_recipe_search import store
 from tests.support.plans import text_of
 from tests.support.tiers import at_release
 
@@ -34,6 +32,12 @@ def write(folder, kind="photos", size=32):
     file = folder / "mine.yaml"
     file.write_text(text.replace("image_size: 32", f"image_size: {size}") + "recipe_minutes: 8\nrecipe_steps: 5000\n")
     return file
+
+
+def store(folder, settings):
+    folder.mkdir()
+    (folder / FILE).write_text(degan.settings.dump(settings))
+    return folder
 
 
 def flat(settings):
@@ -56,7 +60,6 @@ def other_values(key, value):
         "optimiser.betas": [[0.5, 0.9]],
         "peers": [1, 2, {"relay": "rediss://a:1", "seats": ["a", "b"]}],
         "recipe": list(recipes.MODELS),
-        "recipe_version": [1, 3],
         "security.study": ["a"],
         "privacy.secure_sum": [3],
         "model.depth": [1],
@@ -120,7 +123,7 @@ def test_each_setting_changes_only_itself_and_its_documented_followers(tmp_path,
         (["mode.local_time_s=2", "mode.exchange=gradients"], "mode.exchange", "parameters"),
         (["discriminator_steps=2", "mode.exchange=gradients", "keep_local=[]"], "keep_local", "[discriminator]"),
         (["mode.lookahead_scale=0.5", "mode.exchange=parameters"], "mode.exchange", "gradients"),
-        (["recipe_exchange=none", "recipe_version=2"], "recipe_version", "3"),
+        (["recipe_exchange=none", "recipe=null"], "recipe", "photos"),
     ],
 )
 def test_a_conflict_of_two_given_values_names_both_keys_and_a_remedy_that_works(tmp_path, overrides, other, remedy):
@@ -196,7 +199,6 @@ def test_no_value_follows_the_planned_length_and_the_rates_follow_the_steps(tmp_
     )
     assert fitting.fitted_values(short) == fitting.fitted_values(long)
     assert short.optimiser.decay_after and short.optimiser.ema_ramp
-    assert recipe_lengths.length_warning(config.load(write(tmp_path, kind), [override, "run.steps=1000000"])) is None
 
 
 @pytest.mark.parametrize(
@@ -219,7 +221,6 @@ def test_rates_that_begin_higher_fall_sooner(tmp_path, overrides, steps):
         ("photos", ["optimiser.algorithm=adam"], "late_linear"),
         ("photos", [RAW], "late_linear"),
         ("photos", ["model.name=own"], "late_linear"),
-        ("photos", ["recipe_version=3"], "late_linear"),
         ("drawings", [], "late_linear"),
     ],
 )
@@ -227,11 +228,9 @@ def test_only_the_recipes_photos_with_soap_and_its_ema_have_no_final_decay(tmp_p
     assert config.load(write(tmp_path, kind), overrides).optimiser.schedule == schedule
 
 
-@pytest.mark.parametrize(("version", "split", "is_calibrated"), [(4, "iid", False), (4, "own", True), (3, "iid", True)])
-def test_drawings_keep_their_reconstruction_and_are_calibrated_only_at_unequal_sites(
-    tmp_path, version, split, is_calibrated
-):
-    overrides = [f"recipe_version={version}", f"data.split={{kind: {split}}}"]
+@pytest.mark.parametrize(("split", "is_calibrated"), [("iid", False), ("own", True)])
+def test_drawings_keep_their_reconstruction_and_are_calibrated_only_at_unequal_sites(tmp_path, split, is_calibrated):
+    overrides = [f"data.split={{kind: {split}}}"]
     settings = config.load(write(tmp_path, "drawings"), overrides)
     assert settings.class_statistics == is_calibrated
     assert settings.regularisation.reconstruction and not settings.regularisation.reconstruction_fades_after
@@ -254,7 +253,6 @@ def test_an_ema_that_the_user_gives_stays_constant(tmp_path):
         ("photos", [], ("shift",)),
         ("photos", ["regularisation.augment=[]"], ()),
         ("photos", ["regularisation.augment=[color]"], ("color",)),
-        ("photos", ["recipe_version=3"], ()),
         ("drawings", [], ()),
     ],
 )
@@ -291,13 +289,37 @@ def test_grey_photos_get_a_stronger_reconstruction(tmp_path, channels, weight):
     assert config.load(write(tmp_path), overrides).regularisation.reconstruction == weight
 
 
-def test_photos_with_raw_gradients_have_the_settings_of_the_measured_experiment(tmp_path):
-    found, measured = (
-        config.load(write(tmp_path, size=128), [RAW, "recipe_steps=1000", "recipe_version=3", "model.lean=true"]),
-        config.load("large", ["peers=4"]),
-    )
-    for name in ("model", "regularisation", "optimiser", "mode", "loss", "class_statistics", "keep_local"):
-        assert getattr(found, name) == getattr(measured, name)
+@pytest.mark.parametrize(("name", "size"), [("detail", 32), ("large", 128)])
+def test_a_bundled_experiment_trains_like_the_file_of_degan_new(tmp_path, name, size):
+    found, bundled = config.load(write(tmp_path, size=size), ["peers=1"]), config.load(name)
+    for block in ("model", "regularisation", "optimiser", "mode", "loss", "class_statistics", "keep_local"):
+        assert getattr(found, block) == getattr(bundled, block)
+
+
+def test_a_file_without_its_recipe_keeps_the_planned_length(tmp_path):
+    settings = config.load(write(tmp_path), ["recipe=null"])
+    assert settings.run.limits == TIMED and settings.optimiser.algorithm == "adam"
+
+
+def test_a_value_that_the_user_gave_or_edited_stays_in_a_stored_run(tmp_path):
+    given = store(tmp_path / "given", config.load(write(tmp_path), ["optimiser.generator_lr=0.0025"]))
+    fitted, edited = (store(tmp_path / name, config.load(write(tmp_path))) for name in ("fitted", "edited"))
+    (edited / FILE).write_text((edited / FILE).read_text().replace("generator_lr: 0.0025", "generator_lr: 0.007"))
+    rates = [config.load(run, ["peers=2"]).optimiser.generator_lr for run in (given, fitted, edited)]
+    assert rates == [0.0025, 0.0016, 0.007]
+
+
+def test_other_peers_are_fitted_again(tmp_path):
+    settings = config.load(write(tmp_path))
+    found = [degan.settings.changed(settings, peers=["redis://a"] * count) for count in (1, 2, 4)]
+    assert [one.optimiser.generator_lr for one in found] == [0.001, 0.0016, 0.0025]
+
+
+def test_the_line_at_the_start_has_the_fitted_values_and_claims_no_new_fit_at_a_resume(tmp_path):
+    settings = config.load(write(tmp_path), ["mode.slack=3", "data.batch_size=16"])
+    line = fitting.describe(settings)
+    assert "4 x 16" in line and "mode.parts=4" in line and "mode.slack" not in line
+    assert "4 x 16" not in fitting.describe(settings, is_resumed=True)
 
 
 def test_a_classifier_takes_the_file_and_is_told_of_its_exchange(tmp_path, caplog):

@@ -44,7 +44,7 @@ LEARNERS = [
     CLASSIFIER | {"classifier": {"name": "task", "adversarial": True}},
     CLASSIFIER | {"mode": {"name": "one_shot", "by": {"kind": "generators"}}},
 ]
-VALUES = (True, False, 2, 3, 0.25, 64, "x", ["x"], [3])
+VALUES = (True, False, 2, 3, 0.25, 64, "x", ["x"], [3], ["model.lean"])
 # The blocks without which a setting cannot change alone, beyond those of `plain`.
 NEEDS: dict[str, dict[str, Any]] = {
     "bus.share": {"mode": {"name": "partial_exchange", "route": "all_reduce"}},
@@ -61,10 +61,7 @@ NEEDS: dict[str, dict[str, Any]] = {
     "privacy.epsilon": {"model": {"name": "private"}, "privacy": {"epsilon": 3}},
     "privacy.secure_sum": {"privacy": {"secure_sum": 3}, "bus": {"begin_with": 4, "min_peers": 3}},
     "recipe": {"fitted": []},
-    **{
-        f"recipe_{key}": {"recipe": "photos", "recipe_version": 3, "fitted": []}
-        for key in ("exchange", "minutes", "steps")
-    },
+    **{f"recipe_{key}": {"recipe": "photos", "fitted": []} for key in ("exchange", "minutes", "steps")},
     "run.evaluate_only": CLASSIFIER | {"data": SITES, "run": {"steps": 1}},
 }
 # Inherited settings of which a mode refuses any other value.
@@ -145,6 +142,8 @@ def test_every_setting_is_compared_as_the_page_promises():
             named, expected = leaf.key, promised(path, before, after)
             if before.workers != after.workers:
                 named, expected = "peers", (True, True, False)
+            if path == "retired_settings":
+                named = "model.lean"
             said = refusals(before, after)
             if tuple(map(bool, said)) != expected or not all(named in text for text in said if text):
                 wrong[path] = f"expected refusals {expected}, found {said}"

@@ -184,7 +184,6 @@ TABLE = {
     "model[projected].noise": switch(False),
     "model[projected].fine_head": switch(False),
     "model[projected].self_modulation": switch(False),
-    "model[projected].lean": switch(False),
     "model[projected].two_stages": switch(False),
     "model[projected].min_width": whole(8, 1, 16384),
     "model[projected].depth": Row(1, (1, 2), (0, 3, "two", None)),
@@ -245,8 +244,8 @@ TABLE = {
     "mode[federated].sign": words("divergent_less", "divergent_less", "as_released"),
     "mode[federated].optimiser_state": words("keep", "keep", "reset", "average"),
     "mode[federated].quorum": real(0.5, *SHARE),
-    "mode[federated].deadline.floor_s": real(10.0, (TINY, 300.0), (0.0, -TINY, above(300.0))),
-    "mode[federated].deadline.ceiling_s": real(300.0, (10.0, 1e7), (below(10.0), above(1e7))),
+    "mode[federated].deadline.floor_s": real(10.0, *SECONDS),
+    "mode[federated].deadline.ceiling_s": Row(None, (None, 10.0, 300.0, 1e7), (below(10.0), above(1e7), "x")),
     # Its other values are for algorithms that count the steps.
     "mode[federated].local_time_s": Row(None, (None, 5.0), (0.0, "x")),
     "mode[federated].codec": words("raw", "raw", "float16", "bfloat16").but((), ("int8", "topk", "sign")),
@@ -262,8 +261,8 @@ TABLE = {
     "mode[multi_discriminator].swap_optimiser": switch(True),
     "mode[multi_discriminator].state_every": whole(100, 1),
     "mode[multi_discriminator].quorum": real(0.5, *SHARE),
-    "mode[multi_discriminator].deadline.floor_s": real(10.0, (TINY, 300.0), (0.0, -TINY, above(300.0))),
-    "mode[multi_discriminator].deadline.ceiling_s": real(300.0, (10.0, 1e7), (below(10.0), above(1e7))),
+    "mode[multi_discriminator].deadline.floor_s": real(10.0, *SECONDS),
+    "mode[multi_discriminator].deadline.ceiling_s": Row(None, (None, 10.0, 300.0, 1e7), (below(10.0), above(1e7), "x")),
     "mode[multi_discriminator].codec": words("float16", "raw", "float16", "bfloat16", "int8").but((), ("topk", "sign")),
     "mode[multi_discriminator].feedback_codec": words("float16", "raw", "float16", "bfloat16", "int8").but(
         (), ("topk",)
@@ -344,7 +343,7 @@ TABLE = {
     "mode[one_shot].codec": words("float16", "raw", "float16", "int8").but((), ("bfloat16", "topk")),
     "mode[one_shot].share_histograms": switch(True),
     "mode[one_shot].quorum": real(0.5, *SHARE),
-    "mode[one_shot].deadline_s": real(3600.0, *SECONDS),
+    "mode[one_shot].deadline_s": Row(None, (None, TINY, 3600.0, 1e7), (0.0, -TINY, above(1e7), "x")),
     "mode[one_shot].cooperate": switch(False),
     "mode[one_shot].generator": words("mlp", "mlp", "dcgan"),
     "mode[one_shot].by[inversion].preset": words("custom", "custom", "paper", "small"),

@@ -25,7 +25,6 @@ PROJECTED = {"name": "projected", "features": RANDOM, "latent": 4, "width": 2, "
 # The recipe for photos, in which everything has begun to change after two steps.
 RECIPE = {
     "recipe": "photos",
-    "recipe_version": 4,
     "conditional": True,
     "model": PROJECTED | {"class_gain": 10, "class_gain_fades_after": 1},
     "optimiser.decay_after": 2,

@@ -34,7 +34,7 @@ SMALL = {
     "optimiser.decay_after": 10,
 }
 SOAP = {"optimiser.algorithm": "soap", "optimiser.refresh_delay": 3}
-RECIPE = {"recipe_version": 4, "mode.name": "local", "regularisation.warm_start": 7, "optimiser.decay_after": 2}
+RECIPE = {"mode.name": "local", "regularisation.warm_start": 7, "optimiser.decay_after": 2}
 RECIPE |= {"regularisation.reconstruction_fades_after": 3}
 PHOTOS = RECIPE | {"recipe": "photos"}
 PHOTOS["model"] = {"name": "projected", "features": RANDOM, "latent": 4, "width": 2, "min_width": 2, "head_width": 2}

@@ -11,10 +11,9 @@ from safetensors.torch import load_file
 
 import config
 import degan
-from degan.compat import recipe_search
 from degan.data.base import Batch
 from degan.errors import SettingsError
-from degan.settings import dotted
+from degan.settings import dotted, recipes
 from degan.settings.schema.models import Optimiser
 from degan.trained import export_formats
 from degan.training import build, schedule
@@ -24,7 +23,7 @@ from tests.support.pictures import make
 from tests.support.pretrained import RANDOM, random_resnet
 
 MODEL = {"name": "projected", "features": RANDOM, "latent": 4, "width": 2, "min_width": 2, "head_width": 2}
-MODEL |= {"noise": True, "fine_head": True, "lean": True, "two_stages": True}
+MODEL |= {"noise": True, "fine_head": True, "two_stages": True}
 BLOCKS = {"name": "s", "data": {"name": "digits"}, "loss": "hinge", "optimiser": {"betas": [0, 0.99]}}
 
 
@@ -165,8 +164,9 @@ def test_small_images_and_modes_that_send_whole_images_are_refused(more):
         pair_of(**more)
 
 
+PARTITIONED = recipes.EXCHANGES["gradient_parts"] | recipes.ALTERNATING | {"mode.lookahead_scale": 0.71}
 RUNS = {
-    "partitioned": {"mode.name": "partial_exchange", "conditional": True} | recipe_search.partitioned_gradients(2),
+    "partitioned": {"mode.name": "partial_exchange", "conditional": True} | PARTITIONED,
     # Each site misses rounds, so its own count of batches would give the wrong stage.
     "federated": {"mode.name": "federated", "mode.local_steps": 1, "mode.fraction": 0.5},
     "gossip": {"mode.name": "gossip"},

@@ -40,7 +40,7 @@ class Asked:
             workers=3,
             resume=False,
             isolated=True,
-            experiment=SimpleNamespace(is_script=False, recipe_version=1),
+            experiment=SimpleNamespace(is_script=False, recipe=None),
             groups=[[0], [1], [2]],
             commands=SimpleNamespace(worker=["worker"]),
             code_args=[],

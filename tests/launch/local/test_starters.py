@@ -89,14 +89,16 @@ def test_a_fork_server_that_fails_after_the_preparation_tells_why(tmp_path, line
         starter.close()
 
 
-@pytest.mark.parametrize(("version", "peers", "threads"), [(3, 8, "2"), (3, 32, "1"), (3, 1, None), (2, 2, "1")])
-def test_only_the_workers_of_the_current_recipe_divide_the_cores(monkeypatch, tmp_path, version, peers, threads):
+@pytest.mark.parametrize(
+    ("recipe", "peers", "threads"), [("photos", 8, "2"), ("photos", 32, "1"), ("photos", 1, None), ("null", 2, "1")]
+)
+def test_only_the_workers_of_a_recipe_divide_the_cores(monkeypatch, tmp_path, recipe, peers, threads):
     started = []
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     monkeypatch.setattr("launch.local.starters.usable_cores", lambda: 16)
     monkeypatch.setattr("launch.processes.start", lambda *words, **named: started.append(named) or mock.Mock())
     monkeypatch.setattr("launch.processes.stop", lambda *words: [])
-    settings = config.load("detail", [f"recipe_version={version}", f"peers={peers}"])
+    settings = config.load("detail", [f"recipe={recipe}", f"peers={peers}"])
     starter = ForkStarter(mock.Mock(experiment=settings, commands=Commands(), code_args=[]))
     with tempfile.TemporaryFile() as output:
         starter.prepare(tmp_path, output, output)

@@ -55,8 +55,8 @@ from peers.wording import names
 
 BOARD = "bundle"
 RECORD_FILE = "exchange.json"
-# At this value, the deadline counts from the latest step of a missing worker.
-DEFAULT_DEADLINE_S = AtTheEnd().deadline_s
+# Without `mode.deadline_s`, how long a student waits after the latest step of a missing worker.
+STALL_TIMEOUT_S = 3600.0
 POLL_S = 0.5
 # The number of samples from which the mean and standard deviation of the images are estimated.
 STATISTICS_SAMPLES = 1000
@@ -263,16 +263,17 @@ class Bundles:
             activity.current().note_waiting(now - started_s)
             arrived = workers - len(missing)
             latest = {peer: lease.step for peer, lease in leases.items()}
-            if self._mode.deadline_s == DEFAULT_DEADLINE_S and not latest.items() <= steps.items():
+            if self._mode.deadline_s is None and not latest.items() <= steps.items():
                 trained_s = now
             steps |= latest
-            is_overdue = now - trained_s >= self._mode.deadline_s
+            timeout_s = self._mode.deadline_s or STALL_TIMEOUT_S
+            is_overdue = now - trained_s >= timeout_s
             are_gone = all(now - gone_since.get(peer, now) > lease_s for peer in missing)
             if (is_overdue or are_gone) and arrived >= quorum:
                 break
             if is_overdue:
                 raise UsageError(
-                    f"{arrived} of {workers} bundles arrived within {self._mode.deadline_s:g} s "
+                    f"{arrived} of {workers} bundles arrived within {timeout_s:g} s "
                     f"(mode.deadline_s), and mode.quorum requires {quorum}; worker {names(missing)} is missing. "
                     "Raise the deadline, or lower the quorum"
                 )

@@ -85,4 +85,4 @@ def deadline_of(settings: Experiment) -> float:
     """The seconds from the start of a round to its deadline; infinite if rounds wait for every live worker."""
     deadline = as_round_settings(settings.mode).deadline
     training_s = optional_settings(settings.mode).local_time_s or 0.0
-    return deadline.ceiling_s + training_s if deadline.is_set else math.inf
+    return deadline.limit_s + training_s if deadline.is_set else math.inf

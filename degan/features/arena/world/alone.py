@@ -88,7 +88,7 @@ class BundleWorker(LeaderlessWorker):
         world.clock.wake(worker.listeners)
 
         deadline_s = world.settings.mode_as(AtTheEnd).deadline_s
-        until_s = math.inf if deadline_s == AtTheEnd().deadline_s else world.clock.now_s + deadline_s
+        until_s = math.inf if deadline_s is None else world.clock.now_s + deadline_s
         senders = []
         for peer in world.workers:
             if peer.number not in bundles.vectors and until_s < math.inf:

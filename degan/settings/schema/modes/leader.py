@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from degan.errors import SettingsError
 from degan.settings.schema.base import Natural, Positive, Seconds, Settings, Share
 
@@ -20,14 +22,18 @@ class Deadline(Settings, frozen=True):
 
     floor_s: Seconds = 10.0
     """With a deadline, the shortest wait after the leader's own training."""
-    ceiling_s: Seconds = 300.0
-    """At its default, a round waits for every live worker. Any other value is the deadline, from the start of a round.
-    The training time is added to it, and it is extended while most workers are still transferring."""
+    ceiling_s: Seconds | None = None
+    """The deadline, from the start of a round. The training time is added to it, and it is extended while most workers
+    are still transferring. `null`: a round waits for every live worker."""
+
+    @property
+    def limit_s(self) -> float:
+        """`ceiling_s`, or infinity without one."""
+        return math.inf if self.ceiling_s is None else self.ceiling_s
 
     @property
     def is_set(self) -> bool:
-        # The default is a number because it is in the digests of stored runs.
-        return self.ceiling_s != Deadline().ceiling_s and self.ceiling_s < MAX_PASS_S
+        return self.limit_s < MAX_PASS_S
 
 
 def check_leaders(leaders: Leaders, leader_trains: bool, deadline: Deadline, workers: int) -> None:
@@ -46,5 +52,5 @@ def check_leaders(leaders: Leaders, leader_trains: bool, deadline: Deadline, wor
             raise SettingsError("mode.leaders: name at least one worker, and each only once")
     if not leader_trains and workers == 1:
         raise SettingsError("mode.leader_trains: the only worker leads, so nobody would train; use more workers")
-    if deadline.floor_s > deadline.ceiling_s:
+    if deadline.floor_s > deadline.limit_s:
         raise SettingsError("mode.deadline: floor_s is above ceiling_s; lower it, or raise ceiling_s")

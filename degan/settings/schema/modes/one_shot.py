@@ -136,9 +136,8 @@ class AtTheEnd(ModeSettings, frozen=True, tag="at_the_end"):
     """Whether a bundle has the number of its worker's samples of each class. Otherwise it has only the classes."""
     quorum: Share = 0.5
     """At the deadline, a student begins with the bundles of this share of the workers."""
-    deadline_s: Seconds = 3600.0
-    """How long a student waits for the bundles of all. At its default, the time counts from the latest step of a
-    worker that is still training."""
+    deadline_s: Seconds | None = None
+    """How long a student waits for the bundles of all. `null`: until no missing worker has taken a step for an hour."""
 
     @property
     def has_generators(self) -> bool:

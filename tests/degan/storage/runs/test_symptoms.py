@@ -5,9 +5,8 @@ from pathlib import Path
 import pytest
 
 import config
-from degan.reports.assessment import assess_run
 from degan.storage.runs import symptoms
-from degan.storage.runs.folder import Run, read_run
+from degan.storage.runs.folder import read_run
 from degan.storage.runs.records import Records, WorkerRecord
 
 UNEVEN = "data.split.kind=dirichlet"
@@ -107,19 +106,6 @@ def test_one_picture_for_each_class_is_a_collapse(steps, variety, count):
 
 @pytest.mark.parametrize("gain", [1, 10])
 def test_a_collapse_names_a_high_class_gain(gain):
-    settings = config.load("detail", [f"model.class_gain={gain}"])
+    settings = config.load("detail", [f"model.class_gain={gain}", "model.class_gain_fades_after=0"])
     (symptom,) = symptoms.detect(records_of(values={"variety300_dinov2": 0.4}), settings)
     assert ("model.class_gain" in symptom.sentence) == (gain > 1)
-
-
-@pytest.mark.parametrize(
-    ("planned", "steps", "batches", "count"),
-    [(1000, 5990, 1, 0), (1000, 6000, 1, 1), (1000, 600, 10, 1), (3000, 6000, 1, 0), (3000, 2000, 10, 1)],
-)
-def test_a_run_outlasts_its_plan_by_its_batches_whatever_its_limit(tmp_path, planned, steps, batches, count):
-    recipe = {"recipe": "photos", "recipe_version": 3, "recipe_steps": planned, "conditional": True}
-    data = {"name": "digits", "batch_size": 16}
-    blocks = {"name": "a", "peers": 1, "data": data, "model": {"name": "projected"}, "run": {"epochs": 500}}
-    run = Run(records_of(steps, batches=batches).workers, folder=tmp_path, experiment=config.build(blocks | recipe))
-    assert [symptom.what for symptom in symptoms.detect(run, run.experiment)] == [symptoms.OUTLASTED] * count
-    assert assess_run(run).tone != "bad", "only the metrics tell whether the run has got worse"

@@ -1,0 +1,135 @@
+"""Converts the settings that earlier releases stored, and gives a user's older file its upgrade step.
+
+Runs, sweeps and invitations store resolved settings, so no recipe of an earlier release is needed to read them. Those
+without `settings_format` differ from today's in three ways:
+
+| stored | today |
+| --- | --- |
+| `recipe_version` | dropped; the values that it gave are stored beside it |
+| `model.lean` | dropped; `retired_settings` records that it was true |
+| `mode.deadline.ceiling_s: 300`, `mode.deadline_s: 3600` | null, which these defaults stood for |
+
+Checkpoints, reports and ledgers hold the agreed settings, or hashes of them. A hash cannot be converted, so
+`as_digested` spells the agreed settings as these records have them.
+"""
+
+import copy
+from collections.abc import Iterator
+from typing import Any
+
+from degan.errors import SettingsError
+
+type Blocks = dict[str, Any]
+
+FORMAT_KEY, FORMAT = "settings_format", 2
+RETIRED_KEY, LEAN = "retired_settings", "model.lean"
+# The files of degan 0.8 name today's recipes by this version.
+VERSION_KEY, VERSION = "recipe_version", 4
+CEILING, END_DEADLINE = "mode.deadline.ceiling_s", "mode.deadline_s"
+# The numbers that stood for null.
+NULL_NUMBERS = {CEILING: 300.0, END_DEADLINE: 3600.0}
+# Every release has stored all of these, and no file that is written by hand lists them all.
+ALWAYS_STORED = {
+    "bus": {"lease_s", "replay_bytes", "unbounded_backlog", "finish_timeout_s", "stall_timeout_s", "norm_gate"},
+    "run": {"evaluate_every", "snapshot_every", "checkpoint_every", "keep_checkpoints"},
+}
+
+
+def migrate(data: Blocks, is_start: bool) -> Blocks:
+    """The blocks of an experiment in today's form.
+
+    Args:
+        is_start: false if they are only read, as an export's are, which has only the settings of its networks.
+
+    Raises:
+        SettingsError: a user's file needs an upgrade.
+    """
+    if FORMAT_KEY not in data and _is_resolved(data):
+        data = _from_format_1(data)
+    elif not is_start:
+        data = _without_lean(data)
+    _refuse_older_file(data)
+    return {key: value for key, value in data.items() if key != VERSION_KEY}
+
+
+def _is_resolved(data: Blocks) -> bool:
+    if data.get("fitted") is not None:
+        return True
+    return all(keys <= _block(data, name).keys() for name, keys in ALWAYS_STORED.items())
+
+
+def _from_format_1(data: Blocks) -> Blocks:
+    data = copy.deepcopy(_without_lean(data))
+    data.pop(VERSION_KEY, None)
+    for block, name, number in _deadlines(data):
+        if block[name] == number:
+            block[name] = None
+    return data | {FORMAT_KEY: FORMAT}
+
+
+def _without_lean(data: Blocks) -> Blocks:
+    model = dict(_block(data, "model"))
+    if "lean" not in model:
+        return data
+    if model.pop("lean"):
+        data = data | {RETIRED_KEY: [LEAN]}
+    return data | {"model": model}
+
+
+def _refuse_older_file(data: Blocks) -> None:
+    keys = []
+    if data.get(VERSION_KEY, VERSION) != VERSION:
+        keys.append(VERSION_KEY)
+    if "lean" in _block(data, "model"):
+        keys.append(LEAN)
+    if keys:
+        raise SettingsError(
+            f"{' and '.join(keys)}: only for earlier recipes, which no longer exist; remove this, and a resumed run "
+            "keeps its values, or write a new file with degan new"
+        )
+
+
+def as_digested(agreed: dict[str, Any]) -> dict[str, Any]:
+    """Agreed settings, by dotted key, as checkpoints, digests and the sites of degan 0.8 spell them."""
+    digested = dict(agreed)
+    if digested.pop(RETIRED_KEY, None):
+        digested[LEAN] = True
+
+    mode = {key.split(".")[1] for key in agreed if key.startswith("mode.")}
+    key = END_DEADLINE if _exchanges_at_end(mode) else CEILING
+    if key in agreed and agreed[key] is None:
+        digested[key] = NULL_NUMBERS[key]
+    elif agreed.get(key) == NULL_NUMBERS[key]:
+        digested[f"{key} (given)"] = True
+    return digested
+
+
+def as_sent(data: Blocks) -> Blocks:
+    """Resolved settings in the form that the sites of degan 0.8 read, if that form can express them."""
+    if any(block[name] == number for block, name, number in _deadlines(data)):
+        return data | {FORMAT_KEY: FORMAT}
+
+    data = copy.deepcopy(data)
+    for block, name, number in _deadlines(data):
+        if block[name] is None:
+            block[name] = number
+    return data
+
+
+def _deadlines(data: Blocks) -> Iterator[tuple[Blocks, str, float]]:
+    """The block and the name of each deadline that the settings have, and the number that stood for its null."""
+    mode = _block(data, "mode")
+    if "ceiling_s" in _block(mode, "deadline"):
+        yield mode["deadline"], "ceiling_s", NULL_NUMBERS[CEILING]
+    if _exchanges_at_end(set(mode)):
+        yield mode, "deadline_s", NULL_NUMBERS[END_DEADLINE]
+
+
+def _exchanges_at_end(mode_keys: set[str]) -> bool:
+    """A custom algorithm of another kind may have its own `deadline_s`."""
+    return {"deadline_s", "quorum", "share_histograms"} <= mode_keys and "leaders" not in mode_keys
+
+
+def _block(data: Blocks, name: str) -> Blocks:
+    block = data.get(name)
+    return block if isinstance(block, dict) else {}

@@ -1,0 +1,123 @@
+name: a
+seed: 1
+peers: 4
+connect_timeout_s: 30.0
+device: auto
+recipe: drawings
+recipe_version: 3
+recipe_exchange: update_parts
+recipe_minutes: 8.0
+recipe_steps: 5000
+fitted: [class_statistics, keep_local, loss, mode.batches, mode.codec, mode.exchange,
+  mode.fraction, mode.local_steps, mode.lookahead_scale, mode.own, mode.own_classes,
+  mode.parts, mode.slack, mode.updates, model.class_gain, model.depth, model.fine_head,
+  model.min_width, model.noise, model.scales, model.self_modulation, model.two_stages,
+  model.width, optimiser.algorithm, optimiser.betas, optimiser.discriminator_lr, optimiser.ema_decay,
+  optimiser.generator_lr, optimiser.schedule, regularisation.reconstruction, regularisation.spectral_norm,
+  regularisation.warm_start, run.minutes, run.steps]
+data:
+  name: mnist
+  root: null
+  download: false
+  split: {kind: iid}
+  batch_size: 32
+  flip: false
+  num_workers: null
+  prefetch_factor: null
+  classes: []
+  channels: null
+  size: null
+  window: null
+  plane: null
+  extra_images: []
+  exclude: []
+  skip_unreadable: false
+  archives: null
+  zip_encoding: null
+  masks: null
+  part_folders: null
+  label_file: null
+  file_column: null
+  label_column: null
+  part_column: null
+  group_by: null
+  label_map: {}
+  validation: 0.0
+  folds: null
+  fold: null
+  earlier_runs: []
+model: {name: dcgan, latent: 64, width: 16, image_size: 32}
+conditional: true
+class_statistics: true
+keep_local: [discriminator]
+init_from: null
+loss: hinge
+discriminator_steps: 1
+regularisation:
+  r1_gamma: 0.0
+  r1_every: 0
+  gradient_penalty: 10.0
+  weight_clip: 0.0
+  spectral_norm: true
+  augment: []
+  reconstruction: 14.0
+  warm_start: 100
+optimiser:
+  algorithm: adam
+  lr: 0.001
+  generator_lr: 0.003
+  discriminator_lr: 0.003
+  betas: [0.0, 0.9]
+  ema_decay: 0.99
+  schedule: null
+  warm_up: 0
+  clip: 0.0
+  mixed_precision: false
+  accumulate: 1
+  weight_decay: null
+  momentum: 0.0
+  lr_scale: 1.0
+mode: {name: partial_exchange, parts: 4, slack: 2, codec: sign, topk_fraction: 0.01,
+  rounding: nearest, exchange: parameters, own: immediate, reduce: mean, byzantine: 1,
+  updates: alternating, route: direct, local_time_s: null, lookahead_scale: 1.0}
+bus: {lease_s: 30.0, replay_bytes: null, unbounded_backlog: 64, finish_timeout_s: 60.0,
+  keep_result_h: 72.0, stall_timeout_s: 600.0, begin_with: null, min_peers: 0, on_isolation: stop,
+  norm_gate: 10.0, offences: 10, threads: null, share: 1.0, max_workers: null, divergence_limit: 30.0}
+security: {folder: null, study: null, inputs: null}
+privacy:
+  secure_sum: null
+  change_range: 8.0
+  value_range: 1073741824.0
+  identities: []
+  epsilon: null
+  delta: 1.0e-05
+  budget: null
+  colluders: null
+  tick_s: 0.2
+run:
+  steps: 1000000000
+  minutes: 8.0
+  epochs: null
+  target: null
+  log_every: 10
+  log: []
+  evaluate_every: 500
+  evaluate_samples: null
+  evaluate_batch_size: null
+  metrics: []
+  snapshot_every: 500
+  measure_snapshots: false
+  checkpoint_every: null
+  keep_checkpoints: 3
+  keep_best: true
+  patience: null
+  record: false
+  baseline: false
+  personal: false
+  share_verdict: false
+  share_curves: false
+  share_classes: false
+  test_sites: []
+  evaluate_only: false
+  cross_test: false
+  share_lone_model: true
