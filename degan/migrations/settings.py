@@ -72,7 +72,7 @@ def _without_lean(data: Blocks) -> Blocks:
     if "lean" not in model:
         return data
     if model.pop("lean"):
-        data = data | {RETIRED_KEY: [LEAN]}
+        data = data | {RETIRED_KEY: ["lean"]}
     return data | {"model": model}
 
 

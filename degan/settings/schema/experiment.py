@@ -98,7 +98,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
     """The settings whose values came from `recipe`. degan writes this list into a run's settings."""
     settings_format: Private[Literal[2]] = 2
     """The format of a run's stored settings. degan writes it."""
-    retired_settings: Added[tuple[Literal["model.lean"], ...]] = ()
+    retired_settings: Added[tuple[Literal["lean"], ...]] = ()
     """Removed settings that a stored run's checkpoints and digests still name. degan writes this list."""
     data: Data
     model: AnyModel | None = None

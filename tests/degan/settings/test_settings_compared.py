@@ -44,7 +44,7 @@ LEARNERS = [
     CLASSIFIER | {"classifier": {"name": "task", "adversarial": True}},
     CLASSIFIER | {"mode": {"name": "one_shot", "by": {"kind": "generators"}}},
 ]
-VALUES = (True, False, 2, 3, 0.25, 64, "x", ["x"], [3], ["model.lean"])
+VALUES = (True, False, 2, 3, 0.25, 64, "x", ["x"], [3], ["lean"])
 # The blocks without which a setting cannot change alone, beyond those of `plain`.
 NEEDS: dict[str, dict[str, Any]] = {
     "bus.share": {"mode": {"name": "partial_exchange", "route": "all_reduce"}},

@@ -165,6 +165,7 @@ def test_small_images_and_modes_that_send_whole_images_are_refused(more):
 
 
 PARTITIONED = recipes.EXCHANGES["gradient_parts"] | recipes.ALTERNATING | {"mode.lookahead_scale": 0.71}
+PARTITIONED |= recipes.SEVERAL_WORKERS["photos"]
 RUNS = {
     "partitioned": {"mode.name": "partial_exchange", "conditional": True} | PARTITIONED,
     # Each site misses rounds, so its own count of batches would give the wrong stage.
