@@ -4,6 +4,7 @@ peers: 8
 connect_timeout_s: 30.0
 device: auto
 capture: auto
+settings_format: 2
 data:
   name: mnist
   root: /data

@@ -16,6 +16,7 @@ stringData:
     connect_timeout_s: 3600.0
     device: auto
     capture: auto
+    settings_format: 2
     data:
       name: mnist
       root: /data
@@ -240,7 +241,7 @@ spec:
             - |
               # The pod is asked to end, as when its node is drained. With 0 the Job would start no other in its place.
               trap 'asked=143; kill -TERM $!' TERM
-              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/eight-9231bb2b --resume latest & wait $!
+              python -m degan.worker --config /etc/degan/experiment.yaml --out /runs/eight-f929ac2d --resume latest & wait $!
               code=$?
               if [ $asked ]; then wait $!; fi
               # The others still read the worker's last messages from the Redis of this pod.

@@ -23,7 +23,7 @@ from degan.storage.runs.initial_weights import locate
 from degan.storage.runs.lines import read_object
 
 # These change how the networks train, and not which weights fit.
-_FREE = ("class_gain", "class_gain_fades_after", "lean")
+_FREE = ("class_gain", "class_gain_fades_after")
 # What says which images a run reads.
 _DATA_KEYS = (
     *("root", "download", "classes", "channels", "window", "plane", "extra_images", "label_map", "train_on_all"),

@@ -51,7 +51,6 @@ COMMENTS = {
     "connect_timeout_s": "how long a worker waits for Redis and its peers at the start",
     "device": "auto, cpu, cuda, cuda:1 or mps; auto uses a CUDA GPU if there is one",
     "recipe": "the tuned settings that fill in what this file leaves out",
-    "recipe_version": "`degan --docs recipes` has this version's settings",
     "recipe_exchange": "what several workers send; `degan --docs recipes` has the choices",
     "recipe_minutes": "the clock ends the run, unless you give run.steps, run.minutes or run.epochs",
     "recipe_steps": "the length where the clock cannot end the run",

@@ -223,13 +223,10 @@ def _identify(
     checkpoint = None if arguments.resume in (None, "latest") else Path(arguments.resume)
     settings = extension.extend(out, settings, arguments.minutes, console.log, checkpoint)
     if settings.recipe:
-        from degan.compat import recipe_lengths
         from degan.settings import exchange_wording, fitting
 
         console.note(fitting.describe(settings, bool(arguments.resume)))
         console.log(exchange_wording.describe(settings))
-        if warning := recipe_lengths.length_warning(settings):
-            console.warn(warning)
     return settings, number, out
 
 

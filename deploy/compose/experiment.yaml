@@ -6,6 +6,7 @@ peers: ['rediss://redis-0:6379', 'rediss://redis-1:6379', 'rediss://redis-2:6379
 connect_timeout_s: 30.0
 device: auto
 capture: auto
+settings_format: 2
 data:
   name: mnist
   root: /data

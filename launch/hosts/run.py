@@ -92,9 +92,7 @@ def command(
     if is_dry:
         if not resume:
             lock.check_free(folder)
-        plan = planned()
-        local.warn_of_length(log, plan.experiment)
-        log.show("\n".join(_dry_lines(plan)))
+        log.show("\n".join(_dry_lines(planned())))
         return 0
     if resume and lock.is_held(folder) and places.read(folder):
         _take_over(planned())

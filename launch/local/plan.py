@@ -21,7 +21,6 @@ from degan.features.script import launching
 from degan.settings import Experiment, code_option, extending, newcomers, script
 from degan.settings.extending import LIMITS
 from degan.settings.forks import may_fork_change, why_no_fork
-from degan.settings.schema.experiment import FIRST_TABLE_VERSION
 from degan.storage.runs import lock
 from degan.storage.runs.folder import CODE, METRICS, SETTINGS, STATS, worker_folders
 from degan.storage.runs.next_command import fork_command
@@ -155,8 +154,8 @@ class LocalPlan:
 def needs_of(settings: Experiment) -> WorkerNeeds:
     if settings.is_script:
         return launching.needs(settings)
-    # The number of threads changes the rounding, so files that were not planned for all cores keep their one.
-    return WorkerNeeds(shares_cores=settings.places if settings.recipe_version >= FIRST_TABLE_VERSION else 0)
+    # The number of threads changes the rounding, so only a recipe, which was planned for all cores, has several.
+    return WorkerNeeds(shares_cores=settings.places if settings.recipe else 0)
 
 
 def load_experiment(

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import IO, Any
 
 import degan.settings
-from degan.compat import recipe_lengths
 from degan.errors import UsageError, os_errors
 from degan.features.script.files import summary
 from degan.reports.headline import headline
@@ -53,7 +52,6 @@ def command(
             warn_ignored(what, "degan local starts its own Redis servers", "use degan worker for yours", log)
     if is_dry:
         plan = dataclasses.replace(plan, experiment=extension.extend(plan.out, plan.experiment, plan.minutes, log.show))
-        warn_of_length(log, plan.experiment)
         check_data(plan.experiment, plan.code, plan.commands, log, plan.out if plan.resume else None)
         log.show(
             "\n".join([format_plan(plan.tasks), *(place(plan.out, plan.experiment).lines() if plan.resume else ())])
@@ -158,17 +156,11 @@ def _start(
     log_start(log, plan.experiment, plan.resume, folder.path)
 
 
-def warn_of_length(log: Log, settings: Experiment) -> None:
-    if warning := recipe_lengths.length_warning(settings):
-        log.warn(warning)
-
-
 def log_start(log: Log, settings: Experiment, resume: bool, folder: Path) -> None:
     workers = settings.places
     if settings.recipe:
         log.note(fitting.describe(settings, resume))
         log.log(exchange_wording.describe(settings))
-        warn_of_length(log, settings)
     if resume and settings.init_from:
         log.log("the run continues from its own checkpoints; init_from gave only its initial weights")
     verb = "resume" if resume else "start"

@@ -40,7 +40,6 @@ MODES = {
     "recipe": (
         "smoke",
         "recipe=photos",
-        "recipe_version=3",
         "mode={name: partial_exchange}",
         "discriminator_steps=2",
         "data.flip=true",

@@ -357,7 +357,7 @@ def test_a_plan_from_a_run_has_its_networks(here, tmp_path, model):
     run = earlier_run(tmp_path / "first", **model)
     assert main(["new", "--from", run, "--root", str(tmp_path), "--minutes", "600"]) == 0
     found, earlier = config.load(FILE), config.load(run)
-    keys = ("lean", "class_gain", "class_gain_fades_after") if model["name"] == "projected" else ()
+    keys = ("class_gain", "class_gain_fades_after") if model["name"] == "projected" else ()
     free = {key: getattr(earlier.model, key) for key in keys}
     assert replace(found.model, **free) == earlier.model and found.init_from == run
     assert (found.data.root, found.data.exclude, found.data.channels) == (str(tmp_path), (), 3)

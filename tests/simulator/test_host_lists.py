@@ -46,7 +46,6 @@ FILE = {
     "device": "cpu",
     "connect_timeout_s": 60,
     "recipe": "photos",
-    "recipe_version": 3,
     "recipe_exchange": "update_parts",
     "data": {"name": "gaussian-ring", "split": {"kind": "iid"}, "batch_size": 4, "validation": 0.1},
     "model": {"name": "mlp", "latent": 2, "hidden": 4},

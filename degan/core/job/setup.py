@@ -417,8 +417,7 @@ class Setup(Workload):
 
 def check_classes(settings: Experiment, source: Source, parts: Sequence[np.ndarray]) -> None:
     """Refuse a class that no worker holds, in a run whose result is a generator of all classes. Raises DataError."""
-    # Until version 3, the recipe for drawings tracked the classes on every split.
-    is_drawing_recipe = settings.conditional and settings.recipe == "drawings" and settings.recipe_version > 3
+    is_drawing_recipe = settings.conditional and settings.recipe == "drawings"
     needs_all = settings.tracks_classes or is_drawing_recipe or "utility" in settings.run.metrics
     if settings.splits_one_dataset and needs_all:
         check_all_held(class_counts(source.labels, parts, len(source.classes)), source.classes)

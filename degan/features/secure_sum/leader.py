@@ -30,6 +30,9 @@ from degan.features.secure_sum.sites import NOISE, Sites
 from peers.rounds.rounds import AwaitedAnswers
 from peers.types import PeerMessage
 
+# Without a deadline, how long a live site may take to send its seed.
+GRACE_S = 300.0
+
 
 class SecureLeader(Leader):
     """The leader's side of a secure round; main thread only."""
@@ -44,7 +47,7 @@ class SecureLeader(Leader):
         self._min_sites = sites.keyring.least
         self._cards: dict[int, Card] = {}
         # How long to wait for a live site that the round cannot do without.
-        self._grace_s = self._mode.deadline.ceiling_s + 2 * self._link.settings.bus.lease_s
+        self._grace_s = (self._mode.deadline.ceiling_s or GRACE_S) + 2 * self._link.settings.bus.lease_s
 
     def meet(self, incarnations: Mapping[int, str]) -> None:
         self._sites.cards(incarnations)

@@ -369,7 +369,7 @@ def test_parameters_without_a_bound_have_a_fixed_number_of_parts(write):
         (["mode.leaders=5"], "mode.leaders: 5 leaders, but there are only 4 workers"),
         (["mode.leaders=[1, 1]"], "mode.leaders: name at least one worker, and each only once"),
         (["mode.leaders=[]"], "mode.leaders: name at least one worker"),
-        (["mode.deadline.floor_s=500"], "mode.deadline: floor_s is above ceiling_s"),
+        (["mode.deadline.floor_s=500", "mode.deadline.ceiling_s=300"], "mode.deadline: floor_s is above ceiling_s"),
         (["peers=1", "mode.leader_trains=false"], "mode.leader_trains: the only worker leads"),
         (["mode.codec=topk"], "mode.codec: unknown value 'topk'"),
         (["peers=1", "mode.name=multi_discriminator", "mode.swap_every=1"], "mode.swap_every: one worker has nobody"),

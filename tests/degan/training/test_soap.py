@@ -164,7 +164,7 @@ def test_the_refresh_follows_its_settings():
 
 @pytest.mark.parametrize(("every", "delay"), [(1, 0), (5, 4), (40, 5)])
 def test_the_recipes_delay_gives_way_to_a_short_interval(every, delay):
-    recipe = "recipe=photos", "recipe_version=4", "mode={name: local}", f"optimiser.refresh_every={every}"
+    recipe = "recipe=photos", "mode={name: local}", f"optimiser.refresh_every={every}"
     assert config.load("smoke", recipe).optimiser.refresh_delay == delay
 
 

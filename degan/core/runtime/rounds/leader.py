@@ -250,7 +250,7 @@ class Leader:
         every = self._link.settings.run.evaluate_every
         if not every or (step - 1) % every:
             return 0.0
-        return min(self._mode.deadline.ceiling_s, MAX_EVALUATION_RATIO * (began_s - self._state.paused_at_s))
+        return min(self._mode.deadline.limit_s, MAX_EVALUATION_RATIO * (began_s - self._state.paused_at_s))
 
     def _is_deserted(self) -> bool:
         return self._needs_a_peer and not self._rounds.roster.members()
@@ -287,7 +287,7 @@ class Leader:
         own_s = time.monotonic() - began_s
         # This worker's own steps may have taken until the deadline; the others still get the shortest wait.
         remaining_s = max(self._mode.deadline.floor_s, deadline_s + self._allowance_s(step, began_s) - own_s)
-        if own_s > self._mode.deadline.ceiling_s:
+        if own_s > self._mode.deadline.limit_s:
             # A round takes longer than the ceiling, so the others get as long as this worker has needed.
             remaining_s = max(remaining_s, own_s)
         # If no peer answers, all may be dead; wait until their leases would have expired.
