@@ -41,7 +41,6 @@ MODES = {
     "recipe": (
         "smoke",
         "recipe=photos",
-        "recipe_version=3",
         "mode={name: partial_exchange}",
         "discriminator_steps=2",
         "data.flip=true",
