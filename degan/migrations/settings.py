@@ -23,7 +23,7 @@ type Blocks = dict[str, Any]
 
 FORMAT_KEY, FORMAT = "settings_format", 2
 RETIRED_KEY, LEAN = "retired_settings", "model.lean"
-# The files of degan 0.8 name today's recipes by this version.
+# The files of degan 0.8 name today's recipes by this version, and may have `model.lean`.
 VERSION_KEY, VERSION = "recipe_version", 4
 CEILING, END_DEADLINE = "mode.deadline.ceiling_s", "mode.deadline_s"
 # The numbers that stood for null.
@@ -46,7 +46,7 @@ def migrate(data: Blocks, is_start: bool) -> Blocks:
     """
     if FORMAT_KEY not in data and _is_resolved(data):
         data = _from_format_1(data)
-    elif not is_start:
+    elif not is_start or data.get(VERSION_KEY) == VERSION:
         data = _without_lean(data)
     _refuse_older_file(data)
     return {key: value for key, value in data.items() if key != VERSION_KEY}

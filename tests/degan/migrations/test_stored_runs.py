@@ -101,6 +101,11 @@ def test_a_pinned_export_draws_the_samples_of_its_release(pinned, name):
     assert_draws_as_released(f"{name}.safetensors", name)
 
 
+@pytest.mark.parametrize("name", ["photos", "drawings"])
+def test_a_pinned_file_of_degan_new_loads(pinned, name):
+    assert degan.settings.load(f"{name}.yaml").recipe == name
+
+
 def test_a_pinned_export_of_a_classifier_knows_its_classes(pinned):
     assert degan.load("listed.safetensors").description["class_names"] == ["cats", "dogs"]
 

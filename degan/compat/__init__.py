@@ -1,1 +1,0 @@
-"""Readers of what earlier releases stored or sent. Frozen: add to it, but never change what it accepts."""
