@@ -86,7 +86,7 @@ MUTANTS = (
     Mutant(
         "a joiner waits for its dead Redis",
         "peers/membership/rendezvous.py",
-        "self._bus.worker in self._unplanned and not self.lease",
+        "self._bus.worker in attendance.expected.unplanned and not self.lease",
         "False and not self.lease",
         f"{TESTS}test_earlier_bugs_stay_away[3532]",
     ),
