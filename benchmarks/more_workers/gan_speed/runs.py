@@ -19,9 +19,9 @@ from benchmarks.more_workers.gan_speed.judge import Judge
 from benchmarks.more_workers.gan_speed.reference import PIXELS, ReferenceStopwatch, Scale
 from benchmarks.more_workers.gan_speed.team import Team
 from degan.data.base import Source
+from degan.planning.data_survey import inspect_data
 from degan.planning.inputs import Dataset, Machine, Options
 from degan.planning.plan import plan
-from degan.planning.survey import inspect_data
 from degan.settings import Experiment
 from degan.settings.dotted import Values, blocks_of, value_of, with_values
 from degan.training import schedule

@@ -14,9 +14,12 @@ from degan.data.folder import check
 from degan.datasets import dataset, load, prepare
 from degan.errors import DataError, UsageError
 from degan.models import pretrained
+from degan.planning.appearance import are_drawings
+from degan.planning.data_survey import inspect_data
 from degan.planning.inputs import Options
+from degan.planning.machine_survey import inspect_machine
 from degan.planning.stopwatch import median_time_s
-from degan.planning.survey import are_drawings, inspect_data, inspect_machine, survey
+from degan.planning.survey import survey
 from degan.settings.schema.data import Data
 from degan.storage.runs.lines import read_lines
 from launch.__main__ import main
@@ -113,7 +116,7 @@ def test_the_machine_has_the_devices_that_the_run_will_use(monkeypatch, kind, op
 @pytest.mark.slow
 @on_device
 def test_a_plan_is_timed_on_the_device(device, monkeypatch):
-    monkeypatch.setattr("degan.planning.survey._missing_weights", lambda *words: {pretrained.DINOV2: "offline"})
+    monkeypatch.setattr("degan.planning.survey.missing_weights", lambda *words: {pretrained.DINOV2: "offline"})
     result = surveyed({"name": "digits"}, kind="drawings", device=str(device), workers=2)
     assert config.build(result.blocks).device == str(device) and "GPU" in "".join(result.lines)
 
@@ -205,7 +208,7 @@ def test_the_recipe_passes_the_checks_of_a_run_or_is_refused(tmp_path, monkeypat
     monkeypatch.setenv("DEGAN_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr("degan.planning.survey.Stopwatch", lambda *words: Speed())
     monkeypatch.setattr(
-        "degan.planning.survey._missing_weights", lambda *words: dict.fromkeys(pretrained.DIGESTS, "offline")
+        "degan.planning.survey.missing_weights", lambda *words: dict.fromkeys(pretrained.DIGESTS, "offline")
     )
     flat = {"root": str(make(tmp_path / "flat", *(f"{n}.png" for n in range(9)), size=32))}
     assert surveyed(flat, workers=2, mode="gossip").blocks["run"]["evaluate_every"] == 0
@@ -253,8 +256,8 @@ def test_a_long_scan_shows_its_progress_and_is_not_charged_to_the_run(tmp_path, 
     monkeypatch.setattr(check, "_scan_file", slow_scan)
     monkeypatch.setattr(check, "MIN_CACHE_AGE_NS", 0)
     fake_time = SimpleNamespace(process_time=lambda: clock.now_s, monotonic=lambda: clock.now_s)
-    monkeypatch.setattr("degan.planning.survey.time", fake_time)
-    monkeypatch.setattr("degan.planning.survey.FIRST_PROGRESS_S", 0)
+    monkeypatch.setattr("degan.planning.data_survey.time", fake_time)
+    monkeypatch.setattr("degan.planning.data_survey.FIRST_PROGRESS_S", 0)
     root = make(tmp_path / "set", *(f"{number}.png" for number in range(20)))
     found, _ = inspect_data(Options(name="a", data={"name": "folder", "root": str(root)}))
     assert clock.now_s >= 100 and found.listing_s == 0
