@@ -132,6 +132,7 @@ class Rendezvous:
         policy = self._policy = policy or Policy()
         self._bus, self._agreed, self._options, self._log = bus, agreed, options, log
         self.member_seen_at = self.awaits_links_until = time.monotonic()
+        self._lease_s = options.lease_s
         self._saw_end = False
         # The peers with which this worker started, and the start time.
         self._started_with: dict[int, str] = {}
@@ -187,14 +188,14 @@ class Rendezvous:
         self._comparison.hello = hello
         self.lease.claim(msgpack.packb(hello), self._common_start.offered(checkpoints))
         self._arrival.replays_until = time.monotonic() + (
-            self._options.lease_s if self._policy.may_replay and self.lease.replaced else 0.0
+            self._lease_s if self._policy.may_replay and self.lease.replaced else 0.0
         )
         if self._policy.newcomers is not None:
             self._policy.newcomers.start()
 
     def attach(self, roster: Roster) -> None:
         """After `meet`: let work decide who yields, if this worker and its peers keep a history."""
-        roster.arbiter = self._arrival.arbiter(roster.table, self._policy.slack or 0, self._options.lease_s, self._log)
+        roster.arbiter = self._arrival.arbiter(roster.table, self._policy.slack or 0, self._lease_s, self._log)
         if roster.arbiter is not None:
             roster.publish_side = self.lease.show_side
         self.lease.side = roster.side
@@ -251,7 +252,7 @@ class Rendezvous:
         self.lease.check()
         if self._bus.worker in attendance.expected.unplanned and not self.lease.is_held:
             # Only a new incarnation can move to another member's Redis.
-            raise LeaseExpiredError(f"this worker's Redis has not answered for {self._options.lease_s:g} s")
+            raise LeaseExpiredError(f"this worker's Redis has not answered for {self._lease_s:g} s")
         attendance.note_finished(self._policy.watch())
         leases = attendance.read_leases()
         self._check_ended()
@@ -313,7 +314,7 @@ class Rendezvous:
         Raises:
             PeersError: this worker's lease is lost.
         """
-        deadline = time.monotonic() + 2 * heartbeat_s(self._options.lease_s)
+        deadline = time.monotonic() + 2 * heartbeat_s(self._lease_s)
         initial_beats = {
             peer: lease.beat for peer, lease in self._attendance.read_leases().items() if lease is not None
         }
