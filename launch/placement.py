@@ -8,8 +8,9 @@ Invariants: some worker has the checkpoint with the most work. No worker's folde
 
 from __future__ import annotations
 
+import contextlib
 import itertools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -21,6 +22,7 @@ from degan.settings import Experiment, extending, newcomers, resuming
 from degan.storage.runs.folder import (
     DIRECTORY,
     FORKED_KEY,
+    FORMER,
     INTERIM_KEY,
     MOVED,
     REGROUPED,
@@ -31,8 +33,6 @@ from degan.storage.runs.folder import (
 )
 from degan.storage.runs.lines import read_object
 
-# In a run folder: the workers that take no part any more, as `1/w2`, `2/w0` and so on.
-FORMER = "former"
 # In a worker's folder: the SSH target on which it has last run. Without that file it has run `HERE`, in this folder.
 MACHINE, HERE = "machine.txt", ""
 CHECKPOINTS, MANIFEST = "checkpoints", "manifest.json"
@@ -95,7 +95,9 @@ class Placement:
 
     @property
     def is_regrouped(self) -> bool:
-        return bool(self.leaving) or any(one.home != f"w{number}" for number, one in self.saved.items())
+        if self.leaving or any(one.home.startswith(FORMER) for one in self.saved.values()):
+            return True
+        return regroups(self.before.places, self.now.places, [(one.number, new) for new, one in self.saved.items()])
 
     @property
     def has_same_workers(self) -> bool:
@@ -243,22 +245,57 @@ def _numbered(machines: Sequence[str], workers: Sequence[SavedWorker], settings:
     return [kept[number] if number in kept else free.pop(0) for number in range(len(machines))]
 
 
-def arrange(run: Path, numbers: Mapping[str, int], is_regrouped: bool) -> None:
-    """Give these workers' folders their new numbers, and move all others to `FORMER`. Also runs on the hosts."""
+# --- renumbering, for launchers and for workers that are started by hand ---------------------------
+
+
+def regroups(before: int, now: int, numbers: Iterable[tuple[int, int]]) -> bool:
+    """Whether workers have left or changed their numbers, so that the updates in flight fit no more.
+
+    Args:
+        before, now: the numbers of workers.
+        numbers: the old and the new number of each worker that is known to continue.
+    """
+    return now < before or any(old != new for old, new in numbers)
+
+
+def renumber_folders(
+    run: Path, numbers: Mapping[str, int], is_regrouped: bool, leaving: Collection[int] = ()
+) -> list[Path]:
+    """Give these workers' folders their new numbers; returns the folders that have moved to `FORMER`.
+
+    Those are the `leaving` workers, and any whose number another one takes. All other folders stay as they are.
+    """
+    moves = {name: number for name, number in numbers.items() if name != f"w{number}"}
     aside = next(one for count in itertools.count(1) if not (one := run / FORMER / str(count)).exists())
     for number, home in worker_folders(run).items():
-        if numbers.get(home.name) != number:
+        if number in leaving or number in moves.values() or home.name in moves:
             aside.mkdir(parents=True, exist_ok=True)
             home.rename(aside / home.name)
-    for name, number in numbers.items():
-        home = run / f"w{number}"
-        if name != home.name:
-            (run / name if name.startswith(FORMER) else aside / name).rename(home)
-        (home / DIRECTORY).unlink(missing_ok=True)
-        if is_regrouped:
-            mark(home, REGROUPED)
-            mark(home, MOVED)
+    for name, number in moves.items():
+        (run / name if name.startswith(FORMER) else aside / name).rename(run / f"w{number}")
+    with contextlib.suppress(OSError):  # Either may hold workers.
+        aside.rmdir()
+        aside.parent.rmdir()
+
+    if moves:
+        (run / SHARDS).unlink(missing_ok=True)
+    if is_regrouped:
+        for number in numbers.values():
+            mark(run / f"w{number}", REGROUPED)
+            (run / f"w{number}" / DIRECTORY).unlink(missing_ok=True)
+    return list(worker_folders(aside).values())
+
+
+def arrange(run: Path, numbers: Mapping[str, int], is_regrouped: bool) -> None:
+    """Renumber for a launcher, which knows all workers: the others move to `FORMER`. Also runs on the hosts."""
+    leaving = [number for number, home in worker_folders(run).items() if home.name not in numbers]
+    renumber_folders(run, numbers, is_regrouped, leaving)
     (run / SHARDS).unlink(missing_ok=True)
+    for number in numbers.values():
+        (run / f"w{number}" / DIRECTORY).unlink(missing_ok=True)
+        if is_regrouped:
+            # A launcher chooses a worker's data by its number.
+            mark(run / f"w{number}", MOVED)
 
 
 def mark(home: Path, name: str) -> None:

@@ -7,13 +7,12 @@ with which its worker last ran, and so its node:
     it is not, or has several workers   the folder keeps its number, unless this worker has no state and can use it
 
 Invariants: nothing moves while the list is unchanged, or while the folder's worker runs. No folder is deleted.
-Launchers know each worker's machine, and use `launch.placement` instead.
+This module only finds the numbers, which a launcher knows from the machines. `launch.placement` moves the folders.
 """
 
 from __future__ import annotations
 
 import contextlib
-import itertools
 import json
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
@@ -21,11 +20,11 @@ from typing import NamedTuple
 
 from degan.errors import UsageError, os_errors, without_passwords
 from degan.settings import Experiment, newcomers
-from degan.storage.runs.folder import DIRECTORY, ENVIRONMENT, REGROUPED, SHARDS, worker_folders
+from degan.storage.runs.folder import ENVIRONMENT, worker_folders
 from degan.storage.runs.lines import read_object
 from degan.utils import locks
 from degan.utils.atomic import write_atomically
-from launch.placement import FORMER, checkpoints_of, mark
+from launch.placement import checkpoints_of, regroups, renumber_folders
 from peers.bus.redis.url import DatabaseAddress, RedisUrl
 from peers.errors import PeersError
 
@@ -52,9 +51,8 @@ class Saved(NamedTuple):
         return nodes.index(node)
 
     def is_regrouped_in(self, nodes: Nodes) -> bool:
-        """Whether workers have left or changed their numbers, so that the updates in flight fit no more."""
         positions = {number: Saved(number, self.nodes).position_in(nodes) for number in range(len(self.nodes))}
-        return len(nodes) < len(self.nodes) or any(new not in (None, old) for old, new in positions.items())
+        return regroups(len(self.nodes), len(nodes), [(old, new) for old, new in positions.items() if new is not None])
 
 
 def new_numbers(
@@ -108,11 +106,16 @@ def renumber(run: Path, settings: Experiment, worker: int, log: Callable[[str], 
             _check_may_move(run, settings, moves)
             if worker not in {*numbers.values(), *current} and not _is_shared(saved, nodes, homes):
                 raise _wrong_number_error(run, worker, moves)
-            _move(run, moves, log)
-        for one in saved:
-            if one.number in numbers:
-                is_regrouped = one.number in moves or one.is_regrouped_in(nodes)
-                _update(run / f"w{numbers[one.number]}", settings.peers, is_regrouped)
+
+        is_regrouped = bool(moves) or any(one.is_regrouped_in(nodes) for one in saved if one.number in numbers)
+        former = renumber_folders(run, {f"w{old}": new for old, new in numbers.items()}, is_regrouped)
+        for number in numbers.values():
+            _record(run / f"w{number}", settings.peers)
+
+    for old, new in moves.items():
+        log(f"`peers` has changed: worker {old} continues as worker {new}, in {run / f'w{new}'}")
+    for home in former:
+        log(f"the former {home.name} is kept in {home.parent}")
 
 
 def _outdated(run: Path, nodes: Nodes) -> list[Saved]:
@@ -155,29 +158,8 @@ def _check_may_move(run: Path, settings: Experiment, moves: Mapping[int, int]) -
             raise UsageError(f"{what}, but another worker {new} still runs there; stop it first")
 
 
-def _move(run: Path, moves: Mapping[int, int], log: Callable[[str], None]) -> None:
-    """A folder whose number another one takes stays in `FORMER`."""
-    aside = next(one for count in itertools.count(1) if not (one := run / FORMER / str(count)).exists())
-    aside.mkdir(parents=True)
-    for number in sorted({*moves, *moves.values()}):
-        if (run / f"w{number}").exists():
-            (run / f"w{number}").rename(aside / f"w{number}")
-    for old, new in moves.items():
-        (aside / f"w{old}").rename(run / f"w{new}")
-        log(f"`peers` has changed: worker {old} continues as worker {new}, in {run / f'w{new}'}")
-    for home in worker_folders(aside).values():
-        log(f"the former {home.name} is kept in {aside}")
-    with contextlib.suppress(OSError):
-        aside.rmdir()
-        aside.parent.rmdir()
-    (run / SHARDS).unlink(missing_ok=True)
-
-
-def _update(home: Path, peers: list[str], is_regrouped: bool) -> None:
+def _record(home: Path, peers: list[str]) -> None:
     """Record the new list at once, because the next worker of this host may start before this one has met its peers."""
-    if is_regrouped:
-        mark(home, REGROUPED)
-        (home / DIRECTORY).unlink(missing_ok=True)
     record = read_object(home / ENVIRONMENT)
     record["redis"]["urls"] = peers
     write_atomically(home / ENVIRONMENT, without_passwords(json.dumps(record, indent=2)) + "\n")

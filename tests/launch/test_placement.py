@@ -3,14 +3,19 @@
 import json
 import os
 import random
+import shutil
 
 import pytest
 
 import degan.settings
 from degan.errors import UsageError
+from degan.storage.runs.folder import FORMER, MOVED, REGROUPED
+from degan.utils.rank import Rank
 from launch.__main__ import main
+from launch.cluster.task import Task
 from launch.local.plan import check_folder, load_experiment
-from launch.placement import FORMER, MACHINE, place
+from launch.output import Output
+from launch.placement import MACHINE, SavedWorker, place
 from tests.launch.cluster.test_slurm import program
 
 
@@ -100,6 +105,47 @@ def test_no_folder_is_lost_or_doubled_and_a_host_that_returns_gets_its_own(tmp_p
         (tmp_path / "experiment.yaml").write_text(degan.settings.dump(placement.settings))
         assert sorted(one.read_text() for one in tmp_path.rglob("origin")) == list("0123")
         assert ["abcd"[int(one.read_text())] for one in sorted(tmp_path.glob("w*/origin"))] == placement.machines
+
+
+def marks(run, name):
+    return [path.with_name(name).exists() for path in run.glob("w*/checkpoints/*/manifest.json")]
+
+
+@pytest.mark.parametrize(
+    ("machines", "is_regrouped"), [("abc", False), ("abcd", False), ("ab", True), ("ac", True), ("a", True)]
+)
+@pytest.mark.parametrize("has_last_folder", [True, False])
+def test_checkpoints_are_marked_if_any_worker_leaves_also_the_last(tmp_path, machines, is_regrouped, has_last_folder):
+    stored(tmp_path, [(machine, [5]) for machine in "abc"])
+    if not has_last_folder:
+        shutil.rmtree(tmp_path / "w2")
+    placed(tmp_path, machines).apply()
+    assert set(marks(tmp_path, REGROUPED)) == set(marks(tmp_path, MOVED)) == {is_regrouped}
+
+
+def test_checkpoints_are_marked_if_a_worker_leaves_and_another_takes_its_number(tmp_path):
+    overrides = "mode.name=federated", "keep_local=[discriminator]", "data.split.kind=own"
+    placed(stored(tmp_path, [("a", [5]), ("b", [5])], *overrides), "ac").apply()
+    assert marks(tmp_path, REGROUPED) == [True]
+
+
+def test_checkpoints_are_marked_if_a_former_worker_returns_under_its_number(tmp_path):
+    stored(tmp_path, [("a", [5])])
+    save(home := tmp_path / FORMER / "1/w1", 3)
+    (home / MACHINE).write_text("b")
+    placed(tmp_path, "ab").apply()
+    assert marks(tmp_path, REGROUPED) == [True, True]
+
+
+@pytest.mark.parametrize(("ranks", "is_regrouped"), [(2, True), (3, False), (4, False)])
+def test_a_rank_with_its_own_disk_marks_its_checkpoints_if_the_last_one_leaves(tmp_path, ranks, is_regrouped):
+    stored(tmp_path, [("", [5])] * 3)
+    for number in (1, 2):
+        shutil.rmtree(tmp_path / f"w{number}")
+    task = Task(Rank("", 0, ranks), degan.settings.load("smoke", [f"peers={ranks}"]), tmp_path, None, [], Output())
+    task._disks = list(range(ranks))
+    task._arrange([[SavedWorker(f"w{rank}", "", (5,), 0.0)] if rank < 3 else [] for rank in range(ranks)])
+    assert marks(tmp_path, REGROUPED) == [is_regrouped]
 
 
 @pytest.mark.parametrize("machines", ["a", "abcde"])

@@ -38,6 +38,11 @@ def resume(run, hosts, workers, mode="partial_exchange"):
     [
         ("abc", [1], "bc", [0], {0: 1}, True),
         ("abc", [0], "ac", [0], {0: 0}, True),
+        # The last host leaves, so nobody gets another number.
+        ("abc", [0], "ab", [0], {0: 0}, True),
+        ("abc", [1], "xy", [1], {1: 1}, True),
+        # Only other hosts change their numbers.
+        ("abc", [0], "acb", [0], {0: 0}, True),
         ("abc", [1], "dbce", [1], {1: 1}, False),
         ("abc", [1], "xyz", [1], {1: 1}, False),
         # The address has changed too, or all workers share a Redis.
