@@ -44,6 +44,7 @@ import sys
 import textwrap
 import threading
 import traceback
+from annotationlib import ForwardRef
 from collections.abc import Callable, Collection, Iterator, Mapping, Set
 from pathlib import Path
 from types import MappingProxyType, ModuleType
@@ -64,6 +65,7 @@ from degan.settings.schema.modes.base import ModeSettings
 from degan.utils.atomic import write_atomically
 from degan.utils.import_names import importing_from
 from degan.utils.seeds import libraries_seeded
+from degan.utils.signatures import signature_of
 
 log = logging.getLogger(__name__)
 
@@ -210,7 +212,7 @@ def use(given: str | None) -> None:
 
 def _takes_gan(function: Any) -> bool:
     try:
-        parameters = inspect.signature(getattr(function, "forward", function)).parameters
+        parameters = signature_of(getattr(function, "forward", function)).parameters
     except TypeError, ValueError:
         return False
     return list(parameters)[:1] == [helper_names.GAN_PARAMETER]
@@ -267,7 +269,7 @@ def signature_problem(name: str, parts: Mapping[str, Any]) -> str:
     if not callable(function) or (isinstance(function, type) and name != "optimiser"):
         return fix
     try:
-        signature = inspect.signature(getattr(function, "forward", function))
+        signature = signature_of(getattr(function, "forward", function))
     except TypeError, ValueError:
         return ""  # Built-in torch functions have no signature.
     lr_kwargs = {"lr": None} if name == "optimiser" and "lr" in list(signature.parameters)[1:] else {}
@@ -511,7 +513,7 @@ class DatasetFactory:
         if not self._is_instance:
             # Some extension types have no signature.
             with contextlib.suppress(TypeError, ValueError):
-                self.root = next(filter(None, map(inspect.signature(given).parameters.get, ROOT_PARAMS)), None)
+                self.root = next(filter(None, map(signature_of(given).parameters.get, ROOT_PARAMS)), None)
             self._check_required_params()
 
     def __call__(self, root: str | None = None, optional: Collection[str] = ()) -> list[Any]:
@@ -573,7 +575,7 @@ class DatasetFactory:
         """Raise UsageError if the function has a required parameter other than the root and the split."""
         function = self._bind_root("")
         needs_root = self.root is not None and self.root.default is self.root.empty
-        for one in inspect.signature(function).parameters.values() if needs_root else ():
+        for one in signature_of(function).parameters.values() if needs_root else ():
             is_needed = one.default is one.empty and one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)
             if is_needed and one.name not in (*SPLIT_PARAMS, *BOOLEAN_SPLIT_PARAMS):
                 raise UsageError(
@@ -584,7 +586,10 @@ class DatasetFactory:
     def _bind_root(self, root: str | None) -> Any:
         if self.root is None or root is None:
             return self._source
-        is_path = self.root.annotation in (Path, "Path", "pathlib.Path") or isinstance(self.root.default, Path)
+        annotation = self.root.annotation
+        if isinstance(annotation, ForwardRef):
+            annotation = annotation.__forward_arg__
+        is_path = annotation in (Path, "Path", "pathlib.Path") or isinstance(self.root.default, Path)
         return functools.partial(self._source, **{self.root.name: Path(root) if is_path else root})
 
 
@@ -598,7 +603,7 @@ def _split_loader(function: Callable[..., Any]) -> Callable[[str], Any] | None:
         UsageError: other parameters have no default.
     """
     try:
-        parameters = inspect.signature(function).parameters
+        parameters = signature_of(function).parameters
     except TypeError, ValueError:
         return None  # Some extension types have no signature.
     named = [one for one in parameters.values() if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]

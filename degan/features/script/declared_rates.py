@@ -7,7 +7,6 @@ ones, so a difference is worth a warning. A fork takes the declared ones, at the
 from __future__ import annotations
 
 import copy
-import inspect
 from collections.abc import Iterable
 from typing import Any
 
@@ -16,6 +15,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from degan.errors import UsageError
 from degan.features.script.schedules import position_of, step_quietly, unwrap_scheduler
+from degan.utils.signatures import signature_of
 
 # A parameter group may also hold the optimiser's own counts, which stay.
 GROUP_OPTIONS = (
@@ -95,7 +95,7 @@ def _position(scheduler: Any) -> int:
 
 def _options(scheduler: Any) -> dict[str, str]:
     """The plain attributes that its constructor's arguments have set, also of the schedulers within it."""
-    names = [*inspect.signature(type(scheduler).__init__).parameters, *DERIVED_OPTIONS]
+    names = [*signature_of(type(scheduler).__init__).parameters, *DERIVED_OPTIONS]
     values = {name: getattr(scheduler, name, None) for name in names if name != "last_epoch"}
     plain = {name: sorted(one, key=str) if isinstance(one, dict) else one for name, one in values.items()}
     options = {

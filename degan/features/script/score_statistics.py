@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
-import inspect
 import math
 import warnings
 from collections.abc import Callable, Mapping
@@ -33,6 +32,7 @@ from degan.storage.runs.metrics import VALIDATION, Better, custom_name, kind_of
 from degan.training.task import is_stateful
 from degan.training.transfers import to_host
 from degan.utils.atomic import write_atomically
+from degan.utils.signatures import signature_of
 
 # The metrics that are computed from a classifier's logits and labels.
 BUILT_IN = ("accuracy", "auroc", "loss")
@@ -246,7 +246,7 @@ def _metric_functions(metrics: Any, declared: dict[str, Better], name: str | Non
     if isinstance(is_higher := getattr(metrics, "higher_is_better", None), bool):
         declared[metric_name] = "higher" if is_higher else "lower"
     with contextlib.suppress(TypeError, ValueError):
-        if next(iter(inspect.signature(metrics).parameters), None) == "y_true":
+        if next(iter(signature_of(metrics).parameters), None) == "y_true":
             raise _score_error(
                 f"{metric_name} takes the targets first; pass lambda outputs, targets: f(targets, outputs)"
             )

@@ -22,6 +22,7 @@ import torch
 
 from degan.features.script import environment
 from degan.utils.paths import ledger_folder
+from degan.utils.signatures import signature_of
 
 
 class Access(enum.Enum):
@@ -80,13 +81,13 @@ def wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
     patched: Any = function
     if inspect.isclass(original):
         members = {"__new__": lambda _, *args, **kwargs: function(*args, **kwargs), "__wrapped__": original}
-        members |= {"__module__": owner.__name__, "__signature__": inspect.signature(original)}
+        members |= {"__module__": owner.__name__, "__signature__": signature_of(original)}
         patched = _NativeClass(name, (), {**vars(original), **members})
     elif not inspect.isfunction(original):
         patched = functools.update_wrapper(_Builtin(function), original)
         patched.__module__ = owner.__name__
     elif inspect.ismodule(owner):
-        patched.__signature__ = inspect.signature(original)
+        patched.__signature__ = signature_of(original)
         # As `torch.serialization` for `torch.load`.
         setattr(sys.modules[original.__module__], original.__name__, patched)
     setattr(owner, name, patched)
