@@ -176,9 +176,11 @@ def explanation(struct: type, name: str) -> str:
     """
     owner = next(base for base in struct.__mro__ if name in inspect.get_annotations(base))
     classes = {node.name: node for node in parsed(Path(inspect.getfile(owner))) if isinstance(node, ast.ClassDef)}
-    if text := docstrings(classes[owner.__name__].body).get(name):
+    body = classes[owner.__name__].body
+    if text := docstrings(body).get(name):
         return text
-    alias = re.sub(r"^(Private|Added)\[(.*)\]$", r"\2", inspect.get_annotations(owner)[name])
+    declared = {ast.unparse(node.target): node.annotation for node in body if isinstance(node, ast.AnnAssign)}
+    alias = re.sub(r"^(Private|Added)\[(.*)\]$", r"\2", ast.unparse(declared[name]))
     for file in sorted(SCHEMA.rglob("*.py")):
         if text := docstrings(parsed(file)).get(alias):
             return text

@@ -19,6 +19,7 @@ from torch.utils._pytree import tree_leaves
 
 from degan.models.conditional import ENCODINGS, encode_labels
 from degan.models.evaluating import device_of, evaluating
+from degan.utils.signatures import signature_of
 
 TRIAL_BATCH_SIZE = 2
 LATENT = "_degan_latent"
@@ -36,7 +37,7 @@ class InputForm(NamedTuple):
 def second_parameter(network: nn.Module) -> inspect.Parameter | None:
     """Return the second positional parameter of `forward`, if it has one."""
     try:
-        parameters = inspect.signature(network.forward).parameters.values()
+        parameters = signature_of(network.forward).parameters.values()
     except TypeError, ValueError:
         return None  # TorchScript has no signature.
     positional = [one for one in parameters if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD)]

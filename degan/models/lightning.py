@@ -30,6 +30,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from degan import user_code
 from degan.errors import UsageError
 from degan.models.evaluating import evaluating
+from degan.utils.signatures import signature_of
 
 TRAINING, VALIDATION, TEST, OPTIMISERS = "training_step", "validation_step", "test_step", "configure_optimizers"
 LIBRARIES = "lightning", "pytorch_lightning", "lightning_fabric", "torch", "builtins"
@@ -166,7 +167,7 @@ def _warn_unused(methods: Mapping[str, Function]) -> None:
 
 
 def _reads_index(step: Function) -> bool:
-    index = list(inspect.signature(step).parameters)[2:3]
+    index = list(signature_of(step).parameters)[2:3]
     loads = [one.argval for one in dis.get_instructions(inspect.unwrap(step)) if one.opname.startswith("LOAD_FAST")]
     # Newer versions of Python load two names at once.
     return any(name in index for loaded in loads for name in (loaded if isinstance(loaded, tuple) else (loaded,)))
@@ -174,7 +175,7 @@ def _reads_index(step: Function) -> bool:
 
 def _wrap_step(name: str, method: Function) -> Callable[[nn.Module, Any], tuple[Any, dict[str, Any]]]:
     """Wrap a step method as a function of model and batch, which returns the step's result and its logged values."""
-    parameters = list(inspect.signature(method).parameters.values())[2:]
+    parameters = list(signature_of(method).parameters.values())[2:]
     takes_index = bool(parameters) and parameters[0].kind is not inspect.Parameter.VAR_KEYWORD
     indices = itertools.count()
 
@@ -214,7 +215,7 @@ def _is_replaceable(model: nn.Module, name: str) -> bool:
 
 def _attribute_errors_to(method: Function, function: Function) -> Function:
     """Make errors about a function show the line of the user's method."""
-    vars(function).update(__signature__=inspect.signature(function), __wrapped__=method)
+    vars(function).update(__signature__=signature_of(function), __wrapped__=method)
     return function
 
 

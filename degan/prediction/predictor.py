@@ -36,6 +36,7 @@ from degan.training.device import pick_for_command
 from degan.training.names import DISCRIMINATOR, network_of
 from degan.training.random_generators import CPU
 from degan.training.transfers import to_device
+from degan.utils.signatures import signature_of
 
 PROBABILITIES = "probabilities"
 _BATCH_SIZE = 64
@@ -114,7 +115,7 @@ class Predictor:
         return Parameters(required, tuple(one.name for one in named if one.name not in (*required, "labels")))
 
     def _named_parameters(self) -> list[inspect.Parameter]:
-        parameters = inspect.signature(self._network.forward).parameters.values()
+        parameters = signature_of(self._network.forward).parameters.values()
         return [one for one in parameters if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]
 
     @device_memory.explain_oom("predicting", "add --device cpu")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable
 from typing import Any
 
@@ -16,6 +15,7 @@ from degan.storage.artifacts.description import Input
 from degan.trained.saved import Saved
 from degan.training import task
 from degan.training.random_generators import CPU
+from degan.utils.signatures import signature_of
 
 TRACE_BATCH_SIZE = 5
 OUTPUTS = "outputs"
@@ -38,7 +38,7 @@ class TracedCall(nn.Module):
         self._leaves, self._structure = tree_flatten((arguments, kwargs))
         self._places = [index for index, leaf in enumerate(self._leaves) if isinstance(leaf, torch.Tensor)]
 
-        parameters = list(inspect.signature(network.forward).parameters)
+        parameters = list(signature_of(network.forward).parameters)
         names = [*parameters[: len(arguments)], *kwargs]
         if len(names) != len(self._leaves):
             names = [f"input_{index}" for index in range(len(self._leaves))]

@@ -9,7 +9,6 @@ extra files. `degan.storage.artifacts.model_file` reads them.
 from __future__ import annotations
 
 import copy
-import inspect
 import io
 import json
 import sys
@@ -27,6 +26,7 @@ from degan.storage.artifacts import model_file
 from degan.trained.as_called import TracedCall
 from degan.utils.atomic import write_atomically
 from degan.utils.installing import install_command
+from degan.utils.signatures import make_inspectable, signature_of
 
 # The tolerance for rounding errors when outputs are compared.
 TOLERANCE = 1e-5
@@ -86,6 +86,10 @@ def _as_bytes(network: nn.Module, metadata: Metadata) -> bytes:
 def _write_and_run(network: nn.Module, inputs: Inputs, file: Path, out: Path, metadata: Metadata) -> torch.Tensor:
     """Write the network to `file` in the format of `out`, and return the file's outputs. Raises UsageError, OSError."""
     writer = {".onnx": _write_onnx, ".pt": _write_torchscript, ".safetensors": _write_safetensors}[out.suffix]
+    for module in network.modules():
+        # The exporters read the signature of `forward`, and TorchScript also the annotations of each class.
+        for owner in (module.forward, *type(module).__mro__):
+            make_inspectable(owner)
     try:
         # The tracers emit deprecation warnings, on which the user cannot act.
         with warnings.catch_warnings():
@@ -126,7 +130,7 @@ def _write_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metada
 
 def _compile_to_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> None:
     shapes = tuple({0: torch.export.Dim.DYNAMIC} if tensor.dim() else {} for tensor in inputs.values())
-    has_varargs = any(one.kind is one.VAR_POSITIONAL for one in inspect.signature(network.forward).parameters.values())
+    has_varargs = any(one.kind is one.VAR_POSITIONAL for one in signature_of(network.forward).parameters.values())
     program = torch.onnx.export(
         network,
         tuple(inputs.values()),

@@ -15,7 +15,6 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
-import inspect
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -35,6 +34,7 @@ from degan.training.optimisers import Descent
 from degan.training.task import MODEL_PARAMETER_NAMES
 from degan.training.transfers import to_device
 from degan.utils.device_backend import without_capture_check
+from degan.utils.signatures import signature_of
 
 LR_KEY = "lr"
 # The options other than the learning rate that torch's schedulers change.
@@ -96,7 +96,7 @@ class CustomOptimiser(Descent):
         self._parameters = list(dict.fromkeys(slot.parameter for slot in flat.places))
         self._local = list(dict.fromkeys(slot.parameter for slot in flat.local.places))
         self._begin()
-        closure = inspect.signature(self._inner.step).parameters.get("closure")
+        closure = signature_of(self._inner.step).parameters.get("closure")
         self.needs_closure = closure is not None and closure.default is closure.empty
         self.needs_backward = isinstance(before, CustomOptimiser) and before.needs_backward
         self._backward_gradient: torch.Tensor | None = None
@@ -318,7 +318,7 @@ def _build_optimiser(make: Callable[..., Any], network: nn.Module, rate: float) 
     if not callable(make):
         raise UsageError(f"your optimiser is a {type(make).__name__}, not a function; {fix}")
     trained = {one: name for name, one in network.named_parameters() if one.requires_grad}
-    first = next(iter(inspect.signature(make).parameters), "")
+    first = next(iter(signature_of(make).parameters), "")
     argument = network if first in (*MODEL_PARAMETER_NAMES, "self") else list(trained)
     result = user_code.call("optimiser", lambda: make(argument, **({LR_KEY: rate} if _takes_rate(make) else {})))
     is_configured = isinstance(result, ConfiguredOptimiser)
@@ -348,7 +348,7 @@ def _build_optimiser(make: Callable[..., Any], network: nn.Module, rate: float) 
 
 
 def _takes_rate(make: Callable[..., Any]) -> bool:
-    parameter = inspect.signature(make).parameters.get(LR_KEY) if callable(make) else None
+    parameter = signature_of(make).parameters.get(LR_KEY) if callable(make) else None
     return parameter is not None and parameter.default is parameter.empty
 
 

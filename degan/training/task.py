@@ -27,6 +27,7 @@ from degan.settings.schema.models import MatrixFactorisation, OwnTask
 from degan.training.inner_backward import deduplicate_backward
 from degan.training.moving import move_to_device
 from degan.user_code import Custom
+from degan.utils.signatures import signature_of
 
 # The names of a first parameter that distinguish the two forms.
 MODEL_PARAMETER_NAMES = ("model", "net", "network", "module", "m")
@@ -241,7 +242,7 @@ def _takes_outputs(name: str, user_fn: Callable[..., Any], is_by_default: bool) 
         what = f"the class {user_fn.__name__}" if isinstance(user_fn, type) else f"a {type(user_fn).__name__}"
         raise UsageError(f"your {name} is {what}, not a function; {forms}")
     try:
-        signature = inspect.signature(user_fn.forward if isinstance(user_fn, nn.Module) else user_fn)
+        signature = signature_of(user_fn.forward if isinstance(user_fn, nn.Module) else user_fn)
     except TypeError, ValueError:
         return True  # One of torch's functions that are written in C.
     try:

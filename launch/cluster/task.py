@@ -250,7 +250,8 @@ class Task:
             self._disks, saved, bool(settings.data.site_roots) or isinstance(settings.bus.share, tuple)
         )
         self._numbers = [seat.number for seat in seats]
-        is_renumbered = any(seat.saved and seat.saved.number != seat.number for seat in seats)
+        numbers = [(seat.saved.number, seat.number) for seat in seats if seat.saved]
+        is_renumbered = any(old != new for old, new in numbers)
         if is_renumbered and (why := newcomers.why_fixed(settings)):
             raise UsageError(
                 f"the workers of {self.folder} must keep their numbers: {why}; give each node its earlier rank"
@@ -262,7 +263,7 @@ class Task:
             }
             if is_renumbered or before != settings.places or len(here) < len(saved[rank]):
                 with os_errors(f"cannot write to {self.folder}"):
-                    placement.arrange(self.folder, here, is_renumbered or before > settings.places)
+                    placement.arrange(self.folder, here, placement.regroups(before, settings.places, numbers))
         newest = {seat.number: seat.saved.steps[-1] for seat in seats if seat.saved}
         return lacks_leader(settings, [newest.get(number, 0) for number in range(settings.workers)])
 

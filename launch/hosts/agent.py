@@ -38,7 +38,7 @@ from degan.project.remote_copy import EARLIER_FILES
 from degan.settings import load
 from degan.settings.loading import FILE as SETTINGS
 from degan.settings.security import NEWCOMER, RUN_KEY, read_secrets
-from degan.storage.runs.folder import DIRECTORY, ELSEWHERE, FILES, METRICS, OUT, STATS
+from degan.storage.runs.folder import DIRECTORY, ELSEWHERE, FILES, FORMER, METRICS, OUT, STATS
 from degan.storage.runs.lines import read_object
 from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.logs import EVENTS, LOG
@@ -346,7 +346,7 @@ def _host_only_results(home: Path, has_sent_out: bool) -> dict[str, Path]:
         results[f"the files that {whose} has written"] = folder
     for name in (OUT, FILES, ELSEWHERE):
         found = [] if name == OUT and has_sent_out else list(home.glob(f"run/w*/{name}"))
-        found += home.glob(f"run/{placement.FORMER}/*/w*/{name}")
+        found += home.glob(f"run/{FORMER}/*/w*/{name}")
         results |= {f"the script's files of {one.relative_to(home / 'run')}": one for one in found}
     results = {what: folder for what, folder in results.items() if any(folder.glob("*"))}
     # A personal model is loaded through its run folder.

@@ -23,6 +23,7 @@ from degan.storage.runs.folder import (
     ELSEWHERE,
     FILE_NOTES,
     FILES,
+    FORMER,
     METRICS,
     SENT,
     SETTINGS,
@@ -34,7 +35,7 @@ from degan.storage.runs.folder import (
 from degan.storage.runs.model_names import PER_WORKER
 from degan.storage.runs.snapshots import snapshots_of
 from degan.utils.logs import EVENTS, LOG
-from launch.placement import CHECKPOINTS, FORMER, MANIFEST, checkpoints_of
+from launch.placement import CHECKPOINTS, MANIFEST, checkpoints_of
 
 HOST_FOLDERS = (identities.FOLDER, writers.FOLDER, remote_copy.FOLDER, FORMER)
 SCRIPT_FOLDERS = (FILES, ELSEWHERE, WITHOUT_PEERS)

@@ -96,7 +96,7 @@ MUTANTS = (
     ),
     Mutant(
         "a thumbnail decides the size",
-        "degan/planning/survey.py",
+        "degan/planning/data_survey.py",
         "statistics.median(map",
         "min(map",
         "tests/degan/planning/test_survey.py::" + "test_the_typical_image_decides_and_the_plan_shows_what_was_read",

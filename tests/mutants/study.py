@@ -14,8 +14,8 @@ OLDER = "tests/degan/features/study/service/test_older_relay.py::"
 MUTANTS = (
     Mutant(
         "late sites begin without those that have finished",
-        "peers/membership/rendezvous.py",
-        " and self.heard.issuperset(self._finished)",
+        "peers/membership/common_start.py",
+        " and attendance.heard.issuperset(attendance.finished)",
         "",
         SEATS + "test_enough_workers_do_not_begin_without_one_that_has_finished",
     ),

@@ -98,14 +98,14 @@ MUTANTS = (
     ),
     Mutant(
         "a run without some workers goes on with those that lack its step",
-        "peers/membership/rendezvous.py",
+        "peers/membership/common_start.py",
         "if chosen in steps]",
         "if steps]",
         "tests/peers/membership/test_seats.py::test_a_run_goes_on_from_the_newest_step_and_who_lacks_it_joins",
     ),
     Mutant(
         "a joiner takes the state of the peer that is furthest behind",
-        "peers/membership/rendezvous.py",
+        "peers/membership/late_start.py",
         "-present[peer].step",
         "present[peer].step",
         f"{LEASES}test_the_helper_is_the_furthest_peer",

@@ -16,8 +16,8 @@ from degan.core.job.setup import read
 from degan.data import readiness
 from degan.datasets import dataset
 from degan.errors import DataError
+from degan.planning.data_survey import inspect_data
 from degan.planning.inputs import Options
-from degan.planning.survey import inspect_data
 from peers.errors import DisagreementError
 from tests.degan.data.test_growth import GAN, Site
 from tests.golden.runs import live
