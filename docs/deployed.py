@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-import config
+import degan.settings
 from launch.cluster import compose, grid5000, kubernetes, slurm
 
 FOLDER = Path(__file__).parent.parent / "deploy"
@@ -18,13 +18,13 @@ PEM = re.compile("-----BEGIN CERTIFICATE-----.*-----END PRIVATE KEY-----", re.DO
 def files() -> dict[str, str]:
     """The texts by their paths in deploy/; `python -m docs.generate` writes them."""
     words = ["name=eight", "peers=8", "data.root=/data", "data.download=true"]
-    experiment = config.load("mnist-iid", words)
+    experiment = degan.settings.load("mnist-iid", words)
     manifests = kubernetes.render_manifests(
         experiment, "registry/degan:1", SECRET, {"/data": "pictures", "/runs": "runs"}
     )
     script = slurm.render_script(experiment, Path("/shared/runs/eight"), ["--time=8:00:00"], python="python3")
     texts = {
-        "experiment.yaml": config.dump(experiment),
+        "experiment.yaml": degan.settings.dump(experiment),
         "kubernetes.yaml": manifests,
         "slurm.sh": script,
         "grid5000.py": grid5000.program(experiment, [EXPERIMENT], "paravance", "02:00:00", "10ms,1gbit"),

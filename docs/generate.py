@@ -1,4 +1,4 @@
-"""Writes docs/settings.md from the structs of `config`, and the example in deploy/: `python -m docs.generate`.
+"""Writes docs/settings.md from the settings' schema, and the example in deploy/: `python -m docs.generate`.
 
 Types, ranges, defaults, kinds and explanations come from the structs and their fields' docstrings. The page is in the
 repository, not made while the site is built: README and the code hosts link to it, and a change of a setting shows
@@ -37,7 +37,7 @@ from msgspec.inspect import (
     type_info,
 )
 
-import config
+import degan.settings
 from degan.settings.loading import PRIVATE
 from docs import deployed
 
@@ -124,7 +124,7 @@ def anchor(title: str) -> str:
 
 def settings_blocks() -> list[Block]:
     """Every block of an experiment."""
-    return list(blocks(type_info(config.Experiment)))
+    return list(blocks(type_info(degan.settings.Experiment)))
 
 
 def structs_of(kind: Type) -> list[StructType]:

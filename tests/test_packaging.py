@@ -134,11 +134,10 @@ def test_folders_without_an_init_keep_their_modules(installed, tmp_path):
     run(installed / "python", "-c", code, cwd=project(tmp_path, "{}/load.py"))
 
 
-def test_config_has_the_forwarded_names_and_degan_does_not_import_it(installed, tmp_path):
+def test_degan_does_not_import_config(installed, tmp_path):
     code = (
         "import builtins, sys; plain = builtins.__import__; import degan.settings; degan.settings.load('smoke'); "
-        "assert 'config' not in sys.modules and builtins.__import__ is plain; "
-        "import config; assert config.load is degan.settings.load"
+        "assert 'config' not in sys.modules and builtins.__import__ is plain"
     )
     run(installed / "python", "-c", code, cwd=tmp_path)
 

@@ -24,7 +24,7 @@ import torch.nn.functional as F
 from torch import nn
 from torch.func import functional_call, stack_module_state, vmap
 
-import config
+import degan.settings
 from benchmarks import ROOT
 from benchmarks.support.table import finish, show
 from degan.core.runtime.final_exchange.bundle import Bundle
@@ -83,7 +83,7 @@ def stacked(networks: Sequence[nn.Module], images: torch.Tensor, labels: torch.T
 
 def measure(path: Path, most_s: float, turns: int) -> tuple[dict[str, object], dict[str, object], float]:
     """A row for each table, and the share of the limit."""
-    settings = config.load(path, ["mode.by.kind=inversion", "mode.by.keep=last"])
+    settings = degan.settings.load(path, ["mode.by.kind=inversion", "mode.by.keep=last"])
     device = pick_device(settings.device)
     shape = (3 if settings.data.name == "cifar10" else 1, settings.image_size, settings.image_size)
     learner = build(settings, shape, CLASSES, 0, device)
@@ -101,7 +101,7 @@ def measure(path: Path, most_s: float, turns: int) -> tuple[dict[str, object], d
     limit = plain(passes, images, labels)
     limit()
     updates = max(1, min(settings.mode.by.recipe.updates, int(most_s / seconds(limit, device))))
-    mode = config.load(path, ["mode.by.kind=inversion", "mode.by.keep=last", f"mode.by.updates={updates}"]).mode
+    mode = degan.settings.load(path, ["mode.by.kind=inversion", "mode.by.keep=last", f"mode.by.updates={updates}"]).mode
     inverter = Inverter(mode, [teacher], ImageNormalisation([bundle], device), shape, settings.seed)
     times = in_turns(
         [

@@ -24,7 +24,7 @@ import msgspec
 import numpy as np
 import torch
 
-import config
+import degan.settings
 from degan.core.runtime.site_generator import find_copying, without_small_classes
 from degan.data.base import Source
 from degan.data.sharding import class_counts, split
@@ -120,7 +120,7 @@ def measure(row: str, root: Path, kind: str, seed: int, options: argparse.Namesp
     batches_a_step, words = GANS.get(row, (1, []))
     words = [f"data.root={root}", f"data.split={SPLITS[kind][2]}", f"seed={seed}", *words, *options.set]
     words.append(f"run={{steps: {round(options.batches / batches_a_step)}, evaluate_every: 0, snapshot_every: 0}}")
-    settings = config.load(config.find_experiment("blood"), words)
+    settings = degan.settings.load(degan.settings.find_experiment("blood"), words)
     train, test = (load(settings.data, settings.image_size, part) for part in ("train", "test"))
     images, labels = train.take(np.arange(len(train))), train.labels
     wanted, random, costs = torch.arange(SAMPLES) % CLASSES, torch.Generator().manual_seed(seed), {}

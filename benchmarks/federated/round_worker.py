@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-import config
+import degan.settings
 from degan.assemble import build
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.context import Context
@@ -68,7 +68,7 @@ class Still:
 
 def worker(options: argparse.Namespace) -> None:
     """Take part in the rounds, and write down the times of the counted ones."""
-    settings = config.build(
+    settings = degan.settings.build(
         {
             "name": "rounds",
             "peers": options.urls,

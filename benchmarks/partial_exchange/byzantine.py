@@ -39,7 +39,7 @@ from benchmarks.support.table import (  # noqa: E402
     finish,
     show,
 )
-from config import UsageError  # noqa: E402
+from degan.errors import UsageError  # noqa: E402
 from peers.chaos.attacks import NAMES  # noqa: E402
 from peers.vectors.reduce import RULES  # noqa: E402
 

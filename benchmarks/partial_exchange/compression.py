@@ -23,7 +23,7 @@ os.environ["OMP_NUM_THREADS"] = "1"
 import lz4.block
 import torch
 
-import config
+import degan.settings
 from benchmarks.support.table import show
 from degan import assemble
 from degan.assemble import build_setup
@@ -48,7 +48,9 @@ def huffman(payload: bytes) -> bytes:
 def payloads(data: str | None, steps: int) -> list[bytes]:
     """What a worker sends in the second half of so many steps."""
     words = ["model.name=dcgan", "model.width=16", "mode.name=local", f"run.steps={steps}"]
-    settings = config.load(MNIST_PARAMETERS if data else "demo", [*words, *([f"data.root={data}"] if data else [])])
+    settings = degan.settings.load(
+        MNIST_PARAMETERS if data else "demo", [*words, *([f"data.root={data}"] if data else [])]
+    )
     setup = build_setup(settings, 0)
     learner = setup.learner
     mode = assemble.build(

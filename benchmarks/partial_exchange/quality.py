@@ -42,7 +42,7 @@ from benchmarks.partial_exchange.quality_runs import (  # noqa: E402
 )
 from benchmarks.support.results import Results  # noqa: E402
 from benchmarks.support.table import finish, markdown, show  # noqa: E402
-from config import UsageError  # noqa: E402
+from degan.errors import UsageError  # noqa: E402
 
 
 class Task(NamedTuple):

@@ -25,7 +25,7 @@ import torch
 # Imported before the fork: the first optimiser of a process loads this module, which takes three seconds.
 import torch._dynamo
 
-import config
+import degan.settings
 from degan import models
 from degan.datasets import load
 from degan.metrics import feature_classifier
@@ -92,18 +92,18 @@ class Setting:
         """The settings of one run; without `peers` they are not for running.
 
         Raises:
-            config.UsageError: degan does not have such a setting.
+            UsageError: degan does not have such a setting.
         """
         run = [f"seed={seed}", f"run.steps={steps}", f"run.evaluate_every={steps}", *QUIET]
         urls = self.workers if peers is None else "[" + ", ".join(peers[: self.workers]) + "]"
-        return config.load(self.base, [*self.words, *run, *words, f"peers={urls}"])
+        return degan.settings.load(self.base, [*self.words, *run, *words, f"peers={urls}"])
 
 
 def prepare(settings: Experiment) -> int:
     """Get the data and the metric's classifier ready; returns the number of values of the model.
 
     Raises:
-        config.UsageError: the data is missing.
+        UsageError: the data is missing.
     """
     # A fork is safe only while this process has started no pool of threads.
     torch.set_num_threads(1)
@@ -139,7 +139,7 @@ class Bench:
         folder.mkdir()
         try:
             file = folder / "settings.yaml"
-            file.write_text(config.dump(settings), encoding="utf-8")
+            file.write_text(degan.settings.dump(settings), encoding="utf-8")
             began, began_cpu_s = time.monotonic(), _children_cpu_s()
             self._work(file, folder, setting.workers)
             figures = _figures(folder, steps, setting.workers, settings.run.evaluate_samples or SAMPLES)

@@ -129,11 +129,11 @@ def all_reduce_worker(rank: int, file: str, run: Path, url: str, dtype: str) -> 
     import torch
     import torch.distributed as dist
 
-    import config
+    import degan.settings
     from degan.assemble import build_setup
     from degan.storage.runs.journal import Journal
 
-    settings = config.load(file)
+    settings = degan.settings.load(file)
     setup = build_setup(settings, rank)
     os.environ["GLOO_SOCKET_IFNAME"] = DEVICE
     dist.init_process_group("gloo", init_method=url, rank=rank, world_size=settings.workers)

@@ -41,7 +41,7 @@ def parser() -> argparse.ArgumentParser:
 
 def worker(options: argparse.Namespace) -> None:
     """For each line `plain` or `secure` take a turn of such rounds, and answer with a line."""
-    import config
+    import degan.settings
     from benchmarks.federated.round_worker import Still
     from degan.assemble import build
     from degan.assemble_outgoing import outgoing_of
@@ -52,7 +52,7 @@ def worker(options: argparse.Namespace) -> None:
         mode = {"name": "federated", "fraction": 1.0, "local_steps": 1, "deadline": {"floor_s": 300}}
         values = {"name": kind, "peers": options.urls, "connect_timeout_s": 300, "mode": mode}
         values |= {"data": {"name": "mnist"}, "model": {"name": "mlp"}}
-        settings = config.build(values | ({"privacy": {"secure_sum": "all"}} if kind == "secure" else {}))
+        settings = degan.settings.build(values | ({"privacy": {"secure_sum": "all"}} if kind == "secure" else {}))
         peer_info = {"samples": 100 + options.worker}
         runners[kind] = build(
             Context(

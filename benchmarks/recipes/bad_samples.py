@@ -14,7 +14,7 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 
-import config
+import degan.settings
 from degan.datasets import load
 from degan.metrics.dinov2 import FAST_INPUT_SIDE, Dinov2
 from degan.metrics.dinov2_metrics import Likeness
@@ -49,7 +49,7 @@ def main() -> None:
     arguments = parser.parse_args()
     torch.set_num_threads(1)
 
-    data = config.load("smoke", ["data.name=folder", f"data.root={arguments.data}"]).data
+    data = degan.settings.load("smoke", ["data.name=folder", f"data.root={arguments.data}"]).data
     train, test = (load(data, arguments.pixels, part) for part in ("train", "test"))
     reals = test.take(np.random.default_rng(arguments.seed).permutation(len(test))[: arguments.samples])
     comparison = Likeness(Dinov2(torch.device("cpu"), FAST_INPUT_SIDE), train, None, count=len(reals))

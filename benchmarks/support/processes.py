@@ -201,12 +201,14 @@ def experiment(folder: Path, peers: Sequence[str] | int, overrides: Sequence[str
         peers: URLs, or a number for a run without an exchange.
         overrides: more settings, as of `--set`.
     """
-    import config
+    import degan.settings
 
     quiet = ["run.log_every=1", "run.evaluate_every=0", "run.snapshot_every=0", "run.checkpoint_every=0"]
     more = [f"peers={json.dumps(peers)}", "run.steps=1000000", "device=cpu", "connect_timeout_s=120"]
     path = folder / "experiment.yaml"
-    path.write_text(config.dump(config.load(MNIST_PARAMETERS, [*quiet, *more, *overrides])), encoding="utf-8")
+    path.write_text(
+        degan.settings.dump(degan.settings.load(MNIST_PARAMETERS, [*quiet, *more, *overrides])), encoding="utf-8"
+    )
     return path
 
 

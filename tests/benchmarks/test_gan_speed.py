@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 import torch
 
-import config
 import degan
+import degan.settings
 from benchmarks import ROOT
 from benchmarks.more_workers.gan_speed import results, runs, timeline
 from benchmarks.more_workers.gan_speed.team import Team
@@ -33,10 +33,10 @@ def test_the_team_has_the_weights_of_real_workers(tmp_path, exchange):
     values = exchange | {"optimiser.schedule": "linear"}
     values |= {"discriminator_steps": 2, "data.flip": True}
     values["run"] = {"steps": 8, "checkpoint_every": 7, "evaluate_every": 0, "snapshot_every": 0}
-    blocks = dotted.with_values(config.parse(degan.settings.dump(config.load("smoke"))), values)
+    blocks = dotted.with_values(degan.settings.parse(degan.settings.dump(degan.settings.load("smoke"))), values)
     degan.train(blocks, out=tmp_path, processes=False)
 
-    settings = config.build(blocks)
+    settings = degan.settings.build(blocks)
     team = Team(settings, load(settings.data, settings.image_size, "train"))
     for step in range(1, 8):
         team.step(schedule.share(settings.optimiser, step, 8))

@@ -13,11 +13,11 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-import config
 import degan
-from config import UsageError
+import degan.settings
 from degan import user_code
 from degan.algorithms import Fraction, OnGraph
+from degan.errors import UsageError
 from degan.storage.runs import lock
 from degan.storage.runs.lines import read_lines
 from degan.trained.saved import Saved
@@ -241,7 +241,7 @@ def test_an_algorithm_of_a_script(where, tmp_path):
 def test_the_mode_of_an_experiment_gives_way_to_an_algorithm(tmp_path):
     settings = {**DIGITS, "mode": {"name": "federated", "local_steps": 3, "fraction": 1.0}}
     run = degan.train(settings, algorithm=Slower, out=tmp_path / "run", processes=False)
-    mode = config.load(run.folder, is_start=False).mode
+    mode = degan.settings.load(run.folder, is_start=False).mode
     assert (mode.__struct_config__.tag, mode.local_steps) == ("slower", 3)
 
 

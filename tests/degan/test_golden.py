@@ -8,7 +8,7 @@ import shutil
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan.cli import evaluate, report
 from degan.metrics import feature_classifier
 from tests.golden import cases, runs, weights
@@ -90,7 +90,7 @@ def test_a_kept_run_is_evaluated(folder, capsys, monkeypatch):
     )
     assert evaluate.main([str(folder), "--samples", "64", "--json"]) == 0
     lines = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
-    workers = config.load(folder / "experiment.yaml").workers
+    workers = degan.settings.load(folder / "experiment.yaml").workers
     assert [(line["worker"], line["step"]) for line in lines] == [(w, 8) for w in range(workers) for _ in range(5)]
     assert {line["metric"] for line in lines} >= {"fid64_classifier", "coverage64_classes", "tv64_labels"}
 

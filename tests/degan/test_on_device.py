@@ -13,8 +13,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-import config
 import degan
+import degan.settings
 from degan import user_code
 from degan.assemble import build_setup
 from degan.cli import evaluate, export, generate, predict
@@ -65,7 +65,7 @@ def results_of(settings, out):
 def test_each_mode_gives_the_weights_of_the_cpu(device, name, tmp_path):
     experiment, *changes = MODES[name]
     on_cpu, settings = (
-        config.load(experiment, [*changes, *SMALL, "peers=2", f"device={one}"]) for one in ("cpu", device)
+        degan.settings.load(experiment, [*changes, *SMALL, "peers=2", f"device={one}"]) for one in ("cpu", device)
     )
     expected = results_of(on_cpu, tmp_path / "cpu")
     with counted() as counts:
@@ -93,7 +93,7 @@ def counts_of_a_round(device, folder, *changes):
     for steps in (2, 3):
         short = "peers=2", f"run.steps={steps}", "run.checkpoint_every=0", f"device={device}"
         with counted() as counts:
-            runs.live(config.load(changes[0], [*changes[1:], *short]), folder / str(steps))
+            runs.live(degan.settings.load(changes[0], [*changes[1:], *short]), folder / str(steps))
         found.append(counts)
     return tuple(found[1][name] - found[0][name] for name in ("wait", "bytes_to_device", "bytes_to_host"))
 
@@ -154,7 +154,7 @@ def set_up(name, device):
             {"device": str(device)}, optimiser=lambda parameters: torch.optim.SGD(parameters, 0.01, 0.9)
         )
     experiment, *changes = TASKS[name]
-    return build_setup(config.load(experiment, [*changes, f"device={device}"]), 0)
+    return build_setup(degan.settings.load(experiment, [*changes, f"device={device}"]), 0)
 
 
 def step(setup, training):
@@ -220,9 +220,9 @@ def output_of(main, *words):
 
 
 def run_of(folder, *changes):
-    settings = config.load("smoke", ["mode.name=local", "peers=1", *changes])
+    settings = degan.settings.load("smoke", ["mode.name=local", "peers=1", *changes])
     runs.live(settings, folder)
-    (folder / "experiment.yaml").write_text(config.dump(settings))
+    (folder / "experiment.yaml").write_text(degan.settings.dump(settings))
     return folder
 
 
@@ -325,8 +325,8 @@ def loss(outputs, targets):
 
 def trained(folder, experiment, *changes):
     """A run with all that `degan.train` writes."""
-    settings = config.load(experiment, [*cases.QUIET, *changes])
-    return degan.train(config.parse(config.dump(settings)), out=folder, processes=False).folder
+    settings = degan.settings.load(experiment, [*cases.QUIET, *changes])
+    return degan.train(degan.settings.parse(degan.settings.dump(settings)), out=folder, processes=False).folder
 
 
 @on_device
@@ -370,7 +370,8 @@ def test_the_other_tasks_end_with_the_weights_of_the_cpu(device, name, tmp_path)
         user_code.give({"dataset": (torch.rand(20, 3, 32, 32), torch.arange(20) % 2)})
         changes += ["data.name=own", f"classifier={{name: pretrained, features: {pretrained.RANDOM}, image_size: 32}}"]
     found, expected = (
-        results_of(config.load("smoke", [*changes, f"device={one}"]), tmp_path / str(one)) for one in (device, "cpu")
+        results_of(degan.settings.load("smoke", [*changes, f"device={one}"]), tmp_path / str(one))
+        for one in (device, "cpu")
     )
     assert_same(found, expected)
 

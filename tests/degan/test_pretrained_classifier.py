@@ -7,8 +7,8 @@ import pytest
 import torch
 from sklearn.discriminant_analysis import LinearDiscriminantAnalysis
 
-import config
 import degan
+import degan.settings
 from degan.cli import export
 from degan.datasets import load
 from degan.errors import SettingsError, WeightsError
@@ -61,7 +61,7 @@ def test_a_run_gives_the_pooled_classifier_and_computes_each_feature_once(images
     assert '"sums"' in (run.folder / "w1/sent.jsonl").read_text()
     assert "blend 0.1" in read_object(run.folder / "w1/verdict.json")["personal"]["validation"]
 
-    train = load(config.build(settings).data, 16, "train")
+    train = load(degan.settings.build(settings).data, 16, "train")
     samples = train.take(np.arange(len(train)))
     pooled = LinearDiscriminantAnalysis(solver="lsqr", shrinkage=0.1).fit(features_of(resnet, samples), train.labels)
     new = (samples + samples.roll(1, 0)) / 2
@@ -99,14 +99,14 @@ def test_fine_tuning_starts_from_the_pooled_classifier_and_trains_the_backbone(i
 )
 def test_settings_that_would_change_the_discriminant_are_refused(more, said):
     with pytest.raises(SettingsError, match=said):
-        config.build(experiment("images", **more))
+        degan.settings.build(experiment("images", **more))
 
 
 @pytest.mark.slow
 def test_weights_of_another_network_are_refused(cache):
     random_resnet(cache)
     with pytest.raises(WeightsError, match="classifier.features"):
-        classifiers.build(config.build(experiment("images")).classifier, (3, 16, 16), 2)
+        classifiers.build(degan.settings.build(experiment("images")).classifier, (3, 16, 16), 2)
 
 
 def test_the_cache_knows_a_batch_by_its_pixels_and_the_weights_and_survives_damage(cache):

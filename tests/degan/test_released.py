@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-import config
+import degan.settings
 import launch.__main__ as launcher
 from degan.cli import compare, evaluate, export, generate, report
 from degan.data.shard import Shard
@@ -40,7 +40,7 @@ def code_of(run: Path) -> list[str]:
 
 def test_a_run_of_an_earlier_version_is_drawn_exported_and_reported(run, tmp_path):
     assert export.main([str(run), "--out", str(tmp_path / "network.safetensors"), *code_of(run)]) == 0
-    if config.load(run, is_start=False).classifier is None:
+    if degan.settings.load(run, is_start=False).classifier is None:
         for more in [[], ["--mixture"]] if (run / "w0" / "mixture.yaml").exists() else [[]]:
             words = [str(run), "--count", "3", "--out", str(tmp_path / "samples.npz"), *more, *code_of(run)]
             assert generate.main(words) == 0
@@ -83,8 +83,8 @@ def test_a_run_of_a_variant_that_is_gone_resumes(name, tmp_path, monkeypatch):
     run = shutil.copytree(next(path for path in RELEASED if path.name == name), tmp_path / name)
     shutil.copytree(run / "w0" / "checkpoints", run / "w1" / "checkpoints")
     before = read(run / "w0" / "checkpoints" / "000008")
-    settings = config.load(run, ["peers=2", "run.steps=10", "run.evaluate_every=0"])
-    check_same_experiment(before, config.agreed(settings), name)
+    settings = degan.settings.load(run, ["peers=2", "run.steps=10", "run.evaluate_every=0"])
+    check_same_experiment(before, degan.settings.agreed(settings), name)
     live(settings, run, resumes=True)
     after = read(run / "w0" / "checkpoints" / "000010")
     assert after.values["counters"]["generator"] - before.values["counters"]["generator"] in (2, 3)
@@ -95,8 +95,8 @@ def test_a_run_of_a_variant_that_is_gone_resumes(name, tmp_path, monkeypatch):
 def test_both_workers_of_a_stored_run_resume_and_end_with_one_model(name, local_steps, tmp_path):
     run = shutil.copytree(next(path for path in RELEASED if path.name == name), tmp_path / name)
     before = read(run / "w0" / "checkpoints" / "000008")
-    settings = config.load(run, ["peers=2", "run.steps=12", "run.evaluate_every=0"])
-    check_same_experiment(before, config.agreed(settings), name)
+    settings = degan.settings.load(run, ["peers=2", "run.steps=12", "run.evaluate_every=0"])
+    check_same_experiment(before, degan.settings.agreed(settings), name)
     live(settings, run, resumes=True)
 
     after = read(run / "w0" / "checkpoints" / "000012")

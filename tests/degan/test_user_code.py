@@ -15,8 +15,9 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import config
-from config import UsageError
+import degan.settings
 from degan import models, user_code
+from degan.errors import UsageError
 from degan.models.custom import build_classifier
 from degan.settings import code_option
 from degan.settings.schema.models import OwnModel
@@ -117,8 +118,6 @@ def test_an_error_at_import_is_shown_with_its_own_lines_only(tmp_path):
 
 
 def test_a_file_imports_its_neighbours_also_those_with_the_names_of_our_packages(tmp_path, monkeypatch):
-    import config
-
     monkeypatch.setitem(sys.modules, "config", config)
     monkeypatch.setattr(sys, "path", list(sys.path))
     (tmp_path / "config.py").write_text("LATENT = 7\n")
@@ -177,8 +176,8 @@ def test_a_part_that_the_settings_cannot_know_of_is_refused_unless_they_ask_for_
     (tmp_path / "mine.py").write_text("at_sync = print\nglobals()['dataset'] = 5\n")
     user_code.use(str(tmp_path / "mine.py"))
     with pytest.raises(UsageError, match="from MODULE import dataset"):
-        user_code.check_used(config.load("demo"))
-    user_code.check_used(config.load("demo", ["data.name=own"]))
+        user_code.check_used(degan.settings.load("demo"))
+    user_code.check_used(degan.settings.load("demo", ["data.name=own"]))
     with pytest.raises(UsageError, match="the file has no G"):
         user_code.use(f"{tmp_path}/mine.py:generator=G")
 
@@ -419,7 +418,7 @@ def test_a_callback_leaves_the_settings_of_torch_as_they_were():
 
 def test_the_class_of_an_algorithm_is_that_of_the_code(tmp_path):
     (tmp_path / "my.py").write_text("from degan.algorithms import OnGraph\nclass Mine(OnGraph): ...")
-    settings = config.load("digits-gossip", ["mode.name=mine"], code=str(tmp_path / "my.py"))
+    settings = degan.settings.load("digits-gossip", ["mode.name=mine"], code=str(tmp_path / "my.py"))
     with pytest.raises(UsageError, match="mode.name: mine is an algorithm of your own; give its file with --code"):
         user_code.algorithm(settings.mode)
     user_code.use(str(tmp_path / "my.py"))
@@ -433,9 +432,9 @@ def test_the_class_of_an_algorithm_is_that_of_the_code(tmp_path):
 def test_the_text_of_an_algorithm_is_kept_with_the_files_that_it_imports(tmp_path):
     (tmp_path / "my.py").write_text("from base import Base\nclass Mine(Base): ...")
     (tmp_path / "base.py").write_text("from degan.algorithms import OnGraph\nclass Base(OnGraph): ...")
-    settings = config.load("digits-gossip", code=str(tmp_path / "my.py"))
+    settings = degan.settings.load("digits-gossip", code=str(tmp_path / "my.py"))
     user_code.use(str(tmp_path / "my.py"))
     user_code.keep(settings.mode, tmp_path / "code")
     assert {path.name for path in (tmp_path / "code").iterdir()} == {"my.py", "base.py"}
-    again = config.load("digits-gossip", code=str(tmp_path / "code" / "my.py"))
-    assert config.agreed(again) == config.agreed(settings)
+    again = degan.settings.load("digits-gossip", code=str(tmp_path / "code" / "my.py"))
+    assert degan.settings.agreed(again) == degan.settings.agreed(settings)

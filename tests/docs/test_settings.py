@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from msgspec.inspect import type_info
 
-import config
+import degan.settings
 from docs import generate
 
 EXPLANATIONS = {
@@ -18,7 +18,7 @@ EXPLANATIONS = {
 
 
 def test_a_setting_of_an_experiment_is_found_below_its_kind():
-    built = config.build({"name": "any", "data": {"name": "digits"}, "model": {"name": "mlp"}})
+    built = degan.settings.build({"name": "any", "data": {"name": "digits"}, "model": {"name": "mlp"}})
     plain = msgspec.to_builtins(built)
     kinds = {"data.split": "iid", "model": "mlp", "mode": "partial_exchange"}
     found = {below(path, kinds) for path in generate.flat(plain) if path != "classifier"}

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-import config
+import degan.settings
 from degan.cli import compare, generate
 from tests.golden import runs, weights
 from tests.support.experiments import SMOKE_FEGAN, SMOKE_FLGAN, SMOKE_MDGAN
@@ -63,15 +63,15 @@ SMALL = (
 )
 
 
-def settings(name: str) -> config.Experiment:
+def settings(name: str) -> degan.settings.Experiment:
     experiment, *changes = CASES[name]
-    return config.load(experiment, [*changes, *QUIET])
+    return degan.settings.load(experiment, [*changes, *QUIET])
 
 
-def folder_settings(folder: Path) -> config.Experiment:
+def folder_settings(folder: Path) -> degan.settings.Experiment:
     """Those of a kept run folder, to go on with in one process."""
-    workers = config.load(folder / "experiment.yaml").workers
-    return config.load(folder / "experiment.yaml", [f"peers={workers}", "run.evaluate_every=0"])
+    workers = degan.settings.load(folder / "experiment.yaml").workers
+    return degan.settings.load(folder / "experiment.yaml", [f"peers={workers}", "run.evaluate_every=0"])
 
 
 def train(name: str, out: Path) -> dict[str, dict]:
@@ -81,7 +81,7 @@ def train(name: str, out: Path) -> dict[str, dict]:
     return found_in(wanted, out)
 
 
-def found_in(wanted: config.Experiment, out: Path) -> dict[str, dict]:
+def found_in(wanted: degan.settings.Experiment, out: Path) -> dict[str, dict]:
     """The facts of the final weights of each worker, by number as text."""
     initial = runs.initial(wanted)
     return {str(w): weights.facts(weights.read(out, w), initial) for w in range(wanted.workers)}
@@ -89,7 +89,7 @@ def found_in(wanted: config.Experiment, out: Path) -> dict[str, dict]:
 
 def generated(folder: Path, scratch: Path) -> np.ndarray:
     """Six samples of the last worker's average, uint8 (6, height, width, channels)."""
-    file, workers = scratch / "made.npz", config.load(folder / "experiment.yaml").workers
+    file, workers = scratch / "made.npz", degan.settings.load(folder / "experiment.yaml").workers
     last = max(w for w in range(workers) if (folder / f"w{w}" / "checkpoints").is_dir())
     assert generate.main([str(folder), "--worker", str(last), "--count", "6", "--seed", "3", "--out", str(file)]) == 0
     with np.load(file) as found:

@@ -9,7 +9,7 @@ import json
 import tempfile
 from pathlib import Path
 
-import config
+import degan.settings
 from degan.errors import SettingsError
 from degan.planning.inputs import Options
 from degan.planning.plan import plan
@@ -41,7 +41,7 @@ def accepted():
 
 def refusal(file, overrides):
     try:
-        config.load(file, overrides)
+        degan.settings.load(file, overrides)
     except SettingsError as error:
         return str(error)
     return ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import config
+import degan.settings
 from degan.assemble import build_setup
 from degan.core.job.setup import Setup
 from degan.storage.artifacts.checkpoints import Checkpoints
@@ -19,11 +19,11 @@ def silent(line: str) -> None:
     """Takes a line for a person, and leaves it."""
 
 
-def build_mode(settings: config.Experiment, setup: Setup, bus):
+def build_mode(settings: degan.settings.Experiment, setup: Setup, bus):
     return new_runner(settings, setup.learner, bus, setup.peer_info, facts=setup.facts)
 
 
-def live(settings: config.Experiment, out: Path, resumes: bool = False) -> None:
+def live(settings: degan.settings.Experiment, out: Path, resumes: bool = False) -> None:
     """Train all workers of an experiment into a run folder.
 
     Args:
@@ -48,6 +48,6 @@ def live(settings: config.Experiment, out: Path, resumes: bool = False) -> None:
             mode.close()
 
 
-def initial(settings: config.Experiment) -> dict:
+def initial(settings: degan.settings.Experiment) -> dict:
     """The weights that every worker begins with, as `weights.read` gives them."""
     return as_vectors({name: tensor.numpy() for name, tensor in tensors_of(build_setup(settings, 0).learner).items()})

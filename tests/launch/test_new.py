@@ -10,9 +10,8 @@ import yaml
 from msgspec.structs import replace
 from safetensors.numpy import save_file
 
-import config
 import degan.settings
-from config import UsageError
+from degan.errors import UsageError
 from degan.planning.inputs import Machine
 from degan.planning.plan import plan
 from degan.settings.classifier_defaults import with_betas
@@ -71,7 +70,7 @@ def variants(text: str) -> list[tuple[str, str]]:
 def test_the_file_is_one_for_the_reader(mode, data):
     for peers in (3, ["redis://a:1", "redis://b:2"]):
         text = text_of("one", data, "/data/mine", mode, peers)
-        found = config.build(config.parse(text))
+        found = degan.settings.build(degan.settings.parse(text))
         assert (found.name, found.peers, found.data.name, found.data.root) == ("one", peers, data, "/data/mine")
         assert found.mode.__struct_config__.tag == mode and max(map(len, text.splitlines())) < 220
 
@@ -79,8 +78,8 @@ def test_the_file_is_one_for_the_reader(mode, data):
 @pytest.mark.slow
 def test_the_file_for_ratings_has_a_recommender(here, capsys):
     assert main(["new", "--data", "movielens", "--root", "/data/stars", "--mode", "gossip"]) == 0
-    assert config.load(FILE).classifier == degan.settings.schema.models.MatrixFactorisation()
-    assert config.load(FILE).run.personal
+    assert degan.settings.load(FILE).classifier == degan.settings.schema.models.MatrixFactorisation()
+    assert degan.settings.load(FILE).run.personal
     (here / FILE).unlink()
     assert main(["new", "--data", "movielens", "--mode", "multi_discriminator"]) == 2
     assert "mode.name: multi_discriminator" in capsys.readouterr().err and not list(here.iterdir())
@@ -92,11 +91,11 @@ def test_the_file_for_ratings_has_a_recommender(here, capsys):
 def test_the_file_is_short_and_each_comment_has_the_value_of_the_run(mode, has_recipe):
     recipe = "photos" if has_recipe else None
     text = text_of("one", "digits", None, mode, 3, recipe)
-    as_written = replace(config.build(config.parse(text)), fitted=None)
+    as_written = replace(degan.settings.build(degan.settings.parse(text)), fitted=None)
     tried = variants(text)
     assert len(tried) >= 4 and len(text.splitlines()) <= 50
     for line, changed in tried:
-        assert replace(config.build(config.parse(changed)), fitted=None) == as_written, line
+        assert replace(degan.settings.build(degan.settings.parse(changed)), fitted=None) == as_written, line
 
 
 @pytest.mark.slow
@@ -106,11 +105,11 @@ def test_the_file_is_short_and_each_comment_has_the_value_of_the_run(mode, has_r
 def test_a_classifier_has_a_personal_model_and_lines_that_may_be_made_active(here, data, name):
     root = ["--root", "/data/mine", "--hosts", "a,b"] if data == "folder" else ["--data", data]
     assert main(["new", "--classify", *root]) == 0
-    found = config.load(FILE)
+    found = degan.settings.load(FILE)
     assert (found.data.name, found.classifier.__struct_config__.tag, found.model) == (data, name, None)
     assert (found.run.personal, found.data.validation, found.is_discriminant) == (True, 0.2, name == "pretrained")
     for line, changed in variants((here / FILE).read_text()):
-        assert config.build(with_betas(config.parse(changed), {})) == found, line
+        assert degan.settings.build(with_betas(degan.settings.parse(changed), {})) == found, line
 
 
 @pytest.mark.slow
@@ -124,7 +123,7 @@ def test_every_setting_has_an_explanation():
 
 def test_the_words_of_the_command(here, capsys):
     assert main(["new", "first", "--data", "folder", "--root", "/data/my pictures", "--hosts", "a, b:7000,::1"]) == 0
-    found = config.load(here / FILE)
+    found = degan.settings.load(here / FILE)
     assert found.peers == ["redis://a:6380", "redis://b:7000", "redis://[::1]:6380"]
     assert (found.name, found.data.root, found.data.split) == (
         "first",
@@ -140,7 +139,7 @@ def test_the_name_is_that_of_the_folder_if_it_can_be(tmp_path, monkeypatch, fold
     (tmp_path / folder).mkdir()
     monkeypatch.chdir(tmp_path / folder)
     assert main(["new"]) == 0
-    assert config.load(FILE).name == name and config.load(FILE).peers == 2
+    assert degan.settings.load(FILE).name == name and degan.settings.load(FILE).peers == 2
 
 
 @pytest.mark.slow
@@ -218,7 +217,7 @@ def test_the_file_trains_as_it_is(timed, here, capsys):
 
 def test_values_survive_yaml():
     text = text_of("1e3", "folder", "a: b # c", "local", ["redis://:p%23@h:1"])
-    found = config.build(config.parse(text))
+    found = degan.settings.build(degan.settings.parse(text))
     assert (found.name, found.data.root, found.peers) == ("1e3", "a: b # c", ["redis://:p%23@h:1"])
     with pytest.raises(UsageError):
         text_of("a", "digits", None, "nothing", 1)
@@ -231,14 +230,14 @@ def test_an_algorithm_to_begin_with(here, capsys, timed):
     command = capsys.readouterr().out.partition("first: degan ")[2].split()
     assert main([*command, "--dry-run"]) == 0
     for tag in ("dpsgd", "momentum", "server", "gradients"):
-        assert config.load("digits-gossip", [f"mode.name={tag}"], code="algorithm.py").mode.is_own
+        assert degan.settings.load("digits-gossip", [f"mode.name={tag}"], code="algorithm.py").mode.is_own
     assert main(["new", "--algorithm"]) == 2 and "exists already" in capsys.readouterr().err
 
 
 @pytest.mark.slow
 def test_the_settings_of_an_algorithm_of_the_library(here):
     assert main(["new", "--mode", "DPSGD"]) == 0
-    assert config.load(FILE).mode.algorithm == "DPSGD"
+    assert degan.settings.load(FILE).mode.algorithm == "DPSGD"
 
 
 @pytest.mark.slow
@@ -249,7 +248,7 @@ def test_a_dry_run_fails_where_the_run_would(here, capsys, timed):
 
 def test_a_root_alone_names_a_folder_of_images(here):
     assert main(["new", "--root", "/data/mine", "--hosts", "a,b"]) == 0
-    assert config.load(FILE).data.name == "folder"
+    assert degan.settings.load(FILE).data.name == "folder"
 
 
 @pytest.mark.slow
@@ -279,7 +278,7 @@ def test_an_option_without_effect_is_refused(here, capsys, words, refused):
 )
 def test_the_plan_names_the_kind_and_how_to_change_it(here, capsys, words, kind, other):
     assert main(["new", "--data", "mnist", *words]) == 0
-    settings = config.load(FILE)
+    settings = degan.settings.load(FILE)
     assert (settings.recipe, settings.conditional) == (kind, True) and "dinov2" in settings.run.metrics
     assert f"--kind {other}" in capsys.readouterr().out
     assert f"recipe_exchange: {'update' if kind == 'photos' else 'gradient'}_parts" in Path(FILE).read_text()
@@ -296,7 +295,7 @@ def test_the_plan_names_the_kind_and_how_to_change_it(here, capsys, words, kind,
 def test_the_measured_links_reach_the_plan(here, monkeypatch, capsys, links, words, slack, said):
     monkeypatch.setattr("launch.new.measure", lambda hosts: (links, [] if links else ["b: Permission denied"]))
     assert main(["new", "--data", "digits", "--hosts", "a,b,c,d", *words]) == 0
-    assert config.load(FILE).mode.slack == slack and said in "".join(capsys.readouterr())
+    assert degan.settings.load(FILE).mode.slack == slack and said in "".join(capsys.readouterr())
 
 
 @pytest.mark.parametrize("is_timed", [True, False])
@@ -309,7 +308,7 @@ def test_the_measured_speeds_reach_the_plan(here, monkeypatch, capsys, is_timed)
     monkeypatch.setattr("launch.new.measure", lambda hosts: ({"b to a": FAR}, []))
     monkeypatch.setattr("launch.new.measure_speeds", speeds)
     assert main(["new", "--data", "digits", "--hosts", "a,b,c"]) == 0
-    assert bool(config.load(FILE).mode.local_time_s) == is_timed
+    assert bool(degan.settings.load(FILE).mode.local_time_s) == is_timed
     assert ("c 0.30" if is_timed else "c has an older") in "".join(capsys.readouterr())
 
 
@@ -317,7 +316,7 @@ def test_the_measured_speeds_reach_the_plan(here, monkeypatch, capsys, is_timed)
 def test_the_links_and_the_size_of_the_model_pass_through_the_timing_process(here, timed, monkeypatch):
     monkeypatch.setattr("launch.new.measure", lambda hosts: ({"b to a": FAR._replace(round_trip_s=1e-5)}, []))
     assert main(["new", "--mode", "diloco", "--hosts", "a,b,c,d,e,f,g,h"]) == 0
-    assert config.load(FILE).mode.traits.all_reduces
+    assert degan.settings.load(FILE).mode.traits.all_reduces
 
 
 @pytest.mark.slow
@@ -359,7 +358,7 @@ def earlier_run(folder, **model):
 def test_a_plan_from_a_run_has_its_networks(here, tmp_path, model):
     run = earlier_run(tmp_path / "first", **model)
     assert main(["new", "--from", run, "--root", str(tmp_path), "--minutes", "600"]) == 0
-    found, earlier = config.load(FILE), config.load(run)
+    found, earlier = degan.settings.load(FILE), degan.settings.load(run)
     keys = ("class_gain", "class_gain_fades_after") if model["name"] == "projected" else ()
     free = {key: getattr(earlier.model, key) for key in keys}
     assert replace(found.model, **free) == earlier.model and found.init_from == run
@@ -370,7 +369,7 @@ def test_a_plan_from_a_run_takes_its_data_and_refuses_another_size(here, tmp_pat
     run = earlier_run(tmp_path / "first", name="projected", image_size=64)
     for words in (["--size", "32"], ["--kind", "drawings"], ["--classify"]):
         assert main(["new", "--from", run, *words]) == 2 and words[0] in capsys.readouterr().err
-    assert main(["new", "--from", run]) == 0 and config.load(FILE).data.exclude == ("old",)
+    assert main(["new", "--from", run]) == 0 and degan.settings.load(FILE).data.exclude == ("old",)
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-import config
+import degan.settings
 from degan import user_code
 from degan.settings import algorithms
 from degan.settings.schema.experiment import Experiment
@@ -27,4 +27,4 @@ def experiment_of(algorithm: type, workers: int = 2, more: dict[str, Any] | None
         "mode": {"name": next(iter(known)), **mode},
         "bus": {"lease_s": 20, "finish_timeout_s": 20},
     }
-    return config.build(values | (more or {}), own=known)
+    return degan.settings.build(values | (more or {}), own=known)

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import torch
 
-import config
+import degan.settings
 from degan.data.shard import Shard
 from degan.data.sharding import split
 from degan.datasets import load
@@ -24,8 +24,8 @@ GAN = {"model": {"name": "mlp", "latent": 4, "hidden": 64, "image_size": 8}, "op
 
 def settings_of(
     learner: dict[str, Any] = CLASSIFIER, workers: int = WORKERS, data: dict[str, Any] | None = None, **mode: Any
-) -> config.Experiment:
-    return config.build(
+) -> degan.settings.Experiment:
+    return degan.settings.build(
         {
             "name": "attacked",
             "peers": workers,
@@ -37,7 +37,11 @@ def settings_of(
 
 
 def make_run(
-    folder: Path, settings: config.Experiment, senders: int = 4, steps: Sequence[int] = (100, 200), std: float = 0.0
+    folder: Path,
+    settings: degan.settings.Experiment,
+    senders: int = 4,
+    steps: Sequence[int] = (100, 200),
+    std: float = 0.0,
 ) -> Path:
     """A run in which the first workers trained alone, and both neighbours on the ring received each vector.
 
@@ -46,7 +50,7 @@ def make_run(
         std: of noise that is new in each step, and that the two neighbours get with opposite signs.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    (folder / "experiment.yaml").write_text(config.dump(settings), encoding="utf-8")
+    (folder / "experiment.yaml").write_text(degan.settings.dump(settings), encoding="utf-8")
     train = load(settings.data, settings.image_size, "train")
     parts = split(settings.data.split, train.labels, settings.workers, settings.seed, train.people)
     received: dict[int, dict[int, dict[int, np.ndarray]]] = {}

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import torch
 
-import config
+import degan.settings
 from degan.assemble import deployment_of, program_of
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.context import Context
@@ -22,8 +22,8 @@ from tests.support.memory_bus import MemoryHub
 BATCH, SAMPLES = 8, 64
 
 
-def experiment(cells: int, more: dict[str, Any] | None = None, **mode: Any) -> config.Experiment:
-    return config.build(
+def experiment(cells: int, more: dict[str, Any] | None = None, **mode: Any) -> degan.settings.Experiment:
+    return degan.settings.build(
         {
             "name": "cells",
             "peers": cells,
@@ -37,7 +37,7 @@ def experiment(cells: int, more: dict[str, Any] | None = None, **mode: Any) -> c
     )
 
 
-def new_pair(settings: config.Experiment, worker: int) -> GanPair:
+def new_pair(settings: degan.settings.Experiment, worker: int) -> GanPair:
     return GanPair(settings, (2,), worker, torch.device("cpu"))
 
 
@@ -63,7 +63,7 @@ class Grid:
 
     def __init__(
         self,
-        settings: config.Experiment,
+        settings: degan.settings.Experiment,
         bus: Callable[[int], Any] | None = None,
         before: Callable[[int, int], None] = lambda worker, step: None,
         evaluator: Any = None,

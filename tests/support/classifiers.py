@@ -7,7 +7,7 @@ import copy
 import numpy as np
 import torch
 
-import config
+import degan.settings
 from degan.data.base import Batch
 from degan.training.task_learner import TaskLearner
 from tests.support.learner_views import tensors_of
@@ -24,7 +24,7 @@ KINDS = {
 
 
 def experiment(kind="mlp", peers=1, mode=None, optimiser=None, seed=3, run=None):
-    return config.build(
+    return degan.settings.build(
         {
             "name": "classified",
             "seed": seed,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-import config
+import degan.settings
 from degan.core.runtime.final_exchange.bundle import Bundle
 from degan.data.shard import Shard
 from degan.data.sharding import split
@@ -24,7 +24,7 @@ STUDENT = {"epochs": 2, "epoch_steps": 4, "batch": 16, "first_batches": 2, "new_
 def experiment(workers=2, split=None, student=None, steps=6, lease_s=1, **mode):
     """The settings of a one-shot run; `mode` has settings of the mode, and `student` those of its student."""
     by = {"kind": "inversion", "preset": "small", "updates": 3}
-    return config.build(
+    return degan.settings.build(
         {
             "name": "distilled",
             "peers": workers,

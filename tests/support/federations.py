@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-import config
+import degan.settings
 from degan.assemble import program_of
 from degan.training.gan_pair import GanPair
 from tests.support.fleets import close, in_threads
@@ -25,7 +25,7 @@ def experiment(workers, model="mlp", optimiser=None, batch=BATCH, more=None, **m
         "dcgan": {"name": "dcgan", "latent": 8, "width": 4},
         "lsgan": {"name": "lsgan"},
     }
-    return config.build(
+    return degan.settings.build(
         {
             "name": "federated",
             "peers": workers,

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-import config
+import degan.settings
 from degan.core.runtime.graph.runner import GraphRunner
 from degan.settings.graph import graph_of
 from degan.training.task_learner import TaskLearner
@@ -41,7 +41,7 @@ class Fleet:
 
     def __init__(
         self,
-        settings: config.Experiment,
+        settings: degan.settings.Experiment,
         before: Callable[[int, int], None] = lambda worker, step: None,
         redis_url: str | None = None,
     ):

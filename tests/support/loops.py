@@ -17,7 +17,7 @@ from pathlib import Path
 import torch
 from PIL import Image
 
-import config
+import degan.settings
 from degan.assemble_outgoing import outgoing_of
 from degan.core.job import loop, sample_grids
 from degan.core.job.process.signals import Signals
@@ -38,8 +38,8 @@ PERIODS = {"steps": 10, "log_every": 3, "evaluate_every": 4, "snapshot_every": 5
 
 
 @functools.cache
-def settings_of(*words: str) -> config.Experiment:
-    return config.load("smoke", words)
+def settings_of(*words: str) -> degan.settings.Experiment:
+    return degan.settings.load("smoke", words)
 
 
 class Clock:
@@ -181,7 +181,7 @@ class StandInSetup(Setup, Evaluator):
 
     nearest = copy_check = None
 
-    def __init__(self, settings: config.Experiment, worker: int, clock: Clock):
+    def __init__(self, settings: degan.settings.Experiment, worker: int, clock: Clock):
         self.settings, self.worker, self._clock = settings, worker, clock
         self.outgoing = outgoing_of(settings)
         self.shard, self.learner, self.evaluator = StandInShard(), StandInPair(), self
@@ -209,7 +209,7 @@ class StandInSetup(Setup, Evaluator):
         self._clock.now_s += 300
         values = {"drawn": self.shard.drawn, "shade": self.learner.shade, "mode": mode_state[1], **values}
         tensor = {"w": torch.zeros(1)}
-        return Checkpoint(step, tensor, tensor, values, config.agreed(self.settings))
+        return Checkpoint(step, tensor, tensor, values, degan.settings.agreed(self.settings))
 
     def snapshot(self, step: int) -> None:
         """The stand-in has no weights."""

@@ -6,7 +6,7 @@ import copy
 
 import torch
 
-import config
+import degan.settings
 from degan.core.runtime.rounds.swaps import derangement
 from degan.training.gan_pair import GanPair
 from tests.support.fleets import close, in_threads
@@ -25,7 +25,7 @@ CPU = torch.device("cpu")
 
 
 def experiment(workers, model="mlp", batch=BATCH, loss="non_saturating", optimiser=None, **mode):
-    return config.build(
+    return degan.settings.build(
         {
             "name": "md",
             "peers": workers,

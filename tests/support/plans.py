@@ -3,7 +3,7 @@
 import math
 from typing import NamedTuple
 
-import config
+import degan.settings
 from degan.planning.inputs import Dataset, EvaluationCosts, Machine, Options, StepCosts
 from degan.planning.plan import plan
 from launch.new_text import experiment_text
@@ -64,7 +64,9 @@ def planned(machine=MACHINES["2 cores"], dataset=None, data=(), **options):
     """The settings of the written file, and all that the plan says."""
     data = {"name": "folder", "root": "images"} | dict(data)
     result = plan(Options(name="a", data=data, **options), dataset or images(), machine)
-    return config.build(config.parse(experiment_text(result.blocks))), "\n".join([*result.lines, *result.warnings])
+    return degan.settings.build(degan.settings.parse(experiment_text(result.blocks))), "\n".join(
+        [*result.lines, *result.warnings]
+    )
 
 
 def text_of(name, data, root, mode, peers, kind=None):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-import config
+import degan.settings
 from degan.storage.artifacts.image_grids import save_png
 from tests.support.experiments import MNIST_PARAMETERS
 
@@ -80,8 +80,8 @@ def make_run(
 ) -> Path:
     """A run of workers that each measured every 250 steps, with all files complete."""
     folder.mkdir(parents=True)
-    settings = config.load(experiment, [f"peers={workers}", f"run.steps={steps}", *overrides])
-    (folder / "experiment.yaml").write_text(config.dump(settings))
+    settings = degan.settings.load(experiment, [f"peers={workers}", f"run.steps={steps}", *overrides])
+    (folder / "experiment.yaml").write_text(degan.settings.dump(settings))
     write_lines(
         folder / "metrics.jsonl", [line for w in range(workers) for line in metric_lines(w, range(0, steps + 1, 250))]
     )
@@ -115,7 +115,7 @@ def make_leader_based_run(
     """A run with rounds in which worker 0 leads and measures, and the last worker was never asked."""
     folder.mkdir(parents=True)
     words = [f"peers={workers}", f"run.steps={steps}", f"mode.name={mode}", *overrides]
-    (folder / "experiment.yaml").write_text(config.dump(config.load("smoke", words)))
+    (folder / "experiment.yaml").write_text(degan.settings.dump(degan.settings.load("smoke", words)))
     write_lines(folder / "metrics.jsonl", metric_lines(0, range(0, steps + 1, 50)))
     for worker in range(workers):
         lines = [round_line(worker, step) for step in range(10, steps + 1, 10)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 from PIL import Image
 
-import config
+import degan.settings
 from degan.features.study.stats.summarise import summarise
 
 CLASSES = ["a", "b", "rare"]
@@ -25,7 +25,7 @@ def write_images(root, counts, seed=0, high=256, size=SIZE):
 
 
 def settings_of(root, **data):
-    return config.build(
+    return degan.settings.build(
         {
             "name": "study",
             "peers": {"relay": "rediss://localhost:1", "seats": SEATS},

@@ -21,7 +21,7 @@ import msgspec
 import numpy as np
 from safetensors.numpy import load_file
 
-import config
+import degan.settings
 from degan.assemble import build_setup, deployment_of
 from degan.assemble_outgoing import outgoing_of
 from degan.core.job.setup import Setup
@@ -71,7 +71,7 @@ def named_by(accuracy: str) -> tuple[str, int]:
 
 @functools.cache
 def _setup() -> Setup:
-    return build_setup(config.build(PLAIN | {"peers": 2}), 0)
+    return build_setup(degan.settings.build(PLAIN | {"peers": 2}), 0)
 
 
 class _Bus(MemoryBus):
@@ -101,7 +101,7 @@ class Study:
     @property
     def settings(self):
         inputs = invitation.inputs_digest(None, "", self.plain["data"]["batch_size"])
-        return config.build(self._values() | {"security": {"study": "study-1", "inputs": inputs}})
+        return degan.settings.build(self._values() | {"security": {"study": "study-1", "inputs": inputs}})
 
     def invite(self, site: str):
         """The settings with which the site joins."""
@@ -208,7 +208,7 @@ class RealStudy(Study):
         invited = invitation.read(path)
         nodes.write_secrets(secrets, invited.files)
         security = {"folder": str(secrets), "study": invited.identity, "inputs": invited.inputs}
-        return config.build(config.parse(invited.settings) | {"security": security})
+        return degan.settings.build(degan.settings.parse(invited.settings) | {"security": security})
 
     def bus(self, settings, worker: int):
         return contextlib.closing(connect.open_briefly(settings, worker, outgoing=outgoing_of(settings)))
@@ -222,7 +222,7 @@ class RealStudy(Study):
         settings, secrets = self.settings, self.folder / f"secrets{self.lives}"
         study_folder.write_reader_secrets(self.file, secrets)
         security = {"folder": str(secrets), "study": settings.security.study, "inputs": settings.security.inputs}
-        return self.bus(config.changed(settings, security=security), 0)
+        return self.bus(degan.settings.changed(settings, security=security), 0)
 
     def close(self) -> None:
         os.killpg(self._relay.pid, signal.SIGKILL)

@@ -19,7 +19,7 @@ import pytest
 import torch
 from torch import nn
 
-import config
+import degan.settings
 import degan.settings.security
 from degan import datasets
 from degan.assemble import assemble
@@ -225,7 +225,7 @@ class World:
     """
 
     def __init__(self, data: dict[str, Any], folder: Path):
-        self.settings = config.build(data)
+        self.settings = degan.settings.build(data)
         self.folder, self.out = folder, folder / "runs" / self.settings.name
         # The first pair of a process loads its optimisers' modules for seconds: not while others wait for it.
         GanPair(self.settings, (1, SIDE, SIDE), 0, DEVICE)
@@ -271,7 +271,7 @@ class World:
 
     def _run_command(self) -> None:
         file = self.folder / "file.yaml"
-        file.write_text(config.dump(self.settings), encoding="utf-8")
+        file.write_text(degan.settings.dump(self.settings), encoding="utf-8")
         assert worker_main.main(["0", "--config", str(file)]) == 0
 
     @property

@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 
-import config
+import degan.settings
 from benchmarks.support.namespaces import DEVICE
 from degan import models
 from degan.utils.allocator import reuse_large_blocks
@@ -28,7 +28,7 @@ SKIPPED_STEPS = 3
 
 def main(file: str, rank: int, url: str, hook: str, steps: int) -> None:
     reuse_large_blocks()
-    settings = config.load(file)
+    settings = degan.settings.load(file)
     os.environ["GLOO_SOCKET_IFNAME"] = DEVICE
     dist.init_process_group("gloo", init_method=url, rank=rank, world_size=settings.workers)
     shape = settings.data.channels, settings.image_size, settings.image_size

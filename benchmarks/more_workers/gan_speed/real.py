@@ -15,7 +15,6 @@ from typing import Any
 import numpy as np
 import torch
 
-import config
 import degan.settings
 from benchmarks.more_workers.gan_speed import runs, sleeping_gan, timeline
 from benchmarks.more_workers.gan_speed.judge import Judge
@@ -125,7 +124,7 @@ def _sleeping(values: Values) -> Experiment:
     blocks = {"name": "sleeping", "peers": 4, "mode": {"name": "partial_exchange"}, "data": {"batch_size": 4}}
     with processes.new_folder() as folder:
         (folder / "experiment.yaml").write_text(yaml_text.dump(with_values(blocks, values)))
-        return config.load(folder / "experiment.yaml", code=sleeping_gan.__file__)
+        return degan.settings.load(folder / "experiment.yaml", code=sleeping_gan.__file__)
 
 
 def _steps_per_s(records: list[Row]) -> tuple[float, float]:

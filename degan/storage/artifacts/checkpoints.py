@@ -81,7 +81,7 @@ class Checkpoint:
         step: the last step before the checkpoint.
         model, optimiser: tensors by name. Before `save` they may be the learner's own, on any device.
         values: small state, as plain JSON values.
-        agreed: the settings of its experiment (`config.agreed`).
+        agreed: the settings of its experiment (`degan.settings.agreed`).
         frozen: the parameters that `model` omits, if they are to be saved separately; `values` has their digest.
         home: the worker's folder; set only if the checkpoint was read from disk.
         unrecorded: the settings that `agreed` does not cover, so that a resume accepts any value.

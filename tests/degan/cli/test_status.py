@@ -8,8 +8,8 @@ import signal
 
 import pytest
 
-from config import UsageError
 from degan.cli import status
+from degan.errors import UsageError
 from degan.storage.runs import lock
 from degan.utils.pid_files import hold
 from launch import processes

@@ -11,8 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from config import UsageError
-from degan.errors import CacheError
+from degan.errors import CacheError, UsageError
 from degan.utils.atomic import write_atomically
 from degan.utils.cache import locked, save_tensors
 from degan.utils.content_digests import sha256_of_file

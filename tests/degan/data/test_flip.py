@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan.data.base import ImageSource
 from degan.data.shard import Shard
 from degan.datasets import load
@@ -29,7 +29,7 @@ def test_half_of_the_images_are_mirrored_and_a_resume_mirrors_the_same():
         assert torch.equal(drawn[is_mirrored], real[is_mirrored].flip(3)) and 75 < is_mirrored.sum() < 125
         assert torch.equal(resumed.next_batch().samples, drawn)
         choices.append(tuple(is_mirrored.tolist()))
-    assert len(set(choices)) == 3 and not config.load("smoke").data.flip
+    assert len(set(choices)) == 3 and not degan.settings.load("smoke").data.flip
 
 
 def test_the_latents_and_the_mean_image_are_those_of_the_mirrored_data():
@@ -44,5 +44,5 @@ def test_the_latents_and_the_mean_image_are_those_of_the_mirrored_data():
 @pytest.mark.parametrize("overrides", [["model=null", "classifier.name=mlp"], ["data.name=gaussian-ring"]])
 def test_it_is_refused_where_it_would_have_no_effect(overrides):
     with pytest.raises(UsageError, match="data.flip"):
-        settings = config.load("smoke", ["data.flip=true", *overrides])
+        settings = degan.settings.load("smoke", ["data.flip=true", *overrides])
         Shard(load(settings.data, 8, "train"), np.arange(9), 0, 0, 2, settings.data.flip)

@@ -13,7 +13,7 @@ import msgspec
 import numpy as np
 import pytest
 
-import config
+import degan.settings
 from degan import datasets
 from degan.assemble import build_setup
 from degan.data.base import ImageSource
@@ -38,7 +38,7 @@ def own_cache(tmp_path, monkeypatch):
 
 
 def settings(root, split="iid", workers=1):
-    return config.build(
+    return degan.settings.build(
         {
             "name": "identity",
             "peers": workers,
@@ -62,7 +62,7 @@ def test_a_resume_with_other_pictures_of_the_same_number_is_refused(tmp_path, ca
     root, file = make(tmp_path / "data", *NAMES), tmp_path / "identity.yaml"
 
     def worker(folder, *words) -> tuple[int, str]:
-        file.write_text(config.dump(settings(folder, split)), encoding="utf-8")
+        file.write_text(degan.settings.dump(settings(folder, split)), encoding="utf-8")
         with in_peace():
             code = main(["0", "--config", str(file), "--out", str(tmp_path / "out"), *words])
         return code, capsys.readouterr().err
@@ -231,7 +231,7 @@ def test_the_preparation_tells_what_was_found(tmp_path, capsys):
     root = make(tmp_path / "data", *NAMES)
     (root / "a" / "notes.txt").touch()
     file = tmp_path / "identity.yaml"
-    file.write_text(config.dump(settings(root)), encoding="utf-8")
+    file.write_text(degan.settings.dump(settings(root)), encoding="utf-8")
     assert preparing.main(["--config", str(file)]) == 0
     prepared = capsys.readouterr().out
     for line in (

@@ -13,10 +13,10 @@ import torch
 from PIL import Image
 from torch.utils.data import TensorDataset, random_split
 
-from config import UsageError
 from degan import user_code
 from degan.data.custom.forms import datasets_of, group_by_part
 from degan.data.custom.source import build_data_set
+from degan.errors import UsageError
 from tests.support.pictures import everything, own_record, own_source
 
 COUNT = 12

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan import user_code
 from degan.data.shard import Shard
 from degan.datasets import dataset
@@ -31,12 +31,12 @@ def quick(monkeypatch):
     user_code.give({})
 
 
-def settings_of(size, **learner) -> config.Experiment:
+def settings_of(size, **learner) -> degan.settings.Experiment:
     """An experiment with forty pictures of this size; the settings name none."""
     pictures = np.random.default_rng(0).integers(0, 256, (40, *size, 3), dtype=np.uint8)
     user_code.give({"dataset": (pictures, np.arange(40) % 4)})
     run = {"evaluate_samples": 64}
-    return config.build({"name": "sizes", "data": {"name": "own", "batch_size": 8}, "run": run, **learner})
+    return degan.settings.build({"name": "sizes", "data": {"name": "own", "batch_size": 8}, "run": run, **learner})
 
 
 @pytest.mark.parametrize("size", SIZES)

@@ -10,7 +10,7 @@ import pytest
 import torch
 from PIL import Image
 
-import config
+import degan.settings
 from degan.assemble import build_setup
 from degan.core.job.describe import shards_json
 from degan.core.job.setup import Setup
@@ -25,7 +25,7 @@ THIRD = 479
 
 
 def settings(seed: int = 5, workers: int = WORKERS, image_size: int = 8, evaluate_every: int = 500, **data):
-    return config.build(
+    return degan.settings.build(
         {
             "name": "which-data",
             "seed": seed,
@@ -189,7 +189,7 @@ def test_the_saved_state_of_a_mode_comes_back_under_its_own_names():
     arrays = {"window": np.arange(3, dtype=np.float32), "random": np.ones(2, np.uint8)}
     saved = one.checkpoint(7, (arrays, {"followed": {"1": [4]}}), trained_s=1.5)
     assert saved.step == 7 and saved.values["trained_s"] == 1.5 and saved.values["sample_shape"] == [1, 8, 8]
-    assert saved.agreed == config.agreed(one.settings)
+    assert saved.agreed == degan.settings.agreed(one.settings)
     found, values = other.restore(saved)
     assert values == {"followed": {"1": [4]}} and found.keys() == arrays.keys()
     assert all(
@@ -251,7 +251,7 @@ def asked(monkeypatch):
 
 def prepared(folder, capsys, **words) -> tuple[int, str]:
     file = folder / "which-data.yaml"
-    file.write_text(config.dump(settings(**words)), encoding="utf-8")
+    file.write_text(degan.settings.dump(settings(**words)), encoding="utf-8")
     return prepare.main(["--config", str(file)]), capsys.readouterr().err
 
 

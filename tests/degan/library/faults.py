@@ -7,7 +7,7 @@ import threading
 import time
 from typing import Any
 
-import config
+import degan.settings
 from degan.assemble import program_of
 from degan.core.runtime.graph.runner import GraphRunner
 from degan.core.runtime.rounds.runner import RoundsRunner
@@ -34,10 +34,10 @@ ENDLESS = 10**6
 
 def experiment(name: str, fault: str, steps: int, **mode: Any) -> Experiment:
     """The settings of a run with a fault."""
-    values = config.parse(config.dump(settings_of(name, steps=steps, **mode)))
+    values = degan.settings.parse(degan.settings.dump(settings_of(name, steps=steps, **mode)))
     bus = {"lease_s": 3} | ({"begin_with": WORKERS - 1} if fault == "empty" else {})
     patience = {"connect_timeout_s": 0.3} if fault == "empty" else {}
-    return config.build({**values, "bus": bus, **patience})
+    return degan.settings.build({**values, "bus": bus, **patience})
 
 
 def simulate(settings: Experiment, fault: str, victim: int = VICTIM) -> None:

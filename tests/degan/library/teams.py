@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 
-import config
+import degan.settings
 from degan.assemble import program_of
 from degan.core.runtime.graph.runner import GraphRunner
 from degan.core.runtime.rounds.runner import RoundsRunner
@@ -41,7 +41,7 @@ def settings_of(
 ) -> Experiment:
     """The settings of a team with an algorithm of the library; the kind `gan` has a generator and a discriminator."""
     networks = {"model": {"name": "mlp", "image_size": 8}} if kind == "gan" else {"classifier": KINDS[kind]}
-    return config.build(
+    return degan.settings.build(
         {
             **networks,
             "name": "library",

@@ -14,8 +14,8 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 
-import config
 import degan
+import degan.settings
 from degan.algorithms import OnGraph
 from degan.core.runtime.final_exchange.bundles import Bundles
 from degan.core.runtime.rounds.aggregator import MeansOnce
@@ -445,7 +445,7 @@ def test_the_end_is_made_of_those_that_came(name, fault, place, monkeypatch, tmp
         else:
             simulate(settings, "death" if fault == "void" else fault)
     elif fault == "void":
-        with pytest.raises(config.UsageError, match="mode.quorum"):
+        with pytest.raises(degan.settings.UsageError, match="mode.quorum"):
             ends.live(settings, tmp_path)
     elif fault == "return":
         live = functools.partial(ends.live, settings, tmp_path, hub=Hub())

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan import datasets
 from degan.data.base import ImageSource
 from degan.data.data_set import DataSet
@@ -126,7 +126,7 @@ def test_the_error_of_predicted_ratings_by_hand(monkeypatch):
     # Half a star, three stars and five.
     ratings = RatingSource(np.array([[0, 1], [1, 0], [1, 1]]), np.array([0, 5, 9]), (2, 2))
     give(monkeypatch, ratings)
-    settings = config.build(plain("classifier[matrix_factorisation].factors", 3))
+    settings = degan.settings.build(plain("classifier[matrix_factorisation].factors", 3))
     evaluator = create_evaluator(dataset, settings)
     # The predictions are 1.5, 3 and 4.
     rmse, loss = evaluator.evaluate(lambda cells: 4 * cells[:, 1] - 2.5 * (1 - cells[:, 0]) + 3 * (1 - cells[:, 1]))

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan.data.base import ImageSource
 from degan.datasets import dataset
 from degan.errors import DataError
@@ -84,7 +84,7 @@ class Planted:
         patch.setitem(
             sys.modules, "degan.metrics.inception", SimpleNamespace(InceptionFeatures=lambda *words: FeatureNetwork(1))
         )
-        settings = config.build(
+        settings = degan.settings.build(
             {
                 "name": "planted",
                 "data": {"name": "mnist"},

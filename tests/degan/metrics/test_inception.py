@@ -13,11 +13,10 @@ import torch_fidelity
 from safetensors.torch import save_file
 
 import degan
-from config import UsageError
 from degan.cli import evaluate, generate
 from degan.data.base import ImageSource
 from degan.datasets import dataset, load
-from degan.errors import WeightsError
+from degan.errors import UsageError, WeightsError
 from degan.metrics import frechet, full_fid
 from degan.metrics.evaluate import Evaluator
 from degan.settings.schema.data import Data

@@ -7,7 +7,7 @@ import pytest
 import torch
 from scipy.spatial import KDTree
 
-import config
+import degan.settings
 from degan.datasets import dataset
 from degan.metrics import feature_classifier
 from degan.metrics.evaluate import Evaluator
@@ -85,7 +85,7 @@ def test_the_evaluator_has_them_where_they_are_asked_for(monkeypatch):
     monkeypatch.setattr(feature_classifier, "_EPOCHS", (1, 1))
     monkeypatch.setattr(feature_classifier, "load_or_train", feature_classifier.train_classifier)
     words = ["run.evaluate_samples=64", "run.metrics=[kid, precision_recall, density_cover]"]
-    settings = config.load("smoke", words)
+    settings = degan.settings.load("smoke", words)
     random = torch.Generator().manual_seed(1)
     evaluator = Evaluator(dataset, settings)
     found = evaluator.evaluate(lambda count: torch.rand(count, *evaluator.sample_shape, generator=random))

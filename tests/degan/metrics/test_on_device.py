@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan.assemble import build_setup
 from degan.cli import generate
 from degan.metrics import dinov2, evaluate, utility
@@ -40,7 +40,7 @@ def setup_on(device, tmp_path, network, *changes):
     patch.setattr(evaluate, "Dinov2", lambda device, side: network)
     patch.setattr(utility, "STEPS", 5)
     changes = "run.metrics=[dinov2, utility]", "run.evaluate_samples=500", "run.evaluate_reals=300", *changes
-    return build_setup(config.load("smoke", [*GAN, f"device={device}", *changes]), 0)
+    return build_setup(degan.settings.load("smoke", [*GAN, f"device={device}", *changes]), 0)
 
 
 @on_device

@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 import torch
 
-import config
-from config import UsageError
+import degan.settings
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.shard import Shard
 from degan.datasets import dataset, load
+from degan.errors import UsageError
 from degan.metrics import held_out, utility
 from degan.metrics.metric import Metric, score
 from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
@@ -46,7 +46,7 @@ def test_it_learns_any_shape_by_its_own_seed_alone(shape):
 @pytest.mark.slow
 @tiny_blocks("degan.metrics", 37)
 def test_only_samples_of_the_right_class_are_useful():
-    settings = config.load("smoke", WORDS)
+    settings = degan.settings.load("smoke", WORDS)
     train = load(settings.data, 0, "train")
     shard = Shard(train, np.flatnonzero(train.labels < 2), 1, 0, 8)
     evaluator = UtilityEvaluator(dataset, settings)
@@ -87,10 +87,10 @@ def found(train, test) -> DatasetSummary:
 )
 def test_data_that_cannot_be_measured_is_refused(words, data, setting):
     with pytest.raises(UsageError, match=f"^{setting}: [^\n]*; [^\n]*$"):
-        held_out.check(config.load("smoke", words, is_start=False), data)
+        held_out.check(degan.settings.load("smoke", words, is_start=False), data)
 
 
 def test_a_class_of_two_images_is_named():
-    (line,) = held_out.check(config.load("smoke", WORDS), found((50, 1), (9, 1)))
+    (line,) = held_out.check(degan.settings.load("smoke", WORDS), found((50, 1), (9, 1)))
     assert "b (1 + 1)" in line and "a (" not in line
-    assert held_out.check(config.load("smoke"), found((50, 1), (9, 1))) == []
+    assert held_out.check(degan.settings.load("smoke"), found((50, 1), (9, 1))) == []

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-import config
+import degan.settings
 
 OLD = {"carry": "gradients", "remote": "lump", "own": "published", "hostile": 2}
 NEW = {"exchange": "gradients", "own": "delayed", "byzantine": 2}
@@ -25,8 +25,8 @@ def written(folder, data, is_run):
 def test_stored_settings_are_read_under_todays_names(tmp_path, caplog):
     old = experiment(OLD, bus={"strikes": 3, "minority": "pause", "norm_gate": 5})
     new = experiment(NEW, bus={"offences": 3, "norm_gate": 5})
-    assert config.build(old, is_start=False) == config.build(new, is_start=False)
-    assert config.load(written(tmp_path, old, is_run=True)) == config.build(new) and not caplog.records
+    assert degan.settings.build(old, is_start=False) == degan.settings.build(new, is_start=False)
+    assert degan.settings.load(written(tmp_path, old, is_run=True)) == degan.settings.build(new) and not caplog.records
 
 
 @pytest.mark.parametrize(
@@ -45,20 +45,20 @@ def test_a_users_old_name_is_refused_with_its_upgrade_step(key, value, step, tmp
     data = experiment({}, bus={})
     data[block][name] = value
     for read in (
-        lambda: config.build(data),
-        lambda: config.load("smoke", [f"{key}={value}"]),
+        lambda: degan.settings.build(data),
+        lambda: degan.settings.load("smoke", [f"{key}={value}"]),
         # A new mode drops the keys that it lacks.
-        lambda: config.load(written(tmp_path, data, is_run=False), ["mode.name=partial_exchange"]),
+        lambda: degan.settings.load(written(tmp_path, data, is_run=False), ["mode.name=partial_exchange"]),
     ):
-        with pytest.raises(config.SettingsError, match=f"^{key}: .*{step}"):
+        with pytest.raises(degan.settings.SettingsError, match=f"^{key}: .*{step}"):
             read()
 
 
 def test_a_custom_algorithm_keeps_a_setting_with_an_old_name(tmp_path):
     code = tmp_path / "mine.py"
     code.write_text("from degan.library.fedavg import FedAvg\n\nclass FeGAN(FedAvg):\n    carry: int = 3\n")
-    settings = config.load("smoke", ["mode.carry=4"], code=str(code))
-    assert config.build(config.parse(config.dump(settings)), is_start=False).mode.carry == 4
+    settings = degan.settings.load("smoke", ["mode.carry=4"], code=str(code))
+    assert degan.settings.build(degan.settings.parse(degan.settings.dump(settings)), is_start=False).mode.carry == 4
 
 
 @pytest.mark.parametrize(
@@ -74,7 +74,7 @@ def test_a_custom_algorithm_keeps_a_setting_with_an_old_name(tmp_path):
     ],
 )
 def test_a_variant_that_is_gone_resumes_as_the_nearest_one_with_a_warning(old, now, key, tmp_path, caplog):
-    assert config.load(written(tmp_path, old, is_run=True)) == config.build(now)
+    assert degan.settings.load(written(tmp_path, old, is_run=True)) == degan.settings.build(now)
     assert caplog.records[0].getMessage().startswith(key)
 
 
@@ -90,9 +90,9 @@ ENDED = [
 
 @pytest.mark.parametrize(("data", "reason"), ENDED, ids=[reason.partition(":")[0] for _, reason in ENDED])
 def test_a_stored_run_is_read_whose_settings_no_run_begins_with(data, reason, tmp_path, caplog):
-    with pytest.raises(config.SettingsError, match=reason):
-        config.build(data)
+    with pytest.raises(degan.settings.SettingsError, match=reason):
+        degan.settings.build(data)
     caplog.clear()
-    assert config.build(data, is_start=False).workers == 4 and not caplog.records
+    assert degan.settings.build(data, is_start=False).workers == 4 and not caplog.records
     (tmp_path / "experiment.yaml").write_text(str(data))
-    assert config.load(tmp_path, ["seed=2"], is_start=False).seed == 2
+    assert degan.settings.load(tmp_path, ["seed=2"], is_start=False).seed == 2

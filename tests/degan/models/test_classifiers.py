@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from config import SettingsError
+from degan.errors import SettingsError
 from degan.models import classifiers
 from degan.settings.schema.models import Cnn, GnLenet, Logistic, MatrixFactorisation, MlpClassifier, Resnet
 

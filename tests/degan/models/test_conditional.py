@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan import models
 from degan.core.runtime.rivals import Rivals
 from degan.data.base import Batch
@@ -21,7 +21,7 @@ TINY = {"name": "mlp", "latent": 4, "hidden": 16, "image_size": 4}
 
 
 def settings_of(**more):
-    return config.build({**SMALLEST, "model": TINY, "conditional": True, **more})
+    return degan.settings.build({**SMALLEST, "model": TINY, "conditional": True, **more})
 
 
 def test_both_networks_by_hand():

@@ -5,8 +5,8 @@ import math
 import pytest
 import torch
 
-from config import SettingsError, UsageError
 from degan import models
+from degan.errors import SettingsError, UsageError
 from degan.settings.schema.models import Dcgan, Degan, Lsgan, Mlp
 
 SMALL = {"lsgan": Lsgan(), "dcgan": Dcgan(latent=8, width=4), "mlp": Mlp(latent=8, hidden=16), "degan": Degan(latent=8)}

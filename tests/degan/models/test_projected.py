@@ -12,8 +12,8 @@ from safetensors.torch import load_file, save
 from torch.nn.utils.parametrizations import spectral_norm
 from torch.utils._python_dispatch import TorchDispatchMode
 
-import config
 import degan
+import degan.settings
 from degan import user_code
 from degan.__main__ import main
 from degan.cli.fetch import main as fetch
@@ -52,7 +52,9 @@ def cache(weights, tmp_path, monkeypatch):
 def experiment(model=(), **more):
     run = {"steps": 2, "evaluate_every": 0, "snapshot_every": 0}
     data = {"name": "digits", "batch_size": 4}
-    return config.build({"name": "p", "data": data, "model": MODEL | dict(model), "loss": "hinge", "run": run, **more})
+    return degan.settings.build(
+        {"name": "p", "data": data, "model": MODEL | dict(model), "loss": "hinge", "run": run, **more}
+    )
 
 
 def pair_of(settings, channels=3):
@@ -213,7 +215,7 @@ def test_a_warm_start_with_another_class_gain_keeps_the_samples(tmp_path, caplog
     optimiser = {"generator_lr": 0.05, "ema_decay": 0.1}
     earlier = experiment({"class_gain": before, "depth": 2}, optimiser=optimiser, **alone)
     live(earlier, run)
-    (run / "experiment.yaml").write_text(config.dump(earlier))
+    (run / "experiment.yaml").write_text(degan.settings.dump(earlier))
     latents, labels = torch.randn(10, 4), torch.arange(10)
     expected = degan.load(run)(latents, labels)
     notes = []

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.nn import utils
 
-import config
+import degan.settings
 from degan import user_code
 from degan.models import spectral
 from degan.storage.artifacts.rebuilding import rebuild
@@ -41,7 +41,9 @@ def learner_of(network, is_gan=True, **more):
     gan = {"generator": network, "discriminator": discriminator}
     user_code.give(gan if is_gan else {"model": network, "loss": nn.MSELoss()})
     block = {"model": {"name": "own", "latent": 16}} if is_gan else {"classifier": {"name": "task"}}
-    settings = config.build({"name": "own", "data": {"name": "digits"}, "mode": {"name": "local"}} | block | more)
+    settings = degan.settings.build(
+        {"name": "own", "data": {"name": "digits"}, "mode": {"name": "local"}} | block | more
+    )
     return build.build(settings, SHAPE, 2, 0, torch.device("cpu"))
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-import config
+import degan.settings
 from degan.algorithms import OnRounds
 from degan.assemble import build_setup, dry_run, program_of
 from degan.core.runtime.training import Training
@@ -28,7 +28,7 @@ def experiment(mode, networks=CLASSIFIER, peers=3, **more):
     run = {"steps": STEPS, "evaluate_every": 0, "snapshot_every": 0, "checkpoint_every": 3, "keep_checkpoints": 2}
     data = {"name": "digits", "batch_size": 4, "split": {"kind": "dirichlet", "alpha": 1.0}}
     values = {"name": "reduced", "peers": peers, "device": "cpu", "data": data, "mode": mode, "run": run}
-    return config.build(values | networks | more)
+    return degan.settings.build(values | networks | more)
 
 
 def final(run, worker=0):

@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 import torch
 
-from config import UsageError
 from degan.assemble import program_of
 from degan.core.runtime.graph.offers import OFFER
 from degan.core.runtime.rivals import Rivals
 from degan.core.runtime.training import Training
+from degan.errors import UsageError
 from degan.features.cellular.coevolution.population import ROLES
 from degan.features.cellular.population_trainer import PopulationGan
 from degan.features.cellular.runner import grid_of

@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 import torch
 
-import config
-from config import UsageError
+import degan.settings
 from degan import assemble
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime import connect as wire
 from degan.core.runtime.context import Context
 from degan.core.runtime.requirements import Requirements
+from degan.errors import UsageError
 from degan.settings.schema import bus as schema_bus
 from degan.training.gan_pair import GanPair
 from peers import types as peer_types
@@ -46,8 +46,8 @@ def opened(monkeypatch):
     return found
 
 
-def settings_of(mode: str = "partial_exchange", **more: Any) -> config.Experiment:
-    return config.build(plain("seed", **{"model": TINY, "peers": PEERS, "mode": {"name": mode}, **more}))
+def settings_of(mode: str = "partial_exchange", **more: Any) -> degan.settings.Experiment:
+    return degan.settings.build(plain("seed", **{"model": TINY, "peers": PEERS, "mode": {"name": mode}, **more}))
 
 
 @pytest.mark.parametrize("mode", ["partial_exchange", "federated", "multi_discriminator"])
@@ -106,7 +106,7 @@ def test_a_node_is_that_of_all_its_workers_whatever_their_logins():
 
 def test_a_number_of_peers_has_no_addresses(opened):
     with pytest.raises(UsageError, match="peers: a number is for the local launcher"):
-        open_bus(config.build(plain("seed")), 0)
+        open_bus(degan.settings.build(plain("seed")), 0)
     assert opened == []
 
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan.core.runtime.rounds import selection
 from degan.core.runtime.rounds.peer_fields import valid_peer_info
 from degan.core.runtime.rounds.runner import stragglers
@@ -255,8 +255,8 @@ def test_a_robust_rule_bears_a_byzantine_model(rule):
 @pytest.mark.slow
 def test_a_member_that_is_far_longer_than_usual_is_gated_and_then_banned():
     settings = experiment(4, local_steps=1, leaders=1)
-    plain = config.dump(settings).replace("offences: 10", "offences: 2")
-    fleet = Fleet(config.build(config.parse(plain)), memory_buses(4), attacks={3: Attack("scale")})
+    plain = degan.settings.dump(settings).replace("offences: 10", "offences: 2")
+    fleet = Fleet(degan.settings.build(degan.settings.parse(plain)), memory_buses(4), attacks={3: Attack("scale")})
     fleet.run(7)
     stats = fleet.stats[0]
     # Two rounds of four norms are known before the gate works.

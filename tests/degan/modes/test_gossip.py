@@ -7,9 +7,9 @@ import threading
 import numpy as np
 import pytest
 
-import config
-from config import UsageError
+import degan.settings
 from degan.core.runtime.graph.channel import Channel
+from degan.errors import UsageError
 from degan.settings.graph import graph_of
 from degan.worker import prepare
 from tests.support.classifiers import new_classifier, stream
@@ -200,7 +200,7 @@ def test_every_setting_of_a_graph_makes_the_graph(path, tmp_path, monkeypatch):
     value = {"shape": [2, 4], "degree": 2, "p": 0.9, "dynamic": True, "seed": 5, "path": "other"}[
         path.rpartition(".")[2]
     ]
-    usual, changed = (graph_of(config.build(plain(path, *some, peers=8))).digest for some in ((), (value,)))
+    usual, changed = (graph_of(degan.settings.build(plain(path, *some, peers=8))).digest for some in ((), (value,)))
     assert usual != changed
 
 
@@ -257,8 +257,8 @@ def test_a_graph_that_does_not_exist_is_one_line(graph, tmp_path, monkeypatch, c
     monkeypatch.chdir(tmp_path)
     (tmp_path / "two-pieces.txt").write_text("0 1\n2 3\n3 4\n")
     (tmp_path / "no-graph.txt").write_text("hello world\n")
-    settings = config.load("digits-gossip", ["peers=5", f"mode.graph={graph}"])
-    (tmp_path / "file.yaml").write_text(config.dump(settings))
+    settings = degan.settings.load("digits-gossip", ["peers=5", f"mode.graph={graph}"])
+    (tmp_path / "file.yaml").write_text(degan.settings.dump(settings))
     assert prepare.main(["--config", "file.yaml"]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith(f"degan: {BAD[graph]}")

@@ -7,13 +7,13 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-import config
-from config import SettingsError
+import degan.settings
 from degan import assemble, user_code
 from degan.assemble import build_setup
 from degan.core.job.setup import read
 from degan.data.base import Batch
 from degan.datasets import dataset
+from degan.errors import SettingsError
 from degan.training import build
 from degan.training.guard import NonFiniteGuard
 from degan.worker.prepare import check_fit
@@ -67,7 +67,7 @@ def blocks(mode, networks, **run):
 
 
 def experiment(mode, networks, **run):
-    return config.build(blocks(mode, networks, **run))
+    return degan.settings.build(blocks(mode, networks, **run))
 
 
 def final(run):
@@ -144,12 +144,12 @@ def test_a_whole_generator_or_only_statistics_may_be_local(mode, pattern):
 def test_evaluating_leaves_the_personal_layers_of_a_users_algorithm(leaders, tmp_path):
     (tmp_path / "my.py").write_text(PERSONAL)
     file, code = tmp_path / "experiment.yaml", str(tmp_path / "my.py")
-    file.write_text(config.dump(experiment(FEDERATED | {"leaders": leaders}, CLASSIFIER)))
+    file.write_text(degan.settings.dump(experiment(FEDERATED | {"leaders": leaders}, CLASSIFIER)))
     quiet = ["mode.name=personal"]
     busy = [*quiet, "run.evaluate_every=1", "run.checkpoint_every=1"]
     try:
         user_code.use(code)
-        quiet_run, busy_run = (config.load(file, words, code=code) for words in (quiet, busy))
+        quiet_run, busy_run = (degan.settings.load(file, words, code=code) for words in (quiet, busy))
         assert_sync_points_change_nothing(quiet_run, busy_run, tmp_path)
     finally:
         user_code.give({})

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.training.guard import MAX_CONSECUTIVE_SKIPS, MAX_MAGNITUDE, NonFiniteGuard, is_usable
@@ -155,7 +155,7 @@ def test_a_hundred_in_a_row_are_borne_and_every_hundredth_is_logged():
     # The gradients of an exchange neither begin the count anew nor add to it.
     guard.allows_combined(good)
     guard.allows_combined(bad)
-    with pytest.raises(config.UsageError, match="gradients of 101 steps in a row"):
+    with pytest.raises(degan.settings.UsageError, match="gradients of 101 steps in a row"):
         guard.allows(bad)
     assert guard.allows(good) and not guard.allows(bad)
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 from msgspec.structs import replace
 
-import config
+import degan.settings
 from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.training.gan_pair import GanPair
@@ -151,8 +151,8 @@ ALTERNATING = {"own": "lookahead", "parts": 1, "slack": 0, "codec": "raw"}
     ids=str,
 )
 def test_alternating_updates_of_one_worker_are_those_of_the_local_mode(changes):
-    ahead = config.changed(experiment(1, "alternating", **ALTERNATING), **changes)
-    local = config.changed(ahead, mode={"name": "local", "updates": "alternating"})
+    ahead = degan.settings.changed(experiment(1, "alternating", **ALTERNATING), **changes)
+    local = degan.settings.changed(ahead, mode={"name": "local", "updates": "alternating"})
     (pair,) = train_fleet(ahead, memory_buses(1), STEPS)
     alone = GanPair(local, SHAPE, 0, torch.device("cpu"))
     runner = AloneRunner(program_of(local), 0, alone)
@@ -196,7 +196,9 @@ def test_each_generator_answers_the_discriminator_after_the_step_with_its_own_wo
 
 
 def test_a_trial_step_with_a_gradient_that_is_not_finite_leaves_no_trace():
-    settings = config.changed(experiment(1, "alternating", **ALTERNATING), regularisation={"spectral_norm": True})
+    settings = degan.settings.changed(
+        experiment(1, "alternating", **ALTERNATING), regularisation={"spectral_norm": True}
+    )
     pair = GanPair(settings, SHAPE, 0, torch.device("cpu"))
     before = copy.deepcopy(final(pair))
     (section,) = pair.sections(ALTERNATING_BY_TRIAL)

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan.core.runtime.rounds.selection import CohortPolicy
 from degan.core.runtime.rounds.swaps import derangement
 from degan.training.gan_pair import GanPair
@@ -82,7 +82,7 @@ def gradient(pair: GanPair) -> np.ndarray:
 def test_the_generator_follows_the_mean_of_the_discriminators_losses(buses, model, workers, batches):
     """Plain descent steps by the gradient itself; each worker's own losses and discriminator are compared too."""
     # With seed 1 the DCGAN differs by 5e-3 on some processors, where other seeds agree to 1e-5.
-    settings = config.changed(experiment(workers, model, batches=batches, optimiser=SGD), seed=3)
+    settings = degan.settings.changed(experiment(workers, model, batches=batches, optimiser=SGD), seed=3)
     fleet, start = Fleet(settings, buses(workers)), PlainGan(settings, new_pair(settings, 0).sample_shape, 0)
     found = fleet.train(1)
     gans, (losses,) = by_hand(settings, workers, 1)

@@ -8,7 +8,7 @@ import pytest
 import redis
 import torch
 
-import config
+import degan.settings
 from degan import assemble
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.context import Context
@@ -33,9 +33,11 @@ MODES = {
 # One of each pattern.
 
 
-def train(url: str, mode: dict, workers: int = 2, replay_bytes: int | None = 0) -> tuple[config.Experiment, GanPair]:
+def train(
+    url: str, mode: dict, workers: int = 2, replay_bytes: int | None = 0
+) -> tuple[degan.settings.Experiment, GanPair]:
     """Run workers to the end, on one Redis; returns the settings, and a pair of their kind."""
-    settings = config.build(
+    settings = degan.settings.build(
         {
             "name": f"needs{next(RUNS)}",
             "peers": [url] * workers,
@@ -66,7 +68,7 @@ def train(url: str, mode: dict, workers: int = 2, replay_bytes: int | None = 0) 
     return settings, pairs[0]
 
 
-def kept(url: str, settings: config.Experiment, worker: int) -> tuple[int, int]:
+def kept(url: str, settings: degan.settings.Experiment, worker: int) -> tuple[int, int]:
     """The payload bytes in a worker's streams, and in its state."""
     client = redis.Redis.from_url(url)
     streams = states = 0
@@ -103,7 +105,9 @@ def test_the_stated_needs_are_no_more_than_a_run_comes_to(redis_url, name):
 
 
 def test_a_worker_that_trains_alone_needs_nothing():
-    settings = config.build({"name": "alone", "data": {"name": "digits"}, "model": {"name": "mlp", "image_size": 8}})
-    settings = config.build({**config.parse(config.dump(settings)), "mode": {"name": "local"}})
+    settings = degan.settings.build(
+        {"name": "alone", "data": {"name": "digits"}, "model": {"name": "mlp", "image_size": 8}}
+    )
+    settings = degan.settings.build({**degan.settings.parse(degan.settings.dump(settings)), "mode": {"name": "local"}})
     needs = assemble.needs(settings, GanPair(settings, SHAPE, 0, torch.device("cpu")))
     assert needs.redis_bytes == needs.step_bytes == 0

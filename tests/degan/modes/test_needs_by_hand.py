@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan import assemble
 from degan.core.runtime.requirements import Requirements, entry_bytes, float_bytes
 from degan.core.runtime.rounds.layout import leader_outbox_bytes
@@ -26,7 +26,7 @@ VECTORS, FIELDS = 3, 64
 
 
 def needs_of(mode: dict, workers: int = 3, **more: dict) -> Requirements:
-    settings = config.build(plain("seed", model=TINY, peers=workers, mode=mode, **more))
+    settings = degan.settings.build(plain("seed", model=TINY, peers=workers, mode=mode, **more))
     pair = GanPair(settings, (1, 4, 4), 0, torch.device("cpu"))
     assert (pair.generator.size, pair.size) == (G, ALL)
     return assemble.needs(settings, pair)
@@ -69,7 +69,7 @@ def test_floats_have_four_bytes():
 )
 @pytest.mark.parametrize("mode", ["federated", "multi_discriminator"])
 def test_the_leaders_that_the_settings_allow(mode, leaders, workers, expected):
-    assert leaders_of(config.build(plain(f"mode[{mode}].leaders", leaders, peers=workers))) == expected
+    assert leaders_of(degan.settings.build(plain(f"mode[{mode}].leaders", leaders, peers=workers))) == expected
 
 
 # --- the modes ---------------------------------------------------------------------------------

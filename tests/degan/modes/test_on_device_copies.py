@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan.core.runtime.training import Training
 from degan.training.gan_pair import GanPair
 from degan.training.task_learner import TaskLearner
@@ -23,7 +23,7 @@ BATCH_BYTES, FIGURES_BYTES = BATCH * (4 * teams.PIXELS + 8), 16
 def in_parts(workers: int, steps: int, classifier: dict | None = None, **mode):
     blocks = {"data": {"name": "digits"}, "classifier": classifier or {"name": "mlp", "hidden": 8, "image_size": 8}}
     mode = {"name": "partial_exchange", **mode}
-    return config.build({"name": "parts", "peers": workers, **blocks, "mode": mode, "run": {"steps": steps}})
+    return degan.settings.build({"name": "parts", "peers": workers, **blocks, "mode": mode, "run": {"steps": steps}})
 
 
 def trained(settings, device) -> list:
@@ -82,7 +82,7 @@ def test_a_step_of_partial_exchange_waits_once_and_copies_one_part_each_way(devi
             codec="int8",
             **mode,
         )
-        settings = config.changed(settings, bus={"max_workers": 2})
+        settings = degan.settings.changed(settings, bus={"max_workers": 2})
         learner = TaskLearner(settings, SHAPE, CLASSES, device)
         runner, next_batch = new_runner(settings, learner, memory_buses(1)[0]), teams.stream(0)
         runner.begin([], {}, None)
@@ -106,7 +106,7 @@ def test_a_step_of_partial_exchange_waits_once_and_copies_one_part_each_way(devi
 @on_device
 def test_a_lone_gan_with_a_late_refresh_never_waits_and_copies_no_part(device):
     soap = {"algorithm": "soap", "refresh_delay": 4}
-    settings = config.changed(gan.experiment(1), optimiser=soap, capture=False)
+    settings = degan.settings.changed(gan.experiment(1), optimiser=soap, capture=False)
     pair = GanPair(settings, gan.SHAPE, 0, device)
     runner, batch = (
         new_runner(settings, pair, memory_buses(1)[0]),

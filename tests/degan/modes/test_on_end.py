@@ -11,13 +11,13 @@ import torch
 from msgspec.structs import replace
 from safetensors.numpy import save_file
 
-import config
-from config import UsageError
+import degan.settings
 from degan import user_code
 from degan.algorithms import OnEnd, Weight
 from degan.assemble import build_setup, needs, program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.core.runtime.final_model import StopRequestedError
+from degan.errors import UsageError
 from degan.features.privacy.gossip.releases import noise_of
 from degan.settings.algorithms import class_settings
 from degan.storage.artifacts.checkpoints import Checkpoints
@@ -35,7 +35,7 @@ LEARNERS = {
 
 
 def experiment(workers, mode, learner="classifier", **algorithms):
-    return config.build(
+    return degan.settings.build(
         {
             "name": "end",
             "peers": workers,
@@ -87,7 +87,7 @@ def test_one_worker_ends_as_in_the_local_mode(tmp_path):
 
 @pytest.mark.parametrize("network", [{"classifier": RESNET}, {"model": {"name": "dcgan", "width": 4}}])
 def test_an_attack_finds_the_networks_in_a_bundle(network, tmp_path):
-    settings = config.build({"name": "seen", "peers": 2, "data": {"name": "digits"}, **network})
+    settings = degan.settings.build({"name": "seen", "peers": 2, "data": {"name": "digits"}, **network})
     learner = build.build(settings, (1, settings.image_size, settings.image_size), 10, 0, torch.device("cpu"))
     bundle = tmp_path / BUNDLES / "1.safetensors"
     bundle.parent.mkdir()
@@ -100,7 +100,9 @@ def test_an_attack_finds_the_networks_in_a_bundle(network, tmp_path):
 @pytest.mark.slow
 def test_a_mixture_takes_samples_that_are_no_images(tmp_path):
     points = {"data": {"name": "gaussian-ring"}, "model": {"name": "mlp", "latent": 4, "hidden": 8}}
-    settings = config.build(config.parse(config.dump(experiment(2, {"name": "mixture"}, "gan"))) | points)
+    settings = degan.settings.build(
+        degan.settings.parse(degan.settings.dump(experiment(2, {"name": "mixture"}, "gan"))) | points
+    )
     assert [mode.bundles.workers for mode in live(settings, tmp_path).values()] == [[0, 1]] * 2
 
 
@@ -119,7 +121,7 @@ def test_the_default_deadline_waits_for_a_worker_that_still_trains(tmp_path, mon
 @pytest.mark.slow
 def test_a_site_that_is_stopped_before_the_bundles_come_has_not_finished(tmp_path):
     mode = {"name": "mixture", "quorum": 1, "deadline_s": 1}
-    settings = config.changed(experiment(2, mode, "gan"), security={"study": "study-0123"})
+    settings = degan.settings.changed(experiment(2, mode, "gan"), security={"study": "study-0123"})
     hub = still_hub()
 
     def stop(worker, runner):

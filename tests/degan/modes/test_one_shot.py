@@ -8,10 +8,10 @@ import threading
 import numpy as np
 import pytest
 
-from config import UsageError
 from degan.assemble import needs
 from degan.core.runtime.final_exchange.bundle import FOLDER, workers_in
 from degan.core.runtime.final_exchange.bundles import RECORD_FILE
+from degan.errors import UsageError
 from degan.features.attack.command import main as attack
 from degan.features.one_shot.makers import Inverter
 from degan.storage.runs.lines import read_lines, read_object

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.training.gan_pair import GanPair
@@ -21,7 +21,7 @@ BATCH, SHAPE = 8, (1, 32, 32)
 def experiment(workers, updates="simultaneous", model="dcgan", loss="non_saturating", **mode):
     block = {"name": "partial_exchange", "exchange": "gradients", "updates": updates, **mode}
     models = {"dcgan": {"name": "dcgan", "latent": 8, "width": 4}, "lsgan": {"name": "lsgan"}}
-    return config.build(
+    return degan.settings.build(
         {
             "name": "oracle",
             "peers": workers,
@@ -90,7 +90,7 @@ def train_fleet(settings, buses, steps, synchronise=True):
 def test_one_worker_is_the_local_mode(updates, block):
     settings = experiment(1, updates, **block)
     (exchanged,) = train_fleet(settings, memory_buses(1), 6)
-    local_settings = config.build(
+    local_settings = degan.settings.build(
         {
             "name": "oracle",
             "peers": 1,

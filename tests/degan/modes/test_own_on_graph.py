@@ -8,8 +8,8 @@ import threading
 import numpy as np
 import pytest
 
-from config import UsageError
 from degan.algorithms import OnGraph
+from degan.errors import UsageError
 from tests.support.algorithms import experiment_of
 from tests.support.fleets import close, in_threads
 from tests.support.gossips import Fleet

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan.training.gan_pair import GanPair
 from tests.support.fleets import in_threads, memory_buses
 from tests.support.learner_views import unlabelled
@@ -19,7 +19,7 @@ RATES, BETAS, DECAY, EPSILON = (1e-2, 3e-2), (0.5, 0.9), 0.4, 1e-8
 
 
 def experiment(workers=WORKERS, **mode):
-    return config.build(
+    return degan.settings.build(
         {
             "name": "mode",
             "peers": workers,

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan.core.runtime.checkpoint_lag import checkpoint_lag, kept_checkpoints
 from degan.core.runtime.connect import agreed_values, fingerprint
 from degan.training.gan_pair import GanPair
@@ -87,7 +87,7 @@ def sends(runner, vector):
     ],
 )
 def test_workers_keep_enough_checkpoints_to_have_one_in_common(overrides, lag, kept):
-    settings = config.load("smoke", ["run.evaluate_every=10", "run.snapshot_every=0", *overrides])
+    settings = degan.settings.load("smoke", ["run.evaluate_every=10", "run.snapshot_every=0", *overrides])
     assert (checkpoint_lag(settings), kept_checkpoints(settings)) == (lag, kept)
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-import config
+import degan.settings
 from degan.assemble import build_setup
 from tests.golden.runs import live
 from tests.support.learner_views import tensors_of
@@ -38,7 +38,7 @@ MODES = {
 def experiment(mode):
     run = {"steps": STEPS, "evaluate_every": 0, "snapshot_every": 0, "checkpoint_every": 20, "keep_checkpoints": 2}
     data = {"name": "digits", "batch_size": 4}
-    return config.build(
+    return degan.settings.build(
         {"name": "small", "peers": 4, "device": "cpu", "data": data, "mode": mode, "run": run} | CLASSIFIER
     )
 

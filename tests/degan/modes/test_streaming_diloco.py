@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import yaml
 
-import config
+import degan.settings
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.checkpoint_lag import checkpoint_lag, kept_checkpoints
 from degan.core.runtime.partial_exchange.exchange_options import margin_warning
@@ -185,20 +185,25 @@ def test_the_work_is_listed_where_it_leaves_a_site(mode, is_sent):
 @pytest.mark.parametrize("name", ["partial_exchange", "gossip", "choco"])
 def test_the_time_of_a_pass_is_agreed_on_and_stored_only_if_it_is_set(name):
     without, timed = experiment({"name": name}), experiment({"name": name, "local_time_s": 2.5})
-    assert config.agreed(timed) == config.agreed(without) | {"mode.local_time_s": 2.5}
-    assert "mode.local_time_s" not in config.agreed(without)
-    assert config.build(yaml.safe_load(config.dump(timed))).mode == timed.mode
+    assert degan.settings.agreed(timed) == degan.settings.agreed(without) | {"mode.local_time_s": 2.5}
+    assert "mode.local_time_s" not in degan.settings.agreed(without)
+    assert degan.settings.build(yaml.safe_load(degan.settings.dump(timed))).mode == timed.mode
 
 
 def test_another_mode_does_not_take_over_the_time_of_a_round(tmp_path):
-    (file := tmp_path / "rounds.yaml").write_text(config.dump(experiment({"name": "federated", "local_time_s": 9})))
-    assert config.load(file, ["mode={name: federated, local_time_s: 9}", "mode.name=gossip"]).mode.local_time_s is None
+    (file := tmp_path / "rounds.yaml").write_text(
+        degan.settings.dump(experiment({"name": "federated", "local_time_s": 9}))
+    )
+    assert (
+        degan.settings.load(file, ["mode={name: federated, local_time_s: 9}", "mode.name=gossip"]).mode.local_time_s
+        is None
+    )
 
 
 def test_a_custom_algorithm_may_have_the_name_of_the_mode(tmp_path):
     source = "from degan.algorithms import OnRounds\n\nclass StreamingDiloco(OnRounds):\n    beta: float = 0.5\n"
     (code := tmp_path / "mine.py").write_text(source)
-    mode = config.load("smoke", ["mode={name: streaming_diloco, beta: 0.25}"], code=str(code)).mode
+    mode = degan.settings.load("smoke", ["mode={name: streaming_diloco, beta: 0.25}"], code=str(code)).mode
     assert mode.is_own and mode.beta == 0.25
 
 
@@ -206,7 +211,7 @@ def test_a_custom_algorithm_may_have_the_name_of_the_mode(tmp_path):
 def test_a_custom_algorithm_that_declares_the_time_of_a_pass_stays_no_stream(line, streams, tmp_path):
     source = f"from degan.algorithms import OnAll\n\nclass Mine(OnAll):\n    {line}\n\n    def step(self):\n"
     (code := tmp_path / "mine.py").write_text(f"{source}        self.model = self.agree(self.model)\n")
-    mode = config.load("smoke", ["mode={name: mine}"], code=str(code)).mode
+    mode = degan.settings.load("smoke", ["mode={name: mine}"], code=str(code)).mode
     assert (mode.local_time_s, mode.traits.streams) == (2.0, streams)
 
 

@@ -8,8 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-import config
-from config import SettingsError, UsageError
+import degan.settings
 from degan import user_code
 from degan.assemble import build_setup
 from degan.cli import export
@@ -18,6 +17,7 @@ from degan.core.runtime.split_step import SplitStep
 from degan.data.base import ImageSource
 from degan.data.shard import Shard
 from degan.datasets import dataset
+from degan.errors import SettingsError, UsageError
 from degan.models import class_statistics
 from degan.models.class_mixture import ClassMixture, trained_classes
 from degan.models.conditional import ConditionalGenerator
@@ -43,7 +43,7 @@ CPU = torch.device("cpu")
 
 
 def experiment(mode, steps=4, groups=GROUPS, **more):
-    return config.build(
+    return degan.settings.build(
         {
             "name": "unequal",
             "peers": 3,
@@ -271,7 +271,7 @@ def test_own_classes_over_a_bus_equals_its_simulation(tmp_path):
 @pytest.mark.release
 def test_the_mixture_is_the_runs_generator_and_exports(tmp_path):
     settings, run = experiment({"name": "mixture", "codec": "raw"}), tmp_path / "run"
-    (tmp_path / "experiment.yaml").write_text(config.dump(settings))
+    (tmp_path / "experiment.yaml").write_text(degan.settings.dump(settings))
     assert launch(["local", str(tmp_path / "experiment.yaml"), "--out", str(run)]) == 0
     assert_equal_bits(simulated(settings), run)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan.datasets import load
 from degan.planning import stopwatch
 from degan.training.gan_pair import GanPair
@@ -21,10 +21,10 @@ def test_a_batch_has_its_share_of_a_refresh_unless_a_device_trains_meanwhile(dev
     patch = pytest.MonkeyPatch()
     patch.setattr(stopwatch, "median_time_s", lambda *arguments: 1.0)
 
-    source = load(config.load("smoke", SMALL).data, 8, "train")
-    soap = config.load("smoke", [*SMALL, "optimiser.algorithm=soap"])
+    source = load(degan.settings.load("smoke", SMALL).data, 8, "train")
+    soap = degan.settings.load("smoke", [*SMALL, "optimiser.algorithm=soap"])
     on_cpu, on_gpu = (stopwatch.Stopwatch(source, None, one) for one in (torch.device("cpu"), device))
-    assert on_cpu.step(config.load("smoke", SMALL), 1).batch_s == 1
+    assert on_cpu.step(degan.settings.load("smoke", SMALL), 1).batch_s == 1
     # Each of the covariances takes a second, in every tenth step.
     assert on_cpu.step(soap, 1).batch_s == pytest.approx(1 + COVARIANCES / 10)
     assert on_gpu.step(soap, 1).batch_s == 1 / stopwatch.TIMED_DEVICE_STEPS
@@ -45,6 +45,6 @@ def test_the_timed_step_is_captured_if_the_modes_own_is(device, mode, is_capture
         return 1.0 + len(calls)
 
     patch.setattr(stopwatch, "median_time_s", eager_steps)
-    settings = config.load("smoke", [*SMALL, f"mode={{name: {mode}}}"])
+    settings = degan.settings.load("smoke", [*SMALL, f"mode={{name: {mode}}}"])
     batch_s = stopwatch.Stopwatch(load(settings.data, 8, "train"), None, device).step(settings, 1).batch_s
     assert (batch_s == 1 / stopwatch.TIMED_DEVICE_STEPS) == is_captured

@@ -7,7 +7,7 @@ import pytest
 import torch
 from PIL import Image
 
-import config
+import degan.settings
 from benchmarks.recipes.shapes import draw
 from degan.data.base import ImageSource
 from degan.data.folder import check
@@ -118,7 +118,7 @@ def test_the_machine_has_the_devices_that_the_run_will_use(monkeypatch, kind, op
 def test_a_plan_is_timed_on_the_device(device, monkeypatch):
     monkeypatch.setattr("degan.planning.survey.missing_weights", lambda *words: {pretrained.DINOV2: "offline"})
     result = surveyed({"name": "digits"}, kind="drawings", device=str(device), workers=2)
-    assert config.build(result.blocks).device == str(device) and "GPU" in "".join(result.lines)
+    assert degan.settings.build(result.blocks).device == str(device) and "GPU" in "".join(result.lines)
 
 
 @pytest.mark.parametrize(("wall_s", "expected_s", "threads"), [(1.0, 0.3, [5]), (9.0, 0.1, [5, 1])])
@@ -160,7 +160,9 @@ def test_without_the_weights_the_file_needs_none(shapes, tmp_path, monkeypatch, 
     for name, value in {"HF_HUB_OFFLINE": 1, "HF_HUB_CACHE": tmp_path / "hub", "DEGAN_CACHE": tmp_path / "c"}.items():
         monkeypatch.setenv(name, str(value))
     assert main(shapes) == 0
-    assert "fetch" in capsys.readouterr().err and not pretrained.required_weights(config.load("experiment.yaml"))
+    assert "fetch" in capsys.readouterr().err and not pretrained.required_weights(
+        degan.settings.load("experiment.yaml")
+    )
 
 
 @pytest.mark.release
@@ -170,7 +172,7 @@ def test_from_a_folder_to_the_page(shapes, tmp_path, capsys):
         # With grain they count as photos.
         Image.blend(Image.open(path), Image.effect_noise((64, 64), 60).convert("RGB"), 0.3).save(path)
     assert main([*shapes, "--minutes", "30"]) == 0 and "the run takes about" in capsys.readouterr().out
-    settings = config.load("experiment.yaml")
+    settings = degan.settings.load("experiment.yaml")
     assert (settings.mode.algorithm, settings.model.pixel_head) == ("PartialExchange", 0)
     assert main(["local", "--set", "run.steps=4", "--set", "run.evaluate_samples=64"]) == 0
     run = tmp_path / "runs/mine"
@@ -192,7 +194,7 @@ def test_the_declaration_has_the_classes_the_channels_and_the_window_of_ct(two_c
         path = tmp_path / "ct" / ("no", "010")[number % 2] / f"{number}.dcm"
         save_dicom(path, np.full((4, 4), number, np.uint16), Modality="CT", WindowCenter=40, WindowWidth=400)
     text = experiment_text(surveyed({"root": str(tmp_path / "ct"), "validation": 0}, classify=True, workers=1).blocks)
-    data = config.build(config.parse(text)).data
+    data = degan.settings.build(degan.settings.parse(text)).data
     assert (data.classes, data.channels, data.window) == (("010", "no"), 1, (-160, 239))
 
 
@@ -224,7 +226,9 @@ def test_with_an_epsilon_the_counts_are_those_of_the_run(tmp_path, monkeypatch):
     root = make(tmp_path / "many", *(f"{name}/{number}.png" for name in "ab" for number in range(70)))
     plain = {"name": "n", "peers": 1, "classifier": {"name": "private"}, "privacy": {"epsilon": 3}}
     data = {"name": "folder", "root": str(root), "classes": ["a", "b"], "channels": 3, "size": 32}
-    held_out = len(dataset(config.build(plain | {"data": data, "mode": {"name": "federated"}}).data).read("test"))
+    held_out = len(
+        dataset(degan.settings.build(plain | {"data": data, "mode": {"name": "federated"}}).data).read("test")
+    )
     line, *_ = surveyed({"root": str(root)}, workers=1, mode="federated", classify=True, epsilon=3).lines
     assert held_out != 14 and f" {held_out} test" in line
 

@@ -10,8 +10,8 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-import config
 import degan
+import degan.settings
 from degan import user_code
 from degan.reports import svg
 from degan.reports.text import short
@@ -100,7 +100,7 @@ def test_measured_snapshots_add_points_and_change_no_weight(tmp_path):
 
 
 def test_a_stored_demo_without_the_curve_resumes(tmp_path):
-    demo = config.load("digits")
+    demo = degan.settings.load("digits")
     stored = msgspec.structs.replace(demo, run=msgspec.structs.replace(demo.run, measure_snapshots=False))
     assert demo.run.measure_snapshots and demo.run.evaluate_every == 400
     check_same_settings(stored, demo, tmp_path)

@@ -9,7 +9,7 @@ import shutil
 import numpy as np
 import pytest
 
-import config
+import degan.settings
 from degan.reports.assessment import assess_curve
 from degan.storage.artifacts.image_grids import save_png
 from degan.storage.runs.facts import EvaluationPoint
@@ -203,7 +203,10 @@ def test_all_of_it_is_on_the_first_screen_and_the_slider_works(tmp_path, width):
 
 @pytest.mark.slow
 def test_a_lone_worker_sends_nothing_and_the_terminal_names_its_samples_and_the_dashboard(tmp_path, capsys):
-    folder, settings = tmp_path / "run", config.load("smoke", ["peers=1", "run.steps=4", "run.evaluate_every=0"])
+    folder, settings = (
+        tmp_path / "run",
+        degan.settings.load("smoke", ["peers=1", "run.steps=4", "run.evaluate_every=0"]),
+    )
     log_start(Output(), settings, False, folder)
     live(settings, folder)
     assert {line["sent_bytes"] for line in read_lines(folder / "w0/stats.jsonl")} == {0}

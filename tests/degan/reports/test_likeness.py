@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from rich.console import Console
 
-import config
+import degan.settings
 from degan.cli import checkpoint_metrics
 from degan.features.study.records.sites import SiteRecord, Study
 from degan.features.study.reports import study_table
@@ -223,7 +223,9 @@ def test_runs_with_and_without_proximity_are_compared(tmp_path):
 
 def test_the_proximity_takes_no_other_column_of_a_study(tmp_path):
     run, _ = resumed_with_proximity(tmp_path / "run")
-    head = study_table.build_table(Study([SiteRecord(1, "a", "finished", 1100)]), run, config.load("smoke")).head
+    head = study_table.build_table(
+        Study([SiteRecord(1, "a", "finished", 1100)]), run, degan.settings.load("smoke")
+    ).head
     assert list(head[-4:]) == ["utility", "on real data", "DINOv2 proximity", "DINOv2 distance"]
 
 
@@ -312,7 +314,7 @@ def test_the_figures_of_a_dead_evaluator_are_not_shown_as_final(tmp_path, capsys
 
 def test_the_note_on_the_evaluator_follows_the_metrics():
     def note(*overrides):
-        return evaluator_note(config.load("detail", ["peers=2", *overrides]))
+        return evaluator_note(degan.settings.load("detail", ["peers=2", *overrides]))
 
     assert "shard" in note() and "shard" not in note("run.metrics=[dinov2]")
     assert note("run.evaluate_every=0") == ""

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from config import UsageError
+from degan.errors import UsageError
 from degan.reports.page import write_page
 
 

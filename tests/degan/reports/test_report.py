@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-import config
+import degan.settings
 from degan.cli import report
 from degan.reports import svg as report_svg
 from degan.reports.text import byte_size, seconds, short
@@ -31,8 +31,8 @@ def run(tmp_path):
     """A finished run of two workers."""
     folder = tmp_path / "run"
     folder.mkdir()
-    experiment = config.load(MNIST_PARAMETERS, ["peers=2", "run.steps=1000", "name=two-of-us"])
-    (folder / "experiment.yaml").write_text(config.dump(experiment))
+    experiment = degan.settings.load(MNIST_PARAMETERS, ["peers=2", "run.steps=1000", "name=two-of-us"])
+    (folder / "experiment.yaml").write_text(degan.settings.dump(experiment))
     (folder / "environment.json").write_text(json.dumps({"torch": "2.15.0", "devices": ["cpu", "cpu"]}))
     (folder / "shards.json").write_text(json.dumps({"classes": ["cat", "dog"], "counts": [[1234, 0], [0, 77]]}))
     write_lines(folder / "metrics.jsonl", [line for w in (0, 1) for line in metric_lines(w, range(0, 1001, 250))])

@@ -9,7 +9,7 @@ import re
 import numpy as np
 import pytest
 
-import config
+import degan.settings
 from degan.reports import svg as report_svg
 from degan.reports.figures import figure
 from degan.reports.text import format_step, many, short, time_unit
@@ -49,7 +49,7 @@ METRICS = [
 
 @functools.cache
 def settings_text(*words: str) -> str:
-    return config.dump(config.load("smoke", words))
+    return degan.settings.dump(degan.settings.load("smoke", words))
 
 
 def write_run(folder, *words: str, lines: dict | None = None, metrics=METRICS, steps: int = 40):

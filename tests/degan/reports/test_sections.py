@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-import config
 import degan.reports
+import degan.settings
 from degan.cli import compare, report
 from degan.reports.pages.compare_data import groups, read
 from degan.reports.pages.compare_tables import as_json, as_markdown, runs_table
@@ -31,8 +31,8 @@ def measure(step, worker, name, value):
 def make_classifier_run(folder: Path, *words: str, last=(0.5, 0.75)) -> Path:
     """A run of two classifiers: `c_loss` in their statistics; accuracy, loss and accuracy by class in their metrics."""
     folder.mkdir(parents=True)
-    settings = config.load("smoke", ["peers=2", "run.steps=100", "run.log_every=10", *words])
-    (folder / "experiment.yaml").write_text(config.dump(settings))
+    settings = degan.settings.load("smoke", ["peers=2", "run.steps=100", "run.log_every=10", *words])
+    (folder / "experiment.yaml").write_text(degan.settings.dump(settings))
     for worker in (0, 1):
         lines = [stats_line(worker, step, c_loss=2.0 / step) for step in STEPS]
         kept = [{k: v for k, v in line.items() if k not in ("d_loss", "g_loss")} for line in lines]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-import config
-from config import SettingsError, UsageError
+import degan.settings
 from degan.algorithms import Fraction, OnGraph
+from degan.errors import SettingsError, UsageError
 from degan.library.dpsgd import DPSGD
 from degan.modes.gossip import Gossip
 from degan.settings import algorithms
@@ -22,7 +22,7 @@ def settings_of(tmp_path):
     def read(text: str, name: str = "mine", **values):
         (tmp_path / "my.py").write_text(text)
         own = algorithms.settings_in_file(tmp_path / "my.py")
-        return config.build({**SMALL, "mode": {"name": name, **values}}, own=own).mode
+        return degan.settings.build({**SMALL, "mode": {"name": name, **values}}, own=own).mode
 
     return read
 
@@ -63,7 +63,7 @@ class Mine(OnGraph):
 )
 def test_each_base_has_the_settings_of_one_mode(base, mode, settings_of):
     own = settings_of(f"import degan.algorithms as da\nclass Mine(da.{base}): ...")
-    built_in = config.build({**SMALL, "mode": {"name": mode}}).mode
+    built_in = degan.settings.build({**SMALL, "mode": {"name": mode}}).mode
     assert isinstance(own, type(built_in)) and set(own.__struct_fields__) == {
         *built_in.__struct_fields__,
         "derives_from",
@@ -103,7 +103,7 @@ def test_the_chain_of_bases_goes_through_other_files(settings_of, tmp_path):
         assert (mode.beta, mode.local_steps) == (0.2, 7), head
     assert settings_of("from others import Base as Mine").algorithm == "Mine"
     of_mode = settings_of("from degan.modes.gossip import Gossip\nclass Mine(Gossip): ...")
-    assert of_mode.graph == config.build({**SMALL, "mode": {"name": "gossip"}}).mode.graph
+    assert of_mode.graph == degan.settings.build({**SMALL, "mode": {"name": "gossip"}}).mode.graph
 
 
 @pytest.mark.parametrize(
@@ -116,14 +116,14 @@ def test_the_chain_of_bases_goes_through_other_files(settings_of, tmp_path):
 def test_an_own_algorithm_takes_the_place_of_one_of_the_library(text, settings_of):
     for name in ("diloco", "DiLoCo", "di_lo_co"):
         assert settings_of(text, name).is_own
-    assert not config.build({**SMALL, "mode": {"name": "DiLoCo"}}).mode.is_own
+    assert not degan.settings.build({**SMALL, "mode": {"name": "DiLoCo"}}).mode.is_own
 
 
 @pytest.mark.parametrize("name", ["my_algorithm", "MyAlgorithm", "myalgorithm", "MY_ALGORITHM"])
 def test_a_name_has_many_spellings(name, settings_of):
     mode = settings_of(f"{HEAD}class MyAlgorithm(OnGraph): ...", name)
     assert mode.__struct_config__.tag == "my_algorithm"
-    assert config.build({**SMALL, "mode": {"name": "PartialExchange"}}).mode.algorithm == "PartialExchange"
+    assert degan.settings.build({**SMALL, "mode": {"name": "PartialExchange"}}).mode.algorithm == "PartialExchange"
 
 
 @pytest.mark.parametrize(
@@ -215,37 +215,42 @@ def test_an_algorithm_passes_through_the_settings(tmp_path):
     code = tmp_path / "my.py"
     code.write_text(f"{HEAD}class MyOwn(OnGraph):\n    beta: Fraction = 0.9\nclass Other(OnRounds): ...")
     words = ["mode.name=MyOwn", "mode.beta=0.5", "peers=3"]
-    experiment = config.load("digits-gossip", words, code=str(code))
+    experiment = degan.settings.load("digits-gossip", words, code=str(code))
     assert experiment.mode.beta == 0.5
     # The settings that both have stay; the others go.
-    assert experiment.mode.local_steps == config.load("digits-gossip").mode.local_steps
-    assert config.changed(experiment, seed=2).mode == experiment.mode
-    (tmp_path / "again.yaml").write_text(config.dump(experiment))
-    again = config.load(tmp_path / "again.yaml", code=str(code))
-    assert config.agreed(again) == config.agreed(experiment) and config.agreed(again)["mode.beta"] == 0.5
+    assert experiment.mode.local_steps == degan.settings.load("digits-gossip").mode.local_steps
+    assert degan.settings.changed(experiment, seed=2).mode == experiment.mode
+    (tmp_path / "again.yaml").write_text(degan.settings.dump(experiment))
+    again = degan.settings.load(tmp_path / "again.yaml", code=str(code))
+    assert (
+        degan.settings.agreed(again) == degan.settings.agreed(experiment)
+        and degan.settings.agreed(again)["mode.beta"] == 0.5
+    )
     with pytest.raises(SettingsError, match="unknown mode 'myown2'; did you mean 'my_own'"):
-        config.load("digits-gossip", ["mode.name=myown2"], code=str(code))
+        degan.settings.load("digits-gossip", ["mode.name=myown2"], code=str(code))
 
 
 @pytest.mark.slow
 def test_settings_are_read_again_without_the_code(tmp_path):
     code = tmp_path / "my.py"
     code.write_text(f"{HEAD}class Mine(OnGraph):\n    beta: Fraction = 0.9\n    sizes: list[int] = [1, 2]")
-    experiment = config.load("digits-gossip", ["mode.name=mine", "mode.beta=0.5"], code=str(code))
-    (tmp_path / "stored.yaml").write_text(config.dump(experiment))
+    experiment = degan.settings.load("digits-gossip", ["mode.name=mine", "mode.beta=0.5"], code=str(code))
+    (tmp_path / "stored.yaml").write_text(degan.settings.dump(experiment))
     code.unlink()
-    stored = config.load(tmp_path / "stored.yaml", is_start=False)
+    stored = degan.settings.load(tmp_path / "stored.yaml", is_start=False)
     assert (stored.mode.beta, stored.mode.sizes, stored.mode.slack, stored.mode.is_own) == (0.5, [1, 2], 0, True)
-    assert config.agreed(stored) == config.agreed(experiment) and config.dump(stored) == config.dump(experiment)
-    assert config.changed(stored, seed=7).mode.beta == 0.5
+    assert degan.settings.agreed(stored) == degan.settings.agreed(experiment) and degan.settings.dump(
+        stored
+    ) == degan.settings.dump(experiment)
+    assert degan.settings.changed(stored, seed=7).mode.beta == 0.5
     # Another mode has none of its settings.
-    assert config.load(tmp_path / "stored.yaml", ["mode.name=gossip"]).mode.algorithm == "Gossip"
+    assert degan.settings.load(tmp_path / "stored.yaml", ["mode.name=gossip"]).mode.algorithm == "Gossip"
 
 
 def test_every_algorithm_of_the_library_has_settings():
     for tag in algorithms.library_names():
         gan = {"classifier": None, "model": {"name": "mlp"}} if tag == "mixture" else {}
-        mode = config.build({**SMALL, **gan, "mode": {"name": tag}}).mode
+        mode = degan.settings.build({**SMALL, **gan, "mode": {"name": tag}}).mode
         assert (mode.__struct_config__.tag, mode.is_own) == (tag, False)
         assert algorithms.plain(mode.algorithm) == algorithms.plain(tag)
 
@@ -253,17 +258,17 @@ def test_every_algorithm_of_the_library_has_settings():
 def test_an_algorithm_that_takes_the_place_of_a_mode_has_its_own_defaults(tmp_path):
     """The graph of the file was for another mode; that of Epidemic Learning is the algorithm."""
     named = "mode.name=epidemic_learning"
-    assert config.load("digits-gossip").mode.graph.degree == 4
-    assert config.load("digits-gossip", [named]).mode.graph.__struct_config__.tag == "epidemic"
-    assert config.load("digits-gossip", [named, "mode.graph.degree=3"]).mode.graph.degree == 3
-    choco = config.load("digits-gossip", ["mode.name=choco", "mode.share.fraction=0.3"]).mode
+    assert degan.settings.load("digits-gossip").mode.graph.degree == 4
+    assert degan.settings.load("digits-gossip", [named]).mode.graph.__struct_config__.tag == "epidemic"
+    assert degan.settings.load("digits-gossip", [named, "mode.graph.degree=3"]).mode.graph.degree == 3
+    choco = degan.settings.load("digits-gossip", ["mode.name=choco", "mode.share.fraction=0.3"]).mode
     assert (choco.share.fraction, choco.share.step_size, choco.graph.degree) == (0.3, 0.2, 4)
     with pytest.raises(SettingsError, match="unknown mode 'nosuch'"):
-        config.load("digits-gossip", ["mode={name: nosuch}", "mode.graph.degree=3"])
-    own = config.load("digits-gossip", [named, "mode.graph={kind: ring}", "mode.local_steps=7"])
+        degan.settings.load("digits-gossip", ["mode={name: nosuch}", "mode.graph.degree=3"])
+    own = degan.settings.load("digits-gossip", [named, "mode.graph={kind: ring}", "mode.local_steps=7"])
     # The same name once more changes nothing.
-    (tmp_path / "again.yaml").write_text(config.dump(own))
-    assert config.load(tmp_path / "again.yaml", [named]).mode == own.mode
+    (tmp_path / "again.yaml").write_text(degan.settings.dump(own))
+    assert degan.settings.load(tmp_path / "again.yaml", [named]).mode == own.mode
     assert (own.mode.graph.__struct_config__.tag, own.mode.local_steps) == ("ring", 7)
 
 

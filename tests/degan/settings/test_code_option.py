@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-import config
-from config import UsageError
+import degan.settings
+from degan.errors import UsageError
 from degan.settings import code_option
 
 GAN = "def generator(): ...\ndef discriminator(): ...\n"
@@ -26,7 +26,7 @@ GAN = "def generator(): ...\ndef discriminator(): ...\n"
 def test_functions_take_the_place_of_blocks(code, changed, tmp_path):
     (tmp_path / "nets.py").write_text(GAN)
     (tmp_path / "mine.py").write_text(code)
-    settings = config.load("demo", code=str(tmp_path / "mine.py"))
+    settings = degan.settings.load("demo", code=str(tmp_path / "mine.py"))
     found = {name: getattr(settings, name) for name in ("model", "classifier", "data")}
     names = {name: getattr(one, "name", None) or one.__struct_config__.tag for name, one in found.items() if one}
     assert names == changed
@@ -83,28 +83,28 @@ def test_an_algorithm_trains_unless_another_one_is_named(code, words, mode, tmp_
     (tmp_path / "nets.py").write_text("from degan.algorithms import OnGraph\nclass Base(OnGraph): ...")
     (tmp_path / "my.py").write_text(code)
     given = str(tmp_path / "my.py")
-    settings = config.load("digits-gossip", words, code=given)
+    settings = degan.settings.load("digits-gossip", words, code=given)
     assert settings.mode.__struct_config__.tag == mode
     # The workers read the resolved settings, and train with the same mode.
-    (tmp_path / "all.yaml").write_text(config.dump(settings))
-    again = config.load(tmp_path / "all.yaml", code=code_option.for_workers(given, settings))
-    assert config.agreed(again) == config.agreed(settings)
+    (tmp_path / "all.yaml").write_text(degan.settings.dump(settings))
+    again = degan.settings.load(tmp_path / "all.yaml", code=code_option.for_workers(given, settings))
+    assert degan.settings.agreed(again) == degan.settings.agreed(settings)
 
 
 def test_of_several_algorithms_a_person_chooses(tmp_path):
     (tmp_path / "my.py").write_text(ALGORITHM + "class Other(OnGraph): ...")
     given = str(tmp_path / "my.py")
     with pytest.raises(UsageError, match="has the algorithms mine, other; choose one: --set mode.name=mine"):
-        config.load("digits-gossip", code=given)
+        degan.settings.load("digits-gossip", code=given)
     # A list of names has all that is used.
-    assert config.load("digits-gossip", code=f"{given}:algorithm=Other").mode.algorithm == "Other"
+    assert degan.settings.load("digits-gossip", code=f"{given}:algorithm=Other").mode.algorithm == "Other"
 
 
 def test_workers_get_the_parts_that_their_settings_use(tmp_path):
     (tmp_path / "my.py").write_text(ALGORITHM + "at_sync = print")
     given = str(tmp_path / "my.py")
-    gossip = config.load("digits-gossip", ["mode.name=gossip"], code=given)
+    gossip = degan.settings.load("digits-gossip", ["mode.name=gossip"], code=given)
     assert code_option.for_workers(given, gossip) == f"{given}:at_sync=at_sync"
-    assert code_option.for_workers(given, config.load("digits-gossip", code=given)) == given
+    assert code_option.for_workers(given, degan.settings.load("digits-gossip", code=given)) == given
     (tmp_path / "my.py").write_text(ALGORITHM)
     assert code_option.for_workers(given, gossip) is None

@@ -2,7 +2,6 @@
 
 import pytest
 
-import config
 import degan.settings
 from degan.settings import dotted, fitting
 from tests.degan.settings.test_recipes import store
@@ -15,7 +14,7 @@ from tests.support.tiers import release_except
 @pytest.mark.parametrize("kind", ["photos", "drawings"])
 def test_a_new_file_accepts_the_overrides_that_those_of_earlier_releases_accepted(tmp_path, kind, length):
     file = new_file(tmp_path, kind, length)
-    assert config.load(file).has_local_discriminator == (length == "long")
+    assert degan.settings.load(file).has_local_discriminator == (length == "long")
     cases = [overrides for overrides, kinds in accepted().items() if kind in kinds]
     assert len(cases) > 900
     assert {overrides: why for overrides in cases if (why := refusal(file, overrides))} == {}
@@ -45,17 +44,20 @@ def test_a_new_file_accepts_the_overrides_that_those_of_earlier_releases_accepte
 def test_a_concession_is_announced_and_equals_giving_its_values(tmp_path, caplog, exchange, overrides, conceded):
     file = new_file(tmp_path, "photos", "short")
     file.write_text(file.read_text().replace("shared_update_parts", exchange))
-    by_hand = config.load(file, [*overrides.split(), *dotted.assignments(conceded).split()])
+    by_hand = degan.settings.load(file, [*overrides.split(), *dotted.assignments(conceded).split()])
     assert not caplog.text
 
-    settings = config.load(file, overrides.split())
+    settings = degan.settings.load(file, overrides.split())
     assert degan.settings.agreed(settings) == degan.settings.agreed(by_hand)
     assert bool(caplog.text) == bool(conceded) and dotted.assignments(conceded) in caplog.text
     assert dotted.assignments(conceded).partition(" ")[0] in fitting.describe(settings)
 
     # Workers load the stored settings, and a sweep overrides those of a run.
-    assert config.load(store(tmp_path / "run", settings), ["seed=2"]).mode == settings.mode
-    assert config.load(store(tmp_path / "plain", config.load(file)), overrides.split()).mode == settings.mode
+    assert degan.settings.load(store(tmp_path / "run", settings), ["seed=2"]).mode == settings.mode
+    assert (
+        degan.settings.load(store(tmp_path / "plain", degan.settings.load(file)), overrides.split()).mode
+        == settings.mode
+    )
 
 
 @pytest.mark.parametrize(
@@ -70,5 +72,5 @@ def test_a_concession_is_announced_and_equals_giving_its_values(tmp_path, caplog
     ],
 )
 def test_an_option_for_gradients_in_an_exchange_of_weights_is_named(tmp_path, caplog, overrides, key):
-    assert config.load(new_file(tmp_path, "photos", "short"), overrides).mode.exchange == "parameters"
+    assert degan.settings.load(new_file(tmp_path, "photos", "short"), overrides).mode.exchange == "parameters"
     assert key in caplog.text and "mode.exchange" in caplog.text

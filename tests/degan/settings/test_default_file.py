@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 import degan.settings
-from config import UsageError, chosen_file
+from degan.errors import UsageError
+from degan.settings import chosen_file
 from launch.__main__ import main
 
 

@@ -10,8 +10,8 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
-import config
-from config import SettingsError, UsageError
+import degan.settings
+from degan.errors import SettingsError, UsageError
 from degan.settings.loading import EXPERIMENTS
 from degan.settings.yaml_text import MAX_BYTES
 from launch.local import plan
@@ -39,7 +39,7 @@ def write(tmp_path):
 def refused(path, *overrides: str) -> str:
     """The message of the refusal of a file: one line."""
     with pytest.raises(UsageError) as caught:
-        config.load(path, overrides)
+        degan.settings.load(path, overrides)
     message = str(caught.value)
     assert message and message.isprintable(), message
     return message
@@ -51,31 +51,31 @@ def refused(path, *overrides: str) -> str:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", BUNDLED)
 def test_a_bundled_experiment_loads_and_round_trips(name, write):
-    experiment = config.load(BUNDLED[name])
+    experiment = degan.settings.load(BUNDLED[name])
     assert experiment.name == name.replace("/", "-"), "the file's name is the run's"
-    assert config.load(name) == experiment, "found by name"
-    assert config.load(write(config.dump(experiment))) == experiment
+    assert degan.settings.load(name) == experiment, "found by name"
+    assert degan.settings.load(write(degan.settings.dump(experiment))) == experiment
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", BUNDLED.values(), ids=BUNDLED)
 def test_a_bundled_experiment_takes_what_the_launcher_adds(path, tmp_path):
-    has_slack = hasattr(config.load(path).mode, "slack")
+    has_slack = hasattr(degan.settings.load(path).mode, "slack")
     # One sum completes a discriminant.
-    steps = 1 if config.load(path).is_discriminant else 7
+    steps = 1 if degan.settings.load(path).is_discriminant else 7
     overrides = [f"run.steps={steps}", "mode.slack=0" if has_slack else "mode.quorum=1", "run.snapshot_every=0"]
     overrides += ["run.evaluate_every=0"]
     made = plan.make(str(path), str(tmp_path / "run"), workers=10, overrides=overrides)
     resolved = made.settings_with_urls([f"redis://127.0.0.1:{7000 + n}/0" for n in range(10)])
     assert (resolved.workers, resolved.run.steps) == (10, steps)
     assert resolved.mode.slack == 0 if has_slack else resolved.mode.quorum == 1
-    assert config.load(path, ["mode.name=local"]).mode.__struct_config__.tag == "local"
+    assert degan.settings.load(path, ["mode.name=local"]).mode.__struct_config__.tag == "local"
 
 
 def test_a_run_folder_is_an_experiment(tmp_path, write):
-    experiment = config.load(write(SMALL))
-    (tmp_path / "experiment.yaml").write_text(config.dump(experiment))
-    assert config.load(tmp_path) == experiment
+    experiment = degan.settings.load(write(SMALL))
+    (tmp_path / "experiment.yaml").write_text(degan.settings.dump(experiment))
+    assert degan.settings.load(tmp_path) == experiment
 
 
 # --- misfits -----------------------------------------------------------------------------------
@@ -172,7 +172,7 @@ def test_a_required_setting_that_is_missing(write, key):
 def test_points_have_no_images(write):
     path = write(SMALL)
     assert "gaussian-ring" in refused(path, "data.name=gaussian-ring", "model.name=dcgan")
-    assert config.load(path, ["data.name=gaussian-ring"]).data.name == "gaussian-ring"
+    assert degan.settings.load(path, ["data.name=gaussian-ring"]).data.name == "gaussian-ring"
 
 
 # --- the file ----------------------------------------------------------------------------------
@@ -217,8 +217,8 @@ def test_a_missing_file_lists_what_is_bundled(name):
 def test_exponents_are_numbers(write):
     path = write(SMALL)
     for text, value in (("2e-4", 2e-4), ("1E-3", 1e-3), (".5e-2", 5e-3), ("1.e-2", 1e-2), ("+3e-4", 3e-4)):
-        assert config.load(path, [f"optimiser.generator_lr={text}"]).optimiser.generator_lr == value
-    assert config.parse("[2e-4, '2e-4', e4, 2e, 0x10]") == [2e-4, "2e-4", "e4", "2e", 16]
+        assert degan.settings.load(path, [f"optimiser.generator_lr={text}"]).optimiser.generator_lr == value
+    assert degan.settings.parse("[2e-4, '2e-4', e4, 2e, 0x10]") == [2e-4, "2e-4", "e4", "2e", 16]
 
 
 # --- overrides ---------------------------------------------------------------------------------
@@ -226,35 +226,35 @@ def test_exponents_are_numbers(write):
 
 def test_overrides(write):
     path = write(f"{SMALL}mode: {{name: partial_exchange, slack: 1, codec: raw}}\n")
-    found = config.load(path, ["mode.slack=null", "optimiser.betas=[0, 0.9]", "run.steps=3", "name=other"])
+    found = degan.settings.load(path, ["mode.slack=null", "optimiser.betas=[0, 0.9]", "run.steps=3", "name=other"])
     assert found.mode.slack is None and found.optimiser.betas == (0.0, 0.9)
     assert found.run.steps == 3 and found.name == "other"
-    assert config.load(path, ["run.steps=3", "run.steps=4"]).run.steps == 4, "the last one counts"
-    assert config.load(path, ["peers=[redis://a, 'unix:///tmp/x']"]).workers == 2
-    assert config.load(path, ["data={name: mnist}"]).data.name == "mnist"
+    assert degan.settings.load(path, ["run.steps=3", "run.steps=4"]).run.steps == 4, "the last one counts"
+    assert degan.settings.load(path, ["peers=[redis://a, 'unix:///tmp/x']"]).workers == 2
+    assert degan.settings.load(path, ["data={name: mnist}"]).data.name == "mnist"
 
 
 def test_another_kind_drops_the_keys_that_it_does_not_have(write):
     path = write(f"{SMALL}mode: {{name: partial_exchange, slack: 1, updates: alternating}}\n")
-    found = config.load(path, ["mode.name=local"])
+    found = degan.settings.load(path, ["mode.name=local"])
     assert found.mode.__struct_config__.tag == "local" and found.mode.updates == "alternating"
     # The order makes no difference: the tag decides which other keys the block has.
     split = ["data.split.alpha=0.2", "data.split.kind=dirichlet", "model.width=8", "model.name=dcgan"]
-    found = config.load(path, [*split, "model.image_size=64"])
+    found = degan.settings.load(path, [*split, "model.image_size=64"])
     assert found.data.split.alpha == 0.2 and found.model.width == 8
     assert "model.hidden: unknown key" in refused(path, "model.name=dcgan", "model.hidden=8")
     # Blocks inside of a block with several kinds, and blocks that are given whole.
     mode = "{name: gossip, graph: {kind: regular, degree: 2}, noise: {kind: zip, std: 1.0}}"
     path = write(f"{SMALL}peers: 4\nmode: {mode}\n")
-    assert config.load(path, ["mode.graph.kind=ring"]).mode.graph.__struct_config__.tag == "ring"
-    found = config.load(path, ["mode.noise.std=2.0", "mode.noise.kind=gaussian", "mode.graph.kind=small_world"])
+    assert degan.settings.load(path, ["mode.graph.kind=ring"]).mode.graph.__struct_config__.tag == "ring"
+    found = degan.settings.load(path, ["mode.noise.std=2.0", "mode.noise.kind=gaussian", "mode.graph.kind=small_world"])
     assert found.mode.noise.std == 2.0 and found.mode.graph.degree == 2
-    found = config.load(
+    found = degan.settings.load(
         path, ["mode.noise.kind=none", "mode.share={kind: full}", "mode.noise={kind: muffliato, std: 1.0}"]
     )
     assert found.mode.noise.__struct_config__.tag == "none"
     # A key of the last kind stays, wherever it stands in the list.
-    found = config.load(path, ["mode.slack=0", "mode.name=local", "mode.name=partial_exchange"])
+    found = degan.settings.load(path, ["mode.slack=0", "mode.name=local", "mode.name=partial_exchange"])
     assert found.mode.slack == 0 and not hasattr(found.mode, "graph")
 
 
@@ -305,12 +305,12 @@ def loads_or_refuses(text: bytes | str, folder: Path) -> None:
     path = folder / "any.yaml"
     path.write_bytes(text.encode("utf-8", "surrogatepass") if isinstance(text, str) else text)
     try:
-        experiment = config.load(path)
+        experiment = degan.settings.load(path)
     except UsageError as error:
         assert str(error).isprintable()
     else:
-        path.write_text(config.dump(experiment))
-        assert config.load(path) == experiment
+        path.write_text(degan.settings.dump(experiment))
+        assert degan.settings.load(path) == experiment
 
 
 @given(st.binary(max_size=200))
@@ -335,7 +335,7 @@ def test_any_values_are_an_experiment_or_a_line(tmp_path_factory, values):
 @given(st.lists(st.tuples(KEYS, st.text(max_size=6), st.text(max_size=10)), max_size=3))
 def test_any_overrides_are_taken_or_refused(overrides):
     try:
-        config.load("smoke", [f"{block}.{key}={value}" for block, key, value in overrides])
+        degan.settings.load("smoke", [f"{block}.{key}={value}" for block, key, value in overrides])
     except UsageError as error:
         assert str(error).isprintable()
 
@@ -343,14 +343,14 @@ def test_any_overrides_are_taken_or_refused(overrides):
 @pytest.mark.slow
 @given(st.from_regex(r"[A-Za-z0-9][A-Za-z0-9._-]{0,12}", fullmatch=True))
 def test_any_name_survives_being_written_down(name):
-    experiment = config.build({"name": name, "data": {"name": "digits"}, "model": {"name": "mlp"}})
-    assert config.build(config.parse(config.dump(experiment))) == experiment
+    experiment = degan.settings.build({"name": name, "data": {"name": "digits"}, "model": {"name": "mlp"}})
+    assert degan.settings.build(degan.settings.parse(degan.settings.dump(experiment))) == experiment
 
 
 def test_parameters_without_a_bound_have_a_fixed_number_of_parts(write):
     path = write(SMALL + "mode: {name: partial_exchange, exchange: parameters, parts: auto, slack: null}\n")
     assert refused(path).startswith("mode.parts: auto changes the number of parts")
-    assert config.load(path, ["mode.exchange=gradients"]).mode.parts == "auto"
+    assert degan.settings.load(path, ["mode.exchange=gradients"]).mode.parts == "auto"
 
 
 @pytest.mark.parametrize(
@@ -402,7 +402,7 @@ def test_leader_settings_that_cannot_work_are_refused(write, overrides, message)
 )
 def test_robust_rule_settings_that_cannot_work_are_refused(write, mode, overrides, message):
     path = write(SMALL + f"peers: 4\nmode: {{name: {mode}, reduce: median}}\n")
-    assert config.load(path).mode.reduce == "median"
+    assert degan.settings.load(path).mode.reduce == "median"
     assert refused(path, *overrides).startswith(message)
 
 
@@ -414,9 +414,9 @@ def test_alternating_updates_with_gradients_are_refused(write, own):
     assert line.endswith(
         "set mode.own: lookahead, keep_local: [discriminator], mode.exchange: parameters, or updates: simultaneous"
     )
-    assert config.load(path, ["mode.own=lookahead"]).mode.updates == "alternating"
-    assert config.load(path, ["mode.exchange=parameters"]).mode.updates == "alternating"
-    assert config.load(path, ["mode.updates=simultaneous"]).mode.exchange == "gradients"
+    assert degan.settings.load(path, ["mode.own=lookahead"]).mode.updates == "alternating"
+    assert degan.settings.load(path, ["mode.exchange=parameters"]).mode.updates == "alternating"
+    assert degan.settings.load(path, ["mode.updates=simultaneous"]).mode.exchange == "gradients"
 
 
 def test_settings_errors_are_usage_errors():

@@ -7,7 +7,6 @@ from unittest import mock
 
 import pytest
 
-import config
 import degan.settings
 from benchmarks import ROOT
 from degan.errors import SettingsError
@@ -93,14 +92,14 @@ for name, entry in json.loads((ROOT / "tests/golden/surface.json").read_text())[
 )
 def test_each_setting_changes_only_itself_and_its_documented_followers(tmp_path, kind, size, situation):
     file = write(tmp_path, kind, size)
-    blocks = dotted.with_values(config.parse(file.read_text()), situation | {"run.metrics": []})
+    blocks = dotted.with_values(degan.settings.parse(file.read_text()), situation | {"run.metrics": []})
     file.write_text(degan.settings.yaml_text.dump(blocks))
-    before, varied, undocumented = flat(config.load(file)), set(), {}
+    before, varied, undocumented = flat(degan.settings.load(file)), set(), {}
     for key in before:
         allowed = [key, f"{key}.*", *documented_followers(key)]
         for value in other_values(key, before[key]):
             try:
-                after = flat(config.load(file, [f"{key}={json.dumps(value)}"]))
+                after = flat(degan.settings.load(file, [f"{key}={json.dumps(value)}"]))
             except SettingsError:
                 assert value != before[key], key
                 continue
@@ -112,7 +111,7 @@ def test_each_setting_changes_only_itself_and_its_documented_followers(tmp_path,
     assert undocumented == {}
     # MD-GAN allows no reconstruction.
     fixed = {"regularisation.reconstruction"} if situation.get("mode.name") == "multi_discriminator" else set()
-    assert len(varied) > 70 and fitting.fitted_values(config.load(file)).keys() - fixed <= varied
+    assert len(varied) > 70 and fitting.fitted_values(degan.settings.load(file)).keys() - fixed <= varied
 
 
 @pytest.mark.parametrize(
@@ -128,15 +127,15 @@ def test_each_setting_changes_only_itself_and_its_documented_followers(tmp_path,
 )
 def test_a_conflict_of_two_given_values_names_both_keys_and_a_remedy_that_works(tmp_path, overrides, other, remedy):
     with pytest.raises(SettingsError) as error:
-        config.load(write(tmp_path), overrides)
+        degan.settings.load(write(tmp_path), overrides)
     assert all(text in str(error.value) for text in (overrides[0].partition("=")[0], other, remedy))
-    config.load(write(tmp_path), [*overrides, f"{other}={remedy}"])
+    degan.settings.load(write(tmp_path), [*overrides, f"{other}={remedy}"])
 
 
 @pytest.mark.parametrize("kind", ["photos", "drawings"])
 @pytest.mark.parametrize("override", ["mode.own=delayed", "discriminator_steps=5", "model.name=own", "device=cuda"])
 def test_several_workers_partition_their_gradients(tmp_path, kind, override):
-    plain, settings = (config.load(write(tmp_path, kind), more) for more in ([RAW], [RAW, override]))
+    plain, settings = (degan.settings.load(write(tmp_path, kind), more) for more in ([RAW], [RAW, override]))
     mode = settings.mode
     assert (mode.exchange, mode.parts, mode.slack, mode.codec, mode.updates) == (
         "gradients",
@@ -152,15 +151,15 @@ def test_several_workers_partition_their_gradients(tmp_path, kind, override):
 @pytest.mark.parametrize(("kind", "size"), [("photos", 32), ("photos", 128), ("drawings", 32)])
 def test_each_mode_takes_the_file_and_its_stored_run_alike(tmp_path, kind, size):
     file = write(tmp_path, kind, size)
-    run = store(tmp_path / "run", config.load(file))
+    run = store(tmp_path / "run", degan.settings.load(file))
     for mode in {*algorithms.BY_TAG, *PAPERS, "mixture", "diloco", "scaffold", "dpsgd"} - {"one_shot"}:
-        found, again = (config.load(source, [f"mode.name={mode}"]) for source in (file, run))
+        found, again = (degan.settings.load(source, [f"mode.name={mode}"]) for source in (file, run))
         assert fitting.fitted_values(found) == fitting.fitted_values(again), mode
 
 
 @pytest.mark.parametrize("mode", ["gossip", "diloco", "mixture", "multi_discriminator", "cellular"])
 def test_photos_with_classes_get_the_settings_for_unequal_sites(tmp_path, mode):
-    settings = config.load(write(tmp_path), [f"mode.name={mode}", "data.split={kind: own}"])
+    settings = degan.settings.load(write(tmp_path), [f"mode.name={mode}", "data.split={kind: own}"])
     assert settings.class_statistics == settings.has_local_discriminator == (mode != "cellular")
     assert bool(settings.regularisation.reconstruction) == (mode not in ("cellular", "multi_discriminator"))
     assert getattr(settings.mode, "own_classes", False) == (mode == "multi_discriminator")
@@ -168,7 +167,7 @@ def test_photos_with_classes_get_the_settings_for_unequal_sites(tmp_path, mode):
 
 @pytest.mark.parametrize("override", ["seed=2", "discriminator_steps=5", "model.name=own", "device=cuda"])
 def test_photos_send_the_signs_of_preconditioned_updates(tmp_path, override):
-    settings = config.load(write(tmp_path), [override])
+    settings = degan.settings.load(write(tmp_path), [override])
     mode = settings.mode
     assert (mode.exchange, mode.parts, mode.slack, mode.codec) == ("parameters", 4, 2, "sign")
     assert settings.has_local_discriminator and settings.optimiser.algorithm == "soap"
@@ -186,7 +185,7 @@ def test_photos_send_the_signs_of_preconditioned_updates(tmp_path, override):
     ],
 )
 def test_the_optimiser_of_photos_follows_the_workers_and_the_exchange(tmp_path, override, expected):
-    optimiser = config.load(write(tmp_path), [override, "recipe_steps=1000"]).optimiser
+    optimiser = degan.settings.load(write(tmp_path), [override, "recipe_steps=1000"]).optimiser
     assert (optimiser.algorithm, optimiser.generator_lr) == expected
 
 
@@ -194,7 +193,7 @@ def test_the_optimiser_of_photos_follows_the_workers_and_the_exchange(tmp_path, 
 @pytest.mark.parametrize("override", ["peers=1", "peers=8", RAW, "model.name=own", "mode.name=federated"])
 def test_no_value_follows_the_planned_length_and_the_rates_follow_the_steps(tmp_path, kind, override):
     short, long = (
-        config.load(write(tmp_path, kind), [override, f"recipe_steps={steps}", f"recipe_minutes={steps / 500}"])
+        degan.settings.load(write(tmp_path, kind), [override, f"recipe_steps={steps}", f"recipe_minutes={steps / 500}"])
         for steps in (100, 1_000_000)
     )
     assert fitting.fitted_values(short) == fitting.fitted_values(long)
@@ -206,7 +205,7 @@ def test_no_value_follows_the_planned_length_and_the_rates_follow_the_steps(tmp_
     [(["peers=1"], 1000), (["peers=2"], 500), ([], 500), ([RAW], 1000), (["optimiser.algorithm=sgd"], 0)],
 )
 def test_rates_that_begin_higher_fall_sooner(tmp_path, overrides, steps):
-    assert config.load(write(tmp_path), overrides).optimiser.decay_after == steps
+    assert degan.settings.load(write(tmp_path), overrides).optimiser.decay_after == steps
 
 
 @pytest.mark.parametrize(
@@ -225,26 +224,26 @@ def test_rates_that_begin_higher_fall_sooner(tmp_path, overrides, steps):
     ],
 )
 def test_only_the_recipes_photos_with_soap_and_its_ema_have_no_final_decay(tmp_path, kind, overrides, schedule):
-    assert config.load(write(tmp_path, kind), overrides).optimiser.schedule == schedule
+    assert degan.settings.load(write(tmp_path, kind), overrides).optimiser.schedule == schedule
 
 
 @pytest.mark.parametrize(("split", "is_calibrated"), [("iid", False), ("own", True)])
 def test_drawings_keep_their_reconstruction_and_are_calibrated_only_at_unequal_sites(tmp_path, split, is_calibrated):
     overrides = [f"data.split={{kind: {split}}}"]
-    settings = config.load(write(tmp_path, "drawings"), overrides)
+    settings = degan.settings.load(write(tmp_path, "drawings"), overrides)
     assert settings.class_statistics == is_calibrated
     assert settings.regularisation.reconstruction and not settings.regularisation.reconstruction_fades_after
 
 
 @pytest.mark.parametrize(("split", "gain"), [("iid", 1), ("own", 10)])
 def test_only_unequal_sites_get_a_high_class_gain_and_it_fades(tmp_path, split, gain):
-    model = config.load(write(tmp_path), [f"data.split={{kind: {split}}}"]).model
+    model = degan.settings.load(write(tmp_path), [f"data.split={{kind: {split}}}"]).model
     assert model.class_gain == gain and model.class_gain_fades_after
 
 
 def test_an_ema_that_the_user_gives_stays_constant(tmp_path):
-    assert config.load(write(tmp_path)).optimiser.ema_ramp
-    assert config.load(write(tmp_path), ["optimiser.ema_decay=0.999"]).optimiser.ema_ramp == 0
+    assert degan.settings.load(write(tmp_path)).optimiser.ema_ramp
+    assert degan.settings.load(write(tmp_path), ["optimiser.ema_decay=0.999"]).optimiser.ema_ramp == 0
 
 
 @pytest.mark.parametrize(
@@ -257,7 +256,7 @@ def test_an_ema_that_the_user_gives_stays_constant(tmp_path):
     ],
 )
 def test_every_photo_is_shifted_unless_the_user_chooses_the_augmentation(tmp_path, kind, overrides, policies):
-    regularisation = config.load(write(tmp_path, kind), overrides).regularisation
+    regularisation = degan.settings.load(write(tmp_path, kind), overrides).regularisation
     assert (regularisation.augment, regularisation.augment_target) == (policies, 0)
 
 
@@ -265,20 +264,20 @@ def test_every_photo_is_shifted_unless_the_user_chooses_the_augmentation(tmp_pat
     ("overrides", "expected"), [([], ("soap", "sign")), (["mode.exchange=gradients"], ("adam", "int8"))]
 )
 def test_a_shared_discriminator_keeps_soap_and_the_signs_unless_gradients_are_raw(tmp_path, overrides, expected):
-    settings = config.load(write(tmp_path), ["recipe_exchange=shared_update_parts", *overrides])
+    settings = degan.settings.load(write(tmp_path), ["recipe_exchange=shared_update_parts", *overrides])
     assert (settings.optimiser.algorithm, settings.mode.codec) == expected and not settings.keep_local
 
 
 @pytest.mark.parametrize("resume", [False, True])
 def test_a_resume_says_that_init_from_does_not_apply(tmp_path, resume):
     log = mock.Mock()
-    log_start(log, config.load(write(tmp_path), ["init_from=earlier"]), resume, tmp_path)
+    log_start(log, degan.settings.load(write(tmp_path), ["init_from=earlier"]), resume, tmp_path)
     assert any("init_from" in call.args[0] for call in log.log.call_args_list) == resume
 
 
 @pytest.mark.parametrize("override", ["mode.exchange=gradients", "mode.name=degan"])
 def test_raw_gradients_by_hand_or_by_the_papers_name_get_neither_signs_nor_soap(tmp_path, override):
-    settings = config.load(write(tmp_path), [override])
+    settings = degan.settings.load(write(tmp_path), [override])
     assert settings.mode.exchange == "gradients"
     assert settings.mode.codec != "sign" and settings.optimiser.algorithm == "adam"
 
@@ -286,37 +285,37 @@ def test_raw_gradients_by_hand_or_by_the_papers_name_get_neither_signs_nor_soap(
 @pytest.mark.parametrize(("channels", "weight"), [(1, 21), (3, 7)])
 def test_grey_photos_get_a_stronger_reconstruction(tmp_path, channels, weight):
     overrides = ["data.name=folder", "data.root=images", f"data.channels={channels}"]
-    assert config.load(write(tmp_path), overrides).regularisation.reconstruction == weight
+    assert degan.settings.load(write(tmp_path), overrides).regularisation.reconstruction == weight
 
 
 @pytest.mark.parametrize(("name", "size"), [("detail", 32), ("large", 128)])
 def test_a_bundled_experiment_trains_like_the_file_of_degan_new(tmp_path, name, size):
-    found, bundled = config.load(write(tmp_path, size=size), ["peers=1"]), config.load(name)
+    found, bundled = degan.settings.load(write(tmp_path, size=size), ["peers=1"]), degan.settings.load(name)
     for block in ("model", "regularisation", "optimiser", "mode", "loss", "class_statistics", "keep_local"):
         assert getattr(found, block) == getattr(bundled, block)
 
 
 def test_a_file_without_its_recipe_keeps_the_planned_length(tmp_path):
-    settings = config.load(write(tmp_path), ["recipe=null"])
+    settings = degan.settings.load(write(tmp_path), ["recipe=null"])
     assert settings.run.limits == TIMED and settings.optimiser.algorithm == "adam"
 
 
 def test_a_value_that_the_user_gave_or_edited_stays_in_a_stored_run(tmp_path):
-    given = store(tmp_path / "given", config.load(write(tmp_path), ["optimiser.generator_lr=0.0025"]))
-    fitted, edited = (store(tmp_path / name, config.load(write(tmp_path))) for name in ("fitted", "edited"))
+    given = store(tmp_path / "given", degan.settings.load(write(tmp_path), ["optimiser.generator_lr=0.0025"]))
+    fitted, edited = (store(tmp_path / name, degan.settings.load(write(tmp_path))) for name in ("fitted", "edited"))
     (edited / FILE).write_text((edited / FILE).read_text().replace("generator_lr: 0.0025", "generator_lr: 0.007"))
-    rates = [config.load(run, ["peers=2"]).optimiser.generator_lr for run in (given, fitted, edited)]
+    rates = [degan.settings.load(run, ["peers=2"]).optimiser.generator_lr for run in (given, fitted, edited)]
     assert rates == [0.0025, 0.0016, 0.007]
 
 
 def test_other_peers_are_fitted_again(tmp_path):
-    settings = config.load(write(tmp_path))
+    settings = degan.settings.load(write(tmp_path))
     found = [degan.settings.changed(settings, peers=["redis://a"] * count) for count in (1, 2, 4)]
     assert [one.optimiser.generator_lr for one in found] == [0.001, 0.0016, 0.0025]
 
 
 def test_the_line_at_the_start_has_the_fitted_values_and_claims_no_new_fit_at_a_resume(tmp_path):
-    settings = config.load(write(tmp_path), ["mode.slack=3", "data.batch_size=16"])
+    settings = degan.settings.load(write(tmp_path), ["mode.slack=3", "data.batch_size=16"])
     line = fitting.describe(settings)
     assert "4 x 16" in line and "mode.parts=4" in line and "mode.slack" not in line
     assert "4 x 16" not in fitting.describe(settings, is_resumed=True)
@@ -324,7 +323,7 @@ def test_the_line_at_the_start_has_the_fitted_values_and_claims_no_new_fit_at_a_
 
 def test_a_classifier_takes_the_file_and_is_told_of_its_exchange(tmp_path, caplog):
     (tmp_path / "own.py").write_text("def classifier():\n    pass\n")
-    assert config.load(write(tmp_path), code=str(tmp_path / "own.py")).mode.updates == "simultaneous"
+    assert degan.settings.load(write(tmp_path), code=str(tmp_path / "own.py")).mode.updates == "simultaneous"
     assert "recipe_exchange" in caplog.text
 
 
@@ -341,26 +340,26 @@ def test_a_classifier_takes_the_file_and_is_told_of_its_exchange(tmp_path, caplo
 )
 def test_the_users_limit_replaces_the_planned_one_also_at_a_resume(tmp_path, overrides, limits):
     file = write(tmp_path)
-    run = store(tmp_path / "run", config.load(file))
+    run = store(tmp_path / "run", degan.settings.load(file))
     for source in (file, run):
-        assert config.load(source, overrides).run.limits == limits
+        assert degan.settings.load(source, overrides).run.limits == limits
         resumed = load_experiment(str(source), None, overrides, None, True, str(run))
-        check_same_settings(config.load(run), resumed, run)
+        check_same_settings(degan.settings.load(run), resumed, run)
         assert resumed.run.limits == limits
 
 
 def test_a_run_that_the_clock_cannot_end_counts_its_steps(tmp_path):
     for overrides in (["mode.name=mixture"], ["peers={relay: 'rediss://a:1', seats: [a, b]}"]):
-        assert config.load(write(tmp_path), overrides).run.limits == COUNTED
-    summed = config.load(write(tmp_path), ["mode.name=federated", "privacy.secure_sum=3"])
+        assert degan.settings.load(write(tmp_path), overrides).run.limits == COUNTED
+    summed = degan.settings.load(write(tmp_path), ["mode.name=federated", "privacy.secure_sum=3"])
     assert (summed.run.steps, summed.mode.local_steps) == (250, 20)
-    assert config.load(write(tmp_path), ["run.minutes=null", "mode.local_time_s=2"]).run.steps == 240
+    assert degan.settings.load(write(tmp_path), ["run.minutes=null", "mode.local_time_s=2"]).run.steps == 240
 
 
 def test_a_lone_workers_run_that_gains_peers_says_that_it_keeps_its_exchange(tmp_path, caplog):
-    run = store(tmp_path / "run", config.load(write(tmp_path), ["peers=1"]))
+    run = store(tmp_path / "run", degan.settings.load(write(tmp_path), ["peers=1"]))
     for workers in (1, 2):
-        assert load_experiment(str(run), workers, [], None, True, str(run)).mode == config.load(run).mode
+        assert load_experiment(str(run), workers, [], None, True, str(run)).mode == degan.settings.load(run).mode
         assert ("recipe_exchange" in caplog.text) == (workers == 2)
 
 
@@ -370,7 +369,7 @@ def test_a_run_that_was_fitted_with_an_adaptive_augmentation_resumes_with_it(tmp
     with monkeypatch.context() as earlier:
         earlier.setattr(recipes, "AUGMENTATION", adaptive)
         earlier.setattr(recipes, "KEYS", sorted({*recipes.KEYS, *adaptive}))
-        before = config.load(file)
+        before = degan.settings.load(file)
     run = store(tmp_path / "run", before)
 
     for source in (file, run):
@@ -383,7 +382,7 @@ def test_a_run_that_was_fitted_with_a_final_decay_resumes_with_it(tmp_path, monk
     file = write(tmp_path)
     with monkeypatch.context() as earlier:
         earlier.setattr(recipes, "NO_FINAL_DECAY", {})
-        before = config.load(file)
+        before = degan.settings.load(file)
     run = store(tmp_path / "run", before)
 
     for source in (file, run):
@@ -394,19 +393,21 @@ def test_a_run_that_was_fitted_with_a_final_decay_resumes_with_it(tmp_path, monk
 
 def test_a_stored_run_keeps_its_values_when_the_tables_change(tmp_path, monkeypatch):
     file = write(tmp_path)
-    before = config.load(file)
+    before = degan.settings.load(file)
     run = store(tmp_path / "run", before)
     monkeypatch.setitem(recipes.EXCHANGES["update_parts"], "mode.parts", 8)
-    assert config.load(file).mode != before.mode
+    assert degan.settings.load(file).mode != before.mode
     assert degan.settings.load(file, ["peers=2"], resumed=lambda name: run).mode == before.mode
-    assert config.load(run, ["seed=2"]).mode == before.mode
+    assert degan.settings.load(run, ["seed=2"]).mode == before.mode
     with pytest.raises(degan.UsageError, match=r"^recipe_exchange: weight_parts, .* has update_parts"):
         other = load_experiment(str(file), None, ["recipe_exchange=weight_parts"], None, True, str(run))
         check_same_settings(before, other, run)
 
 
 def test_the_sites_of_a_study_get_the_values_and_not_the_recipe(tmp_path):
-    settings = config.load(write(tmp_path), ["peers={relay: 'rediss://a:1', seats: 8}", "recipe_exchange=weight_parts"])
+    settings = degan.settings.load(
+        write(tmp_path), ["peers={relay: 'rediss://a:1', seats: 8}", "recipe_exchange=weight_parts"]
+    )
     sent = dump_for_sites(for_sites(settings))
     assert not any(key.startswith(("recipe", "fitted")) for key in sent)
-    assert degan.settings.agreed(config.build(sent)) == degan.settings.agreed(settings)
+    assert degan.settings.agreed(degan.settings.build(sent)) == degan.settings.agreed(settings)

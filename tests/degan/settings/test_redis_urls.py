@@ -10,9 +10,8 @@ import redis
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-import config
-from config import SettingsError
-from degan.errors import without_passwords
+import degan.settings
+from degan.errors import SettingsError, without_passwords
 from degan.settings.redis_urls import Address, normalise_url, parse
 
 ENCODED = "percent-encoded: # as %23"
@@ -58,7 +57,7 @@ def test_a_url_that_fits_stays_as_it_is(url):
 )
 def test_a_url_is_read_as_people_mean_it(written, read):
     assert normalise_url(written, "x") == read
-    settings = config.build(
+    settings = degan.settings.build(
         {"name": "a", "data": {"name": "digits"}, "model": {"name": "mlp"}, "peers": ["redis://a", written]}
     )
     assert settings.peers == ["redis://a", read]
@@ -101,7 +100,7 @@ def test_any_password_is_the_one_that_redis_py_sends_or_is_refused_without_a_wor
 def test_no_message_has_the_password_of_a_url(password, scheme):
     password = password.replace(" ", "")
     secret = f"sEc{password}reT"
-    shown = str(config.UsageError(f"cannot use {scheme}://me:{secret}@h:1,redis://a:1 or redis://:{secret}@b"))
+    shown = str(degan.settings.UsageError(f"cannot use {scheme}://me:{secret}@h:1,redis://a:1 or redis://:{secret}@b"))
     assert "sEc" not in shown and "reT" not in shown and shown.endswith("@b") and "me:***@h:1" in shown
     assert without_passwords("redis://a:1/0 and x@y") == "redis://a:1/0 and x@y"
 
@@ -137,9 +136,12 @@ def test_an_address_behind_a_url_stays_as_it_is(text):
 
 @pytest.mark.parametrize("hint", ["write redis://:PASSWORD@host:port in `peers`", "redis://USER:PASSWORD@host:6379"])
 def test_the_url_of_a_hint_stays_as_it_is(hint):
-    assert str(config.UsageError(hint)) == hint
+    assert str(degan.settings.UsageError(hint)) == hint
     for url in ("redis://:password@host:1", "redis://:PASSWORD1@host:1", "redis://me:PASSWORD@host:1"):
-        assert "***@host:1" in str(config.UsageError(url)) and "pass" not in str(config.UsageError(url)).lower()
+        assert (
+            "***@host:1" in str(degan.settings.UsageError(url))
+            and "pass" not in str(degan.settings.UsageError(url)).lower()
+        )
 
 
 # --- other parts ------------------------------------------------------------------------------------

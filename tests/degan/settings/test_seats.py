@@ -2,7 +2,7 @@
 
 import pytest
 
-import config
+import degan.settings
 from degan.errors import SettingsError
 from degan.settings.seats import expand_relay, with_seat_names
 from tests.support.leaves import plain
@@ -10,10 +10,10 @@ from tests.support.leaves import plain
 
 def test_a_relay_gives_each_seat_the_same_url_with_its_name():
     url = "rediss://relay:6379"
-    made = config.build(plain("seed", peers={"relay": url, "seats": ["hamburg", "berlin"]}))
+    made = degan.settings.build(plain("seed", peers={"relay": url, "seats": ["hamburg", "berlin"]}))
     assert made.peers == [f"{url}#hamburg", f"{url}#berlin"] and made.seats == ["hamburg", "berlin"]
     assert expand_relay({"relay": url, "seats": 3}) == [url] * 3
-    assert config.build(plain("seed", peers=[f"{url}#a", url])).seats == [], "not all have a name"
+    assert degan.settings.build(plain("seed", peers=[f"{url}#a", url])).seats == [], "not all have a name"
 
 
 @pytest.mark.parametrize(
@@ -31,7 +31,7 @@ def test_a_relay_gives_each_seat_the_same_url_with_its_name():
 )
 def test_a_relay_that_does_not_fit_is_named_by_its_key(peers, words):
     with pytest.raises(SettingsError, match=words):
-        config.build(plain("seed", peers=peers))
+        degan.settings.build(plain("seed", peers=peers))
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan import assemble
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.connect import agreed_values, fingerprint
@@ -36,12 +36,12 @@ def test_the_kind_of_a_block_is_agreed_on(block):
     key = re.sub(r"\[\w+\]", "", block)
     for kind in KINDS[block]:
         usual = USUAL.get(block, "mlp")
-        one, two = (config.agreed(config.build(plain(f"{block}[{name}].x"))) for name in (usual, kind))
+        one, two = (degan.settings.agreed(degan.settings.build(plain(f"{block}[{name}].x"))) for name in (usual, kind))
         assert (f"{key}.{tag_key(key)}" in differing(one, two)) == (kind != usual)
 
 
 def test_the_agreement_besides_the_settings():
-    settings = config.build(plain("seed"))
+    settings = degan.settings.build(plain("seed"))
     found = agreed_values(settings, PAIR, {"data (classes)": ["a"], "data (samples)": 5})
     more = {
         "data (classes)": ["a"],
@@ -58,15 +58,18 @@ def test_the_agreement_besides_the_settings():
     # The number of workers counts, not their addresses.
     for peers, expected in ((4, set()), (["redis://a"] * 4, set()), (3, {"peers (how many)"})):
         assert (
-            differing(config.agreed(settings), config.agreed(config.build(plain("seed") | {"peers": peers})))
+            differing(
+                degan.settings.agreed(settings),
+                degan.settings.agreed(degan.settings.build(plain("seed") | {"peers": peers})),
+            )
             == expected
         )
 
 
 def test_values_are_compared_as_the_wire_gives_them_back():
     """A tuple comes back as a list, and null comes back as null."""
-    settings = config.build(plain("optimiser.betas", [0.1, 0.2]))
-    found = config.agreed(settings)
+    settings = degan.settings.build(plain("optimiser.betas", [0.1, 0.2]))
+    found = degan.settings.agreed(settings)
     assert found["optimiser.betas"] == [0.1, 0.2] and isinstance(found["optimiser.betas"], list)
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(found)) == found
 
@@ -99,7 +102,7 @@ def test_two_workers_that_differ_in_a_codec_refuse_each_other_by_its_key(mode, m
 
     def meet(worker: int) -> None:
         codec = ("raw", "bfloat16")[worker]
-        settings = config.build(plain(f"mode[{mode}].codec", codec, peers=2, model=TINY))
+        settings = degan.settings.build(plain(f"mode[{mode}].codec", codec, peers=2, model=TINY))
         peer_info = {"samples": 8, "histogram": [8]}
         pair = GanPair(settings, (1, 4, 4), worker, torch.device("cpu"))
         made = assemble.build(Context(settings, worker, pair, {}, peer_info, lambda line: None, outgoing_of(settings)))

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 import msgspec
 import pytest
 
-import config
-from config import SettingsError
+import degan.settings
+from degan.errors import SettingsError
 from degan.settings.algorithms import library_names
 from degan.settings.papers import PAPERS
 from tests.support.leaves import SMALLEST, leaves, plain, read, tags
@@ -495,7 +495,7 @@ def test_every_default_is_as_written_here():
         data = plain(path)
         if path in SMALLEST:
             del data[path]
-        found[path] = NEEDED if leaf.default is msgspec.NODEFAULT else read(config.build(data), path)
+        found[path] = NEEDED if leaf.default is msgspec.NODEFAULT else read(degan.settings.build(data), path)
     wrong = {path: value for path, value in found.items() if not same(value, TABLE[path].default)}
     assert wrong == {}
 
@@ -505,7 +505,7 @@ def test_a_value_at_the_border_is_taken_as_it_is():
     wrong = {}
     for path, value in ((path, value) for path, row in TABLE.items() for value in row.good):
         try:
-            found = read(config.build(plain(path, value)), path)
+            found = read(degan.settings.build(plain(path, value)), path)
         except SettingsError as error:
             found = error
         if not same(list(found) if isinstance(found, tuple) else found, value):
@@ -521,7 +521,7 @@ def test_a_value_beyond_the_border_is_refused_by_its_key():
         # Two settings of one block that do not fit together are named by the block.
         keys = (key, key.rpartition(".")[0]) if ".deadline." in key else (key,)
         try:
-            found = read(config.build(plain(path, value)), path)
+            found = read(degan.settings.build(plain(path, value)), path)
         except SettingsError as error:
             found = str(error)
             if found.startswith(tuple(f"{one}{end}" for one in keys for end in (":", "["))):
@@ -533,13 +533,13 @@ def test_a_value_beyond_the_border_is_refused_by_its_key():
 @pytest.mark.parametrize("block", KINDS)
 def test_the_kinds_of_a_block(block):
     for kind in KINDS[block]:
-        assert read(config.build(plain(f"{block}[{kind}].x")), block).__struct_config__.tag == kind
+        assert read(degan.settings.build(plain(f"{block}[{kind}].x")), block).__struct_config__.tag == kind
     with pytest.raises(SettingsError) as caught:
-        config.build(plain(f"{block}[nosuch].x"))
+        degan.settings.build(plain(f"{block}[nosuch].x"))
     known = str(caught.value).partition("known: ")[2].split(", ")
     assert sorted(known) == sorted([*KINDS[block], *([*library_names(), *PAPERS] if block == "mode" else ())])
 
 
 @pytest.mark.parametrize("block", USUAL)
 def test_the_kind_of_a_block_that_is_left_out(block):
-    assert read(config.build(plain(block)), block).__struct_config__.tag == USUAL[block]
+    assert read(degan.settings.build(plain(block)), block).__struct_config__.tag == USUAL[block]

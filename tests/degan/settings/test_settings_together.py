@@ -6,21 +6,21 @@ from typing import Any
 
 import pytest
 
-import config
-from config import SettingsError, UsageError
+import degan.settings
+from degan.errors import SettingsError, UsageError
 from degan.settings.yaml_text import MAX_BYTES
 from tests.support.leaves import SMALLEST
 
 Words = dict[str, Any]
 
 
-def build(mode: str = "partial_exchange", peers: Any = 4, **some: Any) -> config.Experiment:
+def build(mode: str = "partial_exchange", peers: Any = 4, **some: Any) -> degan.settings.Experiment:
     """An experiment; `mode__slack=2` is `mode.slack: 2`, and `seed=2` is `seed: 2`."""
     data = {**SMALLEST, "peers": peers, "mode": {"name": mode}}
     for path, value in some.items():
         block, _, key = path.partition("__")
         data[block] = {**data.get(block, {}), key: value} if key else value
-    return config.build(data)
+    return degan.settings.build(data)
 
 
 PARAMETERS = {"mode__exchange": "parameters"}
@@ -396,55 +396,55 @@ def test_a_password_in_an_address_that_is_none_is_not_shown():
 
 def test_the_places_of_an_experiment(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    bundled = config.load("smoke")
+    bundled = degan.settings.load("smoke")
     for name in ("smoke.yaml", "config/experiments/smoke", "config/experiments/smoke.yaml"):
-        assert config.load(name) == bundled
+        assert degan.settings.load(name) == bundled
     for name in ("elsewhere/smoke", "elsewhere/smoke.yaml", "smoke.yml"):
         with pytest.raises(UsageError, match="no experiment file"):
-            config.load(name)
+            degan.settings.load(name)
     # A person's own file comes before the bundled one, and so does a run folder.
-    text = config.dump(bundled).replace("name: smoke", "name: mine")
+    text = degan.settings.dump(bundled).replace("name: smoke", "name: mine")
     (tmp_path / "smoke.yaml").write_text(text)
     (tmp_path / "run").mkdir()
     (tmp_path / "run" / "experiment.yaml").write_text(text)
-    assert {config.load(name).name for name in ("smoke.yaml", "run")} == {"mine"} and config.load(
+    assert {degan.settings.load(name).name for name in ("smoke.yaml", "run")} == {"mine"} and degan.settings.load(
         "smoke"
     ).name == "smoke"
     (tmp_path / "empty").mkdir()
     with pytest.raises(UsageError, match=r"no experiment file empty \(a folder without experiment.yaml\)"):
-        config.load("empty")
+        degan.settings.load("empty")
 
 
 @pytest.mark.slow
 def test_a_file_of_the_largest_size_is_read(tmp_path):
-    path, text = tmp_path / "large.yaml", config.dump(config.load("smoke"))
+    path, text = tmp_path / "large.yaml", degan.settings.dump(degan.settings.load("smoke"))
     path.write_text(text + "#" * (MAX_BYTES - len(text)))
-    assert config.load(path).name == "smoke"
+    assert degan.settings.load(path).name == "smoke"
     path.write_text(text + "#" * (MAX_BYTES - len(text) + 1))
     with pytest.raises(SettingsError, match=f"larger than {MAX_BYTES} bytes"):
-        config.load(path)
+        degan.settings.load(path)
 
 
 def test_the_size_of_a_file_counts_in_bytes(tmp_path):
-    path, text = tmp_path / "large.yaml", config.dump(config.load("smoke"))
+    path, text = tmp_path / "large.yaml", degan.settings.dump(degan.settings.load("smoke"))
     comment = f"#{'é' * (MAX_BYTES // 2)}\n"
     assert len(comment) + len(text) < MAX_BYTES
     path.write_text(comment + text, encoding="utf-8")
     with pytest.raises(SettingsError, match=f"large.yaml: larger than {MAX_BYTES} bytes"):
-        config.load(path)
+        degan.settings.load(path)
     with pytest.raises(SettingsError, match="settings: larger than"):
-        config.parse(comment + text)
+        degan.settings.parse(comment + text)
     # A file that is cut inside a character is too large as well.
     path.write_text(f"{'#' * MAX_BYTES}é", encoding="utf-8")
     with pytest.raises(SettingsError, match="larger than"):
-        config.load(path)
+        degan.settings.load(path)
 
 
 # --- a GAN or a classifier ----------------------------------------------------------------------
 
 
 def classified(**more):
-    return config.build(
+    return degan.settings.build(
         {"name": "small", "peers": 2, "data": {"name": "digits"}, "classifier": {"name": "mlp"}, **more}
     )
 
@@ -527,15 +527,15 @@ def test_settings_that_a_classifier_cannot_be_trained_with(more, line):
 def test_a_classifier_is_trained_in_every_mode_that_exchanges_vectors(name):
     found = classified(mode={"name": name})
     assert found.model is None and found.image_size == 28
-    text = config.dump(found)
-    assert "\nmodel:" not in text and config.build(config.parse(text)) == found
-    agreed = config.agreed(found)
+    text = degan.settings.dump(found)
+    assert "\nmodel:" not in text and degan.settings.build(degan.settings.parse(text)) == found
+    agreed = degan.settings.agreed(found)
     assert agreed["classifier.name"] == "mlp" and agreed["optimiser.lr"] == 1e-3
     assert not any(key.startswith(("model", "loss", "regularisation")) for key in agreed)
     assert not {"optimiser.generator_lr", "optimiser.discriminator_lr", "optimiser.ema_decay"} & agreed.keys()
 
 
 def test_the_agreement_of_gans_is_that_from_before_classifiers():
-    found = config.load("smoke")
-    assert found.classifier is None and "classifier" not in config.dump(found)
-    assert not {"classifier", "optimiser.lr"} & config.agreed(found).keys()
+    found = degan.settings.load("smoke")
+    assert found.classifier is None and "classifier" not in degan.settings.dump(found)
+    assert not {"classifier", "optimiser.lr"} & degan.settings.agreed(found).keys()

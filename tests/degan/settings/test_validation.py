@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-import config
-from config import SettingsError
+import degan.settings
+from degan.errors import SettingsError
 from degan.settings.schema.experiment import Experiment
 from degan.settings.validation import reword_error
 from tests.support.leaves import leaves, plain
@@ -16,7 +16,7 @@ SMALL = {"name": "small", "data": {"name": "digits"}, "model": {"name": "mlp"}}
 
 def refused(**blocks) -> str:
     with pytest.raises(SettingsError) as caught:
-        config.build({**SMALL, **blocks})
+        degan.settings.build({**SMALL, **blocks})
     return str(caught.value)
 
 
@@ -92,7 +92,7 @@ def test_every_wrong_type_is_told_in_the_words_of_a_file():
     for path in leaves():
         for value in ("no such", [[]], {"a": 1}, 1.5, True, None, -(2**70)):
             try:
-                config.build(plain(path, value))
+                degan.settings.build(plain(path, value))
             except SettingsError as error:
                 told = str(error).partition(": ")[2].partition(", got ")[0]
                 words = set(told.replace(",", " ").split())

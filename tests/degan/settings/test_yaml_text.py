@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-import config
-from config import SettingsError
+import degan.settings
+from degan.errors import SettingsError
 from degan.settings import yaml_text
 from degan.settings.yaml_text import parse
 
@@ -156,7 +156,7 @@ def test_what_is_written_is_read_again(value):
 def test_the_words_of_yaml_are_no_texts_of_settings():
     data = {"name": True, "data": {"name": "digits"}, "model": {"name": "mlp"}}
     with pytest.raises(SettingsError, match=r"name: expected text, got true \(yes, no, on and off are"):
-        config.build(data)
+        degan.settings.build(data)
 
 
 def test_a_change_to_parsed_values_does_not_reach_the_next_reader():

@@ -5,7 +5,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-import config
+import degan.settings
 from degan.core.runtime.training import Training
 from degan.data.base import Batch
 from degan.data.shard import Shard
@@ -46,7 +46,7 @@ def cache(weights, monkeypatch):
 
 
 def settings_of(values):
-    return config.build(dotted.with_values({"name": "a", "data": {"name": "digits", "batch_size": 4}}, values))
+    return degan.settings.build(dotted.with_values({"name": "a", "data": {"name": "digits", "batch_size": 4}}, values))
 
 
 class Trainer:

@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-import config
+import degan.settings
 from degan.core.runtime.training import Training
 from degan.data.base import Batch, ImageSource
 from degan.data.shard import Shard
@@ -55,7 +55,7 @@ class Trainer:
         # A real GPU then repeats its results too.
         torch.use_deterministic_algorithms(bool(REAL))
         blocks = {"name": "a", "data": {"name": "digits", "batch_size": 2, "flip": True}}
-        self.settings = config.build(dotted.with_values(blocks, values))
+        self.settings = degan.settings.build(dotted.with_values(blocks, values))
         side = self.settings.image_size
         pixels = np.random.default_rng(0).integers(256, size=(7, 3, side, side))
         source = ImageSource(pixels, np.arange(7) % 3, "abc")
@@ -201,7 +201,7 @@ def test_an_exchange_of_gradients_skips_as_on_the_cpu(device, has_peers):
 
 @on_device
 def test_a_diverged_training_stops(device):
-    with pytest.raises(config.UsageError, match="diverged"):
+    with pytest.raises(degan.settings.UsageError, match="diverged"):
         Trainer(SMALL, device).steps(60, is_broken=True)
 
 
@@ -252,7 +252,7 @@ def test_two_workers_end_alike_with_and_without_replays(device, mode, tmp_path):
     with Heard() as lines:
         for captures in ("false", "true"):
             out = tmp_path / captures
-            runs.live(config.load("smoke", [*cases.QUIET, *small, *mode, f"capture={captures}"]), out)
+            runs.live(degan.settings.load("smoke", [*cases.QUIET, *small, *mode, f"capture={captures}"]), out)
             found.append([load_file(file) for file in sorted(out.glob("w*/checkpoints/000012/*.safetensors"))])
     torch.testing.assert_close(*found, rtol=0, atol=0)
     assert found[0] and sum("is captured" in line for line in lines) == 2
@@ -325,7 +325,7 @@ def test_a_shard_stays_on_the_device_if_it_fits(device):
     for free_bytes, is_kept in (4 * 11 * 192, True), (4 * 11 * 192 - 1, False):
         pytest.MonkeyPatch().setattr(device_backend, "free_bytes", lambda device, free=free_bytes: free)
         plain, shard = (Shard(source, np.arange(29, 7, -2), 0, 0, 4, flips=True) for _ in range(2))
-        shard.reader = Loader(config.load("smoke"), 0, source, device)
+        shard.reader = Loader(degan.settings.load("smoke"), 0, source, device)
         for indices in (None, np.arange(9)):
             if indices is not None:
                 plain.replace_samples(indices), shard.replace_samples(indices)

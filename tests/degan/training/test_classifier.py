@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.data.base import Batch
@@ -165,10 +165,10 @@ def test_the_experiment_decides_which_learner_is_built():
 
 @pytest.mark.parametrize(("algorithm", "vectors"), [("adam", 3), ("sgd", 1)])
 def test_a_host_that_cannot_hold_the_gradient_and_the_moments_is_told_in_one_line(monkeypatch, algorithm, vectors):
-    settings = config.changed(experiment(), optimiser={"algorithm": algorithm})
+    settings = degan.settings.changed(experiment(), optimiser={"algorithm": algorithm})
     needed_bytes = 4 * vectors * new_classifier(settings).size
     monkeypatch.setattr(memory, "free_bytes", lambda: needed_bytes)
     new_classifier(settings)
     monkeypatch.setattr(memory, "free_bytes", lambda: needed_bytes - 1)
-    with pytest.raises(config.UsageError, match="gradient and optimiser"):
+    with pytest.raises(degan.settings.UsageError, match="gradient and optimiser"):
         new_classifier(settings)

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan.data.base import ImageSource
 from degan.data.shard import Shard
 from degan.models.class_mixture import ClassMixture, prepare_for_sampling
@@ -75,7 +75,7 @@ def weights(tmp_path_factory):
 
 def experiment(model, **more):
     common = {"name": "drawn", "seed": 3, "data": {"name": "digits"}, "mode": {"name": "local"}}
-    return config.build(common | {"model": model | {"latent": LATENT}} | more)
+    return degan.settings.build(common | {"model": model | {"latent": LATENT}} | more)
 
 
 def shard_of(settings, count):

@@ -11,8 +11,8 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-import config
 import degan
+import degan.settings
 from degan import datasets, user_code
 from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
@@ -100,7 +100,7 @@ def no_code_afterwards():
 
 def settings_of(**more):
     plain = {"name": "own", "data": {"name": "digits", "batch_size": SIZE}, "mode": {"name": "local"}}
-    return config.build(plain | {"model": {"name": "own", "latent": LATENT}} | more)
+    return degan.settings.build(plain | {"model": {"name": "own", "latent": LATENT}} | more)
 
 
 def learner_of(parts=(), **more):
@@ -403,7 +403,7 @@ def test_an_algorithm_of_single_gradients_refuses_several_discriminator_steps(st
 def test_a_file_selects_its_settings(tmp_path, functions, loss, is_paired):
     file = tmp_path / "mine.py"
     file.write_text("".join(f"def {one}: pass\n" for one in functions.split()))
-    settings = config.load("smoke", code=str(file))
+    settings = degan.settings.load("smoke", code=str(file))
     user_code.use(str(file))
     assert (settings.loss, settings.is_paired) == (loss, is_paired)
     assert (user_code.optional_part("generator_loss") is not None) is (loss == "own")

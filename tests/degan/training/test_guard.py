@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.core.runtime.connect import injected_attack
@@ -28,7 +28,7 @@ from tests.support.runners import new_runner, split_step_of
 
 
 def local(**optimiser):
-    settings = config.build(
+    settings = degan.settings.build(
         {
             "name": "guard",
             "data": {"name": "mnist", "batch_size": 8},
@@ -101,7 +101,7 @@ def test_a_training_that_has_diverged_stops_with_a_line():
     for _ in range(MAX_CONSECUTIVE_SKIPS):
         assert not guard.allows(broken)
     assert len(lines) == 3
-    with pytest.raises(config.UsageError, match="the training has diverged"):
+    with pytest.raises(degan.settings.UsageError, match="the training has diverged"):
         guard.allows(broken)
 
 

@@ -15,8 +15,8 @@ import torch
 from PIL import Image
 from torch import nn
 
-import config
 import degan
+import degan.settings
 from degan.data.base import ImageSource, PointSource
 from degan.data.random_generators import find_reachable
 from degan.data.shard import Shard
@@ -166,7 +166,7 @@ def test_a_batch_may_take_longer_than_the_check_of_the_processes(monkeypatch):
 
 def test_a_prefetch_factor_needs_loader_workers():
     with pytest.raises(SettingsError, match="data.prefetch_factor"):
-        config.load("smoke", ["data.prefetch_factor=4"])
+        degan.settings.load("smoke", ["data.prefetch_factor=4"])
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from torch.nn.utils import prune, spectral_norm, weight_norm
 
-import config
+import degan.settings
 from degan import user_code
 from degan.assemble import program_of
 from degan.assemble_outgoing import outgoing_of
@@ -69,7 +69,7 @@ def code():
 
 
 def settings_of(**more):
-    return config.build(
+    return degan.settings.build(
         {
             "name": "own",
             "peers": 1,
@@ -271,7 +271,7 @@ def test_networks_that_are_built_again_draw_what_is_not_saved_again(tmp_path):
     population = learner.state()[0]
     assert torch.allclose(Rivals(learner).samples_of(population, latents), learner.generator.module(latents))
     settings = settings_of()
-    (tmp_path / "experiment.yaml").write_text(config.dump(settings), encoding="utf-8")
+    (tmp_path / "experiment.yaml").write_text(degan.settings.dump(settings), encoding="utf-8")
     model, optimiser = learner_state.model_tensors(learner), learner_state.optimiser_tensors(learner)
     values = {"sample_shape": list(SHAPE)}
     Checkpoints(tmp_path / "w0" / "checkpoints", 1).save(Checkpoint(3, model, optimiser, values, {}))

@@ -11,7 +11,7 @@ import torch.nn.functional as F
 from torch import nn
 from torch.utils.data import TensorDataset
 
-import config
+import degan.settings
 from degan.core.runtime.split_step import SplitStep
 from degan.core.runtime.training import Training
 from degan.data.base import Batch
@@ -148,7 +148,7 @@ def test_accumulated_batches_are_one_large_batch(loss, more):
 
 
 def pair_of(*changes):
-    settings = config.load("smoke", ["mode.name=local", "model.hidden=8", "optimiser.algorithm=sgd", *changes])
+    settings = degan.settings.load("smoke", ["mode.name=local", "model.hidden=8", "optimiser.algorithm=sgd", *changes])
     return GanPair(settings, (1, 4, 4), 0, CPU)
 
 
@@ -176,7 +176,7 @@ def test_the_gan_beside_a_one_shot_teacher_takes_one_step_for_the_accumulated_ba
 @pytest.mark.parametrize("mode", ["multi_discriminator", "cellular"])
 def test_modes_with_steps_of_their_own_refuse_accumulation(mode):
     with pytest.raises(UsageError, match=f"optimiser.accumulate: mode {mode}"):
-        config.load("smoke", [f"mode.name={mode}", "optimiser.accumulate=2"])
+        degan.settings.load("smoke", [f"mode.name={mode}", "optimiser.accumulate=2"])
 
 
 def test_the_split_step_of_a_gan_unscales_its_gradients():

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan.errors import UsageError
 from degan.training.device import pick_device, pick_for_command
 from tests.support.devices import pretend
@@ -24,7 +24,7 @@ from tests.support.devices import pretend
 )
 def test_the_device_of_a_setting(monkeypatch, kind, count, name, found):
     pretend(monkeypatch, kind, count)
-    assert pick_device(config.load("smoke", [f"device={name}"]).device) == torch.device(found)
+    assert pick_device(degan.settings.load("smoke", [f"device={name}"]).device) == torch.device(found)
 
 
 @pytest.mark.parametrize(("count", "name"), [(2, "cuda:2"), (0, "cuda"), (1, "mps"), (1, "cude"), (1, "meta")])
@@ -38,7 +38,7 @@ def test_the_gpus_of_a_host_are_dealt_to_its_workers(monkeypatch):
     pretend(monkeypatch, "cuda", 2)
     hosts = [f"redis://{host}:{port}" for host, port in (("a", 1), ("b", 1), ("a", 2), ("a", 3), ("b", 2))]
     for peers, found in ((5, [0, 1, 0, 1, 0]), (hosts, [0, 0, 1, 0, 1])):
-        settings = config.load("smoke", [f"peers={peers}"])
+        settings = degan.settings.load("smoke", [f"peers={peers}"])
         places = [settings.local_rank(worker) for worker in range(5)]
         for name in ("auto", "cuda"):
             assert [pick_device(name, place).index for place in places] == found
@@ -46,7 +46,7 @@ def test_the_gpus_of_a_host_are_dealt_to_its_workers(monkeypatch):
 
 
 def test_a_site_takes_its_first_gpu_whatever_its_seat():
-    settings = config.load("smoke", ["peers={relay: 'redis://relay', seats: [a, b, c]}"])
+    settings = degan.settings.load("smoke", ["peers={relay: 'redis://relay', seats: [a, b, c]}"])
     assert [settings.local_rank(worker) for worker in range(3)] == [0, 0, 0]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from config import UsageError
+from degan.errors import UsageError
 from degan.settings.schema.models import Optimiser
 from degan.training.precision import dtype_of, has_bfloat16
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-import config
+import degan.settings
 from degan import user_code
 from degan.assemble import build_setup
 from degan.core.job import describe
@@ -32,7 +32,7 @@ class Augmented:
 @pytest.fixture
 def build():
     settings = {"name": "own", "peers": 2, "mode": {"name": "local"}, "data": {"name": "own", "batch_size": 4}}
-    settings = config.build(settings | {"classifier": {"name": "own", "image_size": 4}})
+    settings = degan.settings.build(settings | {"classifier": {"name": "own", "image_size": 4}})
 
     def build(dataset):
         user_code.give({"classifier": nn.Sequential(nn.Flatten(), nn.Linear(16, 2)), "dataset": (dataset, Augmented())})

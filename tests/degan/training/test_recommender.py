@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan.data.base import Batch
 from degan.training.build import build
 from degan.training.task_learner import TaskLearner
@@ -22,7 +22,7 @@ def new() -> TaskLearner:
         "data": {"name": "movielens"},
         "classifier": {"name": "matrix_factorisation", "factors": 2},
     }
-    learner = build(config.build(settings), (3, 2), 10, 0, torch.device("cpu"))
+    learner = build(degan.settings.build(settings), (3, 2), 10, 0, torch.device("cpu"))
     assert isinstance(learner, TaskLearner)
     return learner
 

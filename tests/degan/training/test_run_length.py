@@ -8,13 +8,13 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-import config
+import degan.settings
 from degan.training import schedule
 from degan.training.run_length import RunLength, Spent
 
 
 def settings_with(*overrides):
-    return config.load("smoke", ["run.steps=1000000", "optimiser.schedule=linear", *overrides])
+    return degan.settings.load("smoke", ["run.steps=1000000", "optimiser.schedule=linear", *overrides])
 
 
 def play(settings, step_s, shards=(100,), batch=4, earlier=None, stop=math.inf):

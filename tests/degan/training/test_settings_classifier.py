@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-import config
+import degan.settings
 from degan.training.build import build
 from degan.training.optimisers import Adam, Descent
 from degan.training.task_learner import TaskLearner
@@ -17,7 +17,7 @@ from tests.support.leaves import leaves, plain
 
 
 def classifier_of(path: str, *value: Any, **more: Any) -> TaskLearner:
-    settings = config.build(plain(path, *value, **more))
+    settings = degan.settings.build(plain(path, *value, **more))
     side = settings.image_size
     return build(settings, (1, side, side) if side else (5, 6), 3, 0, torch.device("cpu"))
 

@@ -13,7 +13,7 @@ import pytest
 import torch
 from torch import nn
 
-import config
+import degan.settings
 from degan.core.runtime.split_step import SplitStep
 from degan.core.runtime.training import Training
 from degan.data.sharding import split
@@ -31,7 +31,7 @@ BORDER = 2 * 3 + 3 + 3 * 3 + 3 + 3 * 16 + 16
 
 def pair_of(path: str, *value: Any, **more: Any) -> GanPair:
     """A pair in which one setting has this value."""
-    settings = config.build(plain(path, *value, **more))
+    settings = degan.settings.build(plain(path, *value, **more))
     side = settings.model.image_size
     return GanPair(settings, (1, side, side), 0, torch.device("cpu"))
 
@@ -245,7 +245,7 @@ def parts_of(kind: str, **more: Any) -> list[np.ndarray]:
     path = f"data.split[{kind}].x"
     data = plain(path)
     data["data"]["split"] |= more
-    return split(config.build(data).data.split, LABELS, WORKERS, 7)
+    return split(degan.settings.build(data).data.split, LABELS, WORKERS, 7)
 
 
 def by_class(parts: list[np.ndarray]) -> np.ndarray:

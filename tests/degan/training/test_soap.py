@@ -9,7 +9,7 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-import config
+import degan.settings
 from degan.errors import SettingsError
 from degan.settings.schema.models import Optimiser
 from degan.training.optimisers import Soap, optimiser_of
@@ -160,20 +160,20 @@ def test_the_refresh_follows_its_settings():
         bases.append(optimiser.read("preconditioners")[25:50].clone())
     assert [step for step in range(2, 21) if not torch.equal(bases[step - 1], bases[step - 2])] == [9, 16]
     with pytest.raises(SettingsError, match="optimiser.refresh_delay.*refresh_every"):
-        config.load("smoke", ["optimiser.refresh_delay=10"])
+        degan.settings.load("smoke", ["optimiser.refresh_delay=10"])
 
 
 @pytest.mark.parametrize(("every", "delay"), [(1, 0), (5, 4), (40, 5)])
 def test_the_recipes_delay_gives_way_to_a_short_interval(every, delay):
     recipe = "recipe=photos", "mode={name: local}", f"optimiser.refresh_every={every}"
-    assert config.load("smoke", recipe).optimiser.refresh_delay == delay
+    assert degan.settings.load("smoke", recipe).optimiser.refresh_delay == delay
 
 
 @pytest.mark.slow
 def test_a_fork_takes_a_later_refresh_but_keeps_a_delay(tmp_path):
     run, new = tmp_path / "run", tmp_path / "new"
     small = "model.hidden=8", "model.latent=4", "model.image_size=8", "peers=1", "run.steps=12", *cases.QUIET
-    runs.live(config.load("smoke", [*small, "optimiser.algorithm=soap", "optimiser.refresh_delay=5"]), run)
+    runs.live(degan.settings.load("smoke", [*small, "optimiser.algorithm=soap", "optimiser.refresh_delay=5"]), run)
     fork = ["fork", str(run), "--out", str(new), "--set", "run.steps=32", "--set", "optimiser.refresh_every=16"]
     assert main([*fork, "--set", "optimiser.refresh_delay=0"]) == 2
     assert main([*fork, "--set", "optimiser.refresh_delay=15"]) == 0
@@ -202,7 +202,7 @@ def test_a_state_moves_between_the_cpu_and_a_device_that_stacks_its_tensors(devi
 
 def test_bases_are_not_averaged():
     with pytest.raises(SettingsError, match="mode.optimiser_state.*soap"):
-        config.load(SMOKE_FLGAN, ["optimiser.algorithm=soap", "mode.optimiser_state=average", "mode.codec=raw"])
+        degan.settings.load(SMOKE_FLGAN, ["optimiser.algorithm=soap", "mode.optimiser_state=average", "mode.codec=raw"])
 
 
 @pytest.mark.slow
@@ -233,7 +233,7 @@ def test_a_fork_continues_bitwise_with_shared_and_local_bases(tmp_path, mode):
     run, new = tmp_path / "run", tmp_path / "new"
     small = "model.hidden=8", "model.latent=4", "model.image_size=8", "peers=2", "keep_local=[discriminator]"
     length = "run.steps=24", "run.checkpoint_every=12"
-    runs.live(config.load("smoke", [*small, *cases.QUIET, *length, *mode, "optimiser.algorithm=soap"]), run)
+    runs.live(degan.settings.load("smoke", [*small, *cases.QUIET, *length, *mode, "optimiser.algorithm=soap"]), run)
     assert main(["fork", str(run), "--out", str(new), "--step", "12"]) == 0
     runs.live(cases.folder_settings(new), new, resumes=True)
 

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.core.runtime.rivals import Rivals
@@ -40,7 +40,7 @@ MODELS = {
 
 
 def experiment(loss="non_saturating", model="mlp", r1=0.0, gp=3.0, peers=1, mode=None, bus=None, **optimiser):
-    return config.build(
+    return degan.settings.build(
         {
             "name": "step",
             "seed": 3,

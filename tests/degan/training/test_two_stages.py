@@ -9,8 +9,8 @@ import torch
 import torch.nn.functional as F
 from safetensors.torch import load_file
 
-import config
 import degan
+import degan.settings
 from degan.data.base import Batch
 from degan.errors import SettingsError
 from degan.settings import dotted, recipes
@@ -46,7 +46,7 @@ def small_grids(monkeypatch):
 
 
 def pair_of(size=128, channels=3, **more):
-    settings = config.build(BLOCKS | {"model": MODEL | {"image_size": size}} | more)
+    settings = degan.settings.build(BLOCKS | {"model": MODEL | {"image_size": size}} | more)
     return build.build(settings, (channels, size, size), 3, 0, torch.device("cpu"))
 
 
@@ -188,7 +188,7 @@ def test_workers_change_the_stage_together_also_across_a_resume(tmp_path, name):
         "regularisation": {"reconstruction": 1, "warm_start": 100},
         "run": {"steps": 10, "evaluate_every": 0, "snapshot_every": 2, "checkpoint_every": 2, "keep_checkpoints": 4},
     }
-    settings = config.build(dotted.with_values(blocks, RUNS[name]))
+    settings = degan.settings.build(dotted.with_values(blocks, RUNS[name]))
     run = tmp_path / "run"
     live(settings, run)
 
@@ -221,7 +221,7 @@ def test_workers_change_the_stage_together_also_across_a_resume(tmp_path, name):
 
         # An extension trains the first stage again, and keeps the earlier final model.
         longer = {"run.steps": 16, "run.keep_checkpoints": 2}
-        live(config.build(dotted.with_values(blocks, RUNS[name] | longer)), run, resumes=True)
+        live(degan.settings.build(dotted.with_values(blocks, RUNS[name] | longer)), run, resumes=True)
         ours, other = saved(16), load_file(run / "w1/checkpoints/000016/model.safetensors")
         assert torch.equal(ours["generator.last.weight"], other["generator.last.weight"])
         assert (ours["generator.last.weight"] - theirs["generator.last.weight"]).norm() > 0.1 * moved[0]

@@ -6,8 +6,8 @@ import errno
 
 import pytest
 
-from config import UsageError
 from degan.core.job import failures
+from degan.errors import UsageError
 from degan.utils.command_names import INVITED, VARIABLE, program
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from config import UsageError
+from degan.errors import UsageError
 from degan.utils import console
 
 ROOT = Path(__file__).resolve().parents[3]

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from config import UsageError
 from degan.data.base import resize
+from degan.errors import UsageError
 from degan.utils import cgroups, memory
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-import config
-from config import UsageError
+import degan.settings
+from degan.errors import UsageError
 from degan.settings.security import read_secrets
 from degan.utils.paths import expand
 from launch.local import plan
@@ -48,4 +48,4 @@ def test_every_path_of_the_settings_and_the_launcher_is_expanded_so(homeless, tm
         with pytest.raises(UsageError, match=f"^{name}: .*HOME"):
             use()
     assert plan.make("smoke", str(tmp_path / "run"), bus="fake").out == tmp_path / "run"
-    assert os.environ.get("HOME") is None and config.load("smoke").name == "smoke"
+    assert os.environ.get("HOME") is None and degan.settings.load("smoke").name == "smoke"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-import config
+import degan.settings
 from degan.errors import UsageError
 from degan.settings.security import read_secrets
 from degan.utils import text_files
@@ -99,11 +99,11 @@ def test_a_non_breaking_space_is_a_space_where_yaml_needs_one(tmp_path):
     path.write_text(
         "name:\xa0ours\ndata:\n\xa0 name: folder\n  root: '/my\xa0data' #\xa0ours\nmodel: {name:\u3000mlp}\n"
     )
-    loaded = config.load(path)
+    loaded = degan.settings.load(path)
     assert (loaded.name, loaded.data.root) == ("ours", "/my\xa0data")
     root = "/データ\u3000\u3000三つ"
-    assert config.load("smoke", [f"data.root={root}"]).data.root == root
-    assert config.parse(f"a:\u3000 \xa0{root}\xa0\nb: [1,\xa02]\xa0# ours\n") == {"a": root, "b": [1, 2]}
+    assert degan.settings.load("smoke", [f"data.root={root}"]).data.root == root
+    assert degan.settings.parse(f"a:\u3000 \xa0{root}\xa0\nb: [1,\xa02]\xa0# ours\n") == {"a": root, "b": [1, 2]}
 
 
 @pytest.mark.parametrize(
@@ -121,6 +121,6 @@ def test_a_non_breaking_space_is_a_space_where_yaml_needs_one(tmp_path):
     ],
 )
 def test_a_number_that_is_typed_as_a_text_is_named_with_the_right_one(setting, message):
-    with pytest.raises(config.SettingsError) as caught:
-        config.load("smoke", [setting])
+    with pytest.raises(degan.settings.SettingsError) as caught:
+        degan.settings.load("smoke", [setting])
     assert str(caught.value).endswith(message)

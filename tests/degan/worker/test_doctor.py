@@ -11,7 +11,7 @@ import pytest
 import redis
 import torch
 
-import config
+import degan.settings
 from degan.settings.loading import EXPERIMENTS
 from degan.worker import doctor_checks
 from launch.__main__ import main as launch_main
@@ -230,7 +230,7 @@ def test_the_links_to_the_nodes_of_other_hosts_give_a_recommendation(call, serve
     monkeypatch.setattr("degan.worker.device_check.time_step", lambda *words: 1e-9)
     _, table, _ = call([server] * 2)
     (line,) = [line for line in table.splitlines() if line.startswith("mode: ")]
-    assert "this host to " in table and config.parse(line)["mode"]["local_time_s"] > 0
+    assert "this host to " in table and degan.settings.parse(line)["mode"]["local_time_s"] > 0
 
 
 @pytest.mark.parametrize(
@@ -281,7 +281,7 @@ def test_the_redis_that_the_launcher_would_start(call, monkeypatch, capsys, tmp_
     assert host(call(3, "--json"), "redis") == ("ok", line)
 
     def find(bus: str) -> None:
-        raise config.UsageError("no Redis for the workers: install one")
+        raise degan.settings.UsageError("no Redis for the workers: install one")
 
     monkeypatch.setattr(launch_servers, "find", find)
     outcome = call(3, "--json")
@@ -299,6 +299,6 @@ def test_by_its_own_command(tmp_path, capsys):
 def test_every_experiment_that_comes_along_can_be_checked():
     """The networks, and with them the needs of a node, follow from the settings alone."""
     for path in sorted(Path(EXPERIMENTS).glob("*.yaml")):
-        settings = config.load(path)
+        settings = degan.settings.load(path)
         if settings.data.name in (*doctor_checks.ASSUMED_CHANNELS, "cifar10"):
             assert doctor_checks._build_learner(settings, None).size > 0

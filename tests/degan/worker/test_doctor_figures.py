@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan.assemble_outgoing import outgoing_of
 from degan.core.job.setup import Setup
 from degan.core.runtime.requirements import Requirements
@@ -38,9 +38,9 @@ def visits(monkeypatch):
 
 
 def checked(tmp_path, **more: Any) -> tuple[list[Section], dict[str, Finding]]:
-    settings = config.build(plain("seed", model=TINY, **more))
+    settings = degan.settings.build(plain("seed", model=TINY, **more))
     file = tmp_path / "checked.yaml"
-    file.write_text(config.dump(settings))
+    file.write_text(degan.settings.dump(settings))
     sections = doctor_checks.check(settings, str(file), tmp_path / "out")
     return sections, {finding.check: finding for finding in sections[0].findings}
 
@@ -130,7 +130,7 @@ def test_workers_with_logins_of_their_own_share_a_node(tmp_path, visits, monkeyp
     ],
 )
 def test_the_disk_for_the_checkpoints_that_are_kept_and_one_more(tmp_path, monkeypatch, run, wanted):
-    settings = config.build(plain("seed", run=run))
+    settings = degan.settings.build(plain("seed", run=run))
 
     def found(free_bytes: int) -> Finding:
         monkeypatch.setattr(doctor_checks.shutil, "disk_usage", lambda folder: SimpleNamespace(free=free_bytes))
@@ -144,7 +144,7 @@ def test_the_disk_for_the_checkpoints_that_are_kept_and_one_more(tmp_path, monke
 
 
 def test_a_checkpoint_takes_the_stated_bytes(tmp_path):
-    settings = config.build(plain("seed", model={"name": "dcgan", "latent": 8, "width": 8}))
+    settings = degan.settings.build(plain("seed", model={"name": "dcgan", "latent": 8, "width": 8}))
     pair = GanPair(settings, (1, 32, 32), 0, torch.device("cpu"))
     shard = SimpleNamespace(state=dict)
     made = Setup(settings, 0, outgoing_of(settings), shard, pair, None, (), [], {}, DatasetSummary(data="digits"), None)
@@ -167,7 +167,7 @@ def test_a_checkpoint_takes_the_stated_bytes(tmp_path):
     ],
 )
 def test_where_the_data_is_not_here_its_shape_is_guessed(name, side, shape):
-    settings = config.build(plain("seed", data={"name": name}, model=TINY | {"image_size": side}))
+    settings = degan.settings.build(plain("seed", data={"name": name}, model=TINY | {"image_size": side}))
     assert doctor_checks._build_learner(settings, None).sample_shape == shape
     seen = SimpleNamespace(sample_shape=(1, side, side), classes=["a", "b"])
     assert doctor_checks._build_learner(settings, seen).sample_shape == (1, side, side)

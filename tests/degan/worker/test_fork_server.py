@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from config import UsageError
+from degan.errors import UsageError
 from degan.worker import fork_server
 from launch.local.forks import Client, WorkerCall
 

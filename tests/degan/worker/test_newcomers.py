@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-import config
+import degan.settings
 from degan.assemble import build_setup
 from degan.core.job import describe
 from degan.errors import SettingsError
@@ -158,14 +158,14 @@ def test_without_the_run_key_a_newcomer_is_refused_and_leaves_no_trace(open_site
 )
 def test_a_run_in_which_a_further_worker_has_no_place_is_refused(values):
     plain = {"name": "open", "peers": 3, "data": {"name": "digits"}, "classifier": {"name": "mlp"}}
-    assert config.build(plain | {"bus": {"max_workers": 4}}).bus.begin_with == 2
+    assert degan.settings.build(plain | {"bus": {"max_workers": 4}}).bus.begin_with == 2
     with pytest.raises(SettingsError, match=r"^bus\.max_workers"):
-        config.build(plain | {"bus": {"max_workers": 4}} | values)
+        degan.settings.build(plain | {"bus": {"max_workers": 4}} | values)
 
 
 def test_the_report_and_the_status_of_one_host_tell_of_a_hang_and_of_a_newcomer_that_was_lost(tmp_path):
     values = {"name": "open", "peers": 2, "data": {"name": "digits"}, "classifier": {"name": "mlp"}}
-    settings = config.build(values | {"bus": {"max_workers": 4}, "run": {"steps": 4, "log_every": 1}})
+    settings = degan.settings.build(values | {"bus": {"max_workers": 4}, "run": {"steps": 4, "log_every": 1}})
     (home := tmp_path / "w0").mkdir()
     (tmp_path / "experiment.yaml").write_text(dump(settings))
     (home / "directory.json").write_text('{"newcomers": [{"number": 2}]}')
@@ -185,6 +185,8 @@ def test_stored_settings_with_a_password_are_private(tmp_path, monkeypatch, logi
     monkeypatch.setattr(describe, "server_version", lambda url, access: ("redis", "7"))
     values = {"name": "open", "data": {"name": "digits"}, "classifier": {"name": "mlp"}, "device": "cpu"}
     (tmp_path / "w0").mkdir()
-    describe.write_files(build_setup(config.build(values | {"peers": [f"redis://{login}host"]}), 0), tmp_path, True)
+    describe.write_files(
+        build_setup(degan.settings.build(values | {"peers": [f"redis://{login}host"]}), 0), tmp_path, True
+    )
     modes = [(tmp_path / name).stat().st_mode & 0o777 for name in ("experiment.yaml", "shards.json")]
     assert modes[0] == (0o600 if is_private else modes[1])

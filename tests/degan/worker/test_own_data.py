@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch import nn
 
-import config
 import degan
+import degan.settings
 from degan import user_code as own
 from degan.assemble import build_setup
 
@@ -81,7 +81,7 @@ class Drawing:
 
 def test_each_worker_draws_its_own_random_numbers_and_others_after_a_resume():
     own.give({"generator": lambda: nn.Linear(4, 5), "discriminator": lambda: nn.Linear(5, 1), "dataset": Drawing()})
-    settings = config.build(
+    settings = degan.settings.build(
         {"name": "own", **SETTINGS, "data": {"name": "own", "batch_size": 8}, "model": {"name": "own", "latent": 4}}
     )
 

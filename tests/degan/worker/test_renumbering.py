@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-import config
+import degan.settings
 from degan.core.job import home
 from degan.errors import UsageError
 from degan.storage.runs.folder import REGROUPED
@@ -27,7 +27,7 @@ def save(run, hosts, numbers):
 def resume(run, hosts, workers, mode="partial_exchange"):
     """Returns the former number of each folder."""
     values = {"name": "a", "data": {"name": "digits"}, "classifier": {"name": "mlp"}, "mode": {"name": mode}}
-    settings = config.build(values | {"peers": urls(hosts, "secret")})
+    settings = degan.settings.build(values | {"peers": urls(hosts, "secret")})
     for worker in workers:
         renumber(run, settings, worker, lambda line: None)
     return {int(path.parts[-4][1:]): int(path.read_text()) for path in run.glob("w*/checkpoints/*/model")}

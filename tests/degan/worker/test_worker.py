@@ -13,8 +13,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from config import UsageError
 from degan.core.job import home
+from degan.errors import UsageError
 from degan.utils.rank import RANK_VARIABLES, SIZE_VARIABLES, worker_number
 from degan.worker.__main__ import main
 from tests.support.pictures import make

@@ -12,8 +12,7 @@ import numpy as np
 import pytest
 import torch
 
-import config
-from config import UsageError
+import degan.settings
 from degan import assemble
 from degan.assemble_outgoing import outgoing_of
 from degan.core.job import setup, training_job
@@ -25,6 +24,7 @@ from degan.core.job.process.origin import ProcessContext
 from degan.core.job.process.signals import Signals
 from degan.core.runtime.context import Context
 from degan.core.runtime.split_step import SplitStep
+from degan.errors import UsageError
 from degan.storage.artifacts.checkpoints import MANIFEST, MODEL
 from degan.training.gan_pair import GanPair
 from degan.utils.rank import RANK_VARIABLES, size_warnings, worker_number
@@ -49,7 +49,7 @@ class Incarnations:
         patch.setattr(Signals, "install", lambda signals, may_stop_others: self.built.append("installed"))
         self.signals: Signals | None = None
 
-    def build_setup(self, settings: config.Experiment, number: int, origin: ProcessContext, *_) -> Any:
+    def build_setup(self, settings: degan.settings.Experiment, number: int, origin: ProcessContext, *_) -> Any:
         self.setup.append((settings.name, number))
         pair = SimpleNamespace(size=5, sizes={}, device="cpu", wrap=lambda wrapper: wrapper(pair))
         found = SimpleNamespace(lines=list)
@@ -189,8 +189,8 @@ def test_a_worker_with_faults_logs_them_and_has_its_hooks(begin, monkeypatch):
     incarnations.before_step(6)
     assert list(map(str, acted)) == ["w1@step6:kill"]
     with pytest.raises(UsageError, match="0 to 2"):
-        parse({"DEGAN_FAULTS": "w3@step6:kill"}, config.build(plain("seed", peers=3)))
-    assert parse({}, config.build(plain("seed"))).faults == ()
+        parse({"DEGAN_FAULTS": "w3@step6:kill"}, degan.settings.build(plain("seed", peers=3)))
+    assert parse({}, degan.settings.build(plain("seed"))).faults == ()
 
 
 # --- signals -----------------------------------------------------------------------------------
@@ -372,7 +372,7 @@ def test_the_place_where_received_values_are_applied(mode, held):
         # The calls before the fault was due.
         seen: list[list[str]] = []
         made = FaultInjector(Faults.parse("w0@step1.before_apply:kill").for_worker(0), noted_before(pair, seen))
-        made.hold(pair, config.build(plain("seed", mode=mode)))
+        made.hold(pair, degan.settings.build(plain("seed", mode=mode)))
         made.begin(1)
         assert getattr(pair, name)(4, 5, key=6) == {"key": 6} and getattr(pair, name)(4) == (4,)
         assert pair.called == [name, name]
@@ -387,7 +387,7 @@ def noted_before(pair: AnyPair, seen: list[list[str]]):
 def test_a_poisoned_step_sends_no_number(name):
     pair = AnyPair()
     made = FaultInjector(Faults.parse("w0@step2:nan").for_worker(0))
-    made.hold(pair, config.build(plain("seed")))
+    made.hold(pair, degan.settings.build(plain("seed")))
     for step, expected in ((1, False), (2, True), (3, False)):
         made.begin(step)
         gradient, loss = getattr(pair, name)(0, 0)
@@ -396,8 +396,8 @@ def test_a_poisoned_step_sends_no_number(name):
 
 def test_the_plan_follows_settings_that_change_after_the_start(tmp_path):
     """A script names its number of rounds only when its loop begins, and the final model's fingerprint covers that."""
-    settings = config.load("smoke", ["run.steps=3"])
+    settings = degan.settings.load("smoke", ["run.steps=3"])
     first = Incarnation(settings, 0, assemble.assemble, tmp_path, Signals(), Console())
-    later = dataclasses.replace(first, settings=config.load("smoke", ["run.steps=7"]))
+    later = dataclasses.replace(first, settings=degan.settings.load("smoke", ["run.steps=7"]))
     assert [one.plan.outgoing.settings.run.steps for one in (first, later)] == [3, 7]
     assert later.plan is later.plan and later.next().plan is not later.plan

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-import config
+import degan.settings
 from degan.settings.credentials import access_of
 from launch.cluster import slurm_queue
 from peers.bus.redis.client import make_client
@@ -56,8 +56,8 @@ class Job:
         program(self.folder / "squeue", squeue)
         self.write(
             "run/job.yaml",
-            config.dump(
-                config.load("smoke", [f"peers={workers}", "run.checkpoint_every=200", f"mode={{name: {mode}}}"])
+            degan.settings.dump(
+                degan.settings.load("smoke", [f"peers={workers}", "run.checkpoint_every=200", f"mode={{name: {mode}}}"])
             ),
         )
         environment = {"PATH": f"{self.folder}:{os.environ['PATH']}", "PYTHONPATH": str(Path(__file__).parents[3])}
@@ -75,7 +75,7 @@ class Job:
         )
 
     def redis(self, rank):
-        settings = config.load(self.folder / "run/w0/settings.yaml")
+        settings = degan.settings.load(self.folder / "run/w0/settings.yaml")
         return self._stack.enter_context(make_client(settings.peers[rank], access_of(settings, 0)[0]))
 
     def signal(self, number):
@@ -143,13 +143,13 @@ def test_a_job_with_a_killed_worker_is_requeued(job, stops_alone):
 @pytest.mark.slow
 @pytest.mark.parametrize(("mode", "survivor"), [("partial_exchange", (200, 390)), ("gossip", (400, 600))])
 def test_the_work_after_a_workers_death_is_kept(job, mode, survivor):
-    job.write("run/experiment.yaml", config.dump(config.load("smoke", ["peers=2"])))
+    job.write("run/experiment.yaml", degan.settings.dump(degan.settings.load("smoke", ["peers=2"])))
     for worker, steps in enumerate([survivor, (200,)]):
         for step in steps:
             job.write(f"run/w{worker}/checkpoints/{step:06d}/manifest.json", '{"files": {"manifest.json": ""}}')
     job.start(mode=mode)
     # The workers choose the newest checkpoint themselves; see `tests.simulator.test_resuming`.
-    assert {config.load(one).bus.begin_with for one in job.folder.glob("run/w*/settings.yaml")} == {None}
+    assert {degan.settings.load(one).bus.begin_with for one in job.folder.glob("run/w*/settings.yaml")} == {None}
     assert {int(one.name) for one in job.folder.glob("run/w0/checkpoints/*")} == set(survivor)
 
 

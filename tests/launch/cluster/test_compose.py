@@ -12,8 +12,8 @@ import tarfile
 import pytest
 import yaml
 
-import config
-from config import UsageError
+import degan.settings
+from degan.errors import UsageError
 from launch.cluster import compose
 from launch.hosts import protected
 from peers.bus.redis.secret import RunSecret
@@ -37,7 +37,7 @@ def test_eight_workers_by_the_schema(tmp_path, capsys):
     assert said.returncode == 0, said.stdout + said.stderr
     text = file.read_text()
     found = yaml.safe_load(text)
-    settings = config.load(out / "experiment.yaml")
+    settings = degan.settings.load(out / "experiment.yaml")
     password = (out / "experiment.secret").read_text().strip()
     assert password not in text and settings.security.secret == "/run/secrets/experiment.secret"
     assert settings.peers[7] == "rediss://redis-7:6379" and out.stat().st_mode & 0o077 == 0
@@ -52,7 +52,7 @@ def test_eight_workers_by_the_schema(tmp_path, capsys):
 @pytest.mark.skipif(tls_server() is None, reason="no redis-server >= 7 with TLS on PATH")
 def test_a_server_starts_with_the_folders_files_and_becomes_healthy(tmp_path):
     port, secret = free_port(), RunSecret("secret")
-    texts = compose.files(config.load("smoke"), "secret")
+    texts = compose.files(degan.settings.load("smoke"), "secret")
     _, check = yaml.safe_load(texts["compose.yaml"])["services"]["redis-0"]["healthcheck"]["test"]
     check = check.replace("/run/secrets", str(tmp_path)).replace("--tls", f"--tls -p {port}")
     conf = texts["redis.conf"].replace("/run/secrets", str(tmp_path)).replace(" 6379", f" {port}")
@@ -63,7 +63,7 @@ def test_a_server_starts_with_the_folders_files_and_becomes_healthy(tmp_path):
 
 
 def content_of(setting: str, gpus: int = 0) -> dict:
-    return yaml.safe_load(compose.files(config.load("smoke", [setting]), "secret", gpus=gpus)["compose.yaml"])
+    return yaml.safe_load(compose.files(degan.settings.load("smoke", [setting]), "secret", gpus=gpus)["compose.yaml"])
 
 
 def devices(service: dict) -> list[str]:
@@ -121,7 +121,7 @@ def test_names_and_paths_that_yaml_would_read_as_something_else(tmp_path):
 
 
 def test_compose_substitutes_no_variable_in_a_path():
-    text = compose.files(config.load("smoke"), "secret", ["/share/scans$/$HOME:/data"])["compose.yaml"]
+    text = compose.files(degan.settings.load("smoke"), "secret", ["/share/scans$/$HOME:/data"])["compose.yaml"]
     assert yaml.safe_load(text)["services"]["worker-1"]["volumes"][1] == "/share/scans$$/$$HOME:/data:ro"
 
 
@@ -131,7 +131,7 @@ def test_every_worker_has_shared_memory_for_its_loaders():
 
 
 def test_the_image_reads_medical_formats_and_has_no_other_extra():
-    lines = compose.files(config.load("smoke"), "secret")["Dockerfile"].splitlines()
+    lines = compose.files(degan.settings.load("smoke"), "secret")["Dockerfile"].splitlines()
     words = [word for line in lines if line.startswith("RUN pip install") for word in shlex.split(line)]
     names = {re.split("[>[]", word)[0] for word in words}
     assert {"redis", "pydicom", "imagecodecs", "pylibjpeg", "pylibjpeg-openjpeg", "nibabel", "openpyxl"} <= names

@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from config import UsageError
+from degan.errors import UsageError
 from launch.cluster import grid5000
 
 # Writes down the calls, and gives two nodes.

@@ -9,8 +9,8 @@ import kubernetes_validate
 import pytest
 import yaml
 
-import config
-from config import UsageError
+import degan.settings
+from degan.errors import UsageError
 from launch.cluster import kubernetes
 from launch.hosts import protected
 from peers.bus.redis.secret import RunSecret
@@ -31,10 +31,10 @@ def test_eight_workers_by_the_schemas(tmp_path, capsys, version):
         kubernetes_validate.validate(document, version, strict=True)
     secret, service, policy, job = documents
     (tmp_path / "mine.yaml").write_text(secret["stringData"]["experiment.yaml"])
-    urls = config.load(tmp_path / "mine.yaml").peers
+    urls = degan.settings.load(tmp_path / "mine.yaml").peers
     password = secret["stringData"]["experiment.secret"].strip()
     assert urls == [f"rediss://eight-{number}.eight:6379" for number in range(8)] and len(password) > 20
-    assert config.load(tmp_path / "mine.yaml").security.secret == "/etc/degan/experiment.secret"
+    assert degan.settings.load(tmp_path / "mine.yaml").security.secret == "/etc/degan/experiment.secret"
     assert protected.files(RunSecret(password), 6379, "/etc/degan").items() <= secret["stringData"].items()
     pod = job["spec"]["template"]["spec"]
     assert (job["spec"]["completions"], pod["subdomain"], service["spec"]["clusterIP"]) == (8, "eight", "None")

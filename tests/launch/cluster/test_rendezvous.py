@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-import config
+import degan.settings
 from degan.errors import UsageError
 from degan.settings.security import read_secret
 from degan.utils.rank import Rank, launched_as
@@ -78,7 +78,7 @@ def test_a_value_does_not_count_under_another_key():
 @contextlib.contextmanager
 def meeting(store, folders):
     """Yields each task once it has met the others, or else its error."""
-    settings = config.load("smoke", [f"peers={len(folders)}"])
+    settings = degan.settings.load("smoke", [f"peers={len(folders)}"])
 
     def meet(number):
         task = Task(Rank("", number, len(folders)), settings, folders[number], None, [], Output())

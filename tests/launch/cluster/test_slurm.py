@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 from safetensors.numpy import load_file
 
-from config import UsageError
 from degan.cli.status import show
+from degan.errors import UsageError
 from degan.storage.runs.folder import read_run
 from launch.cluster import slurm
 from launch.interrupts import Interrupts

@@ -20,7 +20,7 @@ from types import SimpleNamespace
 import pytest
 from starlette.testclient import TestClient
 
-from config import UsageError
+from degan.errors import UsageError
 from degan.utils.pid_files import hold
 from launch.dashboard import run_cache, server
 from launch.dashboard.follower import Follower

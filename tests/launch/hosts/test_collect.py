@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-import config
+import degan.settings
 from degan.cli import compare, report
 from degan.reports.pages.compare_data import groups, read
 from degan.reports.pages.compare_tables import as_json
@@ -35,7 +35,7 @@ def add_checkpoint(home: Path, step: int, files=CHECKPOINT) -> None:
 
 def fill(whole: Path) -> Path:
     """All further files that the workers of a run write."""
-    settings = config.load(whole)
+    settings = degan.settings.load(whole)
     counts = [[10 * n, n + 1] for n in range(settings.workers)]
     (whole / "shards.json").write_text(json.dumps({"classes": ["cat", "dog"], "counts": counts}))
     shutil.copy(next(whole.glob("fakes*.png")), whole / "reals.png")
@@ -54,8 +54,8 @@ def fill(whole: Path) -> Path:
 def host_of(whole: Path, folder: Path, *numbers: int, **private) -> Path:
     """The run folder of the host of these workers, as the workers write it there."""
     folder.mkdir()
-    settings = {**config.parse((whole / "experiment.yaml").read_text()), **private}
-    (folder / "experiment.yaml").write_text(config.dump(config.build(settings)))
+    settings = {**degan.settings.parse((whole / "experiment.yaml").read_text()), **private}
+    (folder / "experiment.yaml").write_text(degan.settings.dump(degan.settings.build(settings)))
     lines = [json.loads(line) for line in (whole / "metrics.jsonl").read_text().splitlines()]
     write_lines(folder / "metrics.jsonl", [line for line in lines if line["worker"] in numbers])
     for number in numbers:
@@ -159,7 +159,7 @@ def test_every_file_of_a_worker_comes_along(whole, hosts, call, tmp_path):
     assert sorted(found["metrics.jsonl"].splitlines()) == sorted(all_files["metrics.jsonl"].splitlines())
     steps = [json.loads(line)["step"] for line in found["metrics.jsonl"].splitlines()]
     assert steps == sorted(steps)
-    assert config.load(tmp_path / "out").peers == config.load(hosts[0]).peers, "of the host of worker 0"
+    assert degan.settings.load(tmp_path / "out").peers == degan.settings.load(hosts[0]).peers, "of the host of worker 0"
     logged = found["log.txt"].decode()
     assert "a: workers 0" in logged and "b: workers 1" in logged
 
@@ -336,16 +336,16 @@ def test_the_pid_of_a_copied_folder_means_nothing(hosts, call):
 
 
 def test_a_folder_of_another_run_is_refused_with_the_first_difference(hosts, call, tmp_path):
-    text = config.parse((hosts[1] / "experiment.yaml").read_text())
+    text = degan.settings.parse((hosts[1] / "experiment.yaml").read_text())
     text["mode"]["parts"] = 8
-    (hosts[1] / "experiment.yaml").write_text(config.dump(config.build(text)))
+    (hosts[1] / "experiment.yaml").write_text(degan.settings.dump(degan.settings.build(text)))
     said = refused(call(*hosts))
     assert (
         f"{hosts[0]} and {hosts[1]} do not belong to the same run: mode.parts is 5 in the first and 8 in the second"
         in said
     )
     text["mode"]["parts"], text["peers"] = 5, [*PEERS, "redis://c:1"]
-    (hosts[1] / "experiment.yaml").write_text(config.dump(config.build(text)))
+    (hosts[1] / "experiment.yaml").write_text(degan.settings.dump(degan.settings.build(text)))
     assert "peers (how many) is 2 in the first and 3 in the second" in refused(call(*hosts))
     (hosts[1] / "experiment.yaml").unlink()
     assert f"{hosts[1]} has no readable experiment.yaml" in refused(call(*hosts))
@@ -363,9 +363,9 @@ def test_other_data_is_another_run(hosts, call, tmp_path):
     assert "have found different data" in refused(call(*hosts))
     # With a split of the hosts' own data it must differ.
     for folder in hosts:
-        settings = config.parse((folder / "experiment.yaml").read_text())
+        settings = degan.settings.parse((folder / "experiment.yaml").read_text())
         settings["data"]["split"] = {"kind": "own"}
-        (folder / "experiment.yaml").write_text(config.dump(config.build(settings)))
+        (folder / "experiment.yaml").write_text(degan.settings.dump(degan.settings.build(settings)))
     assert call(*hosts)[0] == 0
 
 

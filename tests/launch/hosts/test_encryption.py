@@ -8,7 +8,7 @@ import re
 import pytest
 from cryptography import x509
 
-import config
+import degan.settings
 from degan.errors import UsageError
 from degan.settings.security import CA, CERTIFICATE, KEY, NEWCOMER, PASSWORD, RUN_KEY, USER
 from launch.hosts import agent, encryption, nodes
@@ -76,7 +76,7 @@ def test_a_host_gets_only_the_secrets_of_its_workers_and_new_ones_at_each_start(
     if has_own_key:
         nodes.write_secrets(tmp_path / "own", {RUN_KEY: "ab" * 32})
         settings["security"] = {"folder": str(tmp_path / "own")}
-    experiment = config.build(settings)
+    experiment = degan.settings.build(settings)
 
     secrets = []
     for start in ("first", "second"):
@@ -112,6 +112,6 @@ def test_an_old_redis_is_refused_unless_the_user_gives_up_tls():
     hosts = [Host("new", "new"), Host("old", "old")]
     info = {one: {"has_cryptography": True, "redis_with_tls": path} for one, path in (("new", "r"), ("old", None))}
     with pytest.raises(UsageError, match="on old; .*--encryption key"):
-        encryption.choose("auto", config.load("smoke"), hosts, info)
-    assert encryption.choose("auto", config.load("smoke"), hosts[:1], info).has_tls
-    assert not encryption.choose("key", config.load("smoke"), hosts, info).has_tls
+        encryption.choose("auto", degan.settings.load("smoke"), hosts, info)
+    assert encryption.choose("auto", degan.settings.load("smoke"), hosts[:1], info).has_tls
+    assert not encryption.choose("key", degan.settings.load("smoke"), hosts, info).has_tls

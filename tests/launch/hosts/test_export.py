@@ -8,7 +8,7 @@ import tarfile
 
 import pytest
 
-from config import UsageError
+from degan.errors import UsageError
 from degan.storage.runs import lock
 from degan.storage.runs.lines import read_lines
 from degan.utils.logs import Log

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from config import UsageError
+from degan.errors import UsageError
 from degan.storage.runs import facts
 from degan.storage.runs.folder import read_run
 from launch.__main__ import main

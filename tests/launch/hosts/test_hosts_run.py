@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-import config
+import degan.settings
 from degan.storage.runs.folder import read_run
 from tests.support.secured import tls_server
 from tests.support.sshds import left_in
@@ -163,14 +163,17 @@ def test_a_run_that_is_stopped_goes_on_with_the_project_as_it_is_then(launch):
 def test_minutes_extend_a_run_on_its_hosts(launch):
     assert launch.run("stop")[0] == 130
     code, text = launch.run("end", "smoke", "--resume", "--minutes", "7")
-    assert code == 0 and config.load(launch.folder / "run" / "experiment.yaml").run.minutes == 7, text
+    assert code == 0 and degan.settings.load(launch.folder / "run" / "experiment.yaml").run.minutes == 7, text
 
 
 def test_a_refused_resume_leaves_the_run_with_its_settings(launch):
     assert launch.run("stop")[0] == 130
     code, text = launch.run("fail", "run", "--resume", "--set", "data.root=other")
     assert code == 2 and len(launch.left) == 2, text
-    assert config.load(launch.folder / "run" / "experiment.yaml").data.root == config.load("smoke").data.root
+    assert (
+        degan.settings.load(launch.folder / "run" / "experiment.yaml").data.root
+        == degan.settings.load("smoke").data.root
+    )
 
 
 @needs_tls
@@ -225,7 +228,7 @@ def test_the_run_key_of_the_user_is_used_and_stays(launch):
     code, text = launch.run("end", "smoke", "--set", "security.folder=~/keys")
     assert code == 0 and "encryption: the run key of security.folder" in text, text
     assert launch.seen(0)["key"] == launch.seen(1)["key"] == (folder / "run.key").read_text()
-    assert config.load(launch.folder / "run").security.folder == "~/keys"
+    assert degan.settings.load(launch.folder / "run").security.folder == "~/keys"
 
 
 def test_nobody_waits_for_a_silent_host_after_ctrl_c(launch):

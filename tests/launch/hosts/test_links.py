@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-import config
+import degan.settings
 from launch.__main__ import main
 from launch.hosts import links, speeds
 from launch.hosts.listing import parse_hosts
@@ -48,7 +48,7 @@ def test_the_doctor_measures_without_a_redis_and_its_line_can_be_pasted(ssh, tmp
     assert link["seen"].startswith("a to guest: ") and link["state"] == "ok"
     assert failure["state"] == "fail" and "ssh-copy-id denied" in failure["seen"]
     assert (waiting["check"], waiting["state"]) == ("waiting", "warn")
-    assert config.parse(recommended["fix"])["mode"]["local_time_s"] > 0
+    assert degan.settings.parse(recommended["fix"])["mode"]["local_time_s"] > 0
     assert list((tmp_path / "home").iterdir()) == []
 
 

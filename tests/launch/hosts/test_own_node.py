@@ -15,7 +15,7 @@ import pytest
 import redis
 from safetensors.numpy import load_file
 
-import config
+import degan.settings
 from benchmarks.support import namespaces
 from degan.core.runtime.connect import node_requirements
 from degan.core.runtime.requirements import Requirements
@@ -71,7 +71,7 @@ def keepers(tmp_path, monkeypatch):
 def settings_of(urls, file=SECRET_FILE, *more):
     if not os.path.exists(file):
         write_atomically(Path(file), new_secret(), mode=PRIVATE)
-    return config.load("smoke", [f"peers={urls}", f"security.secret={file}", *more])
+    return degan.settings.load("smoke", [f"peers={urls}", f"security.secret={file}", *more])
 
 
 def local_url():
@@ -102,7 +102,7 @@ def test_degan_new_writes_one_private_secret_and_keeps_it(monkeypatch):
     for _ in range(2):
         assert main(["new", "--hosts", "a,b", "--no-measure"]) == 0
         texts.add(Path(SECRET_FILE).read_text())
-        assert config.load("experiment.yaml").security.secret == SECRET_FILE
+        assert degan.settings.load("experiment.yaml").security.secret == SECRET_FILE
         assert load_experiment("experiment.yaml", 2, [], None).security.secret is None
         Path("experiment.yaml").unlink()
     assert len(texts) == 1 and os.stat(SECRET_FILE).st_mode & 0o777 == 0o600
@@ -113,11 +113,11 @@ def test_the_secret_is_found_beside_the_file_and_from_the_stored_one(tmp_path, m
     key = access_of(settings, 0)[1]
     (run := tmp_path / "runs/mine").mkdir(parents=True)
     for file in (tmp_path / "mine.yaml", run / "experiment.yaml"):
-        file.write_text(config.dump(settings))
+        file.write_text(degan.settings.dump(settings))
     (run / relative_paths.FILE).write_text(relative_paths.record(settings, run))
     for folder in (tmp_path, tmp_path / "tmp", run):
         monkeypatch.chdir(folder)
-        assert [access_of(config.load(file), 1)[1] for file in (tmp_path / "mine.yaml", run)] == [key, key]
+        assert [access_of(degan.settings.load(file), 1)[1] for file in (tmp_path / "mine.yaml", run)] == [key, key]
     assert key != access_of(settings_of(["redis://a"], "other.secret"), 0)[1]
 
 
@@ -132,11 +132,11 @@ def test_a_missing_public_or_short_secret_is_refused(spoil):
 def test_an_open_server_on_a_network_needs_a_secret_or_the_setting():
     for url in ("redis://host", "rediss://10.0.0.1"):
         with pytest.raises(UsageError, match=r"security\.secret"):
-            check_closed(config.load("smoke", [f"peers=[redis://localhost, {url}]"]), 0)
-        check_closed(config.load("smoke", [f"peers=[{url}]", "security.secret=none"]), 0)
+            check_closed(degan.settings.load("smoke", [f"peers=[redis://localhost, {url}]"]), 0)
+        check_closed(degan.settings.load("smoke", [f"peers=[{url}]", "security.secret=none"]), 0)
         check_closed(settings_of([url]), 0)
     for url in ("redis://127.0.0.2", "unix:///a", "redis://:password@host", "rediss://host?ssl_certfile=a"):
-        check_closed(config.load("smoke", [f"peers=['{url}']"]), 0)
+        check_closed(degan.settings.load("smoke", [f"peers=['{url}']"]), 0)
 
 
 # --- the password ---------------------------------------------------------------------------------

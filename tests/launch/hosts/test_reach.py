@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from config import UsageError
+from degan.errors import UsageError
 from launch.hosts import reach
 from launch.hosts.certificates import Authority
 from launch.hosts.listing import parse_hosts

@@ -239,9 +239,9 @@ def is_refused(client, line):
 
 
 def urls_of(made):
-    import config
+    import degan.settings
 
-    return config.load(made / "experiment.yaml").peers
+    return degan.settings.load(made / "experiment.yaml").peers
 
 
 # --- refused identities ----------------------------------------------------------------------------

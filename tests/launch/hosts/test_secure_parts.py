@@ -11,7 +11,7 @@ import pytest
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-import config
+import degan.settings
 from degan.settings.credentials import access_of
 from degan.settings.security import read_secrets
 from launch.__main__ import main
@@ -27,7 +27,7 @@ HOSTS = ["redis://host0:7000", "redis://user:secret@host1", "rediss://10.0.0.3:6
 
 
 def settings(peers):
-    return config.build({"name": "n", "peers": peers, "data": {"name": "digits"}, "model": {"name": "mlp"}})
+    return degan.settings.build({"name": "n", "peers": peers, "data": {"name": "digits"}, "model": {"name": "mlp"}})
 
 
 # --- the folder ----------------------------------------------------------------------------------
@@ -60,7 +60,7 @@ def test_no_folder_is_no_secrets_and_existing_files_are_used(tmp_path):
 def test_a_secret_that_others_can_read_is_refused(tmp_path, name, mode):
     write(tmp_path, name, "00" * 32, mode)
     with pytest.raises(
-        config.UsageError, match=f"^security.folder: others can read {tmp_path}/{name}; chmod 600 {tmp_path}/"
+        degan.settings.UsageError, match=f"^security.folder: others can read {tmp_path}/{name}; chmod 600 {tmp_path}/"
     ):
         read_secrets(str(tmp_path), 0)
 
@@ -80,20 +80,23 @@ def test_a_secret_that_others_can_read_is_refused(tmp_path, name, mode):
 def test_a_wrong_folder_is_one_line(tmp_path, files, message):
     for name, text in files.items():
         write(tmp_path, name, text)
-    with pytest.raises(config.UsageError) as caught:
+    with pytest.raises(degan.settings.UsageError) as caught:
         read_secrets(str(tmp_path), 0)
     assert message in str(caught.value) and "\n" not in str(caught.value)
 
 
 @pytest.mark.parametrize("folder", ["/nonexistent/w{worker}", "a\0b", "x" * 5000])
 def test_no_such_folder(folder):
-    with pytest.raises(config.UsageError, match="^security.folder: "):
+    with pytest.raises(degan.settings.UsageError, match="^security.folder: "):
         read_secrets(folder, 0)
 
 
 def test_the_folder_may_differ_between_workers():
-    one, other = settings(2), config.build({**config.parse(config.dump(settings(2))), "security": {"folder": "/x"}})
-    assert other.security.folder == "/x" and config.agreed(one) == config.agreed(other)
+    one, other = (
+        settings(2),
+        degan.settings.build({**degan.settings.parse(degan.settings.dump(settings(2))), "security": {"folder": "/x"}}),
+    )
+    assert other.security.folder == "/x" and degan.settings.agreed(one) == degan.settings.agreed(other)
 
 
 @pytest.mark.parametrize(
@@ -186,7 +189,7 @@ def test_the_hosts_and_ports_of_the_nodes():
     ],
 )
 def test_invalid_nodes(peers, hosts, message):
-    with pytest.raises(config.UsageError, match=message) as caught:
+    with pytest.raises(degan.settings.UsageError, match=message) as caught:
         nodes.nodes_of(settings(peers), hosts)
     assert "secret" not in str(caught.value)
 
@@ -235,7 +238,7 @@ def test_the_made_files_and_their_permissions(tmp_path, capsys):
     assert len({(made / f"w{k}" / "run.key").read_text() for k in range(3)}) == 1
     assert len({(made / f"w{k}" / "password").read_text() for k in range(3)}) == 3
     assert "ca.key" not in {p.name for p in made.glob("w*/*")}, "it stays where it was made"
-    found = config.load(made / "experiment.yaml")
+    found = degan.settings.load(made / "experiment.yaml")
     assert found.peers[1] == "rediss://host1:6379" and found.security.folder == f"{made}/w{{worker}}"
     assert read_secrets(found.security.folder, 2).run_key is not None
     assert f"scp -rp {made}/w1 {made}/experiment.yaml host1:{made}/" in said
@@ -255,7 +258,7 @@ def test_workers_that_share_a_redis_get_one(tmp_path):
 def test_a_worker_without_an_open_port_gets_no_files_of_a_server(tmp_path, capsys):
     file, made = experiment(tmp_path, "x", ["redis://x", "redis://a:7000?socket=/a", "redis://b"]), tmp_path / "made"
     assert secure(file, "--out", made, "--hosts", "laptop redis=a,a,b") == 0
-    assert config.load(made / "experiment.yaml").peers[:2] == ["rediss://a:7000", "rediss://a:7000?socket=/a"]
+    assert degan.settings.load(made / "experiment.yaml").peers[:2] == ["rediss://a:7000", "rediss://a:7000?socket=/a"]
     assert sorted(p.parent.name for p in made.glob("w*/redis.conf")) == ["w1", "w2"]
     assert (made / "w1" / "users.acl").read_text().count("%RW~") == 2
     with pytest.raises(x509.ExtensionNotFound):
@@ -302,7 +305,9 @@ def test_a_password_is_not_sent_to_another_host_in_the_clear(tmp_path):
         "security": {"folder": str(tmp_path)},
     }
     for urls in (["redis://localhost:1", "redis://host1:2"], ["redis://10.0.0.1:1"]):
-        with pytest.raises(config.UsageError, match=r"redis://(host1|10\.0\.0\.1) is not encrypted.*write rediss://"):
-            access_of(config.build({**common, "peers": urls}), 0)
-    access, _ = access_of(config.build({**common, "peers": ["redis://localhost:1", "rediss://host1:2"]}), 0)
+        with pytest.raises(
+            degan.settings.UsageError, match=r"redis://(host1|10\.0\.0\.1) is not encrypted.*write rediss://"
+        ):
+            access_of(degan.settings.build({**common, "peers": urls}), 0)
+    access, _ = access_of(degan.settings.build({**common, "peers": ["redis://localhost:1", "rediss://host1:2"]}), 0)
     assert access.ca == str(tmp_path / "ca.crt")

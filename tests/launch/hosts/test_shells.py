@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from config import UsageError
+from degan.errors import UsageError
 from launch.hosts import ssh
 from launch.hosts.ssh import ConnectionLostError, Host
 from tests.support.workers import DEADLINE_S, wait_for

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-import config
+import degan.settings
 from benchmarks.support.namespaces import Namespaces
 from degan.cli import report
 from degan.storage.runs import facts
@@ -114,7 +114,7 @@ def test_two_hosts_leave_two_folders_that_become_one_run(hosts, tmp_path, capsys
     assert set(whole.measures["fid256_classifier"]) == {0, 1}
     text = page_of(tmp_path / "whole")
     assert "sent by all workers" in text and "not in this folder" not in text and "no worker lost" in text
-    assert config.load(tmp_path / "whole").peers == peers
+    assert degan.settings.load(tmp_path / "whole").peers == peers
     assert main(["compare", str(tmp_path / "whole"), str(folders[0]), "--out", str(tmp_path / "compare.html")]) == 0
     page = Page((tmp_path / "compare.html").read_text()).text
     assert "1 of 2" in page and "2 of 2" not in page

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-import config
+import degan.settings
 from degan.storage.runs.folder import read_run
 from tests.launch.hosts.test_hosts import Launch, needs_sshd
 from tests.support import commands
@@ -88,6 +88,6 @@ def test_what_an_eavesdropper_reads(tmp_path, encryption, line, readable):
     assert f"encryption: {line}" in text
     assert {marker for marker in (KEY_NAME, CONTENT, REPLY) if marker in traffic} == readable
     assert {worker.step for worker in read_run(tmp_path / "run").workers.values()} == {20}
-    assert config.load(tmp_path / "run").security.folder is None
+    assert degan.settings.load(tmp_path / "run").security.folder is None
     copied = b"".join(path.read_bytes() for path in (tmp_path / "run").rglob("*") if path.is_file())
     assert b"PRIVATE KEY" not in copied and not re.search(rb"redis://:[\w-]+@", copied)

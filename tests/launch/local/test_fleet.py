@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from config import UsageError
+from degan.errors import UsageError
 from launch import processes
 from launch.local import fleet as module
 from launch.local.fleet import Fleet

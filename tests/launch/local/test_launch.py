@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 import redis
 
-import config
+import degan.settings
 from launch.output import Output
 from tests.support.node_urls import split_socket
 from tests.support.options import with_defaults
@@ -185,7 +185,7 @@ def open_gate(folder: Path) -> None:
 
 def socket_folders(folder: Path) -> set[Path]:
     """The folders of the sockets of a run's servers."""
-    near = [split_socket(url)[1] for url in config.load(folder / "run").peers]
+    near = [split_socket(url)[1] for url in degan.settings.load(folder / "run").peers]
     return {Path(url.removeprefix("unix://").partition("?")[0]).parent for url in near if url.startswith("unix:")}
 
 
@@ -222,7 +222,7 @@ def test_a_run_from_start_to_end(launch, tmp_path):
 
     folder = tmp_path / "run"
     assert not any(sockets.exists() for sockets in socket_folders(tmp_path))
-    peers = config.load(folder / "experiment.yaml").peers
+    peers = degan.settings.load(folder / "experiment.yaml").peers
     assert len(set(peers)) == 2 and all(url.startswith("redis://127.0.0.1:") for url in peers)
     record = json.loads((folder / "environment.json").read_text())
     assert record["redis"]["urls"] == peers and record["packages"]["redis"] and record["redis"]["version"]
@@ -255,7 +255,7 @@ def test_one_server_for_all_and_ports_counted_from_a_base(launch, tmp_path):
     port = free_port()
     run = launch("--servers", "one", "--port", str(port))
     assert run.end() == 0, run.text
-    peers = config.load(tmp_path / "run").peers
+    peers = degan.settings.load(tmp_path / "run").peers
     assert [split_socket(url)[0] for url in peers] == [f"redis://127.0.0.1:{port}/0"] * 2
     assert peers[0] == peers[1], "one server has one socket"
 
@@ -351,7 +351,7 @@ def test_servers_stay_up_for_a_worker_restarted_by_hand(launch, tmp_path):
             run.until("w1 training  step 40/20")
             open_gate(tmp_path / "run/w0")
             run.until(f"worker 1 (pid {restarted.pid}), restarted by hand, still runs")
-            for url in split_socket(config.load(tmp_path / "run").peers[1]):
+            for url in split_socket(degan.settings.load(tmp_path / "run").peers[1]):
                 with redis.Redis.from_url(url, protocol=2) as client:
                     assert client.ping()
             open_gate(tmp_path / "run/w1")
@@ -491,4 +491,4 @@ def test_an_existing_run_is_refused_and_resumed(launch, tmp_path):
     run = launch("--resume", "latest", "--set", "run.steps=40")
     assert run.end() == 0, run.text
     assert "w1 finished 40/40" in words_of(run)
-    assert config.load(tmp_path / "run").run.steps == 40
+    assert degan.settings.load(tmp_path / "run").run.steps == 40

@@ -14,8 +14,8 @@ from types import SimpleNamespace
 import pytest
 import redis
 
-import config
-from config import UsageError
+import degan.settings
+from degan.errors import UsageError
 from degan.storage.runs.records import Records, WorkerRecord
 from launch import processes
 from launch.__main__ import main as launch_main
@@ -225,10 +225,10 @@ def test_compare_by_its_own_command(tmp_path, capsys):
 
 
 def test_agreement_names_the_key_with_both_values():
-    before, now = config.load("smoke"), config.load("smoke", ["peers=4"])
+    before, now = degan.settings.load("smoke"), degan.settings.load("smoke", ["peers=4"])
     with pytest.raises(UsageError, match=r"peers \(how many\): 4, but the run in runs/a has 3"):
         plan.check_same_settings(before, now, Path("runs/a"))
-    plan.check_same_settings(before, config.load("smoke", ["run.steps=90", "device=cpu"]), Path("runs/a"))
+    plan.check_same_settings(before, degan.settings.load("smoke", ["run.steps=90", "device=cpu"]), Path("runs/a"))
 
 
 WATCH = "import os, sys; from degan.utils.die_with_parent import watch; sys.exit(watch(os.getppid(), sys.argv[1:]))"

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
-import config
-from config import UsageError
+import degan.settings
+from degan.errors import UsageError
 from degan.storage.runs import lock
 from launch import __main__ as launcher
 from launch.cluster import slurm
@@ -174,7 +174,7 @@ class Started:
         commands = Commands(prepare=("/bin/sh", "-c", prepare))
         program = Program("redis", "/usr/bin/redis-server")
         more |= {"port": 7000, "resume": resume, "isolated": True, "commands": commands}
-        self.plan = LocalPlan(config.load("smoke"), folder, program, **more)
+        self.plan = LocalPlan(degan.settings.load("smoke"), folder, program, **more)
         self.folder = RunFolder(folder)
         self.urls = [f"redis://127.0.0.1:700{n}/0" for n in range(3)]
         self.servers = SimpleNamespace(version="7.0.15", addresses=["A", "B", "C"], start=self._start_servers)
@@ -212,7 +212,7 @@ def test_a_run_is_started_in_order(tmp_path, resume, verb):
         "workers start",
     ]
     # The settings are there before the data is prepared, with the servers' addresses.
-    assert config.load(tmp_path / "run").peers == one.urls
+    assert degan.settings.load(tmp_path / "run").peers == one.urls
     record = json.loads((tmp_path / "run" / "environment.json").read_text())
     assert record["redis"]["urls"] == one.urls and record["redis"]["version"] == "7.0.15"
     assert record["command"] == ["python", "-m", "launch", "local", "a b"]
@@ -222,7 +222,7 @@ def test_a_run_is_started_in_order(tmp_path, resume, verb):
 def test_one_server_for_all(tmp_path):
     one = Started(tmp_path / "run", one_server=True)
     one.urls = one.urls[:1]
-    assert "1 servers from 7000" in one.run() and config.load(tmp_path / "run").peers == one.urls * 3
+    assert "1 servers from 7000" in one.run() and degan.settings.load(tmp_path / "run").peers == one.urls * 3
 
 
 @pytest.mark.slow

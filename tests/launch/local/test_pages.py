@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-import config
+import degan.settings
 from degan.features.verdict import records as verdict
 from degan.features.verdict.report_section import log_verdicts
 from degan.storage.runs.attendance import Attendance
@@ -24,8 +24,8 @@ ALL = [(1, 8)]
     ],
 )
 def test_the_verdict_names_the_workers_that_never_trained_with_a_peer(records, named, tmp_path, capsys):
-    settings = config.load("smoke", [f"peers={len(records)}", "run.steps=8", "bus.begin_with=1"])
-    (tmp_path / SETTINGS).write_text(config.dump(settings))
+    settings = degan.settings.load("smoke", [f"peers={len(records)}", "run.steps=8", "bus.begin_with=1"])
+    (tmp_path / SETTINGS).write_text(degan.settings.dump(settings))
     for number, record in enumerate(records):
         (home := tmp_path / f"w{number}").mkdir()
         record.write(home)

@@ -12,8 +12,8 @@ from types import SimpleNamespace
 
 import pytest
 
-import config
-from config import UsageError
+import degan.settings
+from degan.errors import UsageError
 from degan.utils.pid_files import hold
 from launch import processes
 from launch.hosts import run as hosts
@@ -88,7 +88,7 @@ def test_the_workers_of_a_process_share_a_redis(tmp_path, no_search):
 
 
 def test_a_worker_is_called_by_its_number(tmp_path):
-    made = LocalPlan(config.load("smoke"), Path("a/run"), REDIS, commands=Commands(worker=("python", "w")))
+    made = LocalPlan(degan.settings.load("smoke"), Path("a/run"), REDIS, commands=Commands(worker=("python", "w")))
     files = ["--config", "a/run/experiment.yaml", "--out", "a/run"]
     assert made.worker_args(2, resume=False) == ["2", *files]
     assert made.worker_args(0, resume=True) == ["0", *files, "--resume", "latest"]
@@ -130,21 +130,23 @@ def test_processes_that_cannot_be_are_refused(tmp_path, monkeypatch, no_search):
 
 
 def test_each_worker_has_its_own_server_or_all_the_one():
-    made = LocalPlan(config.load("smoke", ["seed=7", "mode.slack=4"]), Path("run"), REDIS)
+    made = LocalPlan(degan.settings.load("smoke", ["seed=7", "mode.slack=4"]), Path("run"), REDIS)
     urls = [f"redis://127.0.0.1:{port}/0" for port in (1, 2, 3)]
     settings = made.settings_with_urls(urls)
     assert settings.peers == urls and (settings.seed, settings.mode.slack) == (7, 4)
     assert made.settings_with_urls(urls[1:2]).peers == [urls[1]] * 3
-    rest = {key: value for key, value in config.agreed(settings).items()}
-    assert rest == config.agreed(made.experiment)
+    rest = {key: value for key, value in degan.settings.agreed(settings).items()}
+    assert rest == degan.settings.agreed(made.experiment)
 
 
 def test_servers_of_this_machine_have_no_users():
-    experiment = config.load("smoke", ["peers=[rediss://a:1, rediss://b:2]", "security.folder=/secrets/w{worker}"])
+    experiment = degan.settings.load(
+        "smoke", ["peers=[rediss://a:1, rediss://b:2]", "security.folder=/secrets/w{worker}"]
+    )
     assert experiment.security.folder
     assert (
         LocalPlan(experiment, Path("run"), REDIS).settings_with_urls(["redis://127.0.0.1:1/0"]).security
-        == config.load("smoke").security
+        == degan.settings.load("smoke").security
     )
 
 
@@ -155,7 +157,7 @@ def test_servers_of_this_machine_have_no_users():
 def run(tmp_path):
     folder = tmp_path / "run"
     folder.mkdir()
-    (folder / "experiment.yaml").write_text(config.dump(config.load("smoke", ["run.steps=40"])))
+    (folder / "experiment.yaml").write_text(degan.settings.dump(degan.settings.load("smoke", ["run.steps=40"])))
     return folder
 
 
@@ -375,7 +377,11 @@ def prepare(request, tmp_path):
             prepare=("/bin/sh", "-c", shell, "sh"), forks=("/bin/sh", "-c", serve, sys.executable, READY)
         )
         more = {"isolated": request.param == "isolated", "commands": commands, "limits": Limits(prepare_s=60.0)}
-        made, folder, log = LocalPlan(config.load("smoke"), tmp_path, REDIS, **more), RunFolder(tmp_path), Heard()
+        made, folder, log = (
+            LocalPlan(degan.settings.load("smoke"), tmp_path, REDIS, **more),
+            RunFolder(tmp_path),
+            Heard(),
+        )
         fleets.append(Fleet(made, folder))
         local._prepare_data(made, fleets[-1], log, Interrupts())
         return log.said
@@ -453,7 +459,7 @@ def test_a_run_of_an_own_algorithm_needs_its_file_again(tmp_path, no_search):
     made = plan.make("digits-gossip", str(run), code=str(code))
     assert made.experiment.mode.is_own and made.code_args == ["--code", str(code)]
     (run / "w0" / "code").mkdir(parents=True)
-    (run / "experiment.yaml").write_text(config.dump(made.experiment), encoding="utf-8")
+    (run / "experiment.yaml").write_text(degan.settings.dump(made.experiment), encoding="utf-8")
     with pytest.raises(UsageError, match=r"mode.name: mine .*--code FILE.*w0/code"):
         plan.make(str(run), str(run), resume=True)
     assert plan.make(str(run), str(run), resume=True, code=str(code)).experiment.mode.is_own

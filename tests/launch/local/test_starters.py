@@ -12,8 +12,8 @@ from unittest import mock
 
 import pytest
 
-import config
-from config import UsageError
+import degan.settings
+from degan.errors import UsageError
 from launch.local.forks import WorkerCall
 from launch.local.plan import Commands, LocalPlan
 from launch.local.servers import Program
@@ -76,7 +76,7 @@ exec(sys.argv[1])
 )
 def test_a_fork_server_that_fails_after_the_preparation_tells_why(tmp_path, line, said):
     commands = Commands(forks=(sys.executable, "-c", FAILING, line))
-    starter = ForkStarter(LocalPlan(config.load("smoke"), tmp_path, Program("redis", None), commands=commands))
+    starter = ForkStarter(LocalPlan(degan.settings.load("smoke"), tmp_path, Program("redis", None), commands=commands))
     try:
         # The launcher closes the files of the preparation at its end.
         with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
@@ -98,7 +98,7 @@ def test_only_the_workers_of_a_recipe_divide_the_cores(monkeypatch, tmp_path, re
     monkeypatch.setattr("launch.local.starters.usable_cores", lambda: 16)
     monkeypatch.setattr("launch.processes.start", lambda *words, **named: started.append(named) or mock.Mock())
     monkeypatch.setattr("launch.processes.stop", lambda *words: [])
-    settings = config.load("detail", [f"recipe={recipe}", f"peers={peers}"])
+    settings = degan.settings.load("detail", [f"recipe={recipe}", f"peers={peers}"])
     starter = ForkStarter(mock.Mock(experiment=settings, commands=Commands(), code_args=[]))
     with tempfile.TemporaryFile() as output:
         starter.prepare(tmp_path, output, output)

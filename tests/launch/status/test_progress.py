@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 from rich.console import Console
 
-import config
+import degan.settings
 from degan.storage.runs import events, facts
 from degan.storage.runs.lines import Tail
 from degan.storage.runs.records import Records, WorkerRecord
@@ -63,7 +63,7 @@ def started(folder: Path, number: int = 0, code: int | None = None, resume: bool
     """A worker of the run in `folder`, whose process 5 has ended with `code`, or goes on."""
     program, commands = Program("redis", "redis-server"), Commands(worker=("run",))
     (folder / f"w{number}").mkdir(exist_ok=True)
-    plan = LocalPlan(config.load("smoke"), folder, program, resume=resume, commands=commands)
+    plan = LocalPlan(degan.settings.load("smoke"), folder, program, resume=resume, commands=commands)
     worker = WorkerProcess(plan, number, folder / f"w{number}")
     worker.process = SimpleNamespace(poll=lambda: code, pid=5)
     return worker
@@ -291,7 +291,7 @@ def test_the_summary_without_rounds():
 def test_the_summary_repeats_neither_a_single_value_nor_the_verdict():
     row = row_of(measures={"utility": {0: {12: 0.75}}, "utility_real": {0: {12: 0.25}}})
     assert cells(row, table.FINAL_COLUMNS)[-2:] == [("utility", "0.75"), ("on real data", "0.25")]
-    row.settings = config.load("digits")
+    row.settings = degan.settings.load("digits")
     assert cells(row, table.FINAL_COLUMNS)[-1] == ("utility", "0.75")
 
 

@@ -7,9 +7,9 @@ import time
 
 import pytest
 
-import config
-from config import UsageError
+import degan.settings
 from degan.cli import status
+from degan.errors import UsageError
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.state import run_state
 from launch.dashboard.follower import Follower
@@ -50,8 +50,8 @@ def urls():
 
 @pytest.fixture
 def file(tmp_path, urls):
-    settings = config.load("smoke", ["name=seen", "run.steps=10", f"peers=[{', '.join(urls)}]"])
-    (tmp_path / "seen.yaml").write_text(config.dump(settings))
+    settings = degan.settings.load("smoke", ["name=seen", "run.steps=10", f"peers=[{', '.join(urls)}]"])
+    (tmp_path / "seen.yaml").write_text(degan.settings.dump(settings))
     return str(tmp_path / "seen.yaml")
 
 
@@ -74,7 +74,9 @@ def test_the_state_of_each_worker(urls, file, capsys):
     for step, expected in ((5, "gone"), (10, "finished")):
         first.tell(step)
         first.bus.release_lease()
-        assert looking.seen(config.load(file), RunObserver("seen", urls).look())["workers"][0]["state"] == expected
+        assert (
+            looking.seen(degan.settings.load(file), RunObserver("seen", urls).look())["workers"][0]["state"] == expected
+        )
     first.bus.close()
 
 

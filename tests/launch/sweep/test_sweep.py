@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from config import UsageError
+from degan.errors import UsageError
 from degan.reports.pages import compare_page
 from degan.storage.runs import lock
 from launch import processes

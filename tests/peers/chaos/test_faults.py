@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-import config
+import degan.settings
 from degan.core.job.faults import FaultInjector
 from peers.chaos.attacks import NAMES
 from peers.chaos.faults import BEGIN, HOOKS, SAVING, WIRE_HOOKS, FaultPlan, Faults
@@ -236,7 +236,7 @@ class Pair:
 @pytest.mark.parametrize(("exchange", "at"), [("parameters", ["apply"]), ("gradients", [])])
 def test_received_terms_are_applied_after_the_hook_and_a_gradient_is_poisoned_in_its_step(exchange, at):
     seen, pair = [], Pair()
-    settings = config.load("smoke", [f"mode.exchange={exchange}"])
+    settings = degan.settings.load("smoke", [f"mode.exchange={exchange}"])
     plan = Faults.parse("w0@step2:nan, w0@step3.before_apply:kill").for_worker(0)
     injector = FaultInjector(plan, act=lambda fault: seen.append(list(pair.called)))
     injector.hold(pair, settings)

@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-import config
+import degan.settings
 from degan.core.runtime.partial_exchange.exchange_options import keep_rounds, layout_of, min_keep_rounds, options_of
 from peers.bus.busy import BusyTimer
 from peers.codecs.registry import build
@@ -87,7 +87,7 @@ def test_the_number_of_the_last_entry_goes_with_a_contribution():
 
 
 def experiment(slack=2, parts=4, updates="simultaneous", workers=2, bus=None, run=None, **mode):
-    return config.build(
+    return degan.settings.build(
         {
             "name": "joints",
             "peers": workers,

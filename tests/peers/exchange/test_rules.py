@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-import config
+import degan.settings
 from degan.core.runtime.partial_exchange.exchange_options import keep_rounds, min_keep_rounds
 from peers.errors import StalledError
 from peers.exchange import exchange
@@ -25,9 +25,9 @@ from tests.support.memory_bus import MemoryHub
 MIB = 2**20
 
 
-def settings(mode: dict[str, Any], bus: dict[str, Any] | None = None, **run: Any) -> config.Experiment:
+def settings(mode: dict[str, Any], bus: dict[str, Any] | None = None, **run: Any) -> degan.settings.Experiment:
     name = {"name": "partial_exchange"}
-    return config.build(plain("seed", mode=name | mode, bus=bus or {}, run=run))
+    return degan.settings.build(plain("seed", mode=name | mode, bus=bus or {}, run=run))
 
 
 # --- the number of kept rounds -----------------------------------------------------------------

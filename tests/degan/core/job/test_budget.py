@@ -8,8 +8,8 @@ import signal
 import pytest
 import torch
 
-import config
 import degan
+import degan.settings
 from degan.errors import SettingsError
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.runs.events import warnings_of
@@ -174,11 +174,11 @@ def test_a_worker_that_returns_takes_its_peers_length_and_rates_and_keeps_its_di
 )
 def test_a_budget_is_refused_where_the_steps_must_be_known(key, overrides):
     with pytest.raises(SettingsError, match=f"^{key}: "):
-        config.load("smoke", [*overrides, f"{key}=2"])
+        degan.settings.load("smoke", [*overrides, f"{key}=2"])
 
 
 @pytest.mark.slow
 def test_steps_that_end_first_are_a_warning_for_the_launcher_and_null_removes_them(tmp_path):
     degan.train(experiment({"name": "local"}, steps=3, epochs=9), out=tmp_path, processes=False)
     assert any("run.epochs" in warning for warning in warnings_of(tmp_path / "w0"))
-    assert config.load("smoke", ["run.minutes=1", "run.steps=null"]).run.steps >= 10**9
+    assert degan.settings.load("smoke", ["run.minutes=1", "run.steps=null"]).run.steps >= 10**9

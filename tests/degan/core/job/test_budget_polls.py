@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-import config
+import degan.settings
 from degan.core.job.budget import Budget
 from degan.storage.artifacts.checkpoints import Checkpoint
 from degan.training.run_length import RunLength
@@ -35,7 +35,7 @@ class Side:
             self.budget.update(self.step)
 
     def checkpoint(self):
-        return Checkpoint(self.step, {}, {}, self.budget.values(self.step), config.agreed(self.settings))
+        return Checkpoint(self.step, {}, {}, self.budget.values(self.step), degan.settings.agreed(self.settings))
 
     def begin(self, step=0, checkpoint=None):
         self.step, self.workload.drawn = step, step * self.batch
@@ -45,7 +45,7 @@ class Side:
 
 
 def pair(*overrides):
-    settings, hub = config.load("smoke", ["peers=2", *overrides]), still_hub()
+    settings, hub = degan.settings.load("smoke", ["peers=2", *overrides]), still_hub()
     return [Side(settings, hub, 0, batch=1), Side(settings, hub, 1, batch=3)]
 
 
@@ -121,5 +121,5 @@ def test_a_raised_limit_that_adds_no_step_is_a_warning():
 
 
 def test_a_checkpoint_has_the_planned_lengths():
-    planned = replace(config.load("smoke", ["peers=2"]), recipe_minutes=2.0, recipe_steps=10)
+    planned = replace(degan.settings.load("smoke", ["peers=2"]), recipe_minutes=2.0, recipe_steps=10)
     assert Side(planned, still_hub(), 0).budget.values(0) == {"recipe_minutes": 2.0, "recipe_steps": 10}

@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-import config
+import degan.settings
 from degan.core.job import capacity
 from degan.core.job.footprint import footprint_of
 from degan.utils import memory
@@ -20,7 +20,7 @@ MIB = 2**20
 VALUES = MIB // 4
 # A GAN with an EMA takes 5.7 vectors, and this exchange with two peers 1 + 3 / 8 + 2 * (6 / 8 + 1 / 4) + 3 / 4.
 EXCHANGE = "mode={name: partial_exchange, parts: 4, slack: 2, codec: float16}"
-SETTINGS = config.load("smoke", ["device=cpu", EXCHANGE])
+SETTINGS = degan.settings.load("smoke", ["device=cpu", EXCHANGE])
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def test_the_named_size_fits(free):
 
 def test_the_peak_follows_the_mode_and_the_number_of_peers():
     def peak(mode, workers=2):
-        return footprint_of(config.load("smoke", [f"mode={{name: {mode}}}", f"peers={workers}"])).worker
+        return footprint_of(degan.settings.load("smoke", [f"mode={{name: {mode}}}", f"peers={workers}"])).worker
 
     assert peak("local") < peak("partial_exchange") < peak("partial_exchange, parts: 1")
     assert peak("federated") < peak("diloco") < peak("diloco", 8)
@@ -55,7 +55,7 @@ def test_the_peak_follows_the_mode_and_the_number_of_peers():
 def test_a_gpu_holds_the_vectors_that_a_cpu_must_have(free, monkeypatch):
     free(MIB)
     pretend(monkeypatch, "cuda", 1)
-    assert capacity.finding(config.load("smoke", ["device=auto"]), 3, VALUES).state == WARN
+    assert capacity.finding(degan.settings.load("smoke", ["device=auto"]), 3, VALUES).state == WARN
 
 
 def test_memory_that_a_worker_has_already_is_not_missing(free):

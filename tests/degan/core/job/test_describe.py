@@ -7,7 +7,7 @@ import json
 import pytest
 import redis
 
-import config
+import degan.settings
 from degan.core.job.describe import environment_json
 from tests.support.servers import fake_server, free_port, redis_server
 
@@ -18,7 +18,7 @@ def order(url: str, *words: str):
 
 
 def record_of(*urls: str, worker: int = 0) -> dict:
-    text = environment_json(config.load("smoke", [f"peers={json.dumps(urls)}"]), worker, ["a", "b"])
+    text = environment_json(degan.settings.load("smoke", [f"peers={json.dumps(urls)}"]), worker, ["a", "b"])
     assert "secret" not in text
     return json.loads(text)
 
@@ -62,7 +62,7 @@ def test_tests_connect_to_no_placeholder(monkeypatch, url):
 
 
 def test_workers_that_a_launcher_has_yet_to_place_have_no_urls():
-    assert json.loads(environment_json(config.load("smoke"), 0, []))["redis"] == {
+    assert json.loads(environment_json(degan.settings.load("smoke"), 0, []))["redis"] == {
         "kind": None,
         "version": None,
         "urls": [],

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-import config
+import degan.settings
 from degan.core.job.isolation import IsolatedError, Isolation
 from degan.storage.runs import facts
 from degan.storage.runs.records import WorkerRecord as Record
@@ -27,7 +27,7 @@ def live(tmp_path, monkeypatch):
 
     def make(peers_at: dict[int, MembershipView], *words: str) -> Live:
         one = Live(tmp_path / "run", monkeypatch)
-        one.settings = one.setup.settings = config.load(
+        one.settings = one.setup.settings = degan.settings.load(
             "smoke", (*(f"run.{k}={v}" for k, v in PERIODS.items()), *words)
         )
         one.at = {
@@ -160,7 +160,7 @@ def test_a_wait_that_fails_for_want_of_peers_is_isolation(live, peers):
 
 def test_the_patience_begins_anew_with_every_loss():
     lines: list[str] = []
-    isolation = Isolation(config.load("smoke", ["connect_timeout_s=10"]), lines.append)
+    isolation = Isolation(degan.settings.load("smoke", ["connect_timeout_s=10"]), lines.append)
     for step, company, now_s, must_stop in (
         *((1, ALONE, 0.0, False), (2, ALONE, 9.9, False), (3, TOGETHER, 12.0, False)),
         *((4, ALONE, 20.0, False), (5, ALONE, 29.9, False), (6, ALONE, 30.0, True)),
@@ -169,7 +169,7 @@ def test_the_patience_begins_anew_with_every_loss():
         assert isolation.must_stop == must_stop, step
     assert isolation.alone_steps == 5 and not isolation.may_prune
 
-    with_room = Isolation(config.load("smoke", ["bus.max_workers=9"]), lines.append)
+    with_room = Isolation(degan.settings.load("smoke", ["bus.max_workers=9"]), lines.append)
     with_room.note(1, ALONE, 0.0)
     assert with_room.may_prune
 
@@ -255,7 +255,7 @@ def test_a_lone_worker_stops_after_its_patience_and_both_go_on_together(two, tmp
 
 def test_a_joining_peer_postpones_the_stop_and_is_back_only_with_its_contribution():
     lines = []
-    isolation = Isolation(config.load("smoke", ("connect_timeout_s=10",)), lines.append)
+    isolation = Isolation(degan.settings.load("smoke", ("connect_timeout_s=10",)), lines.append)
     isolation.note(1, MembershipView((), (1,), False), 0.0)
     for step in (2, 3, 4):
         isolation.note(step, MembershipView((), (1,), False, returning=(1,)), 9.0 * step)

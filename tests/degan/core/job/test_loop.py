@@ -12,11 +12,11 @@ import msgspec
 import pytest
 from PIL import Image
 
-import config
-from config import UsageError
+import degan.settings
 from degan import user_code
 from degan.core.job import monitor
 from degan.core.runtime import final_average, final_model
+from degan.errors import UsageError
 from degan.settings.schema.models import Optimiser
 from tests.support.loops import Live
 from tests.support.memory_bus import MemoryHub
@@ -139,7 +139,7 @@ def test_the_files_of_a_run_and_what_they_show(live):
         "counts": [[3, 4], [5, 6]],
     }
     assert json.loads((one.home / "data.json").read_text()) == json.loads(one.setup.found.as_json())
-    assert config.load(one.folder / "experiment.yaml") == one.settings
+    assert degan.settings.load(one.folder / "experiment.yaml") == one.settings
     record = json.loads((one.home / "environment.json").read_text())
     assert record["host"] == socket.gethostname() and record["redis"]["urls"] == []
     assert sorted(path.name for path in one.folder.iterdir() if path.suffix != ".png") == [

@@ -6,9 +6,9 @@ import signal
 
 import pytest
 
-import config
-from config import UsageError
+import degan.settings
 from degan.core.job.process.signals import Signals
+from degan.errors import UsageError
 from tests.degan.core.job.test_loop import metrics_by_hand, stats_by_hand, values_of
 from tests.support.loops import Live, lines_of
 
@@ -112,12 +112,12 @@ def test_a_joiner_begins_where_the_others_are(live):
 def test_a_checkpoint_of_another_experiment_is_refused_when_it_is_loaded(live):
     live(**QUIET).run()
     one = live(resume_from=(9,), **QUIET)
-    one.setup.settings = config.load("smoke", ["run.steps=10", "seed=9"])
+    one.setup.settings = degan.settings.load("smoke", ["run.steps=10", "seed=9"])
     with pytest.raises(UsageError, match=r"000009 .*seed .*\b1\b.*\b9\b"):
         one.run()
     # The files stay: nothing has begun.
     assert one.checkpoints.steps() == [6, 9, 10] and len(one.stats) == 4 and not one.signals.has_begun
-    assert config.load(one.folder / "experiment.yaml").seed == 1
+    assert degan.settings.load(one.folder / "experiment.yaml").seed == 1
 
 
 def test_a_run_that_is_over_is_shown_and_saved_again(live):

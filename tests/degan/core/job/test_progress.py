@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-import config
+import degan.settings
 from degan.core.job import progress
 from degan.core.job.progress import StepReport, WorkerProgress, text_of
 from degan.utils.advancing import counted
@@ -37,7 +37,7 @@ class StandInConsole:
 def made():
     """A progress of a run of 2,000 steps with 3 workers, and its clock."""
     clock = SimpleNamespace(now_s=100.0)
-    settings = config.load("smoke", ["peers=3", "run.steps=2000"])
+    settings = degan.settings.load("smoke", ["peers=3", "run.steps=2000"])
     return WorkerProgress(StandInConsole(), settings, lambda: clock.now_s), clock
 
 
@@ -112,7 +112,7 @@ def test_a_worker_that_makes_no_step_shows_for_how_long(made):
 
 def test_a_worker_without_peers_has_no_figure_of_them():
     for words in (["peers=1"], ["peers=3", "mode.name=local"]):
-        one = WorkerProgress(StandInConsole(), config.load("smoke", words))
+        one = WorkerProgress(StandInConsole(), degan.settings.load("smoke", words))
         one.note(moment(1, live=0, line={"staleness_max": 0}))
         assert one.fields(is_line=True).keys() == {"step", "steps", "losses"}
 
@@ -133,7 +133,7 @@ def test_the_thread_writes_lines_and_draws(monkeypatch, has_bar):
     monkeypatch.setattr(progress, "LINE_S", 0.02)
     monkeypatch.setattr(progress, "DRAW_S", 0.01)
     console = StandInConsole(has_bar)
-    one = WorkerProgress(console, config.load("smoke", ["run.steps=20"]))
+    one = WorkerProgress(console, degan.settings.load("smoke", ["run.steps=20"]))
     one.note(moment(5))
     one.start()
     assert console.told.wait(20)
@@ -160,7 +160,7 @@ def test_a_floor_does_not_take_the_place_of_its_metric(made):
 
 def test_each_symptom_is_one_warning():
     console = StandInConsole()
-    one = WorkerProgress(console, config.load("smoke"))
+    one = WorkerProgress(console, degan.settings.load("smoke"))
     untrained = {"coverage500_classes": 1.0, "classes": 10.0}
     for step in range(1, 1201):
         one.note(moment(step, line={"step": step, "d_loss": float(step < 600)}, metrics=untrained))
@@ -179,7 +179,7 @@ def test_each_symptom_is_one_warning():
 
 def test_only_a_slow_stop_is_logged():
     console, clock = Mock(), Mock()
-    progress = WorkerProgress(console, config.load("smoke"), clock)
+    progress = WorkerProgress(console, degan.settings.load("smoke"), clock)
     for now_s, lines in (10, 0), (12, 0), (13, 1), (14, 1):
         clock.return_value = now_s
         progress.show_stop("stopping", "has saved step 7")

@@ -9,9 +9,9 @@ import msgspec
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-import config
-from config import UsageError
+import degan.settings
 from degan.core.job import trackers
+from degan.errors import UsageError
 from tests.support.loops import Live
 
 
@@ -70,13 +70,13 @@ def test_telemetry_is_off_before_a_tracker_begins(tmp_path, monkeypatch, name, v
     seen = []
     monkeypatch.setenv(variable, "the user's")
     monkeypatch.setitem(trackers._TRACKER_CLASSES, name, lambda *words: seen.append(os.environ[variable]))
-    trackers.Trackers(config.load("smoke", [f"run.log=[{name}]"]), 0, tmp_path, 0, print)
+    trackers.Trackers(degan.settings.load("smoke", [f"run.log=[{name}]"]), 0, tmp_path, 0, print)
     assert seen == [value]
 
 
 def test_a_missing_package_is_a_line_before_the_start(monkeypatch):
     monkeypatch.setitem(trackers.PACKAGES, "mlflow", "no_such_package")
-    settings = config.load("smoke", ["run.log=[mlflow]"])
+    settings = degan.settings.load("smoke", ["run.log=[mlflow]"])
     with pytest.raises(UsageError, match="run.log: mlflow .*pip install 'mlflow>="):
         trackers.check(settings)
-    assert json.loads(json.dumps(config.agreed(settings))) and "run.log" not in config.agreed(settings)
+    assert json.loads(json.dumps(degan.settings.agreed(settings))) and "run.log" not in degan.settings.agreed(settings)

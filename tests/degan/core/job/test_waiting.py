@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-import config
+import degan.settings
 from degan.core.job.waiting import WaitWatch
 from degan.features.script.iterations import Iterations
 from peers import activity
@@ -15,7 +15,7 @@ SLOW = {"training": 2.0, "slow.2": 3.0, "link": 1.0}
 
 
 def warnings(records, *overrides):
-    watch = WaitWatch(config.load("smoke", overrides))
+    watch = WaitWatch(degan.settings.load("smoke", overrides))
     return [said for record in records if (said := watch.warning(record, 20) if record else watch.restart())]
 
 
@@ -34,13 +34,13 @@ def warnings(records, *overrides):
 def test_the_options_give_passes_that_outlast_the_present_step(mode):
     (said,) = warnings([SLOW] * 9, given := f"mode={{name: {mode}}}")
     assert "67%" in said and "worker 2" in said
-    changed = config.load("smoke", [given, *said.split(" --set ")[1:]]).mode
+    changed = degan.settings.load("smoke", [given, *said.split(" --set ")[1:]]).mode
     assert changed.local_time_s == 0.36 and changed.slack > 0
 
 
 def test_a_script_gets_arguments_that_rounds_takes_and_that_keep_its_training_time():
     def said(*overrides):
-        settings = config.load("smoke", ["mode.name=partial_exchange", "run.steps=1000", *overrides])
+        settings = degan.settings.load("smoke", ["mode.name=partial_exchange", "run.steps=1000", *overrides])
         with mock.patch.object(type(settings), "is_script", True):
             watch = WaitWatch(settings)
             return [watch.warning(SLOW, 20) for _ in range(3)][-1]

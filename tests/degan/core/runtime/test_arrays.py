@@ -9,10 +9,10 @@ import pytest
 import torch
 from safetensors.torch import load, save
 
-from config import UsageError
 from degan.algorithms import Algorithm, OnRounds
 from degan.assemble import program_of
 from degan.core.runtime.training import Training
+from degan.errors import UsageError
 from degan.library.fedprox import FedProx
 from degan.modes.partial_exchange import PartialExchange
 from tests.degan.library.teams import Team, settings_of

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-import config
+import degan.settings
 from degan import user_code
 from degan.errors import UsageError
 from degan.utils.integer_vectors import pack_integers, unpack_integers
@@ -135,11 +135,11 @@ class TooSoon(OnGraph):
 @pytest.fixture
 def settings_of(tmp_path):
     file, code = tmp_path / "experiment.yaml", tmp_path / "mine.py"
-    file.write_text(config.dump(experiment({"name": "local"}, steps=4)))
+    file.write_text(degan.settings.dump(experiment({"name": "local"}, steps=4)))
     code.write_text(CODE)
     user_code.use(str(code))
     sgd = ["optimiser.algorithm=sgd", "optimiser.lr=0.1"]
-    yield lambda name, *more: config.load(file, [f"mode.name={name}", *sgd, *more], code=str(code))
+    yield lambda name, *more: degan.settings.load(file, [f"mode.name={name}", *sgd, *more], code=str(code))
     user_code.give({})
 
 

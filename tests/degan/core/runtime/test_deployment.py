@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-import config
+import degan.settings
 from degan.assemble import deployment_of, program_of
 from degan.core.runtime import final_model
 from degan.core.runtime.final_model import StopRequestedError
@@ -15,8 +15,8 @@ from peers.types import Lease
 from tests.support.memory_bus import MemoryHub
 
 PLAIN = {"name": "a", "peers": 3, "data": {"name": "digits"}, "classifier": {"name": "mlp"}}
-RUN = config.build(PLAIN | {"mode": {"name": "federated"}, "bus": {"begin_with": 2, "keep_result_h": 0}})
-STUDY = config.changed(RUN, security={"study": "study-1"})
+RUN = degan.settings.build(PLAIN | {"mode": {"name": "federated"}, "bus": {"begin_with": 2, "keep_result_h": 0}})
+STUDY = degan.settings.changed(RUN, security={"study": "study-1"})
 
 
 @pytest.fixture
@@ -77,5 +77,5 @@ def test_a_result_beside_a_training_worker_counts_only_in_a_study(buses, monkeyp
     ],
 )
 def test_the_update_filter_is_wider_for_timed_fedavg_and_off_for_noised_sums(more, expected):
-    settings = config.build(PLAIN | {"mode": {"name": "federated"}, "bus": {"norm_gate": 3}} | more)
+    settings = degan.settings.build(PLAIN | {"mode": {"name": "federated"}, "bus": {"norm_gate": 3}} | more)
     assert program_of(settings).norm_gate() == expected

@@ -11,8 +11,8 @@ from pathlib import Path
 import msgpack
 import pytest
 
-import config
 import degan
+import degan.settings
 from degan.assemble_outgoing import message_kinds, outgoing_of
 from degan.core.runtime.gate import FORWARDED_ATTRIBUTES, Gate, RecordError, UnlistedMessageError
 from degan.features.privacy.outgoing import describe_unnoised
@@ -68,7 +68,7 @@ def gate_of(tmp_path):
 
     def make(values):
         wire = Wire()
-        gates.append(open_gate(wire, config.build(values), tmp_path))
+        gates.append(open_gate(wire, degan.settings.build(values), tmp_path))
         return gates[-1], wire.got
 
     yield make
@@ -177,7 +177,7 @@ def test_the_record_of_a_run_has_what_the_site_was_told(tmp_path, mode, networks
     degan.train(values, out=tmp_path, processes=False)
     lines = [line for path in tmp_path.glob("w*/sent.jsonl") for line in read_lines(path)]
     assert {line["kind"] for line in lines} >= kinds | ALWAYS
-    assert {f"  - {line['what']}" for line in lines} <= set(disclosure(outgoing_of(config.build(values))))
+    assert {f"  - {line['what']}" for line in lines} <= set(disclosure(outgoing_of(degan.settings.build(values))))
 
 
 @pytest.mark.parametrize(
@@ -190,13 +190,13 @@ def test_the_record_of_a_run_has_what_the_site_was_told(tmp_path, mode, networks
     ],
 )
 def test_the_list_names_the_networks_that_leave(local, networks, has_spectral_norm):
-    settings = config.build(plain(NOISY, **GAN, keep_local=local))
+    settings = degan.settings.build(plain(NOISY, **GAN, keep_local=local))
     assert networks in outgoing_of(settings).describe()[0]
     assert bool(describe_unnoised(settings)) == has_spectral_norm
 
 
 def test_class_statistics_are_named_and_void_the_guarantee():
-    settings = config.build(plain(NOISY, model=GAN["model"], conditional=True, class_statistics=True))
+    settings = degan.settings.build(plain(NOISY, model=GAN["model"], conditional=True, class_statistics=True))
     (phrase,) = describe_unnoised(settings)
     assert "each class" in phrase and phrase in outgoing_of(settings).describe()
 

@@ -7,7 +7,7 @@ import time
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan.assemble import program_of
 from degan.core.runtime.connect import limits
 from degan.core.runtime.training import Training
@@ -22,13 +22,13 @@ MODEL = {"classifier": {"name": "mlp", "hidden": 3, "image_size": 4}, "model": N
 
 def settings_of(**mode):
     data = {key: value for key, value in plain("seed", **MODEL, mode=mode).items() if value is not None}
-    return config.build(data)
+    return degan.settings.build(data)
 
 
 @pytest.mark.parametrize("pause_s", [0.0, 0.02])
 def test_a_worker_trains_for_the_time_and_tells_its_steps(pause_s):
     # The loss stays that of the start, however many steps this machine takes.
-    settings = config.changed(settings_of(name="fednova", local_time_s=0.1), optimiser={"lr": 1e-9})
+    settings = degan.settings.changed(settings_of(name="fednova", local_time_s=0.1), optimiser={"lr": 1e-9})
     training = Training(settings, TaskLearner(settings, (1, 4, 4), 2, torch.device("cpu")), print)
     drawn = []
 

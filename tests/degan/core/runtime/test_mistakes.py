@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-import config
+import degan.settings
 from degan import assemble, user_code
 from degan.algorithms import OnGraph
 from degan.core.job.rehearse import rehearse
@@ -31,9 +31,9 @@ def run(tmp_path):
 
     def prepared(text: str) -> int:
         (tmp_path / "my.py").write_text(HEAD + text)
-        (tmp_path / "experiment.yaml").write_text(config.dump(experiment(peers=2)))
-        settings = config.load(tmp_path, ["mode.name=mine"], code=str(tmp_path / "my.py"))
-        (tmp_path / "experiment.yaml").write_text(config.dump(settings))
+        (tmp_path / "experiment.yaml").write_text(degan.settings.dump(experiment(peers=2)))
+        settings = degan.settings.load(tmp_path, ["mode.name=mine"], code=str(tmp_path / "my.py"))
+        (tmp_path / "experiment.yaml").write_text(degan.settings.dump(settings))
         return prepare(["--config", str(tmp_path / "experiment.yaml"), "--code", str(tmp_path / "my.py")])
 
     yield prepared

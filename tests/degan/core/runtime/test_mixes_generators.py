@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-import config
+import degan.settings
 from degan.algorithms import OnEnd
 from degan.errors import UsageError
 from degan.library.mixture import Mixture
@@ -25,7 +25,7 @@ class Plain(Mixture):
 
 def settings_of(algorithm, **blocks):
     own = algorithms.class_settings(algorithm)
-    return config.build(
+    return degan.settings.build(
         {"name": "mix", "peers": 2, "data": {"name": "mnist"}, "mode": {"name": next(iter(own))}} | blocks, own=own
     )
 

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-import config
+import degan.settings
 from degan.assemble_outgoing import message_kinds, outgoing_of
 from degan.core.job.process.origin import ProcessContext
 from degan.core.job.process.signals import Signals, ThreadSignals
@@ -114,7 +114,7 @@ def test_sites_with_other_ranges_are_refused_without_learning_them(tmp_path, red
 
 
 def test_with_noise_nothing_depends_on_an_inferred_range():
-    settings = config.build(plain(NOISY))
+    settings = degan.settings.build(plain(NOISY))
     one, other, standard = (
         outgoing_fields.redact_metadata(settings, {"data (range of integers)": f"{found} (declare data.window)"})
         for found in ("-7 to 900", "-7 to 901", "0 to 4095")
@@ -125,7 +125,7 @@ def test_with_noise_nothing_depends_on_an_inferred_range():
 
 def gate_of(**more):
     wire = Wire()
-    return open_gate(wire, config.changed(config.build(plain({"name": "federated"})), **more)), wire.got
+    return open_gate(wire, degan.settings.changed(degan.settings.build(plain({"name": "federated"})), **more)), wire.got
 
 
 @pytest.mark.parametrize(
@@ -202,13 +202,13 @@ def test_every_field_of_the_structs_that_leave_is_listed():
     ],
 )
 def test_class_counts_leave_only_where_they_are_read(mode, is_sent):
-    assert outgoing_of(config.build(plain(mode))).sends("histogram") == is_sent
+    assert outgoing_of(degan.settings.build(plain(mode))).sends("histogram") == is_sent
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shares", [True, False])
 def test_the_bundle_of_a_mixture_has_at_most_the_number_of_samples(tmp_path, shares):
-    settings = config.build(plain({"name": "mixture", "share_histograms": shares}, **GAN))
+    settings = degan.settings.build(plain({"name": "mixture", "share_histograms": shares}, **GAN))
     modes = live(settings, tmp_path)
     theirs = modes[0].bundles._read(1)
     assert theirs.counts == (len(modes[1].context.shard) if shares else 1, *[0] * 9)
@@ -221,8 +221,8 @@ def test_the_bundle_of_a_mixture_has_at_most_the_number_of_samples(tmp_path, sha
     ("hours", "words"), [(72, "on its own for 72 hours"), (3, "for 3 hours"), (0, "exits, but the r")]
 )
 def test_the_relay_keeps_a_generator_for_as_long_as_the_site_is_told(tmp_path, hours, words):
-    settings = config.build(plain({"name": "mixture"}, **GAN))
-    settings, hub = config.changed(settings, **STUDY, bus={"keep_result_h": hours}), still_hub()
+    settings = degan.settings.build(plain({"name": "mixture"}, **GAN))
+    settings, hub = degan.settings.changed(settings, **STUDY, bus={"keep_result_h": hours}), still_hub()
     live(settings, tmp_path, hub=hub)
     assert {seconds for (*_, board), seconds in hub.kept.items() if board == BOARD} == {3600 * hours}
     assert words in "\n".join(disclosure(outgoing_of(settings)))

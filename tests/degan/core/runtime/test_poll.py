@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-import config
+import degan.settings
 from degan.core.runtime.validation_board import ValidationBoard
 from degan.storage.runs.choice import BestRoundChoice, ValidationScore
 from peers.board import Wait
@@ -34,7 +34,7 @@ ABSENT = MembershipView((), (), False)
 def test_a_silent_peer_is_awaited_while_it_is_a_member(
     failing, outage_s, view_at, workers, waited_s, phase, monkeypatch
 ):
-    settings = config.load("smoke", ["peers=2", "bus.lease_s=10"])
+    settings = degan.settings.load("smoke", ["peers=2", "bus.lease_s=10"])
     hub = still_hub()
     own, theirs = hub.bus(0, (1,)), hub.bus(1, (0,))
     own.acquire_lease(Lease(0, "1", "host", 1, "", phase="training"), 10, bool)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan import assemble
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.context import Context
@@ -29,7 +29,7 @@ def settings_of(**privacy):
         "mode": {"name": "federated", "leaders": 2},
         "privacy": privacy,
     }
-    return config.build(values)
+    return degan.settings.build(values)
 
 
 def context_of(settings):

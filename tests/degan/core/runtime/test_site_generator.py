@@ -6,7 +6,7 @@ import torch
 from msgspec.structs import replace
 from PIL import Image
 
-import config
+import degan.settings
 from degan.assemble import build_setup
 from degan.core.runtime import site_generator
 from degan.core.runtime.final_exchange.bundle import workers_in
@@ -38,7 +38,7 @@ def experiment(root, mode="mixture", split="own", **more):
     values = {"name": "sites", "peers": 2, "device": "cpu", "data": data | {"split": {"kind": split}}}
     values |= {"model": {"name": "mlp", "latent": 4, "hidden": 8, "image_size": 16}, "conditional": True}
     values |= {"mode": {"name": mode} if isinstance(mode, str) else mode}
-    return config.build(values | {"run": {"steps": 2, "evaluate_every": 0, "snapshot_every": 0}} | more)
+    return degan.settings.build(values | {"run": {"steps": 2, "evaluate_every": 0, "snapshot_every": 0}} | more)
 
 
 def copy_from(pair, images):

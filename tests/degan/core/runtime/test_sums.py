@@ -6,7 +6,7 @@ import json
 import numpy as np
 import pytest
 
-import config
+import degan.settings
 from degan import assemble
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.context import Context
@@ -53,7 +53,7 @@ class Site:
 
     def __init__(self, hub, folder, worker, mode="partial_exchange", life="1", term=None, is_resumed=False, more=None):
         blocks = {"data": {"name": "own"}, "classifier": {"name": "task"}, "mode": {"name": mode}}
-        settings = config.build({"name": "sum", "peers": WORKERS, **blocks, **(more or {})})
+        settings = degan.settings.build({"name": "sum", "peers": WORKERS, **blocks, **(more or {})})
         self.peers, self.lines, self.is_leaving = tuple(PEERS[mode](worker)), [], False
         self.summed, self.bus = Term(TERMS[worker] if term is None else term), hub.bus(worker, self.peers, life)
         (home := folder / f"w{worker}").mkdir(exist_ok=True)
@@ -206,7 +206,7 @@ def test_a_term_that_is_not_finite_is_named(tmp_path):
 
 def test_a_site_is_told_of_the_sums_where_they_may_leave():
     def told(classifier, **more):
-        settings = config.build(
+        settings = degan.settings.build(
             {"name": "a", "peers": 2, "data": {"name": "digits"}, "classifier": {"name": classifier}} | more
         )
         return outgoing_of(settings).sends("sums") and "\n".join(disclosure(outgoing_of(settings)))

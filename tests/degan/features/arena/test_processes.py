@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch.utils import backend_registration
 
-from config import UsageError
 from degan import user_code
+from degan.errors import UsageError
 from degan.features.arena import contest, processes
 from degan.features.arena.command import main
 from degan.utils import forking

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from safetensors.torch import load_file
 
-import config
+import degan.settings
 from degan import user_code
 from degan.datasets import load
 from degan.features.arena import world
@@ -25,7 +25,7 @@ RING = {"graph": {"kind": "ring"}}
 
 
 def experiment(mode, networks=CLASSIFIER, workers=4, steps=6):
-    return config.build(
+    return degan.settings.build(
         {
             "name": "arena",
             "peers": workers,
@@ -114,13 +114,13 @@ class Offering(OnGraph):
 )
 def test_four_processes_over_redis_equal_their_simulation(tmp_path, name):
     file, code = tmp_path / "experiment.yaml", tmp_path / "mine.py"
-    file.write_text(config.dump(experiment({"name": "local"})))
+    file.write_text(degan.settings.dump(experiment({"name": "local"})))
     code.write_text(OWN)
     words = ["--code", str(code), "--set", f"mode.name={name}", "--out", str(tmp_path / "run")]
     assert launch(["local", str(file), *words]) == 0
     try:
         user_code.use(str(code))
-        assert_equal_bits(simulated(config.load(file, [f"mode.name={name}"], code=str(code))), tmp_path / "run")
+        assert_equal_bits(simulated(degan.settings.load(file, [f"mode.name={name}"], code=str(code))), tmp_path / "run")
     finally:
         user_code.give({})
 
@@ -183,7 +183,7 @@ MORTAL = [
 @pytest.mark.parametrize(("away", "left"), [(1.0, 5), at_release(0.2, 8)])
 def test_the_others_go_on_and_the_dead_return(mode, away, left):
     for seed in (1, 2):
-        settings = config.changed(experiment(mode, workers=8, steps=16), seed=seed)
+        settings = degan.settings.changed(experiment(mode, workers=8, steps=16), seed=seed)
         conditions = Conditions(Range(80, 100), Range(1, 100), Range(0, 200), deaths=0.4, away=away)
         played = simulated(settings, conditions)
         assert (played.moments()[-1].step, played.moments()[-1].workers) == (16, left)

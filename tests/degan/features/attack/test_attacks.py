@@ -9,7 +9,7 @@ import pytest
 import torch
 from safetensors.numpy import load_file, save_file
 
-from config import UsageError
+from degan.errors import UsageError
 from degan.features.attack import copying, module_of
 from degan.features.attack.evidence import MAX_MEMBERS, Evidence, fit_scores
 from degan.features.attack.linkability import ranks_of

@@ -10,7 +10,7 @@ import sys
 import pytest
 from safetensors.numpy import load_file, save_file
 
-import config
+import degan.settings
 from degan.features.attack import KINDS, default_kinds, module_of
 from degan.features.attack import command as attack
 from degan.storage.runs.findings import FILE, AttackFinding, read_findings, write_findings
@@ -46,7 +46,7 @@ def refused(outcome: tuple[int, str, str]) -> str:
 
 def change(run, *overrides: str) -> None:
     """Change settings of a run."""
-    (run / "experiment.yaml").write_text(config.dump(config.load(run / "experiment.yaml", overrides)))
+    (run / "experiment.yaml").write_text(degan.settings.dump(degan.settings.load(run / "experiment.yaml", overrides)))
 
 
 # --- results ----------------------------------------------------------------------------------------

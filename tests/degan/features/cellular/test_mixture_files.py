@@ -5,16 +5,16 @@ from __future__ import annotations
 import pytest
 import torch
 
-import config
-from config import UsageError
+import degan.settings
 from degan import models
+from degan.errors import UsageError
 from degan.features.cellular.mixture_files import BEST, Mixture, MixtureMember, best_cell, write, write_best
 from tests.support.cells import experiment
 
 
 @pytest.fixture
 def run(tmp_path):
-    (tmp_path / "experiment.yaml").write_text(config.dump(experiment(4)))
+    (tmp_path / "experiment.yaml").write_text(degan.settings.dump(experiment(4)))
     return tmp_path
 
 

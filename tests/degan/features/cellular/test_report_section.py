@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-import config
+import degan.settings
 from degan.reports.pages.run_page import render_sections
 from degan.storage.runs.folder import read_run
 from launch.status import table
@@ -25,7 +25,7 @@ def noted(worker: int, step: int) -> dict:
 @pytest.fixture
 def run(tmp_path):
     words = [f"peers={CELLS}", "mode={name: cellular}"]
-    (tmp_path / "experiment.yaml").write_text(config.dump(config.load("smoke", words)))
+    (tmp_path / "experiment.yaml").write_text(degan.settings.dump(degan.settings.load("smoke", words)))
     for worker in range(CELLS):
         write_lines(tmp_path / f"w{worker}" / "stats.jsonl", [noted(worker, step) for step in STEPS])
     return tmp_path

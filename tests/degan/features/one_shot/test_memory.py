@@ -11,14 +11,14 @@ PROGRAM = """
 import json, os, sys
 from pathlib import Path
 import torch
-import config
+import degan.settings
 from degan.features.one_shot.pool import ImagePool
 from degan.features.one_shot.student import Student
 from degan.features.one_shot.teachers import TeacherEnsemble
 
 BATCHES, SIZE, SHAPE = 650, 256, (3, 32, 32)
 folder = Path(sys.argv[1])
-settings = config.build({
+settings = degan.settings.build({
     "name": "memory", "peers": 1, "data": {"name": "cifar10"},
     "classifier": {"name": "resnet", "depth": 8, "width": 8, "norm": "batch", "image_size": 32},
     "mode": {"name": "one_shot", "student": {"epoch_steps": 40, "batch": SIZE}},

@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 import torch
 
-import config
-from config import UsageError
+import degan.settings
 from degan.core.runtime.final_exchange.bundle import FOLDER, Bundle
+from degan.errors import UsageError
 from degan.features.one_shot.makers import GanSampler, ImageNormalisation, Inverter
 from degan.features.one_shot.pool import ImagePool
 from degan.features.one_shot.student import Student
@@ -185,9 +185,9 @@ def test_a_student_on_its_own_begins_with_the_same_pictures(world, tmp_path):
 @pytest.mark.slow
 def test_a_student_of_another_network_is_refused(world, tmp_path):
     world.stages(tmp_path).run()
-    other = config.build(
+    other = degan.settings.build(
         {
-            **config.parse(config.dump(world.settings)),
+            **degan.settings.parse(degan.settings.dump(world.settings)),
             "classifier": {"name": "resnet", "depth": 8, "width": 16, "norm": "batch", "image_size": 8},
         }
     )

@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image, PngImagePlugin
 
-import config
+import degan.settings
 from degan.data.shard import Shard
 from degan.datasets import dataset
 from degan.features.privacy.gaussian import mu_of
@@ -45,7 +45,7 @@ def site_of(root, home=None, epsilon=3, budget=None, is_invited=False, worker=0,
     data = {"name": "folder", "root": str(root), "classes": ["a", "b"], "channels": 1, "split": {"kind": "own"}} | data
     privacy = {"epsilon": epsilon, "budget": budget, "tick_s": 0}
     blocks = {"data": data, "classifier": {"name": "private"}, "privacy": privacy}
-    settings = config.build({"name": "e", "peers": 2, **blocks, **({"security": STUDY} if is_invited else {})})
+    settings = degan.settings.build({"name": "e", "peers": 2, **blocks, **({"security": STUDY} if is_invited else {})})
     data_set = dataset(settings.data)
     source = data_set.read("train").resized(8)
     shard = Shard(source, np.arange(len(source)), 0, worker, 1)

@@ -11,7 +11,7 @@ from typing import get_args, get_type_hints
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan.assemble import program_of
 from degan.features.privacy.gaussian import delta_of, epsilon_of
 from degan.features.privacy.gossip import start
@@ -33,7 +33,7 @@ def experiment(noise=GAUSSIAN, workers=6, steps=9, **more) -> Experiment:
     mode = {"name": "gossip", "graph": {"kind": "ring"}, "noise": noise} | more.pop("mode", {})
     given = {"classifier": {"name": "mlp"}} if "model" not in more else {}
     whole = {"name": "noisy", "peers": workers, "data": {"name": "digits"}, "mode": mode, "run": {"steps": steps}}
-    return config.build(whole | given | more)
+    return degan.settings.build(whole | given | more)
 
 
 # --- figures ------------------------------------------------------------------------------------------
@@ -120,7 +120,7 @@ def test_every_network_with_running_statistics_is_named(block, network, tmp_path
 
 
 def test_local_tensors_carry_a_sample_into_later_steps():
-    with pytest.raises(config.UsageError, match="keep_local"):
+    with pytest.raises(degan.settings.UsageError, match="keep_local"):
         account(experiment(optimiser={"algorithm": "sgd"}, keep_local=["classifier.head"]), every=3)
 
 
@@ -155,7 +155,7 @@ def test_zip_on_a_graph_that_changes_has_no_bound():
 def test_a_run_without_noise_logs_nothing():
     lines = []
     assert start.log_guarantee(experiment({"kind": "none"}), lines.append) is None
-    assert start.log_guarantee(config.load("smoke"), lines.append) is None
+    assert start.log_guarantee(degan.settings.load("smoke"), lines.append) is None
     assert lines == []
 
 
@@ -175,7 +175,7 @@ def test_a_start_waits_for_the_guarantee_and_not_for_the_pairs(monkeypatch):
 
 def test_a_dry_run_logs_the_account(tmp_path, capsys):
     file = tmp_path / "noisy.yaml"
-    file.write_text(config.dump(experiment()))
+    file.write_text(degan.settings.dump(experiment()))
     assert worker(["3", "--config", str(file), "--dry-run", "--out", str(tmp_path / "run")]) == 0
     assert line(account(experiment())) in capsys.readouterr().err
     assert not (tmp_path / "run").exists()

@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-import config
+from degan import settings as degan_settings
 from degan.__main__ import main as degan
 from degan.features.privacy.command import main
 from tests.degan.features.privacy.test_accounting import experiment
@@ -16,7 +16,7 @@ from tests.degan.features.privacy.test_accounting import experiment
 @pytest.fixture
 def file(tmp_path):
     path = tmp_path / "noisy.yaml"
-    path.write_text(config.dump(experiment()))
+    path.write_text(degan_settings.dump(experiment()))
     return path
 
 
@@ -62,7 +62,7 @@ def test_the_account_of_a_run_is_kept_for_its_report(file, tmp_path, capsys):
 @pytest.mark.slow
 @pytest.mark.parametrize("words", [["--every", "3"], ["--delta", "1e-3"], ["--set", "run.steps=20"]])
 def test_a_question_leaves_the_record_of_the_run(tmp_path, words, capsys):
-    (tmp_path / "experiment.yaml").write_text(config.dump(experiment(optimiser={"algorithm": "sgd"})))
+    (tmp_path / "experiment.yaml").write_text(degan_settings.dump(experiment(optimiser={"algorithm": "sgd"})))
     assert main([str(tmp_path)]) == 0
     record = (tmp_path / "privacy.json").read_text()
     assert main([str(tmp_path), *words]) == 0
@@ -109,8 +109,8 @@ def test_another_algorithm_is_rehearsed_and_its_run_knows_the_result(file, tmp_p
     assert "--every: Twice" in capsys.readouterr().err
     run = tmp_path / "run"
     run.mkdir()
-    settings = config.load(file, ["mode.name=twice"], code=str(tmp_path / "my.py"))
-    (run / "experiment.yaml").write_text(config.dump(settings))
+    settings = degan_settings.load(file, ["mode.name=twice"], code=str(tmp_path / "my.py"))
+    (run / "experiment.yaml").write_text(degan_settings.dump(settings))
     assert main([str(run), *words[:2], "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
     assert (found["exchanges"], found["vectors"]) == (2, 2)

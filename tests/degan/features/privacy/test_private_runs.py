@@ -14,8 +14,8 @@ import safetensors.torch
 import torch
 import yaml
 
-import config
 import degan
+import degan.settings
 from degan.assemble_outgoing import outgoing_of
 from degan.cli import export, generate, record
 from degan.core.runtime import connect
@@ -114,11 +114,11 @@ def experiment(roots=("a", "b"), network=CLASSIFIER, **privacy):
 )
 def test_what_cannot_be_accounted_for_is_refused_by_name(change, named):
     with pytest.raises(SettingsError, match=named):
-        config.build(experiment() | change)
+        degan.settings.build(experiment() | change)
 
 
 def test_a_site_is_told_the_few_kinds_that_leave_and_keeps_its_own_budget():
-    settings = config.build(experiment(budget=8))
+    settings = degan.settings.build(experiment(budget=8))
     assert for_sites(settings).privacy.budget is None
     assert not describe_unnoised(settings)
     assert {kind.names[0] for kind in outgoing_of(settings).kinds} == {
@@ -135,7 +135,7 @@ def test_a_site_is_told_the_few_kinds_that_leave_and_keeps_its_own_budget():
 def test_no_patient_moves_another_one_between_training_and_test(tmp_path):
     paths, trained = [f"{'dark' if number % 2 else 'light'}/{number}.png" for number in range(40)], []
     for count in range(20, 41, 4):
-        settings = config.build(experiment([make(tmp_path / str(count), *paths[:count])])).at_site(0)
+        settings = degan.settings.build(experiment([make(tmp_path / str(count), *paths[:count])])).at_site(0)
         trained.append({one.file.path for one in dataset(settings.data).read("train").records})
     assert all(len(before - after) == 0 for before, after in zip(trained, trained[1:], strict=False))
     assert trained[-1] & set(paths[:20]) == trained[0] and 30 < len(trained[-1]) < 40

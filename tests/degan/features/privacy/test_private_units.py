@@ -5,8 +5,8 @@ import json
 import numpy as np
 import pytest
 
-import config
 import degan
+import degan.settings
 from degan.assemble_outgoing import outgoing_of
 from degan.cli import export, generate, record
 from degan.datasets import dataset
@@ -65,7 +65,7 @@ def experiment(*roots, name="cells"):
     ],
 )
 def test_the_organiser_states_the_units_that_the_sites_report(tmp_path, reported, unit):
-    settings = config.build(experiment("a", "b"))
+    settings = degan.settings.build(experiment("a", "b"))
     marks = [provenance.of(settings, worker, unit=one) for worker, one in enumerate(reported)]
     sites.write(tmp_path, Study([SiteRecord(n, str(n), "finished", 5, None, one) for n, one in enumerate(marks)]))
     units = run_units.read(tmp_path, settings)
@@ -109,16 +109,18 @@ def test_a_run_resumes_after_everything_is_renamed(tmp_path, ledger, monkeypatch
     with monkeypatch.context() as patch, pytest.raises(degan.RunError, match="power"):
         patch.setattr(PrivateSite, "release", failing)
         degan.train(experiment(root), out=tmp_path / "run", processes=False)
-    tested = {one.file.path for one in dataset(config.build(experiment(root)).at_site(0).data).read("test").records}
+    tested = {
+        one.file.path for one in dataset(degan.settings.build(experiment(root)).at_site(0).data).read("test").records
+    }
 
     for path in list(root.rglob("*.png")):
         path.rename(path.with_name(f"scan-{path.name}"))
     root, run = root.rename(tmp_path / "moved"), (tmp_path / "run").rename(tmp_path / "kept")
     settings = experiment(root, name="renamed")
-    check_same_settings(config.build(experiment(root)), config.build(settings), run)
+    check_same_settings(degan.settings.build(experiment(root)), degan.settings.build(settings), run)
     degan.train(settings, out=run, processes=False, resume=True)
 
-    now = dataset(config.build(settings).of_run(run).at_site(0).data).read("test").records
+    now = dataset(degan.settings.build(settings).of_run(run).at_site(0).data).read("test").records
     assert {one.file.path.replace("scan-", "") for one in now} == tested != set()
     spent = sum(json.loads(path.read_text())["0"] for path in ledger.glob("*.json"))
     assert spent == pytest.approx(mu_of(3, 1e-5) ** 2) and "lacks" not in (run / "w0/log.txt").read_text()

@@ -9,7 +9,7 @@ import re
 import numpy as np
 import pytest
 
-import config
+import degan.settings
 from degan.cli import report
 from degan.features.privacy.gossip.accountant import account
 from tests.degan.features.privacy.test_accounting import GAUSSIAN, experiment
@@ -25,7 +25,7 @@ def page_of(folder) -> tuple[str, str]:
 
 def make_run(folder, settings, record=None):
     (folder / "w0").mkdir(parents=True)
-    (folder / "experiment.yaml").write_text(config.dump(settings))
+    (folder / "experiment.yaml").write_text(degan.settings.dump(settings))
     found = account(settings, coalition=2).as_record() if record is None else record
     (folder / "privacy.json").write_text(found if isinstance(found, str) else json.dumps(found))
     return folder

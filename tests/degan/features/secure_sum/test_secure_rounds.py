@@ -8,8 +8,8 @@ import msgspec
 import numpy as np
 import pytest
 
-import config
 import degan
+import degan.settings
 from degan.algorithms import OnRounds
 from degan.assemble_outgoing import outgoing_of
 from degan.cli import record, report
@@ -133,7 +133,7 @@ def test_the_record_has_what_the_site_was_told_and_the_batches_are_secret(tmp_pa
     lines = [line for path in tmp_path.glob("a/w*/sent.jsonl") for line in read_lines(path)]
     kinds = {line["kind"] for line in lines}
     assert kinds >= {"masked", "seed", "card"} and not kinds & {"result", "losses", "metrics", "histogram"}
-    assert {f"  - {line['what']}" for line in lines} <= set(disclosure(outgoing_of(config.build(values))))
+    assert {f"  - {line['what']}" for line in lines} <= set(disclosure(outgoing_of(degan.settings.build(values))))
 
     assert record.main([str(tmp_path / "a")]) == report.main([str(tmp_path / "a")]) == 0
     for text in (capsys.readouterr().out, (tmp_path / "a/report.html").read_text(encoding="utf-8")):

@@ -10,7 +10,7 @@ import msgspec
 import numpy as np
 import pytest
 
-import config
+import degan.settings
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.gate import UnlistedMessageError
 from degan.core.runtime.rehearsal import Rehearsal
@@ -37,7 +37,7 @@ ASKED = {"model": np.random.default_rng(0).normal(size=SIZE).astype(np.float32)}
 
 def settings_of(mode=(), privacy=(), **more):
     data = {"name": "sum", "peers": 4, "data": {"name": "digits"}, "classifier": {"name": "logistic"}} | more
-    return config.build(
+    return degan.settings.build(
         data | {"mode": {"name": "federated", **dict(mode)}, "privacy": {"secure_sum": 3, **dict(privacy)}}
     )
 

@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 from PIL import Image
 
-import config
+import degan.settings
 from degan import user_code
 from degan.assemble import build_setup
 from degan.errors import UsageError
@@ -45,7 +45,7 @@ def settings_of(root, seats="abc", study="1", data=(), **blocks):
         "privacy": {"secure_sum": "all"},
         "security": {"study": study * 16},
     }
-    return config.build(values | blocks)
+    return degan.settings.build(values | blocks)
 
 
 class Site:

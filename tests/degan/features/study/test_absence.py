@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-import config
+import degan.settings
 from degan.features.study.status.stop_message import stop_message
 from degan.storage.runs import absence
 from degan.storage.runs.folder import SETTINGS
@@ -38,16 +38,16 @@ PRIVATE = {"privacy": {"epsilon": 4}, "classifier": {"name": "private"}}
     ],
 )
 def test_a_site_that_stops_is_told_whether_the_others_wait(tmp_path, blocks, least, verb):
-    settings = config.build(PLAIN | blocks)
+    settings = degan.settings.build(PLAIN | blocks)
     (tmp_path / "w1").mkdir()
-    (tmp_path / SETTINGS).write_text(config.dump(settings))
+    (tmp_path / SETTINGS).write_text(degan.settings.dump(settings))
     message = stop_message(tmp_path)
     assert absence.sites_in_a_round(settings) == least
     assert f"the others {verb}" in message and f"{least} sites" in message
 
 
 def test_nobody_waits_for_a_site_that_only_tests():
-    settings = config.build(PLAIN | {"run": {"test_sites": ["d"]}, "bus": {"min_peers": 2}})
+    settings = degan.settings.build(PLAIN | {"run": {"test_sites": ["d"]}, "bus": {"min_peers": 2}})
     assert ["wait" in absence.others_without(settings, worker) for worker in (2, 3)] == [True, False]
 
 

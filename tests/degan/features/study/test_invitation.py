@@ -7,8 +7,8 @@ import time
 
 import pytest
 
-from config import UsageError
 from degan.assemble_outgoing import outgoing_of
+from degan.errors import UsageError
 from degan.features.study.invitation import BEGIN, Invitation, read
 from degan.features.study.site.join import _run_worker
 from launch.__main__ import main
@@ -107,9 +107,9 @@ def test_a_wrong_word_is_one_line(tmp_path, monkeypatch, capsys, words, said):
     ],
 )
 def test_a_site_hears_what_will_leave_it(mode, words):
-    import config
+    import degan.settings
 
-    first, *rest = outgoing_of(config.build(plain("seed", mode=mode))).describe()
+    first, *rest = outgoing_of(degan.settings.build(plain("seed", mode=mode))).describe()
     assert words.lower() in first.lower()
     assert any("how many samples" in line for line in rest)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-import config
+import degan.settings
 from degan.features.study import invitation
 from degan.features.study.organiser import study_folder
 from degan.features.study.site import join
@@ -27,7 +27,7 @@ CODE = "import helper\nopen('has-run', 'w')  # \x1b[2K\ndef at_sync(point): pass
 def study(make):  # noqa: F811
     """A study whose relay is not running."""
     made = make()
-    study_folder.create_folder(config.load(made.file), made.folder / "study.study", NOW)
+    study_folder.create_folder(degan.settings.load(made.file), made.folder / "study.study", NOW)
     Path("leader").mkdir()
     Path("leader/train.py").write_text(CODE)
     Path("leader/helper.py").write_text("SIZE = 1\n")
@@ -90,7 +90,7 @@ def test_a_site_needs_the_initial_weights_of_the_invitation(study, started):
         assert main(["join", *words]) == 2
     assert main(["join", "berlin", "--init-from", "same"]) == 2 and not started
     assert main(["join", "hamburg", "--init-from", "same"]) == 0
-    assert config.load("smoke", settings_of(started[0])[-1:]).init_from == str(Path("same").absolute())
+    assert degan.settings.load("smoke", settings_of(started[0])[-1:]).init_from == str(Path("same").absolute())
 
 
 def test_the_leader_is_told_of_initial_weights_that_have_changed_or_are_incomplete(study, capsys):
@@ -126,7 +126,7 @@ def test_the_flags_of_a_site_stay_texts(study, started):
     edit(study, "name: digits", "name: folder, classes: [ill, 'no'], split: {kind: own}")
     flags = ["--label", "1=ill", "--label", "a=b, c = no", "--label-column", "null", "--batch-size", "4"]
     assert main(["join", str(study.invite("hamburg")), "--root", "x: #1", *flags]) == 0
-    data = config.load(study.file, settings_of(started[0])).data
+    data = degan.settings.load(study.file, settings_of(started[0])).data
     assert (dict(data.label_map), data.label_column, data.batch_size) == ({"1": "ill", "a=b, c": "no"}, "null", 4)
     assert data.root == str(Path("x: #1").absolute())
     assert main(["join", "hamburg", "--label", "ill"]) == 2
@@ -135,7 +135,7 @@ def test_the_flags_of_a_site_stay_texts(study, started):
 def test_a_root_may_begin_with_a_tilde(study, started):
     edit(study, "name: digits", "name: folder, split: {kind: own}")
     assert main(["join", str(study.invite("hamburg")), "--root=~/images"]) == 0
-    assert config.load(study.file, settings_of(started[0])).data.root == str(Path.home() / "images")
+    assert degan.settings.load(study.file, settings_of(started[0])).data.root == str(Path.home() / "images")
 
 
 def test_only_the_studys_file_turns_the_sharing_of_verdicts_on(study, started, capsys):
@@ -172,7 +172,7 @@ def test_a_check_names_all_that_is_wrong(study, started, capsys):
 def test_a_site_trains_alone_no_longer_than_the_study_allows(study, started, capsys, of_study, own, used):
     edit(study, "on_isolation: wait", f"on_isolation: {of_study}")
     assert main(["join", str(study.invite("hamburg")), "--set", own]) == 0
-    assert config.load(study.file, settings_of(started[0])).bus.on_isolation == used
+    assert degan.settings.load(study.file, settings_of(started[0])).bus.on_isolation == used
     assert ("bus.on_isolation" in capsys.readouterr().err) == (used == of_study)
 
 
@@ -194,7 +194,7 @@ def test_an_epsilon_that_may_omit_sites_needs_a_service(study, started, capsys):
 def test_where_the_study_lets_a_site_train_alone_the_site_decides_how(study, started):
     edit(study, "begin_with: 2", "begin_with: 1")
     assert main(["join", str(study.invite("hamburg")), "--set", "bus.on_isolation=go_on"]) == 0
-    assert config.load(study.file, settings_of(started[0])).bus.on_isolation == "go_on"
+    assert degan.settings.load(study.file, settings_of(started[0])).bus.on_isolation == "go_on"
 
 
 @pytest.mark.parametrize(("step", "code"), [(100, 2), (20, 0)])
@@ -204,7 +204,7 @@ def test_a_result_of_other_code_is_not_offered_as_that_of_the_new_code(study, st
     assert first.inputs == study_folder.organiser_settings("study.yaml").security.inputs
     Path(f"run/w0/checkpoints/{step:06d}").mkdir(parents=True)
     stored = [f"security.study={first.identity}", f"security.inputs='{first.inputs}'"]
-    Path("run/experiment.yaml").write_text(config.dump(config.load(study.file, stored)))
+    Path("run/experiment.yaml").write_text(degan.settings.dump(degan.settings.load(study.file, stored)))
 
     Path("leader/helper.py").write_text("SIZE = 2\n")
     second = invitation.read(study.invite("hamburg", "--code", "leader/train.py"))
@@ -233,7 +233,9 @@ def test_a_held_sum_leaves_only_with_the_approval_that_its_refusal_names(study, 
         with monkeypatch.context() as patch:
             for name, value in variables.items():
                 patch.setenv(name, value)
-            test_sum_guard.run(config.load(command[command.index("--config") + 1], settings_of(command)).at_site(0))
+            test_sum_guard.run(
+                degan.settings.load(command[command.index("--config") + 1], settings_of(command)).at_site(0)
+            )
         return 0
 
     def asked(*approvals):

@@ -15,8 +15,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-import config
 import degan
+import degan.settings
 from degan import user_code
 from degan.cli import export
 from degan.features.study.organiser import study_folder
@@ -182,8 +182,8 @@ def test_a_cellular_study_gives_its_leader_a_mixture_of_the_cells_generators(mak
 def test_a_one_shot_study_from_initial_weights_gives_its_leader_the_student(make):  # noqa: F811
     study = make(steps=2)
     edit(study, "model: {name: mlp, latent: 4, hidden: 8, image_size: 16}", "classifier: {name: mlp, image_size: 8}")
-    first = config.load(study.file, ["peers=1", "mode={name: local}", "bus={}", "seed=5"])
-    degan.train(config.parse(config.dump(first)), out="first", processes=False)
+    first = degan.settings.load(study.file, ["peers=1", "mode={name: local}", "bus={}", "seed=5"])
+    degan.train(degan.settings.parse(degan.settings.dump(first)), out="first", processes=False)
     edit(study, "{name: federated, local_steps: 2, fraction: 1}", f"{json.dumps(ONE_SHOT)}\ninit_from: first")
     edit(study, ", paris", "")
     study.relay()
@@ -279,7 +279,7 @@ def test_the_table_has_a_custom_metric_with_its_direction():
     lower = Verdict(step=100, overall=Comparison(9, 12.5, 8.25, -6.0, -2.0, "hd95", "lower"), batches=5)
     report = SiteReport(step=100, took_part=100, verdict=lower)
     table = study_table.build_table(
-        sites.Study([SiteRecord(0, "a", "finished", 100, report)]), Records(), config.load("smoke")
+        sites.Study([SiteRecord(0, "a", "finished", 100, report)]), Records(), degan.settings.load("smoke")
     )
     row = dict(zip(table.head, table.texts()[0], strict=True))
     assert (row["hd95 alone"], row["together"], row["difference"], row["verdict"]) == ("12.5", "8.25", "-4.25", "gain")
@@ -293,7 +293,7 @@ def test_a_finished_site_shows_only_metrics_of_the_final_model():
     study = sites.Study(
         [SiteRecord(0, "a", "finished", 100), SiteRecord(1, "b", "finished", 100), SiteRecord(2, "c", "training", 60)]
     )
-    assert [row[-1] for row in study_table.build_table(study, records, config.load("smoke")).texts()] == [
+    assert [row[-1] for row in study_table.build_table(study, records, degan.settings.load("smoke")).texts()] == [
         "50.0%",
         "-",
         "50.0%",
@@ -308,7 +308,7 @@ def test_the_table_keeps_foreign_text_as_text(tmp_path):
             SiteRecord(1, "=1+1|<b>", "finished", 100, SiteReport(step=100, took_part=3, verdict=other)),
         ]
     )
-    table = study_table.build_table(study, Records(), config.load("smoke"))
+    table = study_table.build_table(study, Records(), degan.settings.load("smoke"))
     table.write(tmp_path)
     rows = rows_of(tmp_path)
     assert list(rows) == ["st_mary", "'=1+1|<b>", "mean of 2 sites"]

@@ -18,10 +18,10 @@ import redis
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-import config
-from config import UsageError
+import degan.settings
 from degan.core.runtime.connect import node_requirements
 from degan.core.runtime.requirements import Requirements
+from degan.errors import UsageError
 from degan.features.study import invitation
 from degan.features.study.organiser import study_folder as studies
 from degan.features.study.relay import finish_marks
@@ -76,7 +76,9 @@ def access_of(invited):
 
 
 def connected(stack, invited):
-    client = make_client(config.build(config.parse(invited.settings)).peers[0].partition("#")[0], access_of(invited))
+    client = make_client(
+        degan.settings.build(degan.settings.parse(invited.settings)).peers[0].partition("#")[0], access_of(invited)
+    )
     stack.callback(disconnect, client)
     assert client.ping()
     return client
@@ -89,7 +91,10 @@ def is_in(client):
 
 
 def bus_of(stack, invited):
-    urls, key = config.build(config.parse(invited.settings)).peers, bytes.fromhex(invited.files["run.key"])
+    urls, key = (
+        degan.settings.build(degan.settings.parse(invited.settings)).peers,
+        bytes.fromhex(invited.files["run.key"]),
+    )
     bus = RedisBus(invited.study, invited.worker, urls, "life", [], access=access_of(invited), run_key=key)
     stack.callback(bus.close)
     return bus
@@ -129,20 +134,22 @@ def test_a_new_key_voids_all_invitations_and_keeps_the_identity(study, stack):
 
 def test_the_relay_follows_a_new_host_and_port(make, stack):  # noqa: F811
     study = make(host="relay.invalid")
-    studies.create_folder(config.load(study.file), study.folder / "study.study", NOW)
-    edit(study, config.load(study.file).peers[0].partition("#")[0], f"rediss://localhost:{free_port()}")
+    studies.create_folder(degan.settings.load(study.file), study.folder / "study.study", NOW)
+    edit(study, degan.settings.load(study.file).peers[0].partition("#")[0], f"rediss://localhost:{free_port()}")
     study.relay()
     connected(stack, invite(study, "hamburg"))
 
     edit(study, "localhost", "other.invalid")
-    studies._update_address(nodes.nodes_of(config.load(study.file))[0], study.folder / "study.study", studies.Log())
+    studies._update_address(
+        nodes.nodes_of(degan.settings.load(study.file))[0], study.folder / "study.study", studies.Log()
+    )
     home = study.folder / "study.study/relay"
     assert studies.matches_host((home / "worker.crt").read_bytes(), "other.invalid")
     assert "\nbind * " in (home / "redis.conf").read_text()
 
 
 def test_invite_trusts_no_authority_of_the_system(study, monkeypatch):
-    studies.create_folder(config.load(study.file), study.folder / "study.study", NOW)
+    studies.create_folder(degan.settings.load(study.file), study.folder / "study.study", NOW)
     other = Authority("of the system", 2, NOW)
     Path("system.pem").write_bytes(other.certificate)
     Path("server.pem").write_bytes(b"".join(other.issue("firewall", ["localhost"])))
@@ -158,7 +165,7 @@ def test_invite_trusts_no_authority_of_the_system(study, monkeypatch):
             except OSError:
                 heard.append(b"")
 
-    with socket.create_server(("127.0.0.1", nodes.nodes_of(config.load(study.file))[0].port)) as listener:
+    with socket.create_server(("127.0.0.1", nodes.nodes_of(degan.settings.load(study.file))[0].port)) as listener:
         thread = threading.Thread(target=listen, daemon=True)
         thread.start()
         invited = invite(study, "hamburg")
@@ -215,7 +222,7 @@ def test_a_redis_without_tls_that_comes_first_on_the_path_is_passed_over(tmp_pat
 def test_each_study_has_its_own_identity_and_so_has_a_stored_one(study, capsys):
     found = []
     for name, is_stored in (("a", False), ("b", False), ("c", True), ("d", True)):
-        studies.create_folder(config.load(study.file), study.folder / name, NOW)
+        studies.create_folder(degan.settings.load(study.file), study.folder / name, NOW)
         if is_stored:
             (study.folder / name / studies.IDENTITY).unlink()
         (identity,) = {invite(study, site, "--study", name).identity for site in ("hamburg", "berlin")}
@@ -224,7 +231,9 @@ def test_each_study_has_its_own_identity_and_so_has_a_stored_one(study, capsys):
 
     run = study.folder / "run"
     run.mkdir()
-    (run / "experiment.yaml").write_text(config.dump(config.load(study.file, [f"security.study={found[0]}"])))
+    (run / "experiment.yaml").write_text(
+        degan.settings.dump(degan.settings.load(study.file, [f"security.study={found[0]}"]))
+    )
     assert main(["join", "berlin", "--out", str(run)]) == 2 and "--out" in capsys.readouterr().err
 
 
@@ -273,7 +282,7 @@ def test_a_site_is_told_whom_to_ask_for_a_larger_relay(study):
     study.relay("--memory", "3mb")
     invited = invite(study, "hamburg")
     access = access_of(invited)
-    settings = config.build(config.parse(invited.settings))
+    settings = degan.settings.build(degan.settings.parse(invited.settings))
     visit = node_requirements(
         settings, settings.peers[0], Requirements(outbox_bytes=2**23), True, access, None, worker=0
     )
@@ -296,13 +305,13 @@ def test_invite_waits_for_a_relay_that_is_starting(study, stack, capsys, monkeyp
     connected(stack, invited)
     relay.send_signal(signal.SIGINT)
     assert relay.wait() == 0
-    shown, port = read_text(relay.log), nodes.nodes_of(config.load(study.file))[0].port
+    shown, port = read_text(relay.log), nodes.nodes_of(degan.settings.load(study.file))[0].port
     assert f"port {port}" in shown and "only this machine" in shown and "key is on this machine" in shown
     assert "Redis" not in shown and len(shown.splitlines()) <= 8
 
 
 def test_a_relay_whose_redis_does_not_start_names_the_cause(study, capsys):
-    studies.create_folder(config.load(study.file), study.folder / "study.study", NOW)
+    studies.create_folder(degan.settings.load(study.file), study.folder / "study.study", NOW)
     with open("study.study/relay/redis.conf", "a") as conf:
         conf.write("no-such-directive 1\n")
     assert main(["relay", str(study.file)]) == 2

@@ -8,7 +8,7 @@ import json
 import msgspec
 import pytest
 
-import config
+import degan.settings
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.gate import UnlistedMessageError
 from degan.errors import UsageError
@@ -105,9 +105,9 @@ def test_an_epsilon_and_a_secure_sum_refuse_the_settings(setting, privacy):
         "bus": {"on_isolation": "wait"},
         "privacy": privacy,
     }
-    config.build(plain)
+    degan.settings.build(plain)
     with pytest.raises(UsageError, match=f"run.{setting}"):
-        config.build(plain | {"run": {setting: True}})
+        degan.settings.build(plain | {"run": {setting: True}})
 
 
 def test_nothing_leaves_by_default_with_noise_or_outside_a_study(tmp_path):

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 from safetensors.numpy import load_file
 
-import config
 import degan
+import degan.settings
 from benchmarks.support.namespaces import namespaces
 from degan.cli.record import main as record
 from degan.features.study.organiser import study_folder as studies
@@ -233,7 +233,7 @@ def test_sites_that_do_not_fit_are_named_there_and_in_the_leaders_log(make, tmp_
     assert twice.wait(DEADLINE_S) == 2 and "an invitation serves one machine at a time" in last_line(twice)
     is_named(leader, "berlin was refused")
 
-    studies.create_folder(config.load(study.file), tmp_path / "another", datetime.datetime.now(datetime.UTC))
+    studies.create_folder(degan.settings.load(study.file), tmp_path / "another", datetime.datetime.now(datetime.UTC))
     assert main(["invite", str(study.file), "--site", "paris", "--study", "another", "--out", "strange"]) == 0
     strange = study.join("strange")
     assert strange.wait(DEADLINE_S) == 2 and "not for the study that the relay serves" in last_line(strange)

@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 import pytest
 
-import config
+import degan.settings
 from degan.features.study.records.site_details import History
 from degan.features.study.records.sites import SiteRecord, SiteReport
 from degan.features.study.reports.comparison import StudyComparison, SubmittedExperiment, number_ranges
@@ -126,8 +126,8 @@ def test_local_runs_over_folds_are_combined_but_not_across_datasets(tmp_path):
         journal = Journal(tmp_path / str(number), 0, print)
         journal.folder.mkdir(parents=True)
         data = {"name": "folder", "root": root, "folds": 3, "fold": fold}
-        settings = config.build(PLAIN | {"data": data, "mode": {"name": "local"}, "bus": {}})
-        (journal.folder.parent / SETTINGS).write_text(config.dump(settings))
+        settings = degan.settings.build(PLAIN | {"data": data, "mode": {"name": "local"}, "bus": {}})
+        (journal.folder.parent / SETTINGS).write_text(degan.settings.dump(settings))
         journal.metric(4, 4, "accuracy", float(ACCURACIES[fold]), 0.0, cases=int(CASES[fold]))
     runs = read(sorted(tmp_path.iterdir()))
     first, other = json.loads(as_json(runs, groups(runs)))["cross_validations"]
@@ -182,7 +182,7 @@ def test_an_evaluation_claims_no_training(tmp_path):
 def test_the_page_of_a_local_run_has_the_matrix_too(tmp_path):
     peers = {"relay": "redis://localhost:1", "seats": ["berlin", "paris", "oslo"]}
     run = {"cross_test": True, "test_sites": ["oslo"]}
-    (tmp_path / SETTINGS).write_text(config.dump(config.build(PLAIN | {"peers": peers, "run": run})))
+    (tmp_path / SETTINGS).write_text(degan.settings.dump(degan.settings.build(PLAIN | {"peers": peers, "run": run})))
     for worker, tests in enumerate(TESTS):
         (tmp_path / f"w{worker}").mkdir()
         model_tests.write(tmp_path / f"w{worker}", "", tests)

@@ -9,7 +9,7 @@ from xml.etree import ElementTree
 import msgspec
 import pytest
 
-import config
+import degan.settings
 from degan.features.study.records import sites
 from degan.features.study.records.site_details import ByClass, ClassResult, History, Versions
 from degan.features.study.records.sites import SiteRecord, SiteReport
@@ -54,8 +54,8 @@ def report(folder, found, run=SHARED, digests=(), **blocks):
     """Write the organiser's folder, and return the text of each section of its page."""
     plain = {key: PLAIN[key] for key in ("name", "device")} if "privacy" in blocks else PLAIN | {"run": run}
     peers = {"relay": "rediss://localhost:1", "seats": [one.name for one in found]}
-    settings = config.build(plain | blocks | {"peers": peers, "security": {"study": "study-1"}})
-    (folder / SETTINGS).write_text(config.dump(settings))
+    settings = degan.settings.build(plain | blocks | {"peers": peers, "security": {"study": "study-1"}})
+    (folder / SETTINGS).write_text(degan.settings.dump(settings))
     sites.write(folder, sites.Study(found, digests=dict(digests)))
     html = write_report(folder).read_text()
     return {name: Page(body).text for name, body in re.findall(r'<section id="(.*?)">(.*?)</section>', html, re.S)}
@@ -139,7 +139,7 @@ def test_a_study_that_asks_for_nothing_names_the_settings_and_keeps_no_stale_fil
 
 
 def test_a_study_with_an_epsilon_has_a_table_and_says_why_it_has_no_figures(tmp_path):
-    steps = config.build(PRIVATE | {"name": "lungs", "peers": 3}).run.steps
+    steps = degan.settings.build(PRIVATE | {"name": "lungs", "peers": 3}).run.steps
     texts = report(tmp_path, [SiteRecord(n, name, "finished", steps) for n, name in enumerate("abc")], **PRIVATE)
     assert rows_of(tmp_path / "table.csv")[0] == {
         "site": "a",

@@ -14,8 +14,8 @@ import torch
 from PIL import Image
 from torch import nn
 
-import config
 import degan
+import degan.settings
 from degan import user_code
 from degan.assemble import batches_a_step, build_setup
 from degan.cli import compare, evaluate
@@ -135,7 +135,7 @@ def test_utility_of_a_run_without_labels_is_refused(capsys):
 
 @pytest.mark.slow
 def test_a_request_to_stop_ends_the_verdict_and_keeps_the_run(classified, tmp_path):
-    setup = build_setup(config.load(classified, is_start=False), 0)
+    setup = build_setup(degan.settings.load(classified, is_start=False), 0)
     setup.shard.next_batch()
     signals, stream = Signals(), io.StringIO()
     signals.is_leaving = True

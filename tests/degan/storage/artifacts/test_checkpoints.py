@@ -13,12 +13,11 @@ from pathlib import Path
 import pytest
 import torch
 
-import config
-from config import UsageError
+import degan.settings
 from degan.assemble import build_setup, program_of
 from degan.core.job.setup import Setup
 from degan.core.runtime.alone import AloneRunner
-from degan.errors import DamagedError
+from degan.errors import DamagedError, UsageError
 from degan.storage.artifacts.checkpoints import (
     MANIFEST,
     MODEL,
@@ -287,7 +286,7 @@ CASES = [
 
 def build(model: str, updates: str, **settings) -> tuple[Setup, AloneRunner]:
     data = {**DIGITS, "model": MODELS[model], "mode": {"name": "local", "updates": updates}, **settings}
-    experiment = config.build(data)
+    experiment = degan.settings.build(data)
     setup = build_setup(experiment, 0)
     return setup, AloneRunner(program_of(experiment), 0, setup.learner)
 
@@ -350,7 +349,7 @@ def test_the_manifest_is_plain_json(tmp_path):
     folder = Checkpoints(tmp_path, 1).save(setup.checkpoint(0, mode.state(), trained_s=1.5))
     manifest = json.loads((folder / MANIFEST).read_text())
     assert manifest["values"]["trained_s"] == 1.5
-    assert manifest["agreed"] == json.loads(json.dumps(config.agreed(setup.settings)))
+    assert manifest["agreed"] == json.loads(json.dumps(degan.settings.agreed(setup.settings)))
 
 
 @pytest.mark.parametrize("umask", [0o022, 0o027, 0o077])

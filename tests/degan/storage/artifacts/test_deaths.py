@@ -8,7 +8,7 @@ import shutil
 import pytest
 import torch
 
-import config
+import degan.settings
 from degan import models
 from degan.features.cellular.mixture_files import Mixture, MixtureMember, write
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
@@ -42,7 +42,7 @@ def test_a_mixture_is_the_old_or_the_new_one(tmp_path):
 
     def begin():
         anew(run)
-        (run / "experiment.yaml").write_text(config.dump(settings))
+        (run / "experiment.yaml").write_text(degan.settings.dump(settings))
         mix(7)
 
     found = [Mixture.load(run, 1).origins for _ in at_each_operation(begin, lambda: mix(8))]

@@ -17,9 +17,9 @@ import pytest
 import torch
 from PIL import Image
 
-from config import UsageError
 from degan.cli import generate
 from degan.data.base import Batch
+from degan.errors import UsageError
 from degan.settings.schema.models import OwnModel
 from degan.storage.artifacts import samples
 from degan.storage.artifacts.image_grids import save_png, to_uint8

@@ -14,11 +14,11 @@ import torch
 from safetensors.torch import load_file
 from torch.nn import functional as F
 
-import config
-from config import UsageError
+import degan.settings
 from degan import models
 from degan.cli import evaluate, generate
 from degan.data.base import ImageSource
+from degan.errors import UsageError
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
 from degan.trained import saved
 from degan.trained.saved import Saved
@@ -46,7 +46,7 @@ def run(tmp_path_factory):
     """A run in which worker 0 has its best score at step 2, and worker 1 has measured nothing."""
     folder = tmp_path_factory.mktemp("runs") / "run"
     folder.mkdir()
-    settings = config.build(
+    settings = degan.settings.build(
         {
             "name": "saved",
             "peers": 3,
@@ -55,7 +55,7 @@ def run(tmp_path_factory):
             "run": {"evaluate_samples": 300},
         }
     )
-    (folder / "experiment.yaml").write_text(config.dump(settings), encoding="utf-8")
+    (folder / "experiment.yaml").write_text(degan.settings.dump(settings), encoding="utf-8")
     for worker, steps in ((0, ((1, 9.0), (2, 3.0), (3, 5.0), (4, None))), (1, ((2, None), (6, None)))):
         checkpoints = Checkpoints(folder / f"w{worker}" / "checkpoints", keep=9)
         for step, score in steps:
@@ -108,7 +108,7 @@ def test_generated_images_are_the_averages_of_that_checkpoint(run, tmp_path, cap
 
 @pytest.mark.parametrize("is_final", [False, True])
 def test_a_survivors_model_comes_before_that_of_a_lost_first_worker(run, tmp_path, is_final):
-    copy, settings = shutil.copytree(run, tmp_path / "copy"), config.load(run)
+    copy, settings = shutil.copytree(run, tmp_path / "copy"), degan.settings.load(run)
     newer = checkpoint(settings, settings.run.steps if is_final else 7, seed=0)
     newer.values |= {} if is_final else {"history": {"identity": "a", "work": 11}}
     Checkpoints(copy / "w1" / "checkpoints", keep=9).save(newer)
@@ -274,7 +274,7 @@ def test_the_mean_of_the_workers_and_their_distance_from_it(run, tmp_path):
 @pytest.mark.parametrize("best", [False, True])
 def test_a_checkpoint_that_its_worker_removes_meanwhile_gives_way_to_the_new_one(run, tmp_path, monkeypatch, best):
     copy = shutil.copytree(run, tmp_path / "run")
-    settings, checkpoints = config.load(copy), Checkpoints(copy / "w0" / "checkpoints", keep=1)
+    settings, checkpoints = degan.settings.load(copy), Checkpoints(copy / "w0" / "checkpoints", keep=1)
     really_read = saved.read
 
     def read(folder):

@@ -11,7 +11,7 @@ import torch
 from PIL import Image
 from torch import nn
 
-import config
+import degan.settings
 from degan.assemble import build_setup, program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.core.runtime.split_step import SplitStep
@@ -86,7 +86,7 @@ class Gauge(Evaluator):
 
 @pytest.mark.slow
 def test_a_run_measures_draws_and_saves_the_average(tmp_path):
-    settings = config.build(
+    settings = degan.settings.build(
         {
             "name": "shown",
             "seed": SEED,
@@ -156,7 +156,7 @@ def test_all_workers_begin_with_the_same_weights_and_the_average_is_the_generato
             assert torch.equal(first[name], first[name.replace("generator.", "ema.")]), name
     changed = tensors_of(
         GanPair(
-            config.build(config.parse(config.dump(settings).replace("seed: 3", "seed: 4"))),
+            degan.settings.build(degan.settings.parse(degan.settings.dump(settings).replace("seed: 3", "seed: 4"))),
             (1, 32, 32),
             0,
             torch.device("cpu"),
@@ -199,7 +199,7 @@ def test_every_worker_draws_latents_and_mixing_weights_of_its_own():
 
 
 def test_dropout_of_every_worker_draws_from_a_seed_of_its_own():
-    settings = config.build(
+    settings = degan.settings.build(
         {
             "name": "seeds",
             "seed": SEED,

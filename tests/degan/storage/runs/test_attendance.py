@@ -3,7 +3,7 @@
 import json
 import random
 
-import config
+import degan.settings
 from degan.reports.sections.attendance import sentences
 from degan.storage.runs import attendance, leader_record, state
 from degan.storage.runs.attendance import Attendance
@@ -23,7 +23,7 @@ STUDY = {
 def stored_site(folder, lines):
     """The folder of bonn, with the step and the drawn samples of each line of statistics."""
     (folder / "w1").mkdir()
-    (folder / "experiment.yaml").write_text(config.dump(config.build(STUDY)))
+    (folder / "experiment.yaml").write_text(degan.settings.dump(degan.settings.build(STUDY)))
     text = "".join(json.dumps({"step": step, "images": images}) + "\n" for step, images in lines)
     (folder / "w1/stats.jsonl").write_text(text)
     return folder / "w1"

@@ -12,7 +12,7 @@ import sys
 
 import pytest
 
-from config import UsageError
+from degan.errors import UsageError
 from degan.storage.runs import lock
 
 HOLD = """

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-import config
+import degan.settings
 from degan.storage.runs import provenance
 
 
@@ -13,6 +13,6 @@ from degan.storage.runs import provenance
     ids=["reordered", "a former seat", "one seat twice"],
 )
 def test_a_record_belongs_to_the_seat_that_wrote_it(writers, expected):
-    settings = replace(config.load("digits"), peers=[f"redis://localhost:6379/0#{seat}" for seat in "abc"])
+    settings = replace(degan.settings.load("digits"), peers=[f"redis://localhost:6379/0#{seat}" for seat in "abc"])
     found = {slot: replace(provenance.of(settings, 0), seat=seat) for slot, seat in enumerate(writers)}
     assert provenance.slots_by_seat(settings, found) == expected

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-import config
+import degan.settings
 from degan.storage.runs import symptoms
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.records import Records, WorkerRecord
@@ -22,7 +22,7 @@ def records_of(steps=1000, d_loss=lambda step: 1.0, values=None, batches=1, **mo
 
 
 def told(records: Records, *words: str) -> list[str]:
-    settings = config.load("smoke", ["peers=2", "data.batch_size=16", *words])
+    settings = degan.settings.load("smoke", ["peers=2", "data.batch_size=16", *words])
     return [symptom.sentence for symptom in symptoms.detect(records, settings)]
 
 
@@ -106,6 +106,6 @@ def test_one_picture_for_each_class_is_a_collapse(steps, variety, count):
 
 @pytest.mark.parametrize("gain", [1, 10])
 def test_a_collapse_names_a_high_class_gain(gain):
-    settings = config.load("detail", [f"model.class_gain={gain}", "model.class_gain_fades_after=0"])
+    settings = degan.settings.load("detail", [f"model.class_gain={gain}", "model.class_gain_fades_after=0"])
     (symptom,) = symptoms.detect(records_of(values={"variety300_dinov2": 0.4}), settings)
     assert ("model.class_gain" in symptom.sentence) == (gain > 1)

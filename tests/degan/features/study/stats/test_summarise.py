@@ -6,7 +6,7 @@ import msgspec
 import numpy as np
 import pytest
 
-import config
+import degan.settings
 from degan import user_code
 from degan.features.study.stats.messages import ALL_SAMPLES, SIZE_EDGES, Omission
 from degan.features.study.stats.summarise import summarise
@@ -134,7 +134,7 @@ def test_a_table_is_only_counted_and_without_classes_its_total_is_rounded(tmp_pa
     )
     user_code.use(str(code))
     try:
-        summary = summarise(config.load(file, code=str(code)), 0, 5)
+        summary = summarise(degan.settings.load(file, code=str(code)), 0, 5)
     finally:
         user_code.give({})
     assert [one.samples for one in summary.classes] == samples
